@@ -2,6 +2,7 @@
 //!
 //! `gather` first reads everything from the clusters; then pure functions check it.
 
+mod argocd_settings;
 pub(super) mod check;
 mod clusters;
 mod control;
@@ -49,7 +50,7 @@ pub(super) enum Verb {
         /// Skip the test connection to the principal
         #[arg(long, action = ArgAction::Set, default_value = "false")]
         no_dial: bool,
-        // For the test connection, instead of the agent's options, whose files are in its pod.
+        // The test connection uses these options instead of the agent's, because the agent's files are in its pod.
         #[command(flatten)]
         bus: BusOptions,
     },
@@ -71,45 +72,50 @@ struct Report<'a> {
     findings: &'a [Finding],
 }
 
+/// Reads the control plane, and for `agent` the agent's cluster, too. Then it checks them and prints the findings.
 pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
-    let control = targets.control_plane().await?;
-    let (control, edge, format) = match verb {
+    let control_site = targets.control_plane().await?;
+    match verb {
         Verb::Principal(options) => {
-            output::say(&format!("checking {}", control.server));
-            (gather::control_plane(&control, &options.own).await?, None, options.output)
+            output::say(&format!("checking {}", control_site.server));
+            let control = gather::control_plane(&control_site, &options.own).await?;
+            report(&judge(&control, None, clock::now()), options.output)
         }
         Verb::Agent { options, no_dial, bus } => {
-            let edge = targets.agent_cluster().await?;
-            output::say(&format!("checking {} and {}", control.server, edge.server));
-            let control = gather::control_plane(&control, &OwnOptions::default()).await?;
-            (
-                control,
-                Some(gather::edge(&edge, &options.own, (!no_dial).then_some(&bus)).await?),
-                options.output,
-            )
+            let edge_site = targets.agent_cluster().await?;
+            output::say(&format!("checking {} and {}", control_site.server, edge_site.server));
+            let control = gather::control_plane(&control_site, &OwnOptions::default()).await?;
+            let dial = if no_dial { None } else { Some(&bus) };
+            let edge = gather::edge(&edge_site, &options.own, dial).await?;
+            report(&judge(&control, Some(&edge), clock::now()), options.output)
         }
-    };
-    report(&judge(&control, edge.as_ref(), clock::now()), format)
+    }
 }
 
-/// Runs all checks. Errors come first.
+/// Runs all checks, and returns their findings with the errors before the warnings.
 fn judge(control: &ControlPlane, edge: Option<&Edge>, now: Timestamp) -> Vec<Finding> {
     let mut findings = control::check(control, now);
-    findings.extend(edge.into_iter().flat_map(|edge| edge::check(edge, control, now)));
+    if let Some(edge) = edge {
+        findings.extend(edge::check(edge, control, now));
+    }
     findings.sort_by_key(|finding| finding.severity);
     findings
 }
 
+/// Prints the findings, and fails if one of them is an error.
 fn report(findings: &[Finding], format: Format) -> Result<(), Failure> {
     let count = |severity| findings.iter().filter(|finding| finding.severity == severity).count();
-    let (errors, warnings) = (count(Severity::Error), count(Severity::Warning));
+    let errors = count(Severity::Error);
+    let warnings = count(Severity::Warning);
     if format.is_table() {
         // Findings are sentences, which are too long for a table.
         for finding in findings {
             let severity = if finding.severity == Severity::Error { "error" } else { "warning" };
-            let Finding { check, side, what, remedy, .. } = finding;
+            let side = finding.side;
+            let check = finding.check.id();
             // Findings may quote text from clusters, which must not look like another finding.
-            let (check, what, remedy) = (check.id(), visible(what), visible(remedy));
+            let what = visible(&finding.what);
+            let remedy = visible(&finding.remedy);
             output::line(&format!("{severity}  {side}  {check}\n  {what}\n  remedy: {remedy}"))?;
         }
         output::line(&format!("{}, {}", counted(errors, "error"), counted(warnings, "warning")))?;

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-/// Each comment is a row of the manual's page of checks.
+/// A check of `validate`. The doc comment of each variant becomes a row in the manual's page of checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, strum::IntoStaticStr)]
 #[cfg_attr(test, derive(strum::EnumIter, strum::EnumMessage))]
 #[serde(into = "&'static str")]

@@ -1,7 +1,8 @@
-//! Checks of the cluster Secrets at the control plane. Pure.
+//! Checks the cluster Secrets at the control plane, without I/O.
 
 use std::collections::BTreeMap;
 
+use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt as _;
 use tiphys_core::model::AgentName;
 use tiphys_core::model::argocd::annotation::SKIP_RECONCILE;
@@ -11,100 +12,134 @@ use tiphys_kube::cluster_secret::Cluster;
 
 use super::check::Check;
 use super::finding::Findings;
-use super::material::{blocked, trusted, validity};
+use super::material::{Trust, check_not_blocked, check_trusted, check_validity};
 use super::snapshot::{ControlPlane, is_cluster};
 
+/// The certificates of the control plane that cluster Secrets must fit, in PEM. Each is `None` if it is not known.
+#[derive(Clone, Copy)]
+struct Certificates<'a> {
+    /// The CA that must have signed Argo CD's client certificates.
+    ca: Option<&'a [u8]>,
+    /// The server certificate of the resource proxy.
+    proxy: Option<&'a [u8]>,
+}
+
+/// Checks each cluster Secret, and that no agent has more than one. `ca` is the control plane's CA in PEM.
 pub(super) fn check(findings: &mut Findings<'_>, control: &ControlPlane, ca: Option<&[u8]>) {
-    let namespace = &control.facts.namespace;
     let proxy = control.options.proxy_tls.as_ref();
     let proxy = proxy.and_then(|name| control.facts.secret_entry(name, &["tls.crt"]));
-    let mut known: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    let mut secrets_by_agent: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (name, secret, agent) in control.cluster_secrets() {
-        let at = format!("cluster Secret {namespace}/{name}");
-        let cluster = Cluster::read(secret);
-        let Some(agent) = agent else {
-            // A cluster without an agent belongs to Argo CD alone.
-            if let Some(agent) = cluster.as_ref().ok().and_then(Cluster::agent_in_url) {
-                findings.error(
-                    Check::ClusterLabel,
-                    format!("{at} is for agent {agent} but lacks the label {AGENT_NAME}"),
-                    format!("kubectl -n {namespace} label secret {name} {AGENT_NAME}={agent}"),
-                );
-            }
-            continue;
-        };
-        if let Some(other) = cluster.as_ref().ok().and_then(Cluster::agent_in_url).filter(|it| *it != agent) {
-            let what = format!("{at}: the server names agent {other}, the label {agent}");
-            // Somebody has changed the server of the Secret with the agent's name, or has copied that Secret.
-            let remedy = if *name == format!("cluster-{agent}") {
-                format!("`agent reconfigure {agent} --resource-proxy-server HOST:PORT`")
-            } else {
-                format!("kubectl -n {namespace} label --overwrite secret {name} {AGENT_NAME}={other}")
-            };
-            findings.error(Check::ClusterServer, what, remedy);
-            continue;
+        if let Some(agent) = check_agent_label(findings, name, secret, agent) {
+            secrets_by_agent.entry(agent).or_default().push(name);
+            check_secret(findings, name, secret, agent, Certificates { ca, proxy });
         }
-        known.entry(agent).or_default().push(name);
-        let anew = format!("delete it and create it again with `agent create {agent}`");
-        if !is_cluster(secret) {
-            findings.error(
-                Check::ClusterLabel,
-                format!("{at} lacks the label {SECRET_TYPE}: cluster, so Argo CD ignores it"),
-                format!("kubectl -n {namespace} label --overwrite secret {name} {SECRET_TYPE}=cluster"),
-            );
-        }
-        if AgentName::new(agent).is_err() {
-            let what = format!("{at} is labelled with {agent:?}, which is not a valid agent name");
-            findings.error(Check::ClusterLabel, what, anew);
-            continue;
-        }
-        let cluster = match cluster {
-            Ok(cluster) => cluster,
-            Err(what) => {
-                findings.error(Check::ClusterConfig, format!("{at} {what}"), anew);
-                continue;
-            }
-        };
-        if secret.annotations().get(SKIP_RECONCILE).is_none_or(|value| value != "true") {
-            findings.warn(
-                Check::ClusterReconciled,
-                format!("{at} lacks the annotation {SKIP_RECONCILE}: \"true\", so an application controller at the control plane would manage the cluster"),
-                format!("kubectl -n {namespace} annotate --overwrite secret {name} {SKIP_RECONCILE}=true"),
-            );
-        }
-        if cluster.is_direct(agent) {
-            findings.warn(
-                Check::ClusterDirect,
-                format!("{at} has the URL and the credentials of the cluster itself: Argo CD's server does not use the agent"),
-                format!(
-                    "name the cluster instead of its URL in Applications and AppProjects, then `agent reconfigure {agent} \
-                     --resource-proxy-server HOST:PORT --reissue-client-cert`"
-                ),
-            );
-            continue;
-        }
-        one_cluster(findings, agent, &at, &cluster, ca, proxy);
     }
-    for (agent, secrets) in known.into_iter().filter(|(_, secrets)| secrets.len() > 1) {
+    for (agent, secrets) in secrets_by_agent.into_iter().filter(|(_, secrets)| secrets.len() > 1) {
         let what = format!("agent {agent} has several cluster Secrets: {}", secrets.join(", "));
         findings.error(Check::ClusterDuplicate, what, "leave one and delete the others");
     }
 }
 
-/// Checks an agent's cluster. `ca` must have signed Argo CD's certificate; `proxy` is the resource proxy's certificate.
-fn one_cluster(
+/// Checks that the agent in a cluster Secret's label is the one in its server URL. Returns that agent, or `None` if the
+/// Secret has no such label or the two differ.
+fn check_agent_label<'a>(
     findings: &mut Findings<'_>,
+    name: &str,
+    secret: &Secret,
+    labelled: Option<&'a str>,
+) -> Option<&'a str> {
+    let namespace = &findings.facts.namespace;
+    let at = format!("cluster Secret {namespace}/{name}");
+    let cluster = Cluster::read(secret).ok();
+    match (labelled, cluster.as_ref().and_then(Cluster::agent_in_url)) {
+        // A cluster without an agent belongs to Argo CD alone.
+        (None, None) => None,
+        (None, Some(agent)) => {
+            findings.error(
+                Check::ClusterLabel,
+                format!("{at} is for agent {agent} but lacks the label {AGENT_NAME}"),
+                format!("kubectl -n {namespace} label secret {name} {AGENT_NAME}={agent}"),
+            );
+            None
+        }
+        (Some(agent), Some(other)) if other != agent => {
+            let what = format!("{at}: the server names agent {other}, the label {agent}");
+            // If the Secret is named after the agent, its server was changed. Otherwise it is a copy with a stale label.
+            let remedy = if name == format!("cluster-{agent}") {
+                format!("`agent reconfigure {agent} --resource-proxy-server HOST:PORT`")
+            } else {
+                format!("kubectl -n {namespace} label --overwrite secret {name} {AGENT_NAME}={other}")
+            };
+            findings.error(Check::ClusterServer, what, remedy);
+            None
+        }
+        (Some(agent), _) => Some(agent),
+    }
+}
+
+/// Checks the labels, the annotation and the content of an agent's cluster Secret.
+fn check_secret(
+    findings: &mut Findings<'_>,
+    name: &str,
+    secret: &Secret,
     agent: &str,
-    at: &str,
-    cluster: &Cluster,
-    ca: Option<&[u8]>,
-    proxy: Option<&[u8]>,
+    certificates: Certificates<'_>,
 ) {
+    let namespace = &findings.facts.namespace;
+    let at = format!("cluster Secret {namespace}/{name}");
+    let recreate = format!("delete it and create it again with `agent create {agent}`");
+    if !is_cluster(secret) {
+        findings.error(
+            Check::ClusterLabel,
+            format!("{at} lacks the label {SECRET_TYPE}: cluster, so Argo CD ignores it"),
+            format!("kubectl -n {namespace} label --overwrite secret {name} {SECRET_TYPE}=cluster"),
+        );
+    }
+    if AgentName::new(agent).is_err() {
+        let what = format!("{at} is labelled with {agent:?}, which is not a valid agent name");
+        findings.error(Check::ClusterLabel, what, recreate);
+        return;
+    }
+    let cluster = match Cluster::read(secret) {
+        Ok(cluster) => cluster,
+        Err(what) => {
+            findings.error(Check::ClusterConfig, format!("{at} {what}"), recreate);
+            return;
+        }
+    };
+
+    if secret.annotations().get(SKIP_RECONCILE).is_none_or(|value| value != "true") {
+        findings.warn(
+            Check::ClusterReconciled,
+            format!("{at} lacks the annotation {SKIP_RECONCILE}: \"true\", so an application controller at the control plane would manage the cluster"),
+            format!("kubectl -n {namespace} annotate --overwrite secret {name} {SKIP_RECONCILE}=true"),
+        );
+    }
+    if cluster.is_direct(agent) {
+        findings.warn(
+            Check::ClusterDirect,
+            format!("{at} has the URL and the credentials of the cluster itself: Argo CD's server does not use the agent"),
+            format!(
+                "name the cluster instead of its URL in Applications and AppProjects, then `agent reconfigure {agent} \
+                 --resource-proxy-server HOST:PORT --reissue-client-cert`"
+            ),
+        );
+        return;
+    }
+    check_server(findings, agent, &at, &cluster, certificates.proxy);
+    check_credentials(findings, agent, &at, &cluster, certificates);
+}
+
+/// Returns true if Argo CD sends a token to the resource proxy. The token then names the agent, and not the certificate.
+fn has_token(cluster: &Cluster) -> bool {
+    cluster.config.contains_key("bearerToken")
+}
+
+/// Checks that the server URL in a cluster Secret leads to the agent, and that the `proxy`'s certificate is valid for its
+/// host. `at` names the Secret in messages.
+fn check_server(findings: &mut Findings<'_>, agent: &str, at: &str, cluster: &Cluster, proxy: Option<&[u8]>) {
     let address = format!("`agent reconfigure {agent} --resource-proxy-server HOST:PORT`");
-    // This command renews Argo CD's certificate for the cluster.
-    let reissue = format!("`agent reconfigure {agent} --reissue-client-cert`");
-    // With a token, the token names the agent, and not the certificate.
-    let has_token = cluster.config.contains_key("bearerToken");
     let server = &cluster.server;
     let mut wrong_server =
         |what: String| findings.error(Check::ClusterServer, format!("{at}: the server {what}"), &address);
@@ -116,7 +151,7 @@ fn one_cluster(
     }
     if let (Some(host), Some(Ok(proxy))) = (cluster.host(), proxy.map(Certificate::from_pem))
         && !proxy.matches_host(&host)
-        && !has_token
+        && !has_token(cluster)
     {
         findings.error(
             Check::SanMissing,
@@ -124,11 +159,24 @@ fn one_cluster(
             format!("`pki issue resource-proxy --dns {host} --upsert`, or {address}"),
         );
     }
+}
+
+/// Checks that the resource proxy accepts Argo CD's credentials in a cluster Secret for this agent, and that Argo CD
+/// trusts the proxy. `at` names the Secret in messages.
+fn check_credentials(
+    findings: &mut Findings<'_>,
+    agent: &str,
+    at: &str,
+    cluster: &Cluster,
+    Certificates { ca, proxy }: Certificates<'_>,
+) {
+    let reissue = format!("`agent reconfigure {agent} --reissue-client-cert`");
+    let has_token = has_token(cluster);
     let what = format!("the certificate in {at}");
     if let Some(certificate) = cluster.certificate() {
-        validity(findings, &certificate, &what, &reissue);
+        check_validity(findings, &certificate, &what, &reissue);
         let facts = findings.facts;
-        blocked(findings, facts, &certificate, &what);
+        check_not_blocked(findings, facts, &certificate, &what);
         if let Err(error) = certificate.check_purpose(Purpose::Cluster)
             && !has_token
         {
@@ -144,9 +192,10 @@ fn one_cluster(
         let what = format!("{at} has neither a client certificate nor a token: the proxy rejects Argo CD");
         findings.error(Check::ClusterConfig, what, &reissue);
     }
-    if let (Some(proxy), Some(believed)) = (proxy, cluster.tls_part("caData"))
+
+    if let (Some(proxy), Some(trusted_ca)) = (proxy, cluster.tls_part("caData"))
         && let Ok(Err(VerifyError::UnknownIssuer)) =
-            verify_chain(proxy, &believed, Usage::Server, findings.now)
+            verify_chain(proxy, &trusted_ca, Usage::Server, findings.now)
     {
         let what = format!(
             "the resource proxy's certificate is not signed by the CA in {at}: Argo CD cannot connect to the cluster"
@@ -154,6 +203,7 @@ fn one_cluster(
         findings.error(Check::ClusterCa, what, format!("write the current CA into it with {reissue}"));
     }
     if let (Some(chain), Some(ca)) = (cluster.tls_part("certData"), ca) {
-        trusted(findings, &chain, ca, Usage::Client, (&what, "the CA of the control plane"), &reissue);
+        let trust = Trust { ca, ca_name: "the CA of the control plane", usage: Usage::Client };
+        check_trusted(findings, &chain, &what, trust, &reissue);
     }
 }

@@ -1,62 +1,67 @@
-//! Checks of the control plane. Pure.
+//! Checks the control plane, without I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use tiphys_admin::held_deletion::{CONFIG_MAP, HeldDeletion, LISTING, Listing, Reason};
-use tiphys_core::model::Kind;
-use tiphys_core::model::argocd::label;
+use tiphys_core::model::argocd::{HydratedBranch, label};
 use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{AgentName, Kind, Object};
 use tiphys_core::process::options::NamePattern;
 use tiphys_core::security::blocklist::Revoked;
 use tiphys_core::security::pki::{Certificate, Usage};
 use tiphys_kube::pod_status::Outlook;
-use tiphys_principal::routing::{Destination, Rule};
+use tiphys_principal::routing::{Destination, Mapping, Rule};
 
 use super::check::Check;
 use super::clusters;
 use super::finding::{Finding, Findings};
-use super::material::{Maker, authority, authority_key, blocked, pair, signing_key, trusted};
-use super::snapshot::{ControlPlane, PARAMS};
+use super::material::{
+    SecretRemedies, Trust, check_ca, check_ca_key, check_key_pair, check_not_blocked, check_signing_key,
+    check_trusted,
+};
+use super::snapshot::{ControlPlane, PARAMS, is_repository};
 use crate::operator::names;
 
-const CA: Maker = Maker {
+const CA: SecretRemedies = SecretRemedies {
     make: "pki init",
     remake: "`pki init --force`, and then issue all certificates again, because the old ones become invalid",
 };
-const PRINCIPAL: Maker =
-    Maker { make: "pki issue principal --dns HOST", remake: "`pki issue principal --dns HOST --upsert`" };
-const PROXY: Maker = Maker {
+const PRINCIPAL: SecretRemedies = SecretRemedies {
+    make: "pki issue principal --dns HOST",
+    remake: "`pki issue principal --dns HOST --upsert`",
+};
+const PROXY: SecretRemedies = SecretRemedies {
     make: "pki issue resource-proxy --dns argocd-agent-resource-proxy",
     remake: "`pki issue resource-proxy --dns argocd-agent-resource-proxy --upsert`",
 };
 
+/// Runs all checks of the control plane, and returns their findings.
 pub(super) fn check(control: &ControlPlane, now: Timestamp) -> Vec<Finding> {
     let facts = &control.facts;
     let mut findings = Findings { side: "control plane", facts, now, all: Vec::new() };
-    surroundings(&mut findings, "principal");
-    if !facts.lacks_namespace(&facts.namespace) {
-        let ca = secrets(&mut findings, control);
-        clusters::check(&mut findings, control, ca.as_deref());
-        blocklist(&mut findings);
-        argo_cd(&mut findings, control);
-        agents(&mut findings, control);
-        applications_left_out(&mut findings, control);
-        shared_branches(&mut findings, control);
-        destinations(&mut findings, control);
-        // The repo-server here takes Secrets without a project, too.
-        let (agents, mapping) = (control.agents(), control.mapping());
-        let renders_all = !agents.is_empty() && agents.iter().all(|agent| mapping.renders_for(agent));
-        if !control.options.syncs_unscoped_repositories && !renders_all {
-            repositories(&mut findings);
-        }
-        held_deletions(&mut findings);
+    check_installation(&mut findings, "principal");
+    if facts.lacks_namespace(&facts.namespace) {
+        return findings.all;
     }
+
+    let ca = check_secrets(&mut findings, control);
+    clusters::check(&mut findings, control, ca.as_deref());
+    check_blocklist(&mut findings);
+    check_argo_cd(&mut findings, control);
+    check_agents(&mut findings, control);
+    check_own_namespace(&mut findings, control);
+    check_served_namespaces(&mut findings, control);
+    check_hydrated_branches(&mut findings, control);
+    check_destinations(&mut findings, control);
+    check_repositories(&mut findings, control);
+    check_held_deletions(&mut findings);
     findings.all
 }
 
-/// Checks that apply to the principal and to the agent.
-pub(super) fn surroundings(findings: &mut Findings<'_>, part: &str) {
+/// Runs the checks that both sides share: options, namespace, workload, CRDs, pods, permissions and clock. `part` is
+/// `principal` or `agent`.
+pub(super) fn check_installation(findings: &mut Findings<'_>, part: &str) {
     let facts = findings.facts;
     let namespace = &facts.namespace;
     for problem in &facts.option_problems {
@@ -69,12 +74,13 @@ pub(super) fn surroundings(findings: &mut Findings<'_>, part: &str) {
         let remedy = format!("give Argo CD's namespace with --{part}-namespace, or create it");
         return findings.error(Check::NamespaceMissing, format!("there is no namespace {namespace}"), remedy);
     }
+
     if facts.is_deployed == Some(false) {
-        let a = if part == "agent" { "an" } else { "a" };
+        let article = if part == "agent" { "an" } else { "a" };
         findings.warn(
             Check::WorkloadMissing,
             format!(
-                "no workload in namespace {namespace} runs {a} {part}; using the options on this command line"
+                "no workload in namespace {namespace} runs {article} {part}; using the options on this command line"
             ),
             format!("install it, give its namespace with --{part}-namespace, or give its options after --"),
         );
@@ -89,6 +95,14 @@ pub(super) fn surroundings(findings: &mut Findings<'_>, part: &str) {
             );
         }
     }
+    check_pods(findings);
+    check_service_account(findings, part);
+    check_clock(findings);
+}
+
+/// Reports the pods of Tiphys and Argo CD that do not run, or that the API server refuses to create.
+fn check_pods(findings: &mut Findings<'_>) {
+    let facts = findings.facts;
     for pod in &facts.stuck_pods {
         match pod.outlook {
             Outlook::Starting => findings.warn(Check::PodStarting, pod.to_string(), pod.remedy()),
@@ -100,6 +114,12 @@ pub(super) fn surroundings(findings: &mut Findings<'_>, part: &str) {
     for problem in &facts.refused_pods {
         findings.error(Check::PodNotRunning, &problem.message, &problem.remedy);
     }
+}
+
+/// Reports a ServiceAccount of the principal or agent that does not exist, and the permissions that it lacks.
+fn check_service_account(findings: &mut Findings<'_>, part: &str) {
+    let facts = findings.facts;
+    let namespace = &facts.namespace;
     if let Some(account) = &facts.missing_account {
         findings.error(
             Check::ServiceAccountMissing,
@@ -115,63 +135,69 @@ pub(super) fn surroundings(findings: &mut Findings<'_>, part: &str) {
             remedy,
         );
     }
-    if let Some((theirs, ours)) = facts.clock {
-        let apart = (theirs.as_second() - ours.as_second()).abs();
-        let what = format!("the clocks of the API server and of this machine differ by {apart} s");
-        let remedy = "synchronise the clocks with NTP: certificates and tokens depend on them";
-        match apart {
-            0..=30 => {}
-            31..=300 => findings.warn(Check::ClockSkew, what, remedy),
-            _ => findings.error(Check::ClockSkew, what, remedy),
-        }
+}
+
+/// Reports a difference between the API server's clock and this machine's: above 30 seconds as a warning, and above five
+/// minutes as an error.
+fn check_clock(findings: &mut Findings<'_>) {
+    let Some((server_time, local_time)) = findings.facts.clock else { return };
+    let apart = (server_time.as_second() - local_time.as_second()).abs();
+    let what = format!("the clocks of the API server and of this machine differ by {apart} s");
+    let remedy = "synchronise the clocks with NTP: certificates and tokens depend on them";
+    match apart {
+        0..=30 => {}
+        31..=300 => findings.warn(Check::ClockSkew, what, remedy),
+        _ => findings.error(Check::ClockSkew, what, remedy),
     }
 }
 
 /// Checks the principal's Secrets. Returns the CA certificates that agents' certificates must be signed by.
-fn secrets(findings: &mut Findings<'_>, control: &ControlPlane) -> Option<Vec<u8>> {
+fn check_secrets(findings: &mut Findings<'_>, control: &ControlPlane) -> Option<Vec<u8>> {
     let options = &control.options;
     let mut ca = None;
     if let Some(name) = &options.ca {
-        ca = authority(findings, name, CA);
-        authority_key(findings, name, CA);
+        ca = check_ca(findings, name, CA);
+        check_ca_key(findings, name, CA);
     }
     if let Some(name) = &options.tls
-        && let Some(certificate) = server_pair(findings, name, "principal", ca.as_deref(), PRINCIPAL)
+        && let Some(certificate) = check_server_secret(findings, name, "principal", ca.as_deref(), PRINCIPAL)
     {
-        blocked(findings, &control.facts, &certificate, "the principal's certificate");
+        check_not_blocked(findings, &control.facts, &certificate, "the principal's certificate");
     }
     if let Some(name) = &options.proxy_tls {
-        server_pair(findings, name, "resource proxy", ca.as_deref(), PROXY);
+        check_server_secret(findings, name, "resource proxy", ca.as_deref(), PROXY);
     }
     if let Some(name) = &options.jwt {
-        signing_key(findings, name);
+        check_signing_key(findings, name);
     }
     ca
 }
 
-/// Checks a Secret with a server's certificate and key. Returns the certificate if it can be read.
-fn server_pair(
+/// Checks the Secret `name` with the certificate and key of the server `owner`: the certificate must have host names, and
+/// be signed by `ca`. Returns the certificate if it can be read.
+fn check_server_secret(
     findings: &mut Findings<'_>,
     name: &str,
-    whose: &str,
+    owner: &str,
     ca: Option<&[u8]>,
-    maker: Maker,
+    remedies: SecretRemedies,
 ) -> Option<Certificate> {
-    let (facts, remake) = (findings.facts, maker.remake);
-    let certificate = pair(findings, name, whose, maker)?;
+    let facts = findings.facts;
+    let certificate = check_key_pair(findings, name, owner, remedies)?;
     if certificate.dns_names.is_empty() && certificate.addresses.is_empty() {
         let at = format!("Secret {}/{name}", facts.namespace);
         let what = format!("the certificate in {at} has no host names: clients cannot verify it");
-        findings.error(Check::SanMissing, what, format!("issue it with names: {remake}"));
+        findings.error(Check::SanMissing, what, format!("issue it with names: {}", remedies.remake));
     }
     if let (Some(chain), Some(ca)) = (facts.secret_entry(name, &["tls.crt"]), ca) {
-        let what = format!("the {whose}'s certificate");
-        trusted(findings, chain, ca, Usage::Server, (&what, "the CA of the control plane"), remake);
+        let trust = Trust { ca, ca_name: "the CA of the control plane", usage: Usage::Server };
+        check_trusted(findings, chain, &format!("the {owner}'s certificate"), trust, remedies.remake);
     }
     Some(certificate)
 }
 
-fn blocklist(findings: &mut Findings<'_>) {
+/// Reports entries of the blocklist that cannot be parsed, and so block nothing.
+fn check_blocklist(findings: &mut Findings<'_>) {
     let facts = findings.facts;
     let entries = facts.config_map(names::BLOCKLIST).into_iter().flat_map(BTreeMap::keys);
     for entry in entries.filter(|key| Revoked::parse(key).is_none()) {
@@ -184,11 +210,11 @@ fn blocklist(findings: &mut Findings<'_>) {
     }
 }
 
-/// Checks how Argo CD itself is set up.
-fn argo_cd(findings: &mut Findings<'_>, control: &ControlPlane) {
+/// Checks that the control plane runs the right components of Argo CD, and that Argo CD uses the Redis proxy.
+fn check_argo_cd(findings: &mut Findings<'_>, control: &ControlPlane) {
     let facts = &control.facts;
     let namespace = &facts.namespace;
-    // `None` if workloads could not be read.
+    // The components are unknown if the workloads could not be read.
     let components = facts.components.as_ref();
     if let Some(name) = components.and_then(|all| all.get("application-controller")) {
         findings.warn(
@@ -218,69 +244,96 @@ fn argo_cd(findings: &mut Findings<'_>, control: &ControlPlane) {
 }
 
 /// Finds settings that keep an agent's resources from being synchronised or shown.
-fn agents(findings: &mut Findings<'_>, control: &ControlPlane) {
-    let (facts, options) = (&control.facts, &control.options);
+fn check_agents(findings: &mut Findings<'_>, control: &ControlPlane) {
     let mapping = control.mapping();
-    let projects = facts.projects.as_deref().unwrap_or_default();
-    let shown = facts.config_entry(PARAMS, "application.namespaces").unwrap_or_default();
+    let projects = control.facts.projects.as_deref().unwrap_or_default();
+    let shown = control.facts.config_entry(PARAMS, "application.namespaces").unwrap_or_default();
     let shown: Vec<NamePattern> =
         shown.split(',').filter_map(|text| NamePattern::new(text.trim()).ok()).collect();
     for agent in control.agents() {
-        let name = agent.as_str();
-        if !options.by_destination {
-            if facts.lacks_namespace(name) && !options.creates_namespaces {
-                findings.error(
-                    Check::AgentNamespace,
-                    format!("there is no namespace {name} for the Applications of agent {name}"),
-                    format!(
-                        "kubectl create namespace {name}, or give the principal --namespace-create-enable"
-                    ),
-                );
-            }
-            if !options.allowed.iter().any(|pattern| pattern.matches(name)) {
-                findings.error(
-                    Check::AgentNotServed,
-                    format!("--allowed-namespaces of the principal does not match {name}: agent {name} gets no Applications, and those that its cluster has are kept but not updated"),
-                    format!("add {name} to --allowed-namespaces (ARGOCD_PRINCIPAL_ALLOWED_NAMESPACES)"),
-                );
-            }
-            if facts.config_maps.is_some() && !shown.iter().any(|pattern| pattern.matches(name)) {
-                findings.warn(
-                    Check::ArgocdNamespaces,
-                    format!("Argo CD's server does not show Applications in namespace {name}: application.namespaces in {PARAMS} does not match it"),
-                    format!("set application.namespaces there to a list with {name} or *, and restart Argo CD's server"),
-                );
-            }
+        if !control.options.by_destination {
+            check_agent_namespace(findings, control, agent.as_str(), &shown);
         }
-        let holds = |project, rule| mapping.holds(rule, Kind::AppProject, project, &agent, None);
-        let rules = mapping.rules(Kind::AppProject);
-        let gets_one = projects.iter().any(|project| rules.iter().all(|rule| holds(project, *rule)));
-        if !gets_one && !projects.is_empty() {
-            let by_destination: Vec<&str> = projects
-                .iter()
-                .filter(|project| holds(project, Rule::Destination) && holds(project, Rule::NotDenied))
-                .map(|project| project.name())
-                .collect();
-            if by_destination.is_empty() {
-                findings.warn(
-                    Check::ProjectDestinations,
-                    format!("no AppProject has agent {name} as a destination: the agent gets no AppProject, and its Applications cannot use one"),
-                    format!("add a destination with name {name} (or a pattern) to the AppProject that the agent needs"),
-                );
-            } else {
-                findings.error(
-                    Check::SourceNamespaces,
-                    format!("agent {name} is a destination of {}, but sourceNamespaces there does not match {name}: it gets no AppProject", by_destination.join(", ")),
-                    format!("add {name} (or a pattern) to spec.sourceNamespaces"),
-                );
-            }
-        }
+        check_agent_projects(findings, &mapping, projects, &agent);
     }
+}
+
+/// Checks that the namespace of the agent `name` exists, that the principal serves it, and that it matches one of the
+/// namespaces that are `shown` by Argo CD's server.
+fn check_agent_namespace(
+    findings: &mut Findings<'_>,
+    control: &ControlPlane,
+    name: &str,
+    shown: &[NamePattern],
+) {
+    let ControlPlane { facts, options } = control;
+    if facts.lacks_namespace(name) && !options.creates_namespaces {
+        findings.error(
+            Check::AgentNamespace,
+            format!("there is no namespace {name} for the Applications of agent {name}"),
+            format!("kubectl create namespace {name}, or give the principal --namespace-create-enable"),
+        );
+    }
+    if !options.allowed.iter().any(|pattern| pattern.matches(name)) {
+        findings.error(
+            Check::AgentNotServed,
+            format!("--allowed-namespaces of the principal does not match {name}: agent {name} gets no Applications, and those that its cluster has are kept but not updated"),
+            format!("add {name} to --allowed-namespaces (ARGOCD_PRINCIPAL_ALLOWED_NAMESPACES)"),
+        );
+    }
+    if facts.config_maps.is_some() && !shown.iter().any(|pattern| pattern.matches(name)) {
+        findings.warn(
+            Check::ArgocdNamespaces,
+            format!("Argo CD's server does not show Applications in namespace {name}: application.namespaces in {PARAMS} does not match it"),
+            format!("set application.namespaces there to a list with {name} or *, and restart Argo CD's server"),
+        );
+    }
+}
+
+/// Reports an agent that gets none of the AppProjects, and says whether their `destinations` or their `sourceNamespaces`
+/// leave it out.
+fn check_agent_projects(
+    findings: &mut Findings<'_>,
+    mapping: &Mapping,
+    projects: &[Object],
+    agent: &AgentName,
+) {
+    let holds = |project, rule| mapping.holds(rule, Kind::AppProject, project, agent, None);
+    let rules = mapping.rules(Kind::AppProject);
+    let gets_one = projects.iter().any(|project| rules.iter().all(|rule| holds(project, *rule)));
+    if gets_one || projects.is_empty() {
+        return;
+    }
+
+    let name = agent.as_str();
+    let with_destination: Vec<&str> = projects
+        .iter()
+        .filter(|project| holds(project, Rule::Destination) && holds(project, Rule::NotDenied))
+        .map(|project| project.name())
+        .collect();
+    if with_destination.is_empty() {
+        findings.warn(
+            Check::ProjectDestinations,
+            format!("no AppProject has agent {name} as a destination: the agent gets no AppProject, and its Applications cannot use one"),
+            format!("add a destination with name {name} (or a pattern) to the AppProject that the agent needs"),
+        );
+    } else {
+        findings.error(
+            Check::SourceNamespaces,
+            format!("agent {name} is a destination of {}, but sourceNamespaces there does not match {name}: it gets no AppProject", with_destination.join(", ")),
+            format!("add {name} (or a pattern) to spec.sourceNamespaces"),
+        );
+    }
+}
+
+/// Reports Applications in the principal's own namespace, which no agent gets if agents are mapped by namespace.
+fn check_own_namespace(findings: &mut Findings<'_>, control: &ControlPlane) {
+    let ControlPlane { facts, options } = control;
     let applications = facts.applications.iter().flatten();
     let lost = applications.filter(|application| application.namespace() == facts.namespace).count();
     // An agent with the name of this namespace gets these Applications.
-    let is_an_agents = control.agents().iter().any(|agent| agent.as_str() == facts.namespace);
-    if lost > 0 && !options.by_destination && !is_an_agents && facts.secrets.is_some() {
+    let belongs_to_agent = control.agents().iter().any(|agent| agent.as_str() == facts.namespace);
+    if lost > 0 && !options.by_destination && !belongs_to_agent && facts.secrets.is_some() {
         findings.warn(
             Check::ApplicationsOfNobody,
             format!("{lost} Applications are in the principal's own namespace {}, which belongs to no registered agent", facts.namespace),
@@ -290,11 +343,12 @@ fn agents(findings: &mut Findings<'_>, control: &ControlPlane) {
 }
 
 /// Finds Applications whose destination is an agent, but whose namespace the principal does not serve.
-fn applications_left_out(findings: &mut Findings<'_>, control: &ControlPlane) {
+fn check_served_namespaces(findings: &mut Findings<'_>, control: &ControlPlane) {
     if !control.options.by_destination {
         return;
     }
-    let (mapping, agents) = (control.mapping(), control.agents());
+    let mapping = control.mapping();
+    let agents = control.agents();
     let mut left_out: BTreeMap<&str, usize> = BTreeMap::new();
     for application in control.facts.applications.iter().flatten() {
         // Copies from autonomous agents are never sent to an agent.
@@ -318,26 +372,48 @@ fn applications_left_out(findings: &mut Findings<'_>, control: &ControlPlane) {
     }
 }
 
-/// Finds Applications whose destination is no agent's cluster, or another one than where they are deployed.
-fn destinations(findings: &mut Findings<'_>, control: &ControlPlane) {
-    let (facts, mapping, agents) = (&control.facts, control.mapping(), control.agents());
-    if facts.secrets.is_none() {
-        return;
+/// The Applications that share one problem: their number, and the first of them as an example for the message.
+#[derive(Default)]
+struct Affected {
+    count: usize,
+    example: String,
+}
+
+impl Affected {
+    fn add(&mut self, application: &Object) {
+        if self.count == 0 {
+            self.example = format!("{}/{}", application.namespace(), application.name());
+        }
+        self.count += 1;
     }
-    // By reason, with an example.
-    let (mut nowhere, mut shown_elsewhere) = (BTreeMap::new(), BTreeMap::new());
-    let mut shared = 0;
-    for application in facts.applications.iter().flatten().filter(|it| it.source_uid().is_none()) {
-        let example = format!("{}/{}", application.namespace(), application.name());
+}
+
+/// The problems that the destinations of the control plane's Applications have.
+#[derive(Default)]
+struct DestinationProblems {
+    /// The Applications that are sent to no agent, by the reason for that.
+    unrouted: BTreeMap<String, Affected>,
+    /// The Applications whose destination is not the cluster of the agent that gets them, by that agent.
+    shown_elsewhere: BTreeMap<AgentName, Affected>,
+    /// The number of agents' Applications that are in the principal's own namespace.
+    in_own_namespace: usize,
+}
+
+/// Routes each original Application as the principal would, and collects those with a problem.
+fn destination_problems(control: &ControlPlane, mapping: &Mapping) -> DestinationProblems {
+    let agents = control.agents();
+    let mut problems = DestinationProblems::default();
+    let applications = control.facts.applications.iter().flatten();
+    for application in applications.filter(|application| application.source_uid().is_none()) {
         let agent = match mapping.destination(application) {
             Destination::Agent(agent) if agents.contains(&agent) => agent,
             Destination::Agent(agent) if control.options.by_destination => {
                 let why = format!("there are no clusters with this name: {agent}");
-                nowhere.entry(why).or_insert((0, example)).0 += 1;
+                problems.unrouted.entry(why).or_default().add(application);
                 continue;
             }
             Destination::Nowhere(why) => {
-                nowhere.entry(why).or_insert((0, example)).0 += 1;
+                problems.unrouted.entry(why).or_default().add(application);
                 continue;
             }
             Destination::Agent(_) | Destination::Other | Destination::Unread => continue,
@@ -345,19 +421,36 @@ fn destinations(findings: &mut Findings<'_>, control: &ControlPlane) {
         if !mapping.holds(Rule::Served, Kind::Application, application, &agent, None) {
             continue;
         }
-        shared += usize::from(application.namespace() == facts.namespace);
+        if application.namespace() == control.facts.namespace {
+            problems.in_own_namespace += 1;
+        }
         if mapping.is_shown_elsewhere(application, &agent) {
-            shown_elsewhere.entry(agent).or_insert((0, example)).0 += 1;
+            problems.shown_elsewhere.entry(agent).or_default().add(application);
         }
     }
-    for (why, (count, example)) in nowhere {
+    problems
+}
+
+/// Reports Applications whose destination is no agent's cluster, or another cluster than the one that deploys them, and
+/// those that the control plane's own application controller handles, too.
+fn check_destinations(findings: &mut Findings<'_>, control: &ControlPlane) {
+    let facts = &control.facts;
+    // Without the cluster Secrets, no destination can be resolved.
+    if facts.secrets.is_none() {
+        return;
+    }
+    let mapping = control.mapping();
+    let DestinationProblems { unrouted, shown_elsewhere, in_own_namespace } =
+        destination_problems(control, &mapping);
+
+    for (why, Affected { count, example }) in unrouted {
         findings.error(
             Check::DestinationInvalid,
             format!("{count} Applications are sent to no agent, for example {example}: {why}"),
             "write the name or the server URL of the cluster Secret of their agent into spec.destination",
         );
     }
-    for (agent, (count, example)) in shown_elsewhere {
+    for (agent, Affected { count, example }) in shown_elsewhere {
         findings.warn(
             Check::DestinationIgnored,
             format!(
@@ -368,11 +461,13 @@ fn destinations(findings: &mut Findings<'_>, control: &ControlPlane) {
         );
     }
     let controller = facts.components.as_ref().and_then(|all| all.get("application-controller"));
-    if let Some(controller) = controller.filter(|_| shared > 0) {
+    if in_own_namespace > 0
+        && let Some(controller) = controller
+    {
         findings.warn(
             Check::ApplicationsOfTwo,
             format!(
-                "{shared} Applications of agents are in namespace {}, where Argo CD's application controller ({controller}) of the \
+                "{in_own_namespace} Applications of agents are in namespace {}, where Argo CD's application controller ({controller}) of the \
                  control plane also handles them, and takes syncs from the agents",
                 facts.namespace
             ),
@@ -382,21 +477,20 @@ fn destinations(findings: &mut Findings<'_>, control: &ControlPlane) {
 }
 
 /// Finds repository Secrets that no agent gets, because they name no AppProject.
-fn repositories(findings: &mut Findings<'_>) {
+fn check_repositories(findings: &mut Findings<'_>, control: &ControlPlane) {
+    // Such Secrets are no problem if the principal syncs them anyway, or if its own repo-server renders for all agents.
+    let agents = control.agents();
+    let mapping = control.mapping();
+    let renders_for_all = !agents.is_empty() && agents.iter().all(|agent| mapping.renders_for(agent));
+    if control.options.syncs_unscoped_repositories || renders_for_all {
+        return;
+    }
+
     let facts = findings.facts;
     for (name, secret) in facts.secrets.iter().flatten() {
-        let has = |key: &str, values: &[&str]| {
-            secret
-                .metadata
-                .labels
-                .as_ref()
-                .and_then(|all| all.get(key))
-                .is_some_and(|it| values.contains(&it.as_str()))
-        };
-        if has(label::SECRET_TYPE, &["repository", "repo-creds"])
-            && !has(label::IGNORE_SYNC, &["true"])
-            && facts.secret_entry(name, &["project"]).is_none()
-        {
+        let ignore_sync = secret.metadata.labels.as_ref().and_then(|labels| labels.get(label::IGNORE_SYNC));
+        let is_ignored = ignore_sync.is_some_and(|value| value == "true");
+        if is_repository(secret) && !is_ignored && facts.secret_entry(name, &["project"]).is_none() {
             let namespace = &facts.namespace;
             findings.warn(
                 Check::RepositoryProject,
@@ -411,15 +505,17 @@ fn repositories(findings: &mut Findings<'_>) {
 }
 
 /// Reports branches to which the source hydrators of several clusters write.
-fn shared_branches(findings: &mut Findings<'_>, control: &ControlPlane) {
-    let (mapping, mut writers) = (control.mapping(), BTreeMap::<_, BTreeSet<String>>::new());
+fn check_hydrated_branches(findings: &mut Findings<'_>, control: &ControlPlane) {
+    let mapping = control.mapping();
+    let mut writers: BTreeMap<HydratedBranch, BTreeSet<String>> = BTreeMap::new();
     for application in control.facts.applications.iter().flatten() {
         let agent = match (application.source_uid(), mapping.destination(application)) {
+            // The copy of an autonomous agent's Application is in that agent's namespace.
             (Some(_), _) => application.namespace().to_owned(),
             (None, Destination::Agent(agent)) => agent.to_string(),
             (None, Destination::Other | Destination::Nowhere(_) | Destination::Unread) => continue,
         };
-        if let Some(branch) = tiphys_core::model::argocd::HydratedBranch::of(application) {
+        if let Some(branch) = HydratedBranch::of(application) {
             writers.entry(branch).or_default().insert(agent);
         }
     }
@@ -437,7 +533,7 @@ fn shared_branches(findings: &mut Findings<'_>, control: &ControlPlane) {
 }
 
 /// Reports held deletions, once for each reason.
-fn held_deletions(findings: &mut Findings<'_>) {
+fn check_held_deletions(findings: &mut Findings<'_>) {
     let facts = findings.facts;
     let Some(listing) = facts.config_entry(CONFIG_MAP, LISTING) else { return };
     let listing = match Listing::parse(listing) {

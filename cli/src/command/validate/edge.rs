@@ -1,50 +1,77 @@
-//! Checks of an agent's cluster, and of settings that must match on both sides. Pure.
+//! Checks an agent's cluster, and the settings that must match on both sides, without I/O.
 
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 use tiphys_agent::options::Settings;
-use tiphys_core::model::argocd::{SETTINGS, annotation};
+use tiphys_core::model::argocd::annotation;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Kind, Mode};
 use tiphys_core::security::pki::{Certificate, Usage};
 use tiphys_principal::routing::Rule;
 
+use super::argocd_settings::{Renderer, check_control_plane_settings};
 use super::check::Check;
-use super::control::surroundings;
+use super::control::check_installation;
 use super::finding::{Finding, Findings};
-use super::material::{Maker, authority, blocked, pair, trusted};
+use super::material::{SecretRemedies, Trust, check_ca, check_key_pair, check_not_blocked, check_trusted};
 use super::options::agent_secrets;
 use super::snapshot::{ControlPlane, Edge};
 use super::without_git;
 use crate::output::counted;
 
-const CERTIFICATE: Maker = Maker { make: "pki issue agent NAME", remake: "`pki issue agent NAME --upsert`" };
-const CA: Maker =
-    Maker { make: "pki propagate", remake: "`pki propagate --force`, after the control plane's CA is valid" };
+const CERTIFICATE: SecretRemedies =
+    SecretRemedies { make: "pki issue agent NAME", remake: "`pki issue agent NAME --upsert`" };
+const CA: SecretRemedies = SecretRemedies {
+    make: "pki propagate",
+    remake: "`pki propagate --force`, after the control plane's CA is valid",
+};
 
-/// Settings by which a cluster's Argo CD compares and deploys; those that end with a dot are groups.
-const OF_CLUSTER: [&str; 8] = [
-    "application.instanceLabelKey",
-    "application.resourceTrackingMethod",
-    "application.sync.",
-    "helm.",
-    "installationID",
-    "kustomize.",
-    "resource.",
-    "timeout.",
-];
-
+/// Runs all checks of an agent's cluster, and returns their findings. Checks are skipped if they need a namespace, options
+/// or a certificate that an earlier check has reported as missing.
 pub(super) fn check(edge: &Edge, control: &ControlPlane, now: Timestamp) -> Vec<Finding> {
     let facts = &edge.facts;
-    let namespace = &facts.namespace;
     let mut findings = Findings { side: "agent", facts, now, all: Vec::new() };
-    surroundings(&mut findings, "agent");
-    if facts.lacks_namespace(namespace) {
+    check_installation(&mut findings, "agent");
+    if facts.lacks_namespace(&facts.namespace) {
         return findings.all;
     }
-    // `None` if workloads could not be read.
-    let components = facts.components.as_ref();
+    check_components(&mut findings);
+
+    let Some(options) = &edge.options else { return findings.all };
+    if let Some(problem) = &edge.unreachable {
+        findings.error(Check::PrincipalUnreachable, &problem.message, &problem.remedy);
+    }
+    let certificate = check_secrets(&mut findings, options, control);
+    // Mapping and settings do not matter for an autonomous agent, because its cluster owns the Applications.
+    if options.mode == Mode::Managed {
+        check_mapping(&mut findings, options, control);
+        let renderer = if options.repo_server.is_some() { Renderer::ControlPlane } else { Renderer::Cluster };
+        check_control_plane_settings(&mut findings, &control.facts, renderer);
+    }
+
+    let Some(name) = certificate.and_then(|certificate| certificate.common_name) else { return findings.all };
+    match AgentName::new(&name) {
+        Ok(name) => {
+            check_registration(&mut findings, &name, control);
+            check_owner_of_copies(&mut findings, &name, options.mode);
+            check_mode(&mut findings, &name, options.mode, control);
+            without_git::check(&mut findings, &name, options, control);
+        }
+        Err(error) => findings.error(
+            Check::AgentName,
+            format!("the agent's certificate is for {name:?}: {error}"),
+            "issue one for a valid namespace name: `pki issue agent NAME --upsert`",
+        ),
+    }
+    findings.all
+}
+
+/// Checks that the agent's cluster runs Argo CD's application controller, and not its server.
+fn check_components(findings: &mut Findings<'_>) {
+    let namespace = &findings.facts.namespace;
+    // The components are unknown if the workloads could not be read.
+    let components = findings.facts.components.as_ref();
     if components.is_some_and(|all| !all.contains_key("application-controller")) {
         findings.error(
             Check::ComponentMissing,
@@ -60,73 +87,39 @@ pub(super) fn check(edge: &Edge, control: &ControlPlane, now: Timestamp) -> Vec<
         );
         findings.warn(Check::ComponentSuperfluous, what, "use Argo CD's server at the control plane");
     }
-    let Some(options) = &edge.options else { return findings.all };
-    if let Some(problem) = &edge.unreachable {
-        findings.error(Check::PrincipalUnreachable, &problem.message, &problem.remedy);
-    }
-    let certificate = secrets(&mut findings, options, control);
-    // The mapping of an autonomous agent has no effect: its cluster owns the Applications.
-    let mappings = [options.sync.destination_based_mapping, control.options.by_destination];
-    let [here, there] = mappings.map(|is_on| if is_on { "on" } else { "off" });
-    if options.mode == Mode::Managed && here != there {
+}
+
+/// Checks that agent and principal agree on `--destination-based-mapping`.
+fn check_mapping(findings: &mut Findings<'_>, options: &Settings, control: &ControlPlane) {
+    let word = |is_on: bool| if is_on { "on" } else { "off" };
+    let here = word(options.sync.destination_based_mapping);
+    let there = word(control.options.by_destination);
+    if here != there {
         let what = format!(
             "--destination-based-mapping is {here} at the agent and {there} at the principal, which rejects the agent"
         );
         findings.error(Check::MappingMismatch, what, "set it on both sides or on neither");
     }
-    if options.mode == Mode::Managed {
-        settings(&mut findings, control, options.repo_server.is_some());
-    }
-    let name = certificate.and_then(|certificate| certificate.common_name);
-    let Some(name) = name else { return findings.all };
-    match AgentName::new(&name) {
-        Ok(name) => {
-            known(&mut findings, &name, options, control);
-            without_git::check(&mut findings, &name, options, control);
-        }
-        Err(error) => findings.error(
-            Check::AgentName,
-            format!("the agent's certificate is for {name:?}: {error}"),
-            "issue one for a valid namespace name: `pki issue agent NAME --upsert`",
-        ),
-    }
-    findings.all
-}
-
-/// Finds settings of the control plane that have no effect, because the cluster lacks them.
-fn settings(findings: &mut Findings<'_>, control: &ControlPlane, is_rendered: bool) {
-    let Some(maps) = &findings.facts.config_maps else { return };
-    let own = maps.get(SETTINGS).and_then(|map| map.data.as_ref());
-    let is_of_cluster =
-        |name: &str| OF_CLUSTER.iter().any(|it| name == *it || it.ends_with('.') && name.starts_with(it));
-    let settings = control.facts.config_map(SETTINGS).into_iter().flatten();
-    let differing: Vec<&str> = settings
-        .filter(|(name, _)| !(is_rendered && (name.starts_with("helm.") || name.starts_with("kustomize."))))
-        .filter(|(name, value)| is_of_cluster(name) && own.and_then(|own| own.get(*name)) != Some(*value))
-        .map(|(name, _)| name.as_str())
-        .collect();
-    if !differing.is_empty() {
-        let what =
-            format!("{SETTINGS} of the cluster differs from the control plane's in {}", differing.join(", "));
-        findings.warn(
-            Check::SettingsDiffer,
-            what,
-            "set them on the cluster, too: its Argo CD reads only its own",
-        );
-    }
 }
 
 /// Checks the agent's Secrets, and that each side accepts the other's certificate. Returns the agent's certificate.
-fn secrets(findings: &mut Findings<'_>, options: &Settings, control: &ControlPlane) -> Option<Certificate> {
+fn check_secrets(
+    findings: &mut Findings<'_>,
+    options: &Settings,
+    control: &ControlPlane,
+) -> Option<Certificate> {
     let facts = findings.facts;
-    let (own, own_ca) = agent_secrets(&options.transport);
-    let own_ca = own_ca.and_then(|name| authority(findings, name, CA));
-    let certificate = own.and_then(|name| pair(findings, name, "agent", CERTIFICATE));
+    let secrets = agent_secrets(&options.transport);
+    let agent_ca = secrets.ca.and_then(|name| check_ca(findings, name, CA));
+    let certificate =
+        secrets.certificate.and_then(|name| check_key_pair(findings, name, "agent", CERTIFICATE));
+
+    // The agent must accept the principal's certificate.
     let server = control.options.tls.as_ref().and_then(|name| control.facts.secret_entry(name, &["tls.crt"]));
-    if let (Some(own_ca), Some(server)) = (&own_ca, server) {
-        let said = ("the principal's certificate", "the CA that the agent has");
+    if let (Some(ca), Some(server)) = (&agent_ca, server) {
+        let trust = Trust { ca, ca_name: "the CA that the agent has", usage: Usage::Server };
         let remake = "`pki issue principal --dns HOST --upsert`";
-        trusted(findings, server, own_ca, Usage::Server, said, remake);
+        check_trusted(findings, server, "the principal's certificate", trust, remake);
         let host = &options.server.host;
         if Certificate::from_pem(server).is_ok_and(|server| !server.matches_host(host)) {
             let flag = if host.parse::<std::net::IpAddr>().is_ok() { "--ip" } else { "--dns" };
@@ -137,22 +130,22 @@ fn secrets(findings: &mut Findings<'_>, options: &Settings, control: &ControlPla
             );
         }
     }
-    let chain = own.and_then(|name| facts.secret_entry(name, &["tls.crt"]));
+
+    // The principal must accept the agent's certificate.
+    let chain = secrets.certificate.and_then(|name| facts.secret_entry(name, &["tls.crt"]));
     let ca = control.options.ca.as_ref().and_then(|name| control.facts.authorities(name));
-    if let (Some(chain), Some(ca)) = (chain, ca) {
-        let said = ("the agent's certificate", "the CA of the control plane");
-        trusted(findings, chain, &ca, Usage::Client, said, CERTIFICATE.remake);
+    if let (Some(chain), Some(ca)) = (chain, &ca) {
+        let trust = Trust { ca, ca_name: "the CA of the control plane", usage: Usage::Client };
+        check_trusted(findings, chain, "the agent's certificate", trust, CERTIFICATE.remake);
     }
     if let Some(certificate) = &certificate {
-        blocked(findings, &control.facts, certificate, "the agent's certificate");
+        check_not_blocked(findings, &control.facts, certificate, "the agent's certificate");
     }
     certificate
 }
 
-/// Checks what the control plane must have for this agent, and that it expects the agent's mode.
-fn known(findings: &mut Findings<'_>, name: &AgentName, options: &Settings, control: &ControlPlane) {
-    let facts = findings.facts;
-    let on_cluster = || facts.applications.iter().flatten();
+/// Checks that the control plane has a cluster Secret for the agent `name`, and a namespace if it needs one.
+fn check_registration(findings: &mut Findings<'_>, name: &AgentName, control: &ControlPlane) {
     if control.facts.secrets.is_some() && !control.agents().contains(name) {
         let what = format!("Argo CD at the control plane has no cluster Secret for agent {name}");
         findings.warn(Check::AgentUnknown, what, format!("`agent create {name}`; if Argo CD manages the cluster directly, label its Secret instead: see the manual's page Move existing clusters"));
@@ -167,8 +160,16 @@ fn known(findings: &mut Findings<'_>, name: &AgentName, options: &Settings, cont
             format!("kubectl create namespace {name} at the control plane, or issue a certificate for another name"),
         );
     }
-    let copies_of: BTreeSet<&str> = on_cluster().filter_map(|it| it.annotation(annotation::AGENT)).collect();
-    if let (Mode::Managed, Some(other)) = (options.mode, copies_of.first())
+}
+
+/// Reports a managed agent whose cluster has copies that were all made for other agents, as after a wrong certificate was
+/// installed.
+fn check_owner_of_copies(findings: &mut Findings<'_>, name: &AgentName, mode: Mode) {
+    let applications = findings.facts.applications.iter().flatten();
+    let copies_of: BTreeSet<&str> =
+        applications.filter_map(|copy| copy.annotation(annotation::AGENT)).collect();
+    if mode == Mode::Managed
+        && let Some(other) = copies_of.first()
         && !copies_of.contains(name.as_str())
     {
         findings.error(
@@ -177,20 +178,27 @@ fn known(findings: &mut Findings<'_>, name: &AgentName, options: &Settings, cont
             format!("issue the certificate of {other}: `pki issue agent {other} --upsert`"),
         );
     }
+}
+
+/// Checks that the agent's `mode` fits the existing Applications: the control plane must have no originals for an
+/// autonomous agent, and no copies from a managed one.
+fn check_mode(findings: &mut Findings<'_>, name: &AgentName, mode: Mode, control: &ControlPlane) {
     let mapping = control.mapping();
-    let applications = || control.facts.applications.iter().flatten();
-    let originals: BTreeSet<_> = applications()
-        .filter(|it| {
-            it.source_uid().is_none() && mapping.holds(Rule::NamesAgent, Kind::Application, it, name, None)
-        })
-        .filter_map(|it| it.metadata.uid.as_deref())
-        .collect();
-    let shown = applications().any(|it| it.source_uid().is_some() && it.namespace() == name.as_str());
-    let copies = on_cluster()
-        .filter_map(|it| it.source_uid())
-        .filter(|uid| originals.contains(uid.0.as_str()))
-        .count();
-    match options.mode {
+    // The UIDs of the control plane's own Applications for this agent.
+    let mut originals = BTreeSet::new();
+    let mut has_copies_from_agent = false;
+    for application in control.facts.applications.iter().flatten() {
+        if application.source_uid().is_some() {
+            has_copies_from_agent |= application.namespace() == name.as_str();
+        } else if mapping.holds(Rule::NamesAgent, Kind::Application, application, name, None) {
+            originals.extend(application.metadata.uid.as_deref());
+        }
+    }
+    let on_cluster = findings.facts.applications.iter().flatten();
+    let source_uids = on_cluster.filter_map(|application| application.source_uid());
+    let copies = source_uids.filter(|uid| originals.contains(uid.0.as_str())).count();
+
+    match mode {
         Mode::Autonomous if copies > 0 => findings.error(
             Check::ModeMismatch,
             format!("the agent is autonomous, but the control plane owns {} of its cluster: the principal rejects the agent", counted(copies, "Application")),
@@ -201,11 +209,11 @@ fn known(findings: &mut Findings<'_>, name: &AgentName, options: &Settings, cont
             format!("the agent is autonomous, but its cluster does not get {} for {name} from the control plane", counted(originals.len(), "Application")),
             "create them on the cluster, or start the agent with --agent-mode managed",
         ),
-        Mode::Managed if shown => findings.error(
+        Mode::Managed if has_copies_from_agent => findings.error(
             Check::ModeMismatch,
             format!("the agent is managed, but namespace {name} of the control plane holds copies of an autonomous agent's Applications: the principal rejects the agent"),
             "start the agent with --agent-mode autonomous, or delete the copies",
         ),
-        _ => {}
+        Mode::Autonomous | Mode::Managed => {}
     }
 }

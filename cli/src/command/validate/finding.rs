@@ -1,4 +1,4 @@
-//! Findings of the checks.
+//! The problems that the checks of `validate` find, each with its remedy.
 
 use jiff::Timestamp;
 use serde::Serialize;
@@ -20,17 +20,17 @@ pub(super) enum Severity {
 pub(super) struct Finding {
     pub(super) check: Check,
     pub(super) severity: Severity,
-    /// `control plane` or `agent`.
+    /// The side that has the problem: `control plane` or `agent`.
     pub(super) side: &'static str,
     /// The problem, including the name of the object.
     pub(super) what: String,
     pub(super) remedy: String,
 }
 
-/// Collects findings about one side.
+/// Collects the findings about one side, which is the control plane or an agent's cluster.
 pub(super) struct Findings<'a> {
     pub(super) side: &'static str,
-    /// State of this side's cluster.
+    /// The state of the cluster that is being checked.
     pub(super) facts: &'a Facts,
     pub(super) now: Timestamp,
     pub(super) all: Vec<Finding>,

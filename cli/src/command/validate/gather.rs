@@ -7,7 +7,6 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::{Namespace, Pod, PodSpec, ServiceAccount};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::ListParams;
 use kube::core::{ApiResource, NamespaceResourceScope, Request};
 use kube::{Api, Resource, ResourceExt};
@@ -34,10 +33,11 @@ use crate::failure::{Failure, error_chain};
 use crate::operator::Site;
 use crate::operator::installation::{Installation, OwnOptions, Part, container_of};
 
-/// Timeout of the test connection to the principal.
+/// How long the test connection to the principal may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Remedy for objects that could not be read.
-const ALLOWED: &str = "run this command with permission to list them";
+/// The remedy for objects that the user may not list.
+const NEEDS_PERMISSION: &str = "run this command with permission to list them";
+/// The remedy for an object that cannot be parsed.
 const UNREADABLE: &str = "agents do not get this object either: correct or delete it";
 
 /// Reads a control plane. Objects that the user may not read are recorded in `Facts::unseen` and skipped.
@@ -49,6 +49,7 @@ pub(super) async fn control_plane(site: &Site, own: &OwnOptions) -> Result<Contr
     let validate = principal_options::Options::validate;
     let (installation, settings) = installation(site, Part::Principal, own, validate, &mut facts).await;
     let options = settings.as_ref().map_or_else(options::unknown, options::principal);
+
     let mut control = ControlPlane { facts, options };
     let mut needs = permissions::of_principal(&site.namespace, control.agents().into_iter());
     needs.extend(permissions::of_onboarding(&site.namespace, &control.options, control.signs()));
@@ -59,7 +60,8 @@ pub(super) async fn control_plane(site: &Site, own: &OwnOptions) -> Result<Contr
     Ok(control)
 }
 
-/// Reads an agent's cluster in the same way. With `dial`, it also makes a test connection to the principal.
+/// Reads an agent's cluster, and skips the objects that the user may not read. With `dial`, it also makes a test
+/// connection to the principal, for which these options override the agent's own for the message bus.
 ///
 /// # Errors
 /// The API server cannot be reached, or rejects the user's credentials.
@@ -67,36 +69,37 @@ pub(super) async fn edge(site: &Site, own: &OwnOptions, dial: Option<&BusOptions
     let mut facts = facts(site).await?;
     let validate = agent_options::Options::validate;
     let (installation, options) = installation(site, Part::Agent, own, validate, &mut facts).await;
+    let Some(options) = options else { return Ok(Edge { facts, options: None, unreachable: None }) };
+
+    let mut needs = permissions::of_agent(&site.namespace, options.mode);
+    if options.catalog {
+        needs.extend(permissions::of_catalog(Part::Agent));
+    }
+    permissions::check(site, &installation, needs, &mut facts).await;
+
+    if let Some(namespace) = options.runner.as_ref().and_then(RunnerAddress::namespace)
+        && namespace != site.namespace
+    {
+        add_stuck_pods(site, &namespace, &mut facts).await?;
+    }
+
     let mut unreachable = None;
-    if let Some(options) = &options {
-        let mut needs = permissions::of_agent(&site.namespace, options.mode);
-        if options.catalog {
-            needs.extend(permissions::of_catalog(Part::Agent));
-        }
-        permissions::check(site, &installation, needs, &mut facts).await;
-        if let Some(namespace) = options.runner.as_ref().and_then(RunnerAddress::namespace)
-            && namespace != site.namespace
-        {
-            add_stuck_pods(site, &namespace, &mut facts).await?;
-        }
-        if let Some(given) = dial {
-            let bus = given
-                .override_of(options.bus.as_ref())
-                .map_err(|problem| Failure::Options(problem.into()))?;
-            match bus.as_ref().map_or(Ok(()), Bus::check_files) {
-                Ok(()) => unreachable = reach(&facts, options, bus).await,
-                Err(problem) => facts.unseen.push(Problem::new(
-                    format!("cannot test the connection through NATS: {}", problem.message),
-                    "give files of this machine with --bus-ca and --bus-credentials, or give --no-dial",
-                )),
-            }
+    if let Some(given) = dial {
+        let bus =
+            given.override_of(options.bus.as_ref()).map_err(|problem| Failure::Options(problem.into()))?;
+        match bus.as_ref().map_or(Ok(()), Bus::check_files) {
+            Ok(()) => unreachable = test_connection(&facts, &options, bus).await,
+            Err(problem) => facts.unseen.push(Problem::new(
+                format!("cannot test the connection through NATS: {}", problem.message),
+                "give files of this machine with --bus-ca and --bus-credentials, or give --no-dial",
+            )),
         }
     }
-    Ok(Edge { facts, options, unreachable })
+    Ok(Edge { facts, options: Some(options), unreachable })
 }
 
-/// Finds the process's workload, or uses the options given after `--`. Returns the options, too, if they are valid.
-/// Records problems and missing parts in `facts`.
+/// Finds the workload of the principal or agent, unless the user has given its options after `--`. Returns the
+/// installation, and its settings if `validate` accepts its options. Problems are recorded in `facts`.
 async fn installation<T: clap::Args, S>(
     site: &Site,
     part: Part,
@@ -119,7 +122,7 @@ async fn installation<T: clap::Args, S>(
                 facts.is_deployed = None;
                 facts.unseen.push(Problem::new(
                     format!("cannot read the options of the {}: {}", part.name(), failure.what()),
-                    format!("{ALLOWED}, or give its options after --"),
+                    format!("{NEEDS_PERMISSION}, or give its options after --"),
                 ));
             }
         }
@@ -127,10 +130,12 @@ async fn installation<T: clap::Args, S>(
     let settings = match installation.load(part, site, validate) {
         Ok(loaded) => Some(loaded.value),
         Err(problems) => {
-            // A pod's files are not on this machine.
+            // A file that cannot be read is no problem of the installation: a pod's files are not on this machine.
             let is_about_files = |problem: &Problem| problem.message.contains(" cannot be read: ");
             if facts.is_deployed == Some(true) {
-                facts.option_problems.extend(problems.0.into_iter().filter(|it| !is_about_files(it)));
+                facts
+                    .option_problems
+                    .extend(problems.0.into_iter().filter(|problem| !is_about_files(problem)));
             }
             None
         }
@@ -138,16 +143,19 @@ async fn installation<T: clap::Args, S>(
     (installation, settings)
 }
 
-/// The name of a workload's service account, if it does not exist.
+/// Returns the name of the workload's ServiceAccount if that does not exist, and `None` if it exists or is not known.
 async fn missing_account(site: &Site, found: &Installation, unseen: &mut Vec<Problem>) -> Option<String> {
     // Kubernetes creates this one in each namespace.
     let account = found.service_account.as_ref().filter(|account| *account != "default")?;
     let accounts = site.api::<ServiceAccount>();
     let listed = list_fields::<_, Identity>(&accounts, ListParams::default(), Request::list_metadata).await;
     match listed {
-        Ok((all, _)) => all.iter().all(|it| it.metadata.name != *account).then(|| account.clone()),
-        // API servers without service accounts do not need one.
-        Err(kube::Error::Api(status)) if status.code == 404 => None,
+        Ok((all, _)) => {
+            let exists = all.iter().any(|listed| listed.metadata.name == *account);
+            if exists { None } else { Some(account.clone()) }
+        }
+        // An API server that does not know the kind needs no ServiceAccount.
+        Err(kube::Error::Api(status)) if status.is_not_found() => None,
         Err(error) => {
             unseen.push(not_checked("the service accounts", &error));
             None
@@ -155,18 +163,20 @@ async fn missing_account(site: &Site, found: &Installation, unseen: &mut Vec<Pro
     }
 }
 
+/// Reads the objects that the checks of both sides need, from the site's namespace and its cluster.
 async fn facts(site: &Site) -> Result<Facts, Failure> {
-    let (client, namespace) = (&site.client, &site.namespace);
+    let Site { client, namespace, .. } = site;
     let mut unseen = Vec::new();
     let namespaces = Api::<Namespace>::all(client.clone());
-    let namespaces = seen("the namespaces", &namespaces, false, &mut unseen).await?;
-    let secrets = in_namespace(site, "Secrets", &mut unseen).await?;
-    let config_maps = in_namespace(site, "ConfigMaps", &mut unseen).await?.map(by_name);
+    let namespaces = list_built_in("the namespaces", &namespaces, &mut unseen).await?;
+    let secrets = list_in_namespace(site, "Secrets", &mut unseen).await?;
+    let config_maps = list_in_namespace(site, "ConfigMaps", &mut unseen).await?.map(by_name);
     let applications = kinds::api(client, Kind::Application, None);
-    let applications = seen("the Applications of all namespaces", &applications, true, &mut unseen).await?;
+    let applications = list_custom("the Applications of all namespaces", &applications, &mut unseen).await?;
     let projects = kinds::api(client, Kind::AppProject, Some(namespace));
     let what = format!("the AppProjects of namespace {namespace}");
-    let projects = seen(&what, &projects, true, &mut unseen).await?;
+    let projects = list_custom(&what, &projects, &mut unseen).await?;
+
     let settings = config_maps.as_ref().and_then(|maps| maps.get(SETTINGS));
     let mut facts = Facts {
         namespace: namespace.clone(),
@@ -184,10 +194,11 @@ async fn facts(site: &Site) -> Result<Facts, Failure> {
     Ok(facts)
 }
 
-/// Records the pods of Tiphys and Argo CD in a namespace that should run and do not, or do not even exist.
+/// Records the pods of Tiphys and Argo CD in a namespace that should run and do not, and the Deployments whose pods the
+/// API server refuses to create.
 async fn add_stuck_pods(site: &Site, namespace: &str, facts: &mut Facts) -> Result<(), Failure> {
     let api = Api::<Pod>::namespaced(site.client.clone(), namespace);
-    let pods = seen(&format!("the pods of namespace {namespace}"), &api, false, &mut facts.unseen).await?;
+    let pods = list_built_in(&format!("the pods of namespace {namespace}"), &api, &mut facts.unseen).await?;
     let staying = pods.iter().flatten().filter(|pod| {
         let is_job = pod.owner_references().iter().any(|owner| owner.kind == "Job");
         is_ours(pod.labels(), pod.spec.as_ref()) && pod.metadata.deletion_timestamp.is_none() && !is_job
@@ -198,7 +209,7 @@ async fn add_stuck_pods(site: &Site, namespace: &str, facts: &mut Facts) -> Resu
 
     let api = Api::<Deployment>::namespaced(site.client.clone(), namespace);
     let what = format!("the Deployments of namespace {namespace}");
-    let deployments = seen(&what, &api, false, &mut facts.unseen).await?;
+    let deployments = list_built_in(&what, &api, &mut facts.unseen).await?;
     let ours = deployments.iter().flatten().filter(|deployment| {
         is_ours(deployment.labels(), deployment.spec.as_ref().and_then(|spec| spec.template.spec.as_ref()))
     });
@@ -206,11 +217,13 @@ async fn add_stuck_pods(site: &Site, namespace: &str, facts: &mut Facts) -> Resu
     Ok(())
 }
 
+/// Returns true if a pod or a Deployment belongs to Tiphys or Argo CD, judging by its labels and its containers.
 fn is_ours(labels: &BTreeMap<String, String>, spec: Option<&PodSpec>) -> bool {
     let label = |key: &str| labels.get(&format!("app.kubernetes.io/{key}")).map_or("", String::as_str);
     let runs = |part| spec.is_some_and(|spec| container_of(spec, part).is_some());
-    let is_named =
-        ["name", "part-of"].map(label).iter().any(|it| it.contains("argocd") || it.contains("tiphys"));
+    let is_named = [label("name"), label("part-of")]
+        .iter()
+        .any(|value| value.contains("argocd") || value.contains("tiphys"));
     is_named || runs(Part::Principal) || runs(Part::Agent)
 }
 
@@ -218,26 +231,26 @@ fn by_name<K: Resource>(all: Vec<K>) -> BTreeMap<String, K> {
     all.into_iter().map(|object| (object.name_any(), object)).collect()
 }
 
-/// Argo CD's components with their workloads.
+/// Returns the running components of Argo CD in the site's namespace, each with its workload, such as `server` with
+/// `deployment/argocd-server`. Returns `None` if the user may not list the workloads.
 async fn components(
     site: &Site,
     unseen: &mut Vec<Problem>,
 ) -> Result<Option<BTreeMap<String, String>>, Failure> {
     let mut list = async |resource: ApiResource| {
         let api = Api::<Object>::namespaced_with(site.client.clone(), &site.namespace, &resource);
-        seen(&format!("the {}s of namespace {}", resource.kind, site.namespace), &api, false, unseen).await
+        list_built_in(&format!("the {}s of namespace {}", resource.kind, site.namespace), &api, unseen).await
     };
     let deployments = list(ApiResource::erase::<Deployment>(&())).await?;
     let sets = list(ApiResource::erase::<StatefulSet>(&())).await?;
     let (Some(deployments), Some(sets)) = (deployments, sets) else { return Ok(None) };
-    let replicas = |it: &Object| i32::try_from(it.data["spec"]["replicas"].as_i64()?).ok();
-    let deployments = deployments.iter().map(|it| ("deployment", &it.metadata, replicas(it)));
-    let sets = sets.iter().map(|it| ("statefulset", &it.metadata, replicas(it)));
-    Ok(Some(deployments.chain(sets).filter_map(component).collect()))
+    let deployments = deployments.iter().filter_map(|workload| component("deployment", workload));
+    let sets = sets.iter().filter_map(|workload| component("statefulset", workload));
+    Ok(Some(deployments.chain(sets).collect()))
 }
 
-/// Lists the site's namespace like [`seen`].
-async fn in_namespace<K>(
+/// Lists a built-in kind in the site's namespace, or returns `None` if the user may not do that.
+async fn list_in_namespace<K>(
     site: &Site,
     plural: &str,
     unseen: &mut Vec<Problem>,
@@ -245,88 +258,137 @@ async fn in_namespace<K>(
 where
     K: Clone + DeserializeOwned + Debug + Resource<DynamicType = (), Scope = NamespaceResourceScope>,
 {
-    seen(&format!("the {plural} of namespace {}", site.namespace), &site.api(), false, unseen).await
+    list_built_in(&format!("the {plural} of namespace {}", site.namespace), &site.api(), unseen).await
 }
 
-/// Lists objects, and adds a note to `unseen` if the user may not do that. Of built-in kinds, the answer is then `None`,
-/// and an empty list if the API server does not know the kind. Of custom kinds, it is the other way round.
+/// The API server's answer to a request for a list.
+enum Listed<K> {
+    Objects(Vec<K>),
+    /// The API server does not know the kind.
+    UnknownKind,
+    /// The API server has refused the request, usually because the user lacks the permission.
+    Refused,
+}
+
+/// Lists a built-in kind, or returns `None` if the user may not do that. A kind that the API server lacks has no objects.
+async fn list_built_in<K: Resource + Clone + DeserializeOwned>(
+    what: &str,
+    api: &Api<K>,
+    unseen: &mut Vec<Problem>,
+) -> Result<Option<Vec<K>>, Failure> {
+    Ok(match list(what, api, unseen).await? {
+        Listed::Objects(objects) => Some(objects),
+        Listed::UnknownKind => Some(Vec::new()),
+        Listed::Refused => None,
+    })
+}
+
+/// Lists a kind of Argo CD, or returns `None` if its CRD is missing. If the user may not list it, the list is empty.
+async fn list_custom(
+    what: &str,
+    api: &Api<Object>,
+    unseen: &mut Vec<Problem>,
+) -> Result<Option<Vec<Object>>, Failure> {
+    Ok(match list(what, api, unseen).await? {
+        Listed::Objects(objects) => Some(objects),
+        Listed::UnknownKind => None,
+        Listed::Refused => Some(Vec::new()),
+    })
+}
+
+/// Lists objects. A refusal, and each object that cannot be parsed, is noted in `unseen` under the `description` of the
+/// list.
 ///
 /// # Errors
 /// The API server cannot be reached, or rejects the user's credentials.
-async fn seen<K: Resource + Clone + DeserializeOwned>(
-    what: &str,
+async fn list<K: Resource + Clone + DeserializeOwned>(
+    description: &str,
     api: &Api<K>,
-    is_custom: bool,
     unseen: &mut Vec<Problem>,
-) -> Result<Option<Vec<K>>, Failure> {
+) -> Result<Listed<K>, Failure> {
     match list_all(api, ListParams::default()).await {
         Ok(found) => {
-            let readable = found.into_iter().filter_map(|item| {
-                let unreadable = |it| unseen.push(Problem::new(format!("{what}: {it}"), UNREADABLE));
-                item.map_err(unreadable).ok()
-            });
-            Ok(Some(readable.collect()))
+            let mut readable = Vec::new();
+            for item in found {
+                match item {
+                    Ok(object) => readable.push(object),
+                    Err(error) => unseen.push(Problem::new(format!("{description}: {error}"), UNREADABLE)),
+                }
+            }
+            Ok(Listed::Objects(readable))
         }
-        Err(kube::Error::Api(status)) if status.code == 404 => Ok((!is_custom).then(Vec::new)),
-        Err(kube::Error::Api(status)) if status.code != 401 => {
-            let note = not_checked(what, &kube::Error::Api(status));
+        Err(kube::Error::Api(status)) if status.is_not_found() => Ok(Listed::UnknownKind),
+        Err(kube::Error::Api(status)) if status.code != http::StatusCode::UNAUTHORIZED.as_u16() => {
+            let note = not_checked(description, &kube::Error::Api(status));
             if !unseen.contains(&note) {
                 unseen.push(note);
             }
-            Ok(is_custom.then(Vec::new))
+            Ok(Listed::Refused)
         }
-        Err(error) => Err(Failure::because(&format!("cannot list {what}"), &error)),
+        Err(error) => Err(Failure::because(&format!("cannot list {description}"), &error)),
     }
 }
 
 fn not_checked(what: &str, error: &kube::Error) -> Problem {
-    Problem::new(format!("cannot list {what}: {}", error_chain(error)), ALLOWED)
+    Problem::new(format!("cannot list {what}: {}", error_chain(error)), NEEDS_PERMISSION)
 }
 
-/// The component and the workload, if the labels mark it as part of Argo CD and it is not scaled to 0.
-fn component((kind, metadata, replicas): (&str, &ObjectMeta, Option<i32>)) -> Option<(String, String)> {
-    let labels = metadata.labels.as_ref()?;
-    let is_argo = labels.get("app.kubernetes.io/part-of").is_some_and(|part| part == "argocd");
-    let component = labels.get("app.kubernetes.io/component").filter(|_| is_argo && replicas != Some(0))?;
-    Some((component.clone(), format!("{kind}/{}", metadata.name.as_deref().unwrap_or_default())))
+/// Returns the component of Argo CD that a workload runs, and the workload's name as KIND/NAME. Returns `None` if its
+/// labels do not mark it as a part of Argo CD, or if it is scaled to 0.
+fn component(kind: &str, workload: &Object) -> Option<(String, String)> {
+    let labels = workload.metadata.labels.as_ref()?;
+    let is_argo_cd = labels.get("app.kubernetes.io/part-of").is_some_and(|part| part == "argocd");
+    let is_scaled_to_zero = workload.data["spec"]["replicas"].as_i64() == Some(0);
+    if !is_argo_cd || is_scaled_to_zero {
+        return None;
+    }
+    let component = labels.get("app.kubernetes.io/component")?;
+    Some((component.clone(), format!("{kind}/{}", workload.metadata.name.as_deref().unwrap_or_default())))
 }
 
-/// The time in the API server's `Date` header, and the local time.
+/// Returns the API server's time, from the `Date` header of an answer, and the local time at that moment.
 async fn clocks(site: &Site) -> Option<(Timestamp, Timestamp)> {
     let request = http::Request::get("/version").body(kube::client::Body::empty()).ok()?;
     let answer = site.client.send(request).await.ok()?;
     let date = answer.headers().get(http::header::DATE)?.to_str().ok()?;
-    let theirs = jiff::fmt::rfc2822::parse(date).ok()?.timestamp();
-    Some((theirs, clock::now()))
+    let server_time = jiff::fmt::rfc2822::parse(date).ok()?.timestamp();
+    Some((server_time, clock::now()))
 }
 
-/// Connects to the principal as the agent would. Other checks report problems with Secrets.
-async fn reach(facts: &Facts, settings: &agent_options::Settings, bus: Option<Bus>) -> Option<Problem> {
+/// Connects to the principal as the agent would, and returns the problem if that fails. It returns `None` without trying
+/// if the agent's credentials cannot be used, because other checks report that.
+async fn test_connection(
+    facts: &Facts,
+    settings: &agent_options::Settings,
+    bus: Option<Bus>,
+) -> Option<Problem> {
     let agent_options::Settings { server, transport, .. } = settings;
-    let mut tls = None;
-    if let agent_options::Transport::Spire { .. } = transport {
-        // Only the agent's pod gets its SVID.
-        return None;
-    }
-    if let agent_options::Transport::Tls { policy, .. } = transport {
-        let (own, ca) = options::agent_secrets(transport);
-        let ca = facts.authorities(ca?)?;
-        let own = |key| own.and_then(|name| facts.secret_entry(name, &[key]));
-        let (chain, key) = (own("tls.crt").unwrap_or_default(), own("tls.key").unwrap_or_default());
-        let credentials = TlsCredentials::new(chain, Secret::new(key), ca);
-        tls = Some(ClientTls::new(&credentials, policy.clone(), false).ok()?);
-    }
+    let tls = match transport {
+        agent_options::Transport::Plaintext => None,
+        // SPIRE gives the agent's identity only to its pod.
+        agent_options::Transport::Spire { .. } => return None,
+        agent_options::Transport::Tls { policy, .. } => {
+            let secrets = options::agent_secrets(transport);
+            let ca = facts.authorities(secrets.ca?)?;
+            let entry = |key| secrets.certificate.and_then(|name| facts.secret_entry(name, &[key]));
+            let chain = entry("tls.crt").unwrap_or_default();
+            let key = entry("tls.key").unwrap_or_default();
+            let credentials = TlsCredentials::new(chain, Secret::new(key), ca);
+            Some(ClientTls::new(&credentials, policy.clone(), false).ok()?)
+        }
+    };
+
     let mut dial = DialOptions::new(server.host.clone(), server.port, tls);
     dial.connect_timeout = CONNECT_TIMEOUT;
     dial.bus = bus;
-    let error = transport::dial(&dial).await.err()?;
+    let Err(error) = transport::dial(&dial).await else { return None };
     let remedy = match dial.bus {
         Some(_) => {
             "correct this at the agent, the broker or the principal; if only clusters can reach the broker, give --no-dial"
         }
         None => {
             "correct --server-address and --server-port of the agent, start the principal, or check the network; if only \
-         clusters can reach the principal, give --no-dial"
+             clusters can reach the principal, give --no-dial"
         }
     };
     Some(Problem::new(

@@ -1,4 +1,4 @@
-//! Certificates, keys and the Secrets that hold them. Pure.
+//! Checks certificates, keys and the Secrets that hold them, without I/O.
 
 use std::collections::BTreeMap;
 
@@ -14,27 +14,39 @@ use super::snapshot::Facts;
 use crate::operator::names;
 use crate::output::joined;
 
-/// Commands to suggest for a missing or unusable Secret.
+/// The commands that a finding suggests for a missing or unusable Secret.
 #[derive(Clone, Copy)]
-pub(super) struct Maker {
-    /// Command that creates the Secret, without backquotes.
+pub(super) struct SecretRemedies {
+    /// The command that creates the Secret, without backquotes.
     pub(super) make: &'static str,
-    /// Text that says how to replace the Secret, with commands in backquotes.
+    /// A text that says how to replace the Secret, with commands in backquotes.
     pub(super) remake: &'static str,
 }
 
-/// Warn this many seconds before a certificate expires.
-const SOON: i64 = 14 * 24 * 60 * 60;
+/// The CA with which a peer verifies a certificate.
+#[derive(Clone, Copy)]
+pub(super) struct Trust<'a> {
+    /// The trusted CA certificates, in PEM.
+    pub(super) ca: &'a [u8],
+    /// The words for this CA in a message, such as "the CA of the control plane".
+    pub(super) ca_name: &'a str,
+    /// Whether the peer expects a server's certificate or a client's.
+    pub(super) usage: Usage,
+}
 
-/// Checks a Secret with a certificate and its key. Returns the certificate if it can be read.
-pub(super) fn pair(
+/// A certificate that expires within this many seconds gets a warning.
+const EXPIRY_WARNING_SECONDS: i64 = 14 * 24 * 60 * 60;
+
+/// Checks that the Secret `name` exists, and holds a certificate that is valid now with its matching key. `owner` says in
+/// messages whose certificate it is. Returns the certificate if it can be read.
+pub(super) fn check_key_pair(
     findings: &mut Findings<'_>,
     name: &str,
-    whose: &str,
-    Maker { make, remake }: Maker,
+    owner: &str,
+    SecretRemedies { make, remake }: SecretRemedies,
 ) -> Option<Certificate> {
     let facts = findings.facts;
-    let at = format!("Secret {}/{name} ({whose})", facts.namespace);
+    let at = format!("Secret {}/{name} ({owner})", facts.namespace);
     let Some(secret) = facts.secrets.as_ref()?.get(name) else {
         findings.error(
             Check::SecretMissing,
@@ -43,6 +55,7 @@ pub(super) fn pair(
         );
         return None;
     };
+
     let data = secret.data.as_ref();
     let mut missing = vec!["tls.crt", "tls.key"];
     missing.retain(|key| data.and_then(|data| data.get(*key)).is_none_or(|value| value.0.is_empty()));
@@ -57,7 +70,9 @@ pub(super) fn pair(
         );
         return None;
     }
-    let (chain, key) = (facts.secret_entry(name, &["tls.crt"])?, facts.secret_entry(name, &["tls.key"])?);
+
+    let chain = facts.secret_entry(name, &["tls.crt"])?;
+    let key = facts.secret_entry(name, &["tls.key"])?;
     let certificate = match Certificate::from_pem(chain) {
         Ok(certificate) => certificate,
         Err(error) => {
@@ -69,6 +84,13 @@ pub(super) fn pair(
             return None;
         }
     };
+    check_key(findings, chain, key, &at, remake);
+    check_validity(findings, &certificate, &format!("the certificate in {at}"), remake);
+    Some(certificate)
+}
+
+/// Checks that TLS can use `key`, and that it belongs to the certificate in `chain`. `at` names their Secret in messages.
+fn check_key(findings: &mut Findings<'_>, chain: &[u8], key: &[u8], at: &str, remake: &str) {
     let credentials = TlsCredentials::new(chain, Secret::new(key), Vec::new());
     let policy = Policy { client_certificate: ClientCertificate::None, ..Policy::default() };
     match ServerTls::new(&credentials, policy) {
@@ -84,12 +106,15 @@ pub(super) fn pair(
             format!("store an unencrypted key in PEM, or replace it with {remake}"),
         ),
     }
-    validity(findings, &certificate, &format!("the certificate in {at}"), remake);
-    Some(certificate)
 }
 
-/// Checks the dates of a certificate.
-pub(super) fn validity(findings: &mut Findings<'_>, certificate: &Certificate, what: &str, remake: &str) {
+/// Reports a certificate that has expired, is not valid yet, or expires soon. The messages call it `what`.
+pub(super) fn check_validity(
+    findings: &mut Findings<'_>,
+    certificate: &Certificate,
+    what: &str,
+    remake: &str,
+) {
     let Certificate { not_before, not_after, .. } = certificate;
     let left = not_after.as_second() - findings.now.as_second();
     let renew = format!("renew it: {remake}");
@@ -101,27 +126,28 @@ pub(super) fn validity(findings: &mut Findings<'_>, certificate: &Certificate, w
             format!("{what} is not valid before {not_before}"),
             format!("check the clocks of both machines, or {renew}"),
         );
-    } else if left < SOON {
+    } else if left < EXPIRY_WARNING_SECONDS {
         let days = left / (24 * 60 * 60);
         findings.warn(Check::CertificateExpires, format!("{what} expires in {days} days"), renew);
     }
 }
 
-/// Checks that a peer with this CA accepts the certificate. [`validity`] reports problems with its dates.
-pub(super) fn trusted(
+/// Checks that a peer with the CA in `trust` accepts the certificate in `chain`, which the messages call `what`. Problems
+/// with its dates are left to [`check_validity`].
+pub(super) fn check_trusted(
     findings: &mut Findings<'_>,
     chain: &[u8],
-    ca: &[u8],
-    usage: Usage,
-    (what, believer): (&str, &str),
+    what: &str,
+    trust: Trust<'_>,
     remake: &str,
 ) {
+    let Trust { ca, ca_name, usage } = trust;
     let anew = format!("issue a new one with {remake}");
     match verify_chain(chain, ca, usage, findings.now) {
         Ok(Ok(()) | Err(VerifyError::Expired | VerifyError::NotYetValid)) | Err(_) => {}
         Ok(Err(VerifyError::UnknownIssuer)) => findings.error(
             Check::CaMismatch,
-            format!("{what} is not signed by {believer}"),
+            format!("{what} is not signed by {ca_name}"),
             format!("{anew}, or distribute the right CA with `pki propagate --force`"),
         ),
         Ok(Err(VerifyError::WrongUsage)) => findings.error(
@@ -131,17 +157,17 @@ pub(super) fn trusted(
         ),
         Ok(Err(other)) => findings.error(
             Check::CertificateRefused,
-            format!("{what} is rejected by a peer with {believer}: {other}"),
+            format!("{what} is rejected by a peer with {ca_name}: {other}"),
             anew,
         ),
     }
 }
 
 /// Checks the CA certificates in a Secret, and returns them in PEM. While a CA is being replaced, there are several.
-pub(super) fn authority(
+pub(super) fn check_ca(
     findings: &mut Findings<'_>,
     name: &str,
-    Maker { make, remake }: Maker,
+    SecretRemedies { make, remake }: SecretRemedies,
 ) -> Option<Vec<u8>> {
     let facts = findings.facts;
     let at = format!("Secret {}/{name} (CA)", facts.namespace);
@@ -158,6 +184,7 @@ pub(super) fn authority(
         findings.error(Check::SecretKeys, format!("{at} has neither ca.crt nor tls.crt"), remedy);
         return None;
     };
+
     let mut all = match Certificate::all_from_pem(pem) {
         Ok(all) if !all.is_empty() => all,
         unusable => {
@@ -171,6 +198,7 @@ pub(super) fn authority(
             return None;
         }
     };
+
     all.retain(|certificate| certificate.is_ca);
     match all.as_slice() {
         [] => {
@@ -181,36 +209,40 @@ pub(super) fn authority(
             );
             return None;
         }
-        [only] => validity(findings, only, &format!("the CA in {at}"), remake),
-        several => bundle(findings, several, &at, remake),
+        [only] => check_validity(findings, only, &format!("the CA in {at}"), remake),
+        several => check_bundle(findings, several, &at, remake),
     }
     facts.authorities(name)
 }
 
-/// Checks the dates of several CAs. While a CA is being replaced, one valid CA is enough.
-fn bundle(findings: &mut Findings<'_>, all: &[Certificate], at: &str, remake: &str) {
+/// Checks the dates of several CAs in one Secret. While a CA is being replaced, one valid CA is enough, and an expired one
+/// only gets a warning.
+fn check_bundle(findings: &mut Findings<'_>, all: &[Certificate], at: &str, remake: &str) {
     let now = findings.now;
-    let lasts = |ca: &Certificate| ca.is_valid_at(now) && ca.not_after.as_second() - now.as_second() >= SOON;
+    let lasts = |ca: &Certificate| {
+        ca.is_valid_at(now) && ca.not_after.as_second() - now.as_second() >= EXPIRY_WARNING_SECONDS
+    };
     if !all.iter().any(lasts) {
         let begun = all.iter().filter(|ca| now >= ca.not_before);
         // If none is valid yet, report the first.
         if let Some(longest) = begun.max_by_key(|ca| ca.not_after).or_else(|| all.first()) {
             let what =
                 format!("the CA {} in {at}, the last of {} CAs to expire,", longest.subject, all.len());
-            validity(findings, longest, &what, remake);
+            check_validity(findings, longest, &what, remake);
         }
     }
-    let over = all.iter().filter(|ca| ca.not_after < now);
-    let over: Vec<&str> = over.map(|ca| ca.fingerprint.as_str()).collect();
-    if !over.is_empty() && over.len() < all.len() {
-        let what = format!("of the {} CAs in {at}, these have expired: {}", all.len(), over.join(", "));
+
+    let expired: Vec<&str> =
+        all.iter().filter(|ca| ca.not_after < now).map(|ca| ca.fingerprint.as_str()).collect();
+    if !expired.is_empty() && expired.len() < all.len() {
+        let what = format!("of the {} CAs in {at}, these have expired: {}", all.len(), expired.join(", "));
         findings.warn(Check::CertificateExpired, what, "remove them from ca.crt: they are no longer used");
     }
 }
 
 /// Checks the key of the CA, which signs certificates for agents that join and for `pki issue`. The key is optional,
 /// because it may be kept outside of the cluster.
-pub(super) fn authority_key(findings: &mut Findings<'_>, name: &str, maker: Maker) {
+pub(super) fn check_ca_key(findings: &mut Findings<'_>, name: &str, remedies: SecretRemedies) {
     let facts = findings.facts;
     let Some(key) = facts.secret_entry(name, &["tls.key"]) else { return };
     let at = format!("Secret {}/{name} (CA)", facts.namespace);
@@ -220,12 +252,13 @@ pub(super) fn authority_key(findings: &mut Findings<'_>, name: &str, maker: Make
         let what = format!("{at} has tls.key, but no tls.crt to sign with");
         return findings.error(Check::SecretKeys, what, remedy);
     };
-    // Without ca.crt, tls.crt is also the trusted CA, which `authority` has checked.
+
+    // If the Secret has no ca.crt, tls.crt is also the trusted CA, so `check_ca` has reported its problems already.
     let is_checked = facts.secret_entry(name, &["ca.crt"]).is_none();
     let (check, what) = match Ca::from_pem(certificate, key) {
         Ok(ca) if !is_checked => {
             let what = format!("the CA that signs, tls.crt in {at},");
-            return validity(findings, ca.certificate(), &what, maker.remake);
+            return check_validity(findings, ca.certificate(), &what, remedies.remake);
         }
         Err(pki::Error::KeyMismatch) => {
             (Check::KeyMismatch, format!("the key in {at} does not belong to its certificate"))
@@ -241,8 +274,8 @@ pub(super) fn authority_key(findings: &mut Findings<'_>, name: &str, maker: Make
     findings.error(check, what, remedy);
 }
 
-/// Checks the JWT signing key.
-pub(super) fn signing_key(findings: &mut Findings<'_>, name: &str) {
+/// Checks that the Secret `name` exists, and holds a usable JWT signing key.
+pub(super) fn check_signing_key(findings: &mut Findings<'_>, name: &str) {
     let facts = findings.facts;
     let at = format!("Secret {}/{name} (JWT signing key)", facts.namespace);
     let Some(secrets) = &facts.secrets else { return };
@@ -260,8 +293,13 @@ pub(super) fn signing_key(findings: &mut Findings<'_>, name: &str) {
     }
 }
 
-/// Checks the control plane's blocklist for a certificate.
-pub(super) fn blocked(findings: &mut Findings<'_>, control: &Facts, certificate: &Certificate, what: &str) {
+/// Reports a certificate that is on the control plane's blocklist. The message calls it `what`.
+pub(super) fn check_not_blocked(
+    findings: &mut Findings<'_>,
+    control: &Facts,
+    certificate: &Certificate,
+    what: &str,
+) {
     let listed = control.config_map(names::BLOCKLIST).into_iter().flat_map(BTreeMap::keys);
     let mut listed = listed.filter_map(|key| Revoked::parse(key));
     if let Some(entry) = listed.find(|entry| entry.includes(&certificate.into())) {

@@ -7,6 +7,7 @@ use tiphys_principal::options as principal_options;
 use super::snapshot::PrincipalOptions;
 use crate::operator::names;
 
+/// Returns the name of the Secret that holds a certificate with its key, or `None` if they are in files.
 fn secret(pair: &KeyPair) -> Option<&String> {
     match pair {
         KeyPair::Secret(name) => Some(name),
@@ -14,7 +15,7 @@ fn secret(pair: &KeyPair) -> Option<&String> {
     }
 }
 
-/// Stand-in for unreadable options, chosen to cause no further findings.
+/// Returns the options to assume for a principal whose own cannot be read. They are chosen to cause no further findings.
 pub(super) fn unknown() -> PrincipalOptions {
     PrincipalOptions {
         allowed: NamePattern::new("*").into_iter().collect(),
@@ -29,9 +30,12 @@ pub(super) fn unknown() -> PrincipalOptions {
     }
 }
 
+/// Extracts the options that the checks need from a principal's settings.
 pub(super) fn principal(settings: &principal_options::Settings) -> PrincipalOptions {
     use principal_options::{Identity, Roots, TokenKey, Transport};
-    let (mut tls, mut ca, mut jwt) = (None, None, None);
+    let mut tls = None;
+    let mut ca = None;
+    let mut jwt = None;
     if let Transport::Tls { identity, roots, .. } = &settings.transport {
         if let Identity::Stored(pair) = identity {
             tls = secret(pair).cloned();
@@ -48,7 +52,9 @@ pub(super) fn principal(settings: &principal_options::Settings) -> PrincipalOpti
         by_destination: settings.sync.destination_based_mapping,
         ignores_destinations: settings.sync.ignore_destinations,
         syncs_unscoped_repositories: settings.sync.unscoped_repositories,
-        rendered: Some(settings.repo_server.iter().flat_map(|it| it.agents.clone()).collect()),
+        rendered: Some(
+            settings.repo_server.iter().flat_map(|repo_server| repo_server.agents.clone()).collect(),
+        ),
         tls,
         ca,
         proxy_tls: settings.proxy.as_ref().and_then(|proxy| secret(&proxy.identity)).cloned(),
@@ -61,12 +67,22 @@ pub(super) fn principal(settings: &principal_options::Settings) -> PrincipalOpti
     }
 }
 
-/// Names of the Secrets with an agent's certificate and with the CAs that it trusts. `None` if it uses files instead.
-pub(super) fn agent_secrets(transport: &agent_options::Transport) -> (Option<&String>, Option<&String>) {
+/// The names of the Secrets that an agent reads for TLS. Each is `None` if the agent uses no Secret for that purpose.
+#[derive(Clone, Copy, Default)]
+pub(super) struct AgentSecrets<'a> {
+    /// The Secret with the agent's certificate and key.
+    pub(super) certificate: Option<&'a String>,
+    /// The Secret with the CAs that the agent trusts.
+    pub(super) ca: Option<&'a String>,
+}
+
+pub(super) fn agent_secrets(transport: &agent_options::Transport) -> AgentSecrets<'_> {
     use agent_options::{Roots, Transport};
     match transport {
-        Transport::Plaintext | Transport::Spire { .. } => (None, None),
-        Transport::Tls { identity, roots: Some(Roots::Secret(ca)), .. } => (secret(identity), Some(ca)),
-        Transport::Tls { identity, .. } => (secret(identity), None),
+        Transport::Plaintext | Transport::Spire { .. } => AgentSecrets::default(),
+        Transport::Tls { identity, roots: Some(Roots::Secret(ca)), .. } => {
+            AgentSecrets { certificate: secret(identity), ca: Some(ca) }
+        }
+        Transport::Tls { identity, .. } => AgentSecrets { certificate: secret(identity), ca: None },
     }
 }

@@ -18,21 +18,30 @@ use crate::operator::Site;
 use crate::operator::installation::{Installation, Part};
 
 const READ: &[&str] = &["get", "list", "watch"];
-/// One of the Secrets with join tokens. The installed role names all of them.
+/// One of the Secrets with join tokens. Checking one is enough, because the installed Role names all of them.
 const TOKENS: &str = "argocd-agent-join-tokens-0";
-/// Check at most this many agents' namespaces.
-const AGENTS: usize = 20;
+/// The most agents in whose namespaces permissions are checked, because each check is a request.
+const MAX_AGENTS: usize = 20;
 
-/// A required permission.
+/// A permission that the principal or agent requires: some verbs on some objects.
 pub(in crate::command) struct Need {
-    /// Without a verb. The namespace is `None` for all namespaces, and a name restricts the permission to one object.
+    /// The objects to which the verbs apply; the field `verb` is not set. A namespace of `None` means all namespaces, and a
+    /// name restricts the permission to one object.
     pub(in crate::command) attributes: ResourceAttributes,
     pub(in crate::command) verbs: Vec<&'static str>,
 }
 
+/// Whether a side only reads the resources of a kind, or also writes copies of them.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Access {
+    Read,
+    Write,
+}
+
+/// Returns the permission for `verbs` on `resource`, which is the plural of a synchronised kind or of one in the core group.
 fn need(resource: &str, namespace: Option<&str>, verbs: &[&'static str], name: Option<&str>) -> Need {
-    let api = Kind::ALL.into_iter().map(|kind| kind.info().api).find(|api| api.3 == resource);
-    let group = api.map_or("", |api| api.0);
+    let mut apis = Kind::ALL.into_iter().map(|kind| kind.info().api);
+    let group = apis.find(|(.., plural)| *plural == resource).map_or("", |(group, ..)| group);
     let attributes = ResourceAttributes {
         group: Some(group.to_owned()),
         resource: Some(resource.to_owned()),
@@ -43,15 +52,16 @@ fn need(resource: &str, namespace: Option<&str>, verbs: &[&'static str], name: O
     Need { attributes, verbs: verbs.to_vec() }
 }
 
-/// Permissions for the resources of a synchronised kind. `has_copies`: this side writes them.
-fn of_kind(kind: Kind, namespace: Option<&str>, has_copies: bool) -> Vec<Need> {
-    let (info, resource) = (kind.info(), kind.info().api.3);
+/// Returns the permissions that a side needs to synchronise a kind in `namespace`, or in all namespaces for `None`.
+fn of_kind(kind: Kind, namespace: Option<&str>, access: Access) -> Vec<Need> {
+    let info = kind.info();
+    let (.., resource) = info.api;
     let name = match info.selector {
         Selector::Name(name) => Some(name),
         Selector::All | Selector::Label(..) | Selector::HasLabel(_) => None,
     };
     let verbs = match info.removal {
-        _ if !has_copies => READ,
+        _ if access == Access::Read => READ,
         Removal::Delete | Removal::KeepIfUsed => &["get", "list", "watch", "create", "update", "delete"],
         Removal::Empty => &["get", "list", "watch", "create", "update"],
         Removal::Keep => &["get", "list", "watch", "update"],
@@ -59,20 +69,30 @@ fn of_kind(kind: Kind, namespace: Option<&str>, has_copies: bool) -> Vec<Need> {
     // Kubernetes cannot limit the permission to create to a name.
     let (unnamed, named): (Vec<_>, Vec<_>) =
         verbs.iter().copied().partition(|verb| *verb == "create" && name.is_some());
-    let creation = (!unnamed.is_empty()).then(|| need(resource, namespace, &unnamed, None));
-    [need(resource, namespace, &named, name)].into_iter().chain(creation).collect()
+    let mut needs = vec![need(resource, namespace, &named, name)];
+    if !unnamed.is_empty() {
+        needs.push(need(resource, namespace, &unnamed, None));
+    }
+    needs
 }
 
-/// Permissions of a principal in `namespace` for all kinds of Argo CD, without writes in the namespaces of agents.
+/// Returns the permissions that a principal in `namespace` needs for all kinds of Argo CD, apart from writes in the
+/// namespaces of agents.
 pub(in crate::command) fn of_principal_for_kinds(namespace: &str) -> Vec<Need> {
-    let needs = |kind: Kind| match kind.info().is_in_all_namespaces {
-        true => of_kind(kind, None, false),
-        false => of_kind(kind, Some(namespace), kind.is_published()),
-    };
-    Kind::of_argocd().flat_map(needs).collect()
+    let mut needs = Vec::new();
+    for kind in Kind::of_argocd() {
+        if kind.info().is_in_all_namespaces {
+            needs.extend(of_kind(kind, None, Access::Read));
+        } else {
+            let access = if kind.is_published() { Access::Write } else { Access::Read };
+            needs.extend(of_kind(kind, Some(namespace), access));
+        }
+    }
+    needs
 }
 
-/// Permissions of a principal in `namespace`.
+/// Returns the permissions that a principal in `namespace` needs: for Argo CD's kinds, for its own ConfigMaps, and for
+/// the Applications in the namespaces of the `agents`.
 pub(super) fn of_principal(namespace: &str, agents: impl Iterator<Item = AgentName>) -> Vec<Need> {
     let own = Some(namespace);
     let mut needs = of_principal_for_kinds(namespace);
@@ -80,19 +100,20 @@ pub(super) fn of_principal(namespace: &str, agents: impl Iterator<Item = AgentNa
         need("configmaps", own, &["get", "update"], Some(held_deletion::KNOWN_ORIGINALS)),
         need("configmaps", own, &["get", "list", "watch", "update"], Some(held_deletion::CONFIG_MAP)),
         need("configmaps", own, &["get", "update"], Some(agent_registry::LEGACY_CLUSTERS)),
-        // One stands for all of the registry.
+        // The first ConfigMap of the registry stands for all of them.
         need("configmaps", own, &["get", "update"], agent_registry::shards().next().as_deref()),
         need("configmaps", own, &["get", "update"], Some(GLOBAL_PROJECTS)),
-        // The log of fleet control.
+        // The fleet's log of pauses has a ConfigMap for each command.
         need("configmaps", own, &["list", "watch"], None),
     ]);
     needs.extend(
-        agents.take(AGENTS).map(|agent| need("applications", Some(agent.as_str()), &["update"], None)),
+        agents.take(MAX_AGENTS).map(|agent| need("applications", Some(agent.as_str()), &["update"], None)),
     );
     needs
 }
 
-/// Permissions of a principal for adding new agents. `signs` is false if it lacks the CA's key.
+/// Returns the permissions that a principal needs to add new agents. `signs` is false if it lacks the CA's key, so that
+/// no cluster can join with a token.
 pub(super) fn of_onboarding(namespace: &str, options: &PrincipalOptions, signs: bool) -> Vec<Need> {
     let own = Some(namespace);
     let joins = options.joins && signs;
@@ -108,17 +129,26 @@ pub(super) fn of_onboarding(namespace: &str, options: &PrincipalOptions, signs: 
     needs
 }
 
-/// Permissions of an agent in `namespace`.
+/// Returns the permissions that an agent in `namespace` needs. A managed agent writes copies, and an autonomous one mostly
+/// reads.
 pub(in crate::command) fn of_agent(namespace: &str, mode: Mode) -> Vec<Need> {
     let own = Some(namespace);
-    let merged =
-        Kind::ALL.into_iter().filter(|kind| kind.merged_entries().is_some() && mode == Mode::Managed);
-    let kinds = Kind::of_argocd().chain(merged).flat_map(|kind| of_kind(kind, own, mode == Mode::Managed));
-    // For refreshes and operations from the control plane.
-    kinds.chain((mode == Mode::Autonomous).then(|| need("applications", own, &["update"], None))).collect()
+    match mode {
+        Mode::Managed => {
+            let merged = Kind::ALL.into_iter().filter(|kind| kind.merged_entries().is_some());
+            Kind::of_argocd().chain(merged).flat_map(|kind| of_kind(kind, own, Access::Write)).collect()
+        }
+        Mode::Autonomous => {
+            let mut needs: Vec<Need> =
+                Kind::of_argocd().flat_map(|kind| of_kind(kind, own, Access::Read)).collect();
+            // The agent writes the refreshes and operations that the control plane requests.
+            needs.push(need("applications", own, &["update"], None));
+            needs
+        }
+    }
 }
 
-/// Permissions that `--catalog` adds. Principals write the maps with exports, and agents renew a Lease.
+/// Returns the permissions that `--catalog` adds. Both sides write the catalog's ConfigMaps, and agents also renew a Lease.
 pub(super) fn of_catalog(part: Part) -> Vec<Need> {
     let own = Some(catalog::NAMESPACE);
     let maps =
@@ -144,9 +174,9 @@ pub(super) async fn check(site: &Site, installation: &Installation, needs: Vec<N
             let attributes = ResourceAttributes { verb: Some((*verb).to_owned()), ..need.attributes.clone() };
             match may(site, attributes, user.clone()).await {
                 Ok(true) => {}
-                Ok(false) => facts.denied.push(need.told(verb)),
+                Ok(false) => facts.denied.push(need.describe(verb)),
                 // An API server without access reviews has no access control.
-                Err(kube::Error::Api(status)) if status.code == 404 => return,
+                Err(kube::Error::Api(status)) if status.is_not_found() => return,
                 Err(error) => {
                     facts.unseen.push(Problem::new(
                         format!(
@@ -164,7 +194,8 @@ pub(super) async fn check(site: &Site, installation: &Installation, needs: Vec<N
 }
 
 impl Need {
-    fn told(&self, verb: &str) -> String {
+    /// Returns one verb of this permission as text, such as `list secrets in namespace argocd`.
+    fn describe(&self, verb: &str) -> String {
         let ResourceAttributes { resource, namespace, name, .. } = &self.attributes;
         let objects: Vec<&str> = resource.iter().chain(name).map(String::as_str).collect();
         let place = namespace.as_ref().map(|name| format!("namespace {name}"));
@@ -172,6 +203,7 @@ impl Need {
     }
 }
 
+/// Asks the API server whether the ServiceAccount `user` has a permission, or for `None` whether the current user has it.
 async fn may(site: &Site, attributes: ResourceAttributes, user: Option<String>) -> Result<bool, kube::Error> {
     let resource_attributes = Some(attributes);
     if user.is_none() {
@@ -199,7 +231,7 @@ mod tests {
     fn needed_permissions_depend_on_mode_and_options() {
         let agent = AgentName::new("edge-1").unwrap();
         let told = |needs: Vec<Need>| -> Vec<String> {
-            needs.iter().flat_map(|need| need.verbs.iter().map(|verb| need.told(verb))).collect()
+            needs.iter().flat_map(|need| need.verbs.iter().map(|verb| need.describe(verb))).collect()
         };
         let principal = told(of_principal("argocd", std::iter::once(agent)));
         assert!(principal.contains(&"watch applications in all namespaces".to_owned()));

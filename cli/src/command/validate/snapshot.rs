@@ -1,4 +1,4 @@
-//! The state of an installation, as input for the checks. Pure.
+//! The state of an installation, which `gather` reads once and all checks take as their input.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,42 +15,43 @@ use tiphys_principal::routing::{Clusters, Mapping};
 
 use crate::operator::machine::is_machine;
 
-/// ConfigMap with the options of Argo CD's components.
+/// The name of the ConfigMap with the options of Argo CD's components.
 pub(super) const PARAMS: &str = "argocd-cmd-params-cm";
 
-/// State of the principal's or the agent's cluster. Fields are `None` if the user may not read them.
+/// The state of the principal's or the agent's cluster. Unless a field says otherwise, `None` means that the user may not
+/// read it.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Facts {
     pub(super) namespace: String,
-    /// Names of all namespaces of the cluster.
+    /// The names of all namespaces of the cluster.
     pub(super) namespaces: Option<BTreeSet<String>>,
-    /// Secrets of the namespace.
+    /// The Secrets in the namespace of the principal or agent, by name.
     pub(super) secrets: Option<BTreeMap<String, Secret>>,
-    /// ConfigMaps of the namespace.
+    /// The ConfigMaps in the namespace of the principal or agent, by name.
     pub(super) config_maps: Option<BTreeMap<String, ConfigMap>>,
-    /// Readable Applications of all namespaces; `None` if the API server does not know the kind.
+    /// The readable Applications of all namespaces, or `None` if the API server does not know the kind.
     pub(super) applications: Option<Vec<Object>>,
-    /// Readable AppProjects of the namespace; `None` if the API server does not know the kind.
+    /// The readable AppProjects of the namespace, or `None` if the API server does not know the kind.
     pub(super) projects: Option<Vec<Object>>,
-    /// Argo CD's components in the namespace, with the workload of each.
+    /// The components of Argo CD that run in the namespace, each with its workload as KIND/NAME.
     pub(super) components: Option<BTreeMap<String, String>>,
-    /// Pods of Tiphys and Argo CD that should run and do not.
+    /// The pods of Tiphys and Argo CD that should run and do not.
     pub(super) stuck_pods: Vec<NotRunning>,
-    /// Their Deployments whose pods the API server refuses.
+    /// A problem for each Deployment of Tiphys or Argo CD whose pods the API server refuses to create.
     pub(super) refused_pods: Vec<Problem>,
-    /// The process's service account, if it does not exist.
+    /// The name of the ServiceAccount of the principal or agent, if that account does not exist.
     pub(super) missing_account: Option<String>,
-    /// Missing permissions, such as `list secrets in namespace argocd`.
+    /// The permissions that the principal or agent lacks, such as `list secrets in namespace argocd`.
     pub(super) denied: Vec<String>,
-    /// Subject of `denied`, for messages.
+    /// The account whose permissions were checked, in words for a message, such as `the current user`.
     pub(super) identity: String,
-    /// Time of the API server's clock, and of the local clock at that moment.
+    /// The time of the API server's clock, and that of the local clock at the same moment.
     pub(super) clock: Option<(Timestamp, Timestamp)>,
-    /// The process's workload was found, or its options were given after `--`.
+    /// True if the workload of the principal or agent was found, or if its options were given after `--`.
     pub(super) is_deployed: Option<bool>,
-    /// Problems with the process's options.
+    /// The mistakes in the options of the principal or agent.
     pub(super) option_problems: Vec<Problem>,
-    /// Objects that could not be read.
+    /// A problem for each thing that could not be read, and is therefore not checked.
     pub(super) unseen: Vec<Problem>,
 }
 
@@ -61,20 +62,22 @@ pub(super) struct PrincipalOptions {
     pub(super) by_destination: bool,
     pub(super) ignores_destinations: bool,
     pub(super) syncs_unscoped_repositories: bool,
-    /// `--repo-server-agents`; `None` if the options are unknown.
+    /// The patterns in `--repo-server-agents`, or `None` if the principal's options are unknown.
     pub(super) rendered: Option<Vec<NamePattern>>,
-    /// Name of the Secret with the principal's certificate. This and the next three are `None` if files are used
-    /// instead.
+    /// The name of the Secret with the principal's certificate, or `None` if that is not in a Secret.
     pub(super) tls: Option<String>,
+    /// The name of the Secret with the CA, or `None` if that is not in a Secret.
     pub(super) ca: Option<String>,
+    /// The name of the Secret with the resource proxy's certificate, or `None` if that is not in a Secret.
     pub(super) proxy_tls: Option<String>,
+    /// The name of the Secret with the JWT signing key, or `None` if that is not in a Secret.
     pub(super) jwt: Option<String>,
     pub(super) creates_namespaces: bool,
     pub(super) redis_proxy: bool,
     pub(super) proxy: bool,
-    /// Clusters can join with a token.
+    /// True if clusters can join with a token.
     pub(super) joins: bool,
-    /// The principal creates cluster Secrets for agents that log in.
+    /// True if the principal creates cluster Secrets for agents that log in.
     pub(super) registers: bool,
 }
 
@@ -84,22 +87,23 @@ pub(super) struct ControlPlane {
     pub(super) options: PrincipalOptions,
 }
 
+/// The state of an agent's cluster, with the agent's settings.
 #[derive(Debug, Clone)]
 pub(super) struct Edge {
     pub(super) facts: Facts,
-    /// `None` if the agent's options are invalid.
+    /// The agent's settings, or `None` if its options are invalid.
     pub(super) options: Option<Settings>,
-    /// Error of the test connection to the principal.
+    /// The reason why the test connection to the principal has failed, if it has.
     pub(super) unreachable: Option<Problem>,
 }
 
 impl Facts {
-    /// The first non-empty entry of a Secret among `keys`.
+    /// Returns the first non-empty value that the Secret `name` has for one of the `keys`.
     pub(super) fn secret_entry(&self, name: &str, keys: &[&str]) -> Option<&[u8]> {
         first_filled(self.secrets.as_ref()?.get(name)?.data.as_ref()?, keys)
     }
 
-    /// The CA certificates in a Secret, read as principal and agent do.
+    /// Returns the CA certificates in the Secret `name` in PEM, read in the same way as by principal and agent.
     pub(super) fn authorities(&self, name: &str) -> Option<Vec<u8>> {
         pem_bundle(self.secrets.as_ref()?.get(name)?.data.as_ref()?, &["ca.crt", "tls.crt"])
     }
@@ -108,18 +112,19 @@ impl Facts {
         self.config_map(map)?.get(key).map(String::as_str)
     }
 
-    /// The entries of a ConfigMap.
+    /// Returns the entries of the ConfigMap `name`, or `None` if it is missing, unreadable or without data.
     pub(super) fn config_map(&self, name: &str) -> Option<&BTreeMap<String, String>> {
         self.config_maps.as_ref()?.get(name)?.data.as_ref()
     }
 
-    /// False if the namespaces are unknown.
+    /// Returns true if the namespace is known not to exist, and false if it exists or the namespaces cannot be listed.
     pub(super) fn lacks_namespace(&self, name: &str) -> bool {
         self.namespaces.as_ref().is_some_and(|namespaces| !namespaces.contains(name))
     }
 }
 
 impl ControlPlane {
+    /// Returns the rules by which a principal with these options maps resources to agents.
     pub(super) fn mapping(&self) -> Mapping {
         Mapping {
             namespace: self.facts.namespace.clone(),
@@ -132,30 +137,33 @@ impl ControlPlane {
         }
     }
 
-    /// The CA's key is available, so the principal can sign certificates for agents that join.
+    /// Returns true if the CA's key is available, so that the principal can sign certificates for agents that join.
     pub(super) fn signs(&self) -> bool {
         self.options.ca.as_deref().is_some_and(|ca| self.facts.secret_entry(ca, &["tls.key"]).is_some())
     }
 
-    /// Cluster Secrets, each with the agent in its label.
+    /// Returns the name, the content and the labelled agent of each cluster Secret. A Secret that has an agent's label but
+    /// lacks Argo CD's is included, unless it stands for a machine.
     pub(super) fn cluster_secrets(&self) -> impl Iterator<Item = (&str, &Secret, Option<&str>)> {
         self.facts.secrets.iter().flatten().filter_map(|(name, secret)| {
             let agent = secret.labels().get(label::AGENT_NAME).map(String::as_str);
-            (is_cluster(secret) || agent.is_some() && !is_machine(secret)).then_some((
-                name.as_str(),
-                secret,
-                agent,
-            ))
+            let is_meant_as_cluster = is_cluster(secret) || (agent.is_some() && !is_machine(secret));
+            is_meant_as_cluster.then_some((name.as_str(), secret, agent))
         })
     }
 
-    /// Agents that are registered with Argo CD.
+    /// Returns the agents that are registered with Argo CD by a cluster Secret.
     pub(super) fn agents(&self) -> BTreeSet<AgentName> {
         self.cluster_secrets().filter_map(|(_, _, agent)| AgentName::new(agent?).ok()).collect()
     }
 }
 
-/// Argo CD reads the Secret as one of its clusters.
+/// Returns true if Argo CD reads the Secret as a repository, or as credentials for repositories.
+pub(super) fn is_repository(secret: &Secret) -> bool {
+    secret.labels().get(label::SECRET_TYPE).is_some_and(|kind| kind == "repository" || kind == "repo-creds")
+}
+
+/// Returns true if Argo CD reads the Secret as one of its clusters.
 pub(super) fn is_cluster(secret: &Secret) -> bool {
     secret.labels().get(label::SECRET_TYPE).is_some_and(|kind| kind == "cluster")
 }

@@ -1,0 +1,92 @@
+//! Compares `argocd-cm` on an agent's cluster with that at the control plane.
+//!
+//! Each setting is read on one side only, so a value that is set on the other side has no effect.
+
+use tiphys_core::model::argocd::SETTINGS;
+use tiphys_core::text::joined;
+
+use super::check::Check;
+use super::finding::Findings;
+use super::snapshot::Facts;
+
+/// The side on which Argo CD renders the manifests of a cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Renderer {
+    Cluster,
+    ControlPlane,
+}
+
+/// The work of Argo CD that a setting affects.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Effect {
+    /// The setting affects comparing and deploying, which the cluster's own controller always does.
+    Deploying,
+    /// The setting affects how Helm or Kustomize render manifests.
+    Rendering,
+    /// The setting affects how Jsonnet renders manifests. It is compared only for clusters without Git access.
+    RenderingJsonnet,
+}
+
+/// The keys of `argocd-cm` that are compared. An entry that ends with a dot stands for all keys that begin with it.
+const COMPARED: [(&str, Effect); 9] = [
+    ("application.instanceLabelKey", Effect::Deploying),
+    ("application.resourceTrackingMethod", Effect::Deploying),
+    ("application.sync.", Effect::Deploying),
+    ("helm.", Effect::Rendering),
+    ("installationID", Effect::Deploying),
+    ("jsonnet.", Effect::RenderingJsonnet),
+    ("kustomize.", Effect::Rendering),
+    ("resource.", Effect::Deploying),
+    ("timeout.", Effect::Deploying),
+];
+
+fn effect_of(key: &str) -> Option<Effect> {
+    let is_match = |entry: &str| key == entry || (entry.ends_with('.') && key.starts_with(entry));
+    COMPARED.into_iter().find(|(entry, _)| is_match(entry)).map(|(_, effect)| effect)
+}
+
+/// Returns the keys with one of the `effects` that are set on the `unread` side, and that have another value or none on
+/// the side whose settings are `read`. Returns no keys if the ConfigMaps of a side are unknown.
+fn ineffective_keys<'a>(unread: &'a Facts, read: &Facts, effects: &[Effect]) -> Vec<&'a str> {
+    if read.config_maps.is_none() {
+        return Vec::new();
+    }
+    let mut keys = Vec::new();
+    for (key, value) in unread.config_map(SETTINGS).into_iter().flatten() {
+        let is_compared = effect_of(key).is_some_and(|effect| effects.contains(&effect));
+        if is_compared && read.config_entry(SETTINGS, key) != Some(value) {
+            keys.push(key.as_str());
+        }
+    }
+    keys
+}
+
+/// Reports settings of the control plane that have no effect, because the cluster's Argo CD reads only its own.
+pub(super) fn check_control_plane_settings(findings: &mut Findings<'_>, control: &Facts, renderer: Renderer) {
+    let read_on_cluster: &[Effect] = match renderer {
+        Renderer::Cluster => &[Effect::Deploying, Effect::Rendering],
+        Renderer::ControlPlane => &[Effect::Deploying],
+    };
+    let keys = ineffective_keys(control, findings.facts, read_on_cluster);
+    if !keys.is_empty() {
+        findings.warn(
+            Check::SettingsDiffer,
+            format!("{SETTINGS} of the cluster differs from the control plane's in {}", keys.join(", ")),
+            "set them on the cluster, too: its Argo CD reads only its own",
+        );
+    }
+}
+
+/// Reports rendering settings of a cluster without Git access that the control plane does not share. The control plane
+/// then renders other manifests than the cluster would, and automated sync deploys those.
+pub(super) fn check_cluster_settings(findings: &mut Findings<'_>, control: &Facts) {
+    let keys = ineffective_keys(findings.facts, control, &[Effect::Rendering, Effect::RenderingJsonnet]);
+    if !keys.is_empty() {
+        let keys = joined(keys, "");
+        findings.warn(
+            Check::RenderSettingsDiffer,
+            format!("the control plane renders the manifests, and its {SETTINGS} differs from the cluster's in {keys}"),
+            "set the keys at the control plane, or remove them on the cluster",
+        );
+    }
+}
