@@ -14,8 +14,8 @@ use tiphys_core::text::with_cause;
 use tiphys_sync::pause::{Command, Depth, Record, Request, check_version, relevant, undo};
 
 use self::follow::{WaitOptions, follow, say_paused, wait};
-use self::log::{append, ask_principal, check, in_force, issue, log, refused};
-use self::show::{print_agents, state, table};
+use self::log::{Position, append, ask_principal, check, in_force, issue, read_log, refused};
+use self::show::{print_agents, print_status, table};
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::agent_states::agents;
 use crate::operator::selection::{Labels, Selected, Selection, no_such_agent};
@@ -164,15 +164,7 @@ pub(super) struct Wanted {
 }
 
 impl Verb {
-    fn wanted(&self) -> Option<&Wanted> {
-        match self {
-            Self::Pause { wanted, .. } | Self::Resume { wanted, .. } | Self::Shutdown { wanted, .. } => {
-                Some(wanted)
-            }
-            _ => None,
-        }
-    }
-
+    /// Returns the label selector on the command line, which is empty for verbs that take none.
     fn labels(&self) -> Labels {
         match self {
             Self::Pause { wanted, .. } | Self::Resume { wanted, .. } | Self::Shutdown { wanted, .. } => {
@@ -188,161 +180,208 @@ impl Verb {
     }
 }
 
-/// The messages that a resume would send.
+impl Wanted {
+    /// Returns a request for the selected agents, with the options that pause, resume and shutdown have in common.
+    fn request(&self, selection: &Selection) -> Request {
+        Request {
+            reason: self.reason.clone(),
+            name: self.name.clone(),
+            selector: selection.selector(),
+            if_version: self.if_version,
+            ..Request::default()
+        }
+    }
+
+    /// Adds a command to the fleet's log, and prints the stored record if `--output` is given.
+    async fn store(&self, site: &Site, command: Command, request: Request) -> Result<Record, Failure> {
+        let record = issue(site, command, request).await?;
+        if let Some(format) = self.output {
+            format.print(&record, || table(&[&record], &[]))?;
+        }
+        Ok(record)
+    }
+}
+
+/// A principal's count of the queued changes that a resume would send.
 #[derive(Debug, Deserialize, Serialize)]
 struct Preview {
     agents: usize,
     changes: usize,
-    /// Applications and others that are deleted.
+    /// The Applications and other resources that the resume would delete.
     deleted: Vec<String>,
     operations: usize,
 }
 
+/// Runs a verb of `fleet` for the agents that the command line selects.
 pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
-    let (selection, site) = (verb.labels().and_names(targets)?, targets.control_plane().await?);
-    // The pause of an agent that was removed meanwhile can still be ended.
-    let is_end = async || {
-        Ok::<_, Failure>(
-            log(&site).await?.iter().any(|it| Some(&it.selector) == selection.selector().as_ref()),
-        )
-    };
-    if let Some(name) = selection.unknown_name(&site).await
-        && !(matches!(verb, Verb::Resume { .. }) && is_end().await?)
-    {
-        return Err(no_such_agent(name.as_str()));
-    }
-    let request = |Wanted { reason, name, if_version, .. }| Request {
-        reason,
-        name,
-        selector: selection.selector(),
-        if_version,
-        ..Request::default()
-    };
-    let format = verb.wanted().and_then(|wanted| wanted.output);
-    let issue = async |command, request| {
-        let record = issue(&site, command, request).await?;
-        format.map_or(Ok(()), |format| format.print(&record, || table(&[&record], &[])))?;
-        Ok::<_, Failure>(record)
-    };
+    let selection = verb.labels().and_names(targets)?;
+    let site = targets.control_plane().await?;
+    check_names(&site, &selection, &verb).await?;
     if matches!(verb, Verb::Status { .. } | Verb::Acks { .. } | Verb::Wait { .. }) {
         warn_of_standby(&site).await;
     }
+
     match verb {
-        Verb::Pause {
-            wanted,
-            length,
-            schedule,
-            time_zone,
-            depth,
-            strict,
-            keep_ready,
-            wait: waits,
-            waiting,
-        } => {
-            let request =
-                Request { length, schedule, time_zone, depth, strict, keep_ready, ..request(wanted) };
-            let pause = issue(Command::Pause, request).await?;
-            if let Some(schedule) = &pause.schedule {
-                let times =
-                    format!("{} for {} ({})", schedule.schedule, schedule.length(), schedule.time_zone);
-                say_selected(&site, &selection).await;
-                return output::finish(&format!("pauses at {times}, version {}", pause.version));
-            }
-            let until = pause.until.map(|until| format!(", until {until:.0}")).unwrap_or_default();
-            output::say(&format!("pause by {}, version {}{until}", pause.updated_by, pause.version));
-            say_selected(&site, &selection).await;
-            say_longer(&site, &pause).await?;
-            if waits {
-                wait(&site, &[pause], waiting, &Selected::default()).await
-            } else {
-                follow(&site, &pause).await
-            }
+        Verb::Pause { wanted, length, schedule, time_zone, depth, strict, keep_ready, wait, waiting } => {
+            let common = wanted.request(&selection);
+            let request = Request { length, schedule, time_zone, depth, strict, keep_ready, ..common };
+            let pause = wanted.store(&site, Command::Pause, request).await?;
+            report_pause(&site, &selection, pause, wait.then_some(waiting)).await
         }
         Verb::Resume { wanted, preview: true, .. } => {
-            preview(&site, &check(&site, Command::Running, request(wanted)).await?, format).await
+            let resume = check(&site, Command::Running, wanted.request(&selection)).await?;
+            preview(&site, &resume, wanted.output).await
         }
-        Verb::Resume { wanted, ramp, preview: false } => {
-            let before = relevant(&log(&site).await?, clock::now());
-            let resumed = issue(Command::Running, Request { ramp, ..request(wanted) }).await?;
-            output::say(&format!("resumed by {}, version {}", resumed.updated_by, resumed.version));
-            say_selected(&site, &selection).await;
-            if !before.iter().any(|pause| resumed.is_end_of(pause)) {
-                output::say(&format!("  the log had no pause named {}", resumed.name));
-            }
-            // Others may have relied on them.
-            let agents = if resumed.selector.is_empty() { "" } else { " for the selected agents" };
-            for pause in before.iter().filter(|pause| resumed.is_end_of(pause)) {
-                let what = pause.schedule.as_ref().map(|it| format!("schedule {}", it.schedule));
-                let what = what.unwrap_or_else(|| "pause".to_owned());
-                output::say(&with_cause(
-                    &format!("  ends the {what} of {}{agents}", pause.updated_by),
-                    &pause.reason,
-                ));
-            }
-            if resumed.ramp.is_some() {
-                return output::finish("agents resume in groups: tiphys fleet status -o wide");
-            }
-            say_paused(&site, &resumed).await;
-            say_remaining(&site).await
-        }
+        Verb::Resume { wanted, ramp, preview: false } => resume(&site, &selection, &wanted, ramp).await,
         Verb::Shutdown { wanted, length, consent } => {
-            let agents = selection
-                .selector()
-                .map_or_else(|| "all agents".to_owned(), |it| format!("the agents {}", describe_agents(&it)));
-            consent.obtain(&format!("this shuts down {agents} until somebody resumes them")).await?;
-            let shutdown = issue(Command::Shutdown, Request { length, ..request(wanted) }).await?;
-            output::say(&format!("shut down by {}, version {}", shutdown.updated_by, shutdown.version));
-            say_selected(&site, &selection).await;
-            follow(&site, &shutdown).await
+            shut_down(&site, &selection, &wanted, length, consent).await
         }
         Verb::Undo { if_version } => {
             undo_last(&site, if_version).await?;
             say_remaining(&site).await
         }
         Verb::Pass { application, reason, length } => {
-            let request = Request { application, reason, length: Some(length), ..Request::default() };
-            let (pass, is_new) = let_pass(&site, request).await?;
-            let sync =
-                if is_new { "its sync is requested" } else { "a sync that was requested before passes, too" };
-            output::finish(&format!("{} passes, version {}; {sync}", pass.application, pass.version))
+            exempt(&site, Request { application, reason, length: Some(length), ..Request::default() }).await
         }
         Verb::Wait { waiting, .. } => {
-            let log = log(&site).await?;
-            let last = log.iter().rfind(|record| record.command != Command::Pass).cloned();
-            let last = last.unwrap_or_else(|| Record::new(Command::Running, clock::now()));
-            let mut commands = in_force(&log);
-            // A pause that is not in force concerns nobody, but the principal has to know the command.
-            commands.push(if last.is_pause() && !commands.contains(&last) {
-                Record { command: Command::Running, ..last }
-            } else {
-                last
-            });
+            let commands = commands_to_await(&read_log(&site).await?);
             wait(&site, &commands, waiting, &selection.find(&site).await?).await
         }
         Verb::Status { output: Output { output }, .. } => {
-            state(&site, output, &selection.find(&site).await?).await
+            print_status(&site, output, &selection.find(&site).await?).await
         }
         Verb::Acks { output: Output { output }, .. } => {
-            let (selected, mut agents) = (selection.find(&site).await?, agents(&site).await?);
+            let selected = selection.find(&site).await?;
+            let mut agents = agents(&site).await?;
             agents.retain(|agent| selected.has(&agent.name));
             print_agents(output, &agents)
         }
-        Verb::Stats { output } => {
-            let stats: Value = Principals::find(&site).await?.get("/api/cluster/stats").await?;
-            let fields = stats.as_object().cloned().unwrap_or_default();
-            output.print(&stats, || {
-                Table::of(["FIELD", "VALUE"], &fields, |(field, value)| [field.clone(), output::plain(value)])
-            })
-        }
+        Verb::Stats { output } => print_stats(&site, output).await,
         Verb::History { limit, output } => {
-            let log = log(&site).await?;
+            let log = read_log(&site).await?;
             let records: Vec<&Record> = log.iter().rev().take(limit).collect();
             output.print(&records, || table(&records, &[]))
         }
     }
 }
 
-/// Names the agents of a command that is stored. Those for all agents are followed by their number in each state.
+/// Fails if `--agent` names an agent that does not exist. A resume may name one if the log has a command for the same
+/// selection, so that the pause of an agent that was removed meanwhile can still be ended.
+async fn check_names(site: &Site, selection: &Selection, verb: &Verb) -> Result<(), Failure> {
+    let Some(name) = selection.unknown_name(site).await else { return Ok(()) };
+    if matches!(verb, Verb::Resume { .. }) {
+        let selector = selection.selector();
+        if read_log(site).await?.iter().any(|record| Some(&record.selector) == selector.as_ref()) {
+            return Ok(());
+        }
+    }
+    Err(no_such_agent(name.as_str()))
+}
+
+/// Describes a pause that was just stored, and watches the agents stop unless it is a schedule. With `waiting`, it fails
+/// unless they all stop in time.
+async fn report_pause(
+    site: &Site,
+    selection: &Selection,
+    pause: Record,
+    waiting: Option<WaitOptions>,
+) -> Result<(), Failure> {
+    if let Some(schedule) = &pause.schedule {
+        let times = format!("{} for {} ({})", schedule.schedule, schedule.length(), schedule.time_zone);
+        say_selected(site, selection).await;
+        return output::finish(&format!("pauses at {times}, version {}", pause.version));
+    }
+
+    let until = pause.until.map(|until| format!(", until {until:.0}")).unwrap_or_default();
+    output::say(&format!("pause by {}, version {}{until}", pause.updated_by, pause.version));
+    say_selected(site, selection).await;
+    say_longer(site, &pause).await?;
+    match waiting {
+        Some(waiting) => wait(site, &[pause], waiting, &Selected::default()).await,
+        None => follow(site, &pause).await,
+    }
+}
+
+/// Stores a resume, and reports the pauses that it ends and the agents that stay paused.
+async fn resume(
+    site: &Site,
+    selection: &Selection,
+    wanted: &Wanted,
+    ramp: Option<String>,
+) -> Result<(), Failure> {
+    let before = relevant(&read_log(site).await?, clock::now());
+    let resumed = wanted.store(site, Command::Running, Request { ramp, ..wanted.request(selection) }).await?;
+    output::say(&format!("resumed by {}, version {}", resumed.updated_by, resumed.version));
+    say_selected(site, selection).await;
+    say_ended(&resumed, &before);
+    if resumed.ramp.is_some() {
+        return output::finish("agents resume in groups: tiphys fleet status -o wide");
+    }
+    say_paused(site, &resumed).await;
+    say_remaining(site).await
+}
+
+/// Names the pauses among `earlier` that the resume ends, with author and reason, because others may rely on them.
+fn say_ended(resume: &Record, earlier: &[Record]) {
+    let ended: Vec<&Record> = earlier.iter().filter(|pause| resume.is_end_of(pause)).collect();
+    if ended.is_empty() {
+        output::say(&format!("  the log had no pause named {}", resume.name));
+    }
+    let agents = if resume.selector.is_empty() { "" } else { " for the selected agents" };
+    for pause in ended {
+        let what = match &pause.schedule {
+            Some(schedule) => format!("schedule {}", schedule.schedule),
+            None => "pause".to_owned(),
+        };
+        output::say(&with_cause(
+            &format!("  ends the {what} of {}{agents}", pause.updated_by),
+            &pause.reason,
+        ));
+    }
+}
+
+/// Asks the user, stores a shutdown that ends after `length` if that is given, and watches the agents stop.
+async fn shut_down(
+    site: &Site,
+    selection: &Selection,
+    wanted: &Wanted,
+    length: Option<String>,
+    consent: Consent,
+) -> Result<(), Failure> {
+    let agents = match selection.selector() {
+        Some(selector) => format!("the agents {}", describe_agents(&selector)),
+        None => "all agents".to_owned(),
+    };
+    consent.obtain(&format!("this shuts down {agents} until somebody resumes them")).await?;
+    let shutdown =
+        wanted.store(site, Command::Shutdown, Request { length, ..wanted.request(selection) }).await?;
+    output::say(&format!("shut down by {}, version {}", shutdown.updated_by, shutdown.version));
+    say_selected(site, selection).await;
+    follow(site, &shutdown).await
+}
+
+/// Returns the commands that `fleet wait` waits for: all pauses in force, and the last command that is no exemption.
+fn commands_to_await(log: &[Record]) -> Vec<Record> {
+    let last = log.iter().rfind(|record| record.command != Command::Pass).cloned();
+    let mut last = last.unwrap_or_else(|| Record::new(Command::Running, clock::now()));
+    let mut commands = in_force(log);
+    // No agent follows a pause that is not in force. It is awaited as a resume, because the principal must have read it.
+    if last.is_pause() && !commands.contains(&last) {
+        last.command = Command::Running;
+    }
+    commands.push(last);
+    commands
+}
+
+async fn print_stats(site: &Site, format: Format) -> Result<(), Failure> {
+    let stats: Value = Principals::find(site).await?.get("/api/cluster/stats").await?;
+    let fields = stats.as_object().cloned().unwrap_or_default();
+    format.print(&stats, || {
+        Table::of(["FIELD", "VALUE"], &fields, |(field, value)| [field.clone(), output::plain(value)])
+    })
+}
+
+/// Tells the user which agents a stored command applies to. It prints nothing if the command is for all agents.
 async fn say_selected(site: &Site, selection: &Selection) {
     let Some(selector) = selection.selector() else { return };
     let selected = selection.find(site).await.unwrap_or_default();
@@ -354,15 +393,16 @@ async fn say_selected(site: &Site, selection: &Selection) {
     });
 }
 
+/// Undoes the last pause, shutdown or resume, by appending the commands that restore the state before it.
 async fn undo_last(site: &Site, if_version: Option<u64>) -> Result<(), Failure> {
     let say = |Record { command, name, version, .. }| {
-        output::say(&format!("{} again: {name}, version {version}", command.as_str()))
+        output::say(&format!("{} again: {name}, version {version}", command.as_str()));
     };
     if !site.may_write().await {
         return ask_principal(site, "undo", Request { if_version, ..Request::default() }).await.map(say);
     }
     check_role(site).await?;
-    let log = log(site).await?;
+    let log = read_log(site).await?;
     check_version(&log, if_version).map_err(refused)?;
     let records = undo(&log, clock::now());
     if records.is_empty() {
@@ -370,20 +410,26 @@ async fn undo_last(site: &Site, if_version: Option<u64>) -> Result<(), Failure> 
         return Err(Failure::new(format!("there is nothing to undo: {reason}"))
             .remedy("look at `tiphys fleet history`, then pause or resume"));
     }
-    for (number, record) in records.into_iter().enumerate() {
-        // The first one is refused if there is a newer command than the one that is undone.
-        say(append(site, record, number == 0).await?);
+    for (index, record) in records.into_iter().enumerate() {
+        // The first record is refused if the log has got a newer command than the one that is undone.
+        let position = if index == 0 { Position::Next } else { Position::End };
+        say(append(site, record, position).await?);
     }
     Ok(())
 }
 
-/// Returns the stored command, and false if a sync had been requested before.
-async fn let_pass(site: &Site, request: Request) -> Result<(Record, bool), Failure> {
+/// Exempts the Application in `request` from the pauses in force, and requests a sync of it.
+async fn exempt(site: &Site, request: Request) -> Result<(), Failure> {
+    let finish = |pass: &Record, sync: &str| {
+        output::finish(&format!("{} passes, version {}; {sync}", pass.application, pass.version))
+    };
+    let requested = "its sync is requested";
     if !site.may_write().await {
-        return Ok((ask_principal(site, "pass", request).await?, true));
+        return finish(&ask_principal(site, "pass", request).await?, requested);
     }
+
     let pass = check(site, Command::Pass, request).await?;
-    let pauses = in_force(&log(site).await?);
+    let pauses = in_force(&read_log(site).await?);
     pass::check(&site.client, &site.namespace, &pass, &pauses).await.map_err(|error| match error {
         pass::Error::Missing(_) => {
             Failure::new(error.to_string()).remedy("give its namespace and name at the control plane")
@@ -392,19 +438,20 @@ async fn let_pass(site: &Site, request: Request) -> Result<(Record, bool), Failu
             Failure::new(error.to_string())
         }
     })?;
-    let pass = append(site, pass, false).await?;
+    let pass = append(site, pass, Position::End).await?;
+
     let synced = pass::sync(&site.client, &pass).await;
-    let is_new =
+    let is_new_sync =
         synced.or_fail(format!("the changes of {} pass, but it cannot be synced", pass.application))?;
-    Ok((pass, is_new))
+    finish(&pass, if is_new_sync { requested } else { "a sync that was requested before passes, too" })
 }
 
-/// Reports earlier pauses that go on when this one has ended.
+/// Reports the other pauses in force that last longer than `pause`, because deployments will not resume at its end.
 async fn say_longer(site: &Site, pause: &Record) -> Result<(), Failure> {
     let Some(end) = pause.until else { return Ok(()) };
     let is_longer =
         |other: &&Record| other.version != pause.version && other.until.is_none_or(|until| until > end);
-    for other in in_force(&log(site).await?).iter().filter(is_longer) {
+    for other in in_force(&read_log(site).await?).iter().filter(is_longer) {
         let until = match (&other.schedule, other.until) {
             (Some(schedule), _) => format!("the end of its schedule, {}", schedule.schedule),
             (None, Some(until)) => format!("{until:.0}"),
@@ -415,8 +462,9 @@ async fn say_longer(site: &Site, pause: &Record) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Lists the pauses that are still in force, each with the command that ends it.
 async fn say_remaining(site: &Site) -> Result<(), Failure> {
-    for pause in in_force(&log(site).await?) {
+    for pause in in_force(&read_log(site).await?) {
         output::say(&format!(
             "still paused by {} ({}, version {}): tiphys fleet resume --name {}",
             pause.name,
@@ -428,9 +476,13 @@ async fn say_remaining(site: &Site) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Asks a principal which queued changes `resume` would send, and prints their numbers and each deletion.
 async fn preview(site: &Site, resume: &Record, format: Option<Format>) -> Result<(), Failure> {
-    let selector = Some(("selector", &resume.selector)).filter(|_| !resume.selector.is_empty());
-    let path = with_query("/api/cluster/preview", [("name", &resume.name)].into_iter().chain(selector));
+    let mut query = vec![("name", &resume.name)];
+    if !resume.selector.is_empty() {
+        query.push(("selector", &resume.selector));
+    }
+    let path = with_query("/api/cluster/preview", query);
     let held: Preview = Principals::find(site).await?.with_long_timeout().get(&path).await?;
     if let Some(format) = format.filter(|format| !format.is_table()) {
         return format.print(&held, Table::default);

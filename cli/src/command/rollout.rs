@@ -18,11 +18,14 @@ use crate::operator::{Consent, Principals, Targets, with_query};
 use crate::output::{self, Format, Output, counted};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Reasons for not being ready that do not pass by themselves.
-const LASTING: [&str; 4] = ["InvalidSpec", "Deleted", "Released", "ScoutError"];
+/// The reasons why a rollout is not ready that last until a person acts, so that `wait` gives up at once.
+const LASTING_PROBLEMS: [&str; 4] = ["InvalidSpec", "Deleted", "Released", "ScoutError"];
+/// The remedy for a command that the principal refuses without a token.
 const LOGIN: &str = "use a kubeconfig with a token that has the permission, as `kubectl create token NAME` makes one; a principal \
                      outside pods needs --web-port for that. With --metrics-login remote, a principal needs no token";
+/// The exit code of `wait` if the change is rejected or rolled back.
 const REJECTED: u8 = 3;
+/// The exit code of `wait` if nothing is decided in time.
 const TIMED_OUT: u8 = 4;
 
 #[derive(Debug, Subcommand)]
@@ -95,24 +98,27 @@ pub(super) enum Ballot {
 }
 
 fn name(text: &str) -> Result<String, &'static str> {
-    is_rollout_name(text).then(|| text.to_owned()).ok_or("`tiphys rollout list` shows the names")
+    if is_rollout_name(text) { Ok(text.to_owned()) } else { Err("`tiphys rollout list` shows the names") }
 }
 
 fn approver(text: &str) -> Result<String, &'static str> {
-    is_dns_label(text).then(|| text.to_owned()).ok_or("an approver has only a-z, 0-9 and -")
+    if is_dns_label(text) { Ok(text.to_owned()) } else { Err("an approver has only a-z, 0-9 and -") }
 }
 
-struct Client<'a> {
+/// Sends requests about one rollout to the principals.
+struct RolloutClient<'a> {
     targets: &'a Targets,
     principals: Principals,
+    /// The path of the rollout in the operator API.
     path: String,
 }
 
-impl Client<'_> {
+impl RolloutClient<'_> {
     async fn status(&self) -> Result<Report, Failure> {
         self.principals.get(&self.path).await
     }
 
+    /// Sends a command such as `rollback` for the rollout, and returns the rollout's state after it.
     async fn post(&self, command: &str, query: &[(&str, &str)]) -> Result<Report, Failure> {
         // The principal prefers the user of the token, if it gets one.
         let user = std::env::var("USER").unwrap_or_default();
@@ -122,11 +128,12 @@ impl Client<'_> {
             // A principal outside pods gets tokens only at its web port.
             Err(error) if error.is(StatusCode::UNAUTHORIZED) => {
                 let answer = Api::new(&Route::default(), self.targets).await?.post_once(&path).await;
-                // The remedies of the web port name options that this command lacks.
-                answer.map_err(|web| match web.is_answer() {
-                    true => web.into(),
-                    false => Failure::new(format!("the command needs a token: {}", web.failure.what()))
-                        .remedy(LOGIN),
+                answer.map_err(|error| {
+                    if error.is_answer() {
+                        return error.into();
+                    }
+                    // The error's own remedy names options that this command lacks.
+                    Failure::new(format!("the command needs a token: {}", error.failure.what())).remedy(LOGIN)
                 })
             }
             answer => Ok(answer?),
@@ -134,58 +141,76 @@ impl Client<'_> {
     }
 }
 
-async fn find(targets: &Targets) -> Result<Principals, Failure> {
+async fn find_principals(targets: &Targets) -> Result<Principals, Failure> {
     Ok(Principals::find(&targets.control_plane().await?).await?.with_long_timeout())
 }
 
+/// Runs a verb of `rollout` through a principal. After a vote or a rollback, it prints the rollout's new state.
 pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
-    let principals = find(targets).await?;
-    let client = |Named { name }: &Named, principals| Client {
+    let principals = find_principals(targets).await?;
+    let client = |Named { name }: &Named, principals| RolloutClient {
         targets,
         principals,
         path: format!("/api/rollouts/{name}"),
     };
-    let after = match verb {
+    match verb {
         Verb::List(Output { output }) => {
-            return show::list(&principals.get::<Vec<_>>("/api/rollouts").await?, output);
+            show::list(&principals.get::<Vec<_>>("/api/rollouts").await?, output)
         }
         Verb::Status { rollout, output: Output { output } } => {
-            return show::status(&client(&rollout, principals).status().await?, output);
+            show::status(&client(&rollout, principals).status().await?, output)
         }
-        Verb::Wait { rollout, timeout } => return wait(client(&rollout, principals), timeout).await,
-        Verb::Vote(given) => vote(&client(&given.rollout, principals), given).await?,
+        Verb::Wait { rollout, timeout } => wait(client(&rollout, principals), timeout).await,
+        Verb::Vote(given) => {
+            let report = vote(&client(&given.rollout, principals), given).await?;
+            show::status(&report, Format::Table)
+        }
         Verb::Propose(rollout) => {
             client(&rollout, principals).post("propose", &[]).await?;
-            return output::finish(&format!("proposed; `tiphys rollout wait {}` follows it", rollout.name));
+            output::finish(&format!("proposed; `tiphys rollout wait {}` follows it", rollout.name))
         }
-        Verb::Rollback(rollout) => client(&rollout, principals).post("rollback", &[]).await?,
+        Verb::Rollback(rollout) => {
+            let report = client(&rollout, principals).post("rollback", &[]).await?;
+            show::status(&report, Format::Table)
+        }
         Verb::Release { rollout, unselected, consent } => {
-            return release(&client(&rollout, principals), unselected, consent).await;
-        }
-    };
-    show::status(&after, Format::Table)
-}
-
-async fn vote(client: &Client<'_>, given: Vote) -> Result<Report, Failure> {
-    let Vote { vote, approver, wave, mut proposal, consent, .. } = given;
-    if vote == Ballot::Yes && approver.is_none() && wave.is_none() && proposal.is_none() {
-        // Without an open wave, the principal says so.
-        if let Some(Change { number, wave: Some(wave), proposal: id @ Some(_), .. }) =
-            client.status().await?.change
-        {
-            consent
-                .obtain(&format!("this passes change {number} through wave {wave}, whatever its votes"))
-                .await?;
-            proposal = id;
+            release(&client(&rollout, principals), unselected, consent).await
         }
     }
-    let command = approver.map_or_else(|| "vote".to_owned(), |approver| format!("vote/{approver}"));
-    let vote = Some(if vote == Ballot::Yes { "yes" } else { "no" });
-    let query = [("vote", vote), ("wave", wave.as_deref()), ("proposal", proposal.as_deref())];
-    client.post(&command, &Vec::from_iter(query.into_iter().filter_map(|(name, it)| Some((name, it?))))).await
 }
 
-async fn release(client: &Client<'_>, only_unselected: bool, consent: Consent) -> Result<(), Failure> {
+/// Sends a vote for the open wave, and returns the rollout's state after it.
+async fn vote(client: &RolloutClient<'_>, given: Vote) -> Result<Report, Failure> {
+    let Vote { vote, approver, wave, mut proposal, consent, .. } = given;
+    // A bare yes passes whichever wave is open, so the user confirms that wave, and the vote is bound to it. If no wave
+    // is open, the principal refuses the vote.
+    let is_bare_yes = vote == Ballot::Yes && approver.is_none() && wave.is_none() && proposal.is_none();
+    if is_bare_yes
+        && let Some(Change { number, wave: Some(wave), proposal: Some(id), .. }) =
+            client.status().await?.change
+    {
+        consent
+            .obtain(&format!("this passes change {number} through wave {wave}, whatever its votes"))
+            .await?;
+        proposal = Some(id);
+    }
+
+    let command = match approver {
+        Some(approver) => format!("vote/{approver}"),
+        None => "vote".to_owned(),
+    };
+    let mut query = vec![("vote", if vote == Ballot::Yes { "yes" } else { "no" })];
+    if let Some(wave) = &wave {
+        query.push(("wave", wave));
+    }
+    if let Some(proposal) = &proposal {
+        query.push(("proposal", proposal));
+    }
+    client.post(&command, &query).await
+}
+
+/// Releases the Applications that the rollout pins, after the user has consented, and waits until none is left.
+async fn release(client: &RolloutClient<'_>, only_unselected: bool, consent: Consent) -> Result<(), Failure> {
     let held = |report: &Report| if only_unselected { report.unselected } else { report.applications };
     let before = client.status().await?;
     let applications = counted(held(&before), "Application");
@@ -202,6 +227,7 @@ async fn release(client: &Client<'_>, only_unselected: bool, consent: Consent) -
             ))
             .await?;
     }
+
     let mut report = client.post("release", &[("unselected", &only_unselected.to_string())]).await?;
     while held(&report) > 0 {
         if let Some(problem) = report.problem.take_if(|problem| problem.reason == "WriteFailed") {
@@ -210,53 +236,67 @@ async fn release(client: &Client<'_>, only_unselected: bool, consent: Consent) -
         output::say(&format!("{} left", held(&report)));
         sleep(POLL_INTERVAL).await;
         let all: Vec<Report> = client.principals.get("/api/rollouts").await?;
-        let Some(same) = all.into_iter().find(|it| it.name == before.name) else { break };
-        report = same;
+        // If the rollout is no longer listed, nothing is left to wait for.
+        let Some(newer) = all.into_iter().find(|rollout| rollout.name == before.name) else { break };
+        report = newer;
     }
     output::finish(&format!("released {applications}"))
 }
 
-/// A change that is in progress at the start may lack the newest commit, so the scout has to look once more after it.
-async fn wait(mut client: Client<'_>, timeout: Duration) -> Result<(), Failure> {
+/// Asks the rollout to look for new commits, and waits until its change is accepted or rejected, or `timeout` has passed.
+async fn wait(mut client: RolloutClient<'_>, timeout: Duration) -> Result<(), Failure> {
     let deadline = Instant::now() + timeout;
     let mut report = client.post("refresh", &[]).await?;
-    let number = |report: &Report| report.change.as_ref().map_or(0, |change| change.number);
-    let (first, mut said) = (number(&report), String::new());
+    let first_change = change_number(&report);
+    let mut last_line = String::new();
     loop {
-        let has_ended = report.problem.is_none() && (number(&report) > first || report.waiting_for.is_none());
-        let line = show::progress(&report);
-        match report.state {
-            _ if report.problem.as_ref().is_some_and(|it| LASTING.contains(&&*it.reason)) => {
-                return Err(Failure::new(line));
-            }
-            Stage::Idle | Stage::Accepted if has_ended => return output::finish(&show::outcome(&report)),
-            Stage::Rejected | Stage::RolledBack if has_ended => {
-                return Err(Failure::new(show::outcome(&report)).with_code(REJECTED));
-            }
-            Stage::Pending
-            | Stage::Idle
-            | Stage::Progressing
-            | Stage::Accepted
-            | Stage::Rejected
-            | Stage::RolledBack
-            | Stage::Released => {}
+        if let Some(outcome) = final_outcome(&report, first_change) {
+            return outcome;
         }
         if Instant::now() >= deadline {
             output::say(&show::text(&report, clock::now()));
             return Err(Failure::new("the time is over, and nothing is decided").with_code(TIMED_OUT));
         }
-        if std::mem::replace(&mut said, line.clone()) != line {
+        let line = show::progress(&report);
+        if line != last_line {
             output::say(&line);
+            last_line = line;
         }
+
         sleep(POLL_INTERVAL).await;
-        // A principal may restart during a rollout.
+        // A principal may restart during a rollout, so a request without an answer is repeated until the deadline.
         match client.principals.get_or_refusal(&client.path).await {
             Ok(newer) => report = newer,
             Err(error) if error.is_answer() || Instant::now() >= deadline => return Err(error.into()),
             Err(error) => {
                 tracing::debug!(error = error.failure.what(), "asking again");
-                client.principals = find(client.targets).await.unwrap_or(client.principals);
+                client.principals = find_principals(client.targets).await.unwrap_or(client.principals);
             }
         }
+    }
+}
+
+fn change_number(report: &Report) -> u64 {
+    report.change.as_ref().map_or(0, |change| change.number)
+}
+
+/// Returns the result of `rollout wait` if `report` decides it, and prints a success. Returns `None` to keep waiting.
+///
+/// The change `first_change`, which was there when the waiting began, may lack the newest commit. Its end counts only once
+/// the rollout waits for nothing more, because the scout cluster has to look for commits again after it.
+fn final_outcome(report: &Report, first_change: u64) -> Option<Result<(), Failure>> {
+    if let Some(problem) = &report.problem {
+        let is_lasting = LASTING_PROBLEMS.contains(&problem.reason.as_str());
+        return is_lasting.then(|| Err(Failure::new(show::progress(report))));
+    }
+    if change_number(report) <= first_change && report.waiting_for.is_some() {
+        return None;
+    }
+    match report.state {
+        Stage::Idle | Stage::Accepted => Some(output::finish(&show::outcome(report))),
+        Stage::Rejected | Stage::RolledBack => {
+            Some(Err(Failure::new(show::outcome(report)).with_code(REJECTED)))
+        }
+        Stage::Pending | Stage::Progressing | Stage::Released => None,
     }
 }

@@ -1,13 +1,14 @@
-//! Watches the agents after a command.
+//! Watches how the agents follow a pause, a shutdown or a resume.
 
 use std::time::Duration;
 
 use clap::Args;
+use serde::Deserialize;
 use tiphys_core::process::{clock, options};
 use tiphys_sync::pause::{Depth, Record};
 use tokio::time::Instant;
 
-use super::log::{in_force, log};
+use super::log::{in_force, read_log};
 use super::show::summary;
 use crate::failure::Failure;
 use crate::operator::agent_states::{AgentRow, agents_if_known, say_unknown};
@@ -15,15 +16,15 @@ use crate::operator::selection::{AGENTS, Selected};
 use crate::operator::{Principals, Site};
 use crate::output;
 
-/// Timeout for the agents to confirm after a command that need not wait for them.
+/// How long a command without `--wait` watches the agents before it reports their states as they are.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(15);
-/// Interval between two looks at the agents.
-const INTERVAL: Duration = Duration::from_millis(200);
-/// Interval between two lines of progress.
-const PROGRESS: Duration = Duration::from_secs(5);
-/// Principals tell each other the states of their agents within this time.
-const REPORTS: Duration = Duration::from_secs(3);
-/// Most agents that a resume names as still paused.
+/// Time between two requests for the agents' states.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Time between two lines of progress while a command waits.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// The longest time that principals take to tell each other the states of their agents.
+const PEER_REPORT_DELAY: Duration = Duration::from_secs(3);
+/// The most names of agents that one message lists.
 const MAX_NAMES: usize = 20;
 
 #[derive(Debug, Clone, Copy, Args)]
@@ -40,32 +41,38 @@ pub(crate) struct WaitOptions {
 }
 
 impl AgentRow {
-    /// True if a command is for this agent. The principal does not say that of a resume.
+    /// Returns true if `command` applies to this agent. A resume counts for every agent, because the principal reports
+    /// only which pauses select an agent.
     fn is_selected(&self, command: &Record) -> bool {
-        !command.is_pause() || self.pauses.iter().chain(&self.ignored_pauses).any(|it| *it == command.version)
+        !command.is_pause()
+            || self.pauses.contains(&command.version)
+            || self.ignored_pauses.contains(&command.version)
     }
 
-    /// True if it does not follow a command yet. Without its API server, it cannot open the sync windows.
+    /// Returns true if `command` applies to this agent, and the agent does not follow it yet. A disconnected agent counts
+    /// as late, unless `ignore_away` is set.
     fn is_late(&self, command: &Record, ignore_away: bool) -> bool {
+        // An agent that cannot reach its API server cannot remove the sync windows after a resume.
         let is_disconnected =
             self.state == "away" || (!command.is_pause() && self.details.cluster_problem.is_some());
         self.is_selected(command) && (self.state == "pausing" || (is_disconnected && !ignore_away))
     }
 
-    /// True if it is said to have a lost pause that this resume ends if it selects the agent.
+    /// Returns true if the agent still reports a pause that the log has lost, and that `resume` ends if it selects the agent.
     fn may_be_resumed(&self, resume: &Record) -> bool {
         self.details.agent_pauses.iter().any(|pause| pause.version > 0 && resume.is_end_of(pause))
     }
 
-    /// True if its Argo CD may go on during this command, which should stop it.
-    fn stays_out(&self, pause: &Record) -> bool {
+    /// Returns true if `pause` selects this agent, but the cluster's Argo CD may keep deploying, as when the agent has
+    /// opted out of pauses.
+    fn may_deploy_during(&self, pause: &Record) -> bool {
         let goes_on = (self.state == "advisory" || self.details.may_deploy) && pause.depth == Depth::Syncs;
         pause.is_pause() && self.is_selected(pause) && (goes_on || self.state == "opted-out")
     }
 }
 
-/// Waits until all selected agents hold, and says which do not. An unknown state is no failure, because the command is
-/// stored.
+/// Waits briefly until all agents that `pause` selects have stopped, and prints their states. It fails only if the pause
+/// selects no agent: late agents and unknown states are no failure, because the pause is stored.
 pub(super) async fn follow(site: &Site, pause: &Record) -> Result<(), Failure> {
     let began = Instant::now();
     loop {
@@ -79,48 +86,60 @@ pub(super) async fn follow(site: &Site, pause: &Record) -> Result<(), Failure> {
             }
             return Ok(());
         }
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Names the agents that are still paused after a resume. Unknown states are no failure, because the command is stored.
 pub(super) async fn say_paused(site: &Site, resume: &Record) {
-    let applied = async {
-        let principal = Principals::find(site).await?;
-        while !has_read(&principal, resume.version).await? {
-            tokio::time::sleep(INTERVAL).await;
-        }
-        let began = Instant::now();
-        loop {
-            let agents: Vec<AgentRow> = principal.get(AGENTS).await?;
-            if began.elapsed() > REPORTS || !agents.iter().any(|agent| agent.may_be_resumed(resume)) {
-                return Ok(agents);
-            }
-            tokio::time::sleep(INTERVAL).await;
-        }
+    let agents = match tokio::time::timeout(FOLLOW_TIMEOUT, agents_after(site, resume)).await {
+        Ok(Ok(agents)) => agents,
+        Ok(Err(failure)) => return say_unknown(&failure),
+        Err(_) => return say_unknown(&Failure::new("the principal has not read the command")),
     };
-    let unread = |_| Err(Failure::new("the principal has not read the command"));
-    let mut agents = match tokio::time::timeout(FOLLOW_TIMEOUT, applied).await.unwrap_or_else(unread) {
-        Ok(agents) => agents,
-        Err(failure) => return say_unknown(&failure),
-    };
-    let all = agents.len();
-    agents.retain(|agent| !agent.pauses.is_empty());
-    let names: Vec<String> = agents.iter().map(|agent| agent.name.clone()).collect();
-    match names.is_empty() {
-        true => output::say(&format!("{}, none of them paused", output::counted(all, "agent"))),
-        false => output::say(&format!("still paused: {}\n{}", some_names(&names), summary(&agents))),
+    let total = agents.len();
+    let paused: Vec<AgentRow> = agents.into_iter().filter(|agent| !agent.pauses.is_empty()).collect();
+    if paused.is_empty() {
+        output::say(&format!("{}, none of them paused", output::counted(total, "agent")));
+    } else {
+        let names: Vec<String> = paused.iter().map(|agent| agent.name.clone()).collect();
+        output::say(&format!("still paused: {}\n{}", some_names(&names), summary(&paused)));
     }
 }
 
+/// Returns the states of all agents once a principal has read `resume`.
+async fn agents_after(site: &Site, resume: &Record) -> Result<Vec<AgentRow>, Failure> {
+    let principal = Principals::find(site).await?;
+    while !has_read(&principal, resume.version).await? {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    // The state of an agent that is connected to another principal arrives a little later.
+    let began = Instant::now();
+    loop {
+        let agents: Vec<AgentRow> = principal.get(AGENTS).await?;
+        if began.elapsed() > PEER_REPORT_DELAY || !agents.iter().any(|agent| agent.may_be_resumed(resume)) {
+            return Ok(agents);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Joins the first [`MAX_NAMES`] names with commas, and says where to find the others.
 pub(super) fn some_names(names: &[String]) -> String {
     let more = if names.len() > MAX_NAMES { ", … (tiphys fleet status -o wide)" } else { "" };
     format!("{}{more}", names[..names.len().min(MAX_NAMES)].join(", "))
 }
 
+/// The part of a principal's answer at `/api/cluster/stats` that tells how far it has read the fleet's log.
+#[derive(Deserialize)]
+struct LogPosition {
+    current_version: Option<u64>,
+}
+
+/// Returns true if the principal has read the fleet's log up to `version`.
 async fn has_read(principal: &Principals, version: u64) -> Result<bool, Failure> {
-    let stats: serde_json::Value = principal.get("/api/cluster/stats").await?;
-    Ok(stats["current_version"].as_u64().is_some_and(|known| known >= version))
+    let position: LogPosition = principal.get("/api/cluster/stats").await?;
+    Ok(position.current_version.is_some_and(|known| known >= version))
 }
 
 fn unselected() -> Failure {
@@ -129,76 +148,127 @@ fn unselected() -> Failure {
     )
 }
 
-/// Waits until the agents follow all `commands`. Nothing deploys then on the clusters that a pause among them selects.
+/// Waits until the `selected` agents follow all `commands`. After a success, nothing deploys on the clusters that a pause
+/// among the commands selects.
 ///
 /// # Errors
-/// The agents that do not in time, or take no part; the end of the newest command, if that is a pause.
+/// An agent is late or may keep deploying, or the newest command is a pause that has ended or selects no agent.
 pub(super) async fn wait(
     site: &Site,
     commands: &[Record],
     waiting: WaitOptions,
     selected: &Selected,
 ) -> Result<(), Failure> {
-    let (began, mut said) = (Instant::now(), Instant::now());
-    let newest = commands.iter().map(|command| command.version).max().unwrap_or_default();
-    // Older pauses may end meanwhile, as by a ramp.
+    // Only the newest command has to stay in force. Older pauses may end meanwhile, as by a ramp.
+    let newest = newest_version(commands);
     let pause = commands.iter().find(|command| command.version == newest && command.is_paused(clock::now()));
+
+    let Progress { agents, awaited } = poll_agents(site, commands, waiting, selected).await?;
+
+    let in_force = in_force(&read_log(site).await?);
+    if let Some(pause) = pause
+        && in_force.iter().all(|other| other.version != pause.version)
+    {
+        return Err(Failure::new(format!("the pause of version {} has ended meanwhile", pause.version))
+            .remedy("`tiphys fleet history` shows whether its time was over, or who resumed"));
+    }
+    if !awaited.is_empty() {
+        return Err(Failure::new(format!(
+            "not all agents follow the command, which stays in force: {awaited}"
+        ))
+        .remedy("`tiphys fleet status -o wide` shows their states; --ignore-away leaves out those not connected, and after a resume unreachable clusters"));
+    }
+    if let Some(pause) = pause {
+        check_selection(pause, commands, &agents, selected)?;
+    }
+
+    let deploying = names_where(&agents, commands, AgentRow::may_deploy_during);
+    if deploying.is_empty() || waiting.ignore_advisory {
+        return Ok(());
+    }
+    Err(Failure::new(format!("the pause is in force, but Argo CD may keep deploying on {deploying}")).remedy(
+        "autonomous agents take part with --fleet-control freeze, opted-out ones with --distributed-control true; \
+         --ignore-advisory leaves these clusters out",
+    ))
+}
+
+fn newest_version(commands: &[Record]) -> u64 {
+    commands.iter().map(|command| command.version).max().unwrap_or_default()
+}
+
+/// How far the agents had come when the waiting ended.
+struct Progress {
+    /// The last known states of the selected agents.
+    agents: Vec<AgentRow>,
+    /// The names of the late agents, or another reason to wait, as text for the user. It is empty if all agents follow.
+    awaited: String,
+}
+
+/// Asks for the states of the `selected` agents until they follow all `commands` or the timeout has passed, and prints
+/// their states now and then.
+async fn poll_agents(
+    site: &Site,
+    commands: &[Record],
+    waiting: WaitOptions,
+    selected: &Selected,
+) -> Result<Progress, Failure> {
+    let began = Instant::now();
+    let mut last_printed = began;
     loop {
         let principal = Principals::find(site).await?;
-        let is_read = has_read(&principal, newest).await?;
+        let is_read = has_read(&principal, newest_version(commands)).await?;
         let mut agents: Vec<AgentRow> = principal.get(AGENTS).await?;
         agents.retain(|agent| selected.has(&agent.name));
-        let names = |is_so: &dyn Fn(&AgentRow, &Record) -> bool| {
-            let found = agents.iter().filter(|agent| commands.iter().any(|command| is_so(agent, command)));
-            found.map(|agent| agent.name.as_str()).collect::<Vec<_>>().join(", ")
-        };
+
         let awaited = if commands.iter().any(|command| !command.is_complete(clock::now())) {
             "the ramp goes on".to_owned()
         } else if !is_read {
             "the principal has not read it".to_owned()
         } else {
-            names(&|agent, command| agent.is_late(command, waiting.ignore_away))
+            names_where(&agents, commands, |agent, command| agent.is_late(command, waiting.ignore_away))
         };
+
         let is_over = awaited.is_empty() || began.elapsed() > waiting.timeout;
-        if is_over || said.elapsed() > PROGRESS {
-            said = Instant::now();
+        if is_over || last_printed.elapsed() > PROGRESS_INTERVAL {
+            last_printed = Instant::now();
             output::say(&summary(&agents));
         }
-        if !is_over {
-            tokio::time::sleep(INTERVAL).await;
-            continue;
+        if is_over {
+            return Ok(Progress { agents, awaited });
         }
-        let in_force = in_force(&log(site).await?);
-        if let Some(ended) = pause.filter(|pause| in_force.iter().all(|it| it.version != pause.version)) {
-            return Err(Failure::new(format!("the pause of version {} has ended meanwhile", ended.version))
-                .remedy("`tiphys fleet history` shows whether its time was over, or who resumed"));
-        }
-        if !awaited.is_empty() {
-            return Err(Failure::new(format!(
-                "not all agents follow the command, which stays in force: {awaited}"
-            ))
-            .remedy("`tiphys fleet status -o wide` shows their states; --ignore-away leaves out those not connected, and after a resume unreachable clusters"));
-        }
-        let is_followed =
-            |pause: &Record| agents.is_empty() || agents.iter().any(|agent| agent.is_selected(pause));
-        if pause.is_some_and(|pause| !is_followed(pause)) && selected.names().is_none() {
-            return Err(unselected());
-        }
-        let is_paused = |agent: &&AgentRow| commands.iter().any(|it| it.is_pause() && agent.is_selected(it));
-        let running = agents.iter().find(|agent| !is_paused(agent));
-        if let Some(agent) = running.filter(|_| pause.is_some() && selected.names().is_some()) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the names of the agents that meet `condition` for at least one of the commands, joined with commas.
+fn names_where(
+    agents: &[AgentRow],
+    commands: &[Record],
+    condition: impl Fn(&AgentRow, &Record) -> bool,
+) -> String {
+    let found = agents.iter().filter(|agent| commands.iter().any(|command| condition(agent, command)));
+    found.map(|agent| agent.name.as_str()).collect::<Vec<_>>().join(", ")
+}
+
+/// Fails if the agents that the user waits for are not paused at all. If the user has selected agents, a pause among
+/// `commands` must select each of them. Otherwise the `newest` pause must select at least one agent of the fleet.
+fn check_selection(
+    newest: &Record,
+    commands: &[Record],
+    agents: &[AgentRow],
+    selected: &Selected,
+) -> Result<(), Failure> {
+    if selected.names().is_none() {
+        let is_followed = agents.is_empty() || agents.iter().any(|agent| agent.is_selected(newest));
+        return if is_followed { Ok(()) } else { Err(unselected()) };
+    }
+    for agent in agents {
+        if !commands.iter().any(|command| command.is_pause() && agent.is_selected(command)) {
             return Err(Failure::new(format!("no pause selects {}", agent.name))
                 .remedy("`tiphys fleet status` lists the pauses with their selectors"));
         }
-        let outside = names(&|agent, pause| agent.stays_out(pause) && !waiting.ignore_advisory);
-        if outside.is_empty() {
-            return Ok(());
-        }
-        return Err(Failure::new(format!("the pause is in force, but Argo CD may keep deploying on {outside}")).remedy(
-            "autonomous agents take part with --fleet-control freeze, opted-out ones with --distributed-control true; \
-             --ignore-advisory leaves these clusters out",
-        ));
     }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use kube::ResourceExt as _;
 use kube::api::ListParams;
 use serde_json::Value;
 use tiphys_admin::pause_log;
-use tiphys_core::model::argocd::label;
+use tiphys_core::model::argocd::{PRINCIPAL_IDENTITY, label};
 use tiphys_core::model::selector::Selector;
 use tiphys_core::process::clock;
 use tiphys_kube::client::is_forbidden;
@@ -20,12 +20,17 @@ use crate::operator::standby::check_role;
 use crate::operator::{Principals, Site, with_query};
 use crate::output;
 
-/// ConfigMap that each principal creates in its namespace.
-const IDENTITY: &str = "argocd-agent-principal-identity";
+/// The place in the fleet's log at which a record may be appended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Position {
+    /// The record must directly follow the command that it was decided on, and is refused if another has come between.
+    Next,
+    /// The record follows whichever command is the last.
+    End,
+}
 
-const UNWRITTEN: &str = "cannot write the request";
-
-pub(super) async fn log(site: &Site) -> Result<Vec<Record>, Failure> {
+/// Returns all commands in the fleet's log, the oldest first.
+pub(super) async fn read_log(site: &Site) -> Result<Vec<Record>, Failure> {
     let records = pause_log::list(&site.api::<ConfigMap>()).await;
     let what = format!("cannot read the fleet's log in namespace {}", site.namespace);
     let mut records = site.or_ask(records, &what, "/api/cluster/history?limit=1000000").await?;
@@ -33,12 +38,13 @@ pub(super) async fn log(site: &Site) -> Result<Vec<Record>, Failure> {
     Ok(records)
 }
 
+/// Returns the pauses and shutdowns in `log` that are in force now.
 pub(super) fn in_force(log: &[Record]) -> Vec<Record> {
     let now = clock::now();
     pause::in_force(&relevant(log, now), now)
 }
 
-/// Checks a command and adds it to the log.
+/// Checks a command and adds it to the log, through a principal if the user may not write ConfigMaps.
 pub(super) async fn issue(site: &Site, command: Command, request: Request) -> Result<Record, Failure> {
     if !site.may_write().await {
         let name = match command {
@@ -47,49 +53,71 @@ pub(super) async fn issue(site: &Site, command: Command, request: Request) -> Re
         };
         return ask_principal(site, name, request).await;
     }
-    let is_next = request.if_version.is_some();
+    let position = if request.if_version.is_some() { Position::Next } else { Position::End };
     let record = check(site, command, request).await?;
-    append(site, record, is_next).await
+    append(site, record, position).await
 }
 
-/// Lets a principal add a command to the log. It checks the user's permission for the command.
+/// Asks a principal to add the command `name` to the log, and returns the stored record. The principal checks the user's
+/// permission for that command.
 pub(super) async fn ask_principal(site: &Site, name: &str, mut request: Request) -> Result<Record, Failure> {
     request.updated_by = site.user().await;
-    let [given, defaults] = [request, Request::default()].map(serde_json::to_value);
-    let (given, defaults) = (given.or_fail(UNWRITTEN)?, defaults.or_fail(UNWRITTEN)?);
-    let given = given.as_object().into_iter().flatten().filter(|(key, value)| **value != defaults[key]);
-    let parameters = given.map(|(key, value)| (key.as_str(), output::plain(value)));
+    let parameters = query_parameters(request)?;
+    let parameters = parameters.iter().map(|(key, value)| (key.as_str(), value));
     let path = with_query(&format!("/api/cluster/{name}"), parameters);
     let mut answer: Value = Principals::find(site).await?.post(&path, None::<&()>).await?;
     match serde_json::from_value(answer["record"].take()) {
         Ok(record) => Ok(record),
-        // Earlier versions return less.
-        Err(_) => log(site).await?.pop().or_fail("the command is not in the history yet"),
+        // Principals of earlier versions do not return the whole record, so it is read from the log.
+        Err(_) => read_log(site).await?.pop().or_fail("the command is not in the history yet"),
     }
 }
 
-/// Returns the record that a command would add to the log.
+/// Returns the name and the value of each field of `request` that differs from its default.
+fn query_parameters(request: Request) -> Result<Vec<(String, String)>, Failure> {
+    let to_json = |request: Request| serde_json::to_value(request).or_fail("cannot write the request");
+    let given = to_json(request)?;
+    let defaults = to_json(Request::default())?;
+    let changed = given.as_object().into_iter().flatten().filter(|(key, value)| **value != defaults[key]);
+    Ok(changed.map(|(key, value)| (key.clone(), output::plain(value))).collect())
+}
+
+/// Checks a command against the control plane and its log, and returns the record that it would add.
 pub(super) async fn check(site: &Site, command: Command, request: Request) -> Result<Record, Failure> {
     check_principal(site).await?;
     check_role(site).await?;
-    let log = log(site).await?;
+    let log = read_log(site).await?;
+
     let mut record = request.clone().check(command, &log, clock::now());
-    if matches!((&record, command), (Err(Invalid::NoSuchPause(_)), _) | (Err(_), Command::Pass)) {
-        let agents: Vec<Details> = match Principals::find(site).await {
-            Ok(principals) => principals.get("/api/cluster/agents").await.unwrap_or_default(),
-            // Without a principal, the log decides.
-            Err(_) => Vec::new(),
-        };
-        let unlogged = agents.into_iter().flat_map(|agent| agent.unlogged_pauses).map(|it| it.name).collect();
+    // A resume or an exemption may be meant for a pause that agents still follow although the log has lost it.
+    let may_mean_lost_pause = match &record {
+        Ok(_) => false,
+        Err(Invalid::NoSuchPause(_)) => true,
+        Err(_) => command == Command::Pass,
+    };
+    if may_mean_lost_pause {
+        let agents = agent_details(site).await;
+        let unlogged =
+            agents.into_iter().flat_map(|agent| agent.unlogged_pauses).map(|pause| pause.name).collect();
         record = Request { unlogged, ..request }.check(command, &log, clock::now());
     }
     let record = record.map_err(refused)?;
+
     if !record.may_select_none(&log) {
         check_selector(site, &record.selector).await?;
     }
     Ok(record)
 }
 
+/// Returns the agents' reports on their pauses, or none if no principal answers.
+async fn agent_details(site: &Site) -> Vec<Details> {
+    match Principals::find(site).await {
+        Ok(principals) => principals.get("/api/cluster/agents").await.unwrap_or_default(),
+        Err(_) => Vec::new(),
+    }
+}
+
+/// Turns the reason why a command is invalid into a failure with its remedy.
 pub(super) fn refused(invalid: Invalid) -> Failure {
     match invalid {
         Invalid::Parameter { parameter, message } => {
@@ -106,7 +134,7 @@ pub(super) fn refused(invalid: Invalid) -> Failure {
 /// Refuses a selector that selects no agent, because the command would have no effect.
 async fn check_selector(site: &Site, selector: &str) -> Result<(), Failure> {
     let selected = Selector::parse(selector).unwrap_or_default();
-    // It may select agents without a cluster Secret.
+    // A selector that matches an empty set of labels may select agents that have no cluster Secret.
     if selected.matches(&BTreeMap::new()) {
         return Ok(());
     }
@@ -116,36 +144,39 @@ async fn check_selector(site: &Site, selector: &str) -> Result<(), Failure> {
     if secrets.items.iter().any(|secret| selected.matches(secret.labels())) {
         return Ok(());
     }
-    // Agents without a cluster Secret have only their name.
+    // An agent without a cluster Secret has only one label, with its name.
     let has_name = |name: String| selected.matches(&[(label::AGENT_NAME.to_owned(), name)].into());
     if listed(site).await.into_iter().any(has_name) {
         return Ok(());
     }
-    let (namespace, label) = (&site.namespace, label::AGENT_NAME);
+    let namespace = &site.namespace;
+    let label = label::AGENT_NAME;
     Err(Failure::new(format!("--selector: the cluster Secret of no agent matches {selector}")).remedy(
         format!("`kubectl --namespace {namespace} get secrets --selector {label} --show-labels` lists them"),
     ))
 }
 
-pub(super) async fn append(site: &Site, mut record: Record, is_next: bool) -> Result<Record, Failure> {
+/// Writes `record` to the log in the user's name, and returns it as it was stored.
+pub(super) async fn append(site: &Site, mut record: Record, position: Position) -> Result<Record, Failure> {
     let user = site.user().await;
     record.updated_by =
         if user.is_empty() { std::env::var("USER").unwrap_or_default() } else { user.clone() };
     record.authenticated_as = user;
+    let is_next = position == Position::Next;
     let written = pause_log::append(&site.api::<ConfigMap>(), record, is_next).await;
     written.or_fail(format!("cannot write to the fleet's log in namespace {}", site.namespace))
 }
 
-/// A command has no effect in a namespace without a principal, such as one on an agent's cluster.
+/// Fails if no principal has ever run in the namespace, as on an agent's cluster, because a command would have no effect
+/// there. Each principal leaves a ConfigMap with its identity.
 async fn check_principal(site: &Site) -> Result<(), Failure> {
-    let mark = ListParams::default().fields(&format!("metadata.name={IDENTITY}"));
-    let marks = match site.api::<ConfigMap>().list_metadata(&mark).await {
-        // The principal that these users ask has run.
+    let by_name = ListParams::default().fields(&format!("metadata.name={PRINCIPAL_IDENTITY}"));
+    let found = match site.api::<ConfigMap>().list_metadata(&by_name).await {
+        // A user without this permission reads the log through a principal, which proves that one runs.
         Err(error) if is_forbidden(&error) => return Ok(()),
-        marks => marks,
+        listed => listed.or_fail(format!("cannot read ConfigMaps in namespace {}", site.namespace))?,
     };
-    let marks = marks.or_fail(format!("cannot read ConfigMaps in namespace {}", site.namespace))?;
-    if !marks.items.is_empty() {
+    if !found.items.is_empty() {
         return Ok(());
     }
     let what = format!("no principal has run in namespace {} of {}", site.namespace, site.server);

@@ -6,101 +6,93 @@ use tiphys_core::model::selector::describe_agents;
 use tiphys_core::process::clock;
 use tiphys_sync::pause::{Command, ListedPause, Record, Unfinished, Unlogged, in_force, relevant};
 
-use super::log::log;
+use super::log::read_log;
 use crate::failure::Failure;
 use crate::operator::Site;
 use crate::operator::agent_states::{AgentRow, agents_if_known, state_word, unreachable};
 use crate::operator::selection::Selected;
 use crate::output::{self, Format, Table};
 
-/// Version of a pause that was set at the agent itself.
+/// The version of a pause that was set at the agent itself, and not in the fleet's log.
 const LOCAL: u64 = 0;
 
-/// Prints the pauses in force, schedules, Applications that pass, and the states of the agents.
-pub(super) async fn state(site: &Site, format: Format, selected: &Selected) -> Result<(), Failure> {
+/// Prints the pauses in force, the schedules, the exempt Applications, and the states of the `selected` agents.
+pub(super) async fn print_status(site: &Site, format: Format, selected: &Selected) -> Result<(), Failure> {
     let now = clock::now();
-    let (resumes, mut records): (Vec<Record>, Vec<Record>) =
-        relevant(&log(site).await?, now).into_iter().partition(|record| record.command == Command::Running);
-    // A pause of some agents may leave an Application exempt, because a pass does not name its agent.
-    let of_all: Vec<Record> =
-        in_force(&records, now).into_iter().filter(|it| it.selector.is_empty()).collect();
-    records.retain(|record| !of_all.iter().any(|pause| pause.ends_exemption(record)));
+    let (resumes, mut records): (Vec<Record>, Vec<Record>) = relevant(&read_log(site).await?, now)
+        .into_iter()
+        .partition(|record| record.command == Command::Running);
+    // Only a pause of all agents surely ends an exemption, because an exemption does not name its Application's agent.
+    let fleet_wide: Vec<Record> =
+        in_force(&records, now).into_iter().filter(|pause| pause.selector.is_empty()).collect();
+    records.retain(|record| !fleet_wide.iter().any(|pause| pause.ends_exemption(record)));
+
+    // With a selection, only the selected agents and their pauses are shown.
     let mut agents = agents_if_known(site).await;
-    if let Some(agents) = agents.as_mut().filter(|_| selected.names().is_some()) {
+    if selected.names().is_some()
+        && let Some(agents) = &mut agents
+    {
         agents.retain(|agent| selected.has(&agent.name));
-        records
-            .retain(|it| !it.is_paused(now) || agents.iter().any(|agent| agent.pauses.contains(&it.version)));
+        let is_followed = |pause: &Record| agents.iter().any(|agent| agent.pauses.contains(&pause.version));
+        records.retain(|record| !record.is_paused(now) || is_followed(record));
     }
+
     if !format.is_table() {
         let details = agents.iter().flatten().map(|agent| (agent.name.as_str(), &agent.details));
         return format.print(&ListedPause::all(in_force(&records, now), details), Table::default);
     }
-    let is_any_paused = agents.iter().flatten().any(|agent| !agent.pauses.is_empty());
     if !records.iter().any(|record| record.is_paused(now)) {
-        output::say(match (is_any_paused, selected.names()) {
-            (true, _) => "there is no fleet-wide pause",
-            (false, Some(_)) => "the selected agents are not paused",
-            (false, None) => "the fleet is not paused",
-        });
+        output::say(no_pause_message(agents.as_deref().unwrap_or_default(), selected));
     }
     if !records.is_empty() {
         format.print(&records, || table(&records.iter().collect::<Vec<_>>(), &resumes))?;
     }
+
+    let Some(agents) = agents else { return Ok(()) };
+    let is_wide = format == Format::Wide;
+    // Even without a record in the log, an agent may have a pause of its own, or be disconnected.
     let is_notable = |agent: &AgentRow| agent.state != "running" || agent.details.cluster_problem.is_some();
-    match agents {
-        Some(agents) if format == Format::Wide => {
-            output::line(&summary(&agents))?;
-            print_rows(format, &agents)
-        }
-        // Agents can also have pauses of their own.
-        Some(agents) if !records.is_empty() || agents.iter().any(is_notable) => {
-            output::line(&summary(&agents))
-        }
-        _ => Ok(()),
+    if is_wide || !records.is_empty() || agents.iter().any(is_notable) {
+        output::line(&summary(&agents))?;
+    }
+    if is_wide {
+        print_rows(format, &agents)?;
+    }
+    Ok(())
+}
+
+/// Returns the sentence for a log without a pause in force. Agents may still be paused by themselves.
+fn no_pause_message(agents: &[AgentRow], selected: &Selected) -> &'static str {
+    if agents.iter().any(|agent| !agent.pauses.is_empty()) {
+        "there is no fleet-wide pause"
+    } else if selected.names().is_some() {
+        "the selected agents are not paused"
+    } else {
+        "the fleet is not paused"
     }
 }
 
-/// The number of agents in each state, with the names of those that may deploy, and why they do.
+/// Describes the agents for the user: a line with their number in each state, then a line for each cluster that still
+/// deploys or is unreachable, and advice for each pause that the log has lost.
 pub(super) fn summary(agents: &[AgentRow]) -> String {
-    let of = |state: &str| agents.iter().filter(|agent| agent.state == state).collect::<Vec<_>>();
-    let states = ["paused", "held", "dormant", "running"];
-    let count = |state: &&str| {
-        Some(of(state).len()).filter(|count| *count > 0).map(|count| format!("{count} {state}"))
-    };
-    let mut parts: Vec<String> = states.iter().filter_map(count).collect();
-    for (state, word) in [
-        ("pausing", "pausing"),
-        ("advisory", "advisory"),
-        ("opted-out", "opted out"),
-        ("away", "disconnected"),
-    ] {
-        let names: Vec<&str> = of(state).iter().map(|agent| agent.name.as_str()).collect();
-        if !names.is_empty() {
-            let is_paused = agents.iter().any(|agent| agent.state == "away" && !agent.pauses.is_empty());
-            let later = if state == "away" && is_paused { ", paused when back" } else { "" };
-            parts.push(format!("{} {word} ({}){later}", names.len(), names.join(", ")));
-        }
-    }
-    let is_own = |agent: &&AgentRow| agent.pauses.contains(&LOCAL);
-    let own: Vec<&str> = agents.iter().filter(is_own).map(|agent| agent.name.as_str()).collect();
-    if !own.is_empty() {
-        parts.push(format!("paused at the agent itself, and to be resumed there: {}", own.join(", ")));
-    }
-    let mut lines = vec![format!("{}: {}", output::counted(agents.len(), "agent"), parts.join(" · "))];
+    let mut lines = vec![format!("{}: {}", output::counted(agents.len(), "agent"), count_states(agents))];
     let mut unlogged: BTreeMap<&Unlogged, usize> = BTreeMap::new();
     for agent in agents {
-        lines.extend(
-            Some(deploying(agent))
-                .filter(|why| !why.is_empty())
-                .map(|why| format!("  {}: {}", agent.name, output::visible(&why))),
-        );
-        lines.extend(
-            agent.details.cluster_problem.as_ref().map(|it| format!("  {}", unreachable(&agent.name, it))),
-        );
-        agent.details.unlogged_pauses.iter().for_each(|pause| *unlogged.entry(pause).or_default() += 1);
+        let reasons = reasons_for_deploying(agent);
+        if !reasons.is_empty() {
+            lines.push(format!("  {}: {}", agent.name, output::visible(&reasons)));
+        }
+        if let Some(problem) = &agent.details.cluster_problem {
+            lines.push(format!("  {}", unreachable(&agent.name, problem)));
+        }
+        for pause in &agent.details.unlogged_pauses {
+            *unlogged.entry(pause).or_default() += 1;
+        }
     }
+
     for (Unlogged { version, name }, number) in unlogged {
-        let (agents, name) = (output::counted(number, "agent"), output::visible(name));
+        let agents = output::counted(number, "agent");
+        let name = output::visible(name);
         let name = shlex::try_quote(&name).unwrap_or_default();
         lines.push(format!("  the log has lost the pause of version {version}, which goes on for {agents}"));
         lines
@@ -109,26 +101,69 @@ pub(super) fn summary(agents: &[AgentRow]) -> String {
     lines.join("\n")
 }
 
-/// The reasons for which an agent's cluster still deploys.
-fn deploying(agent: &AgentRow) -> String {
-    let Unfinished { open_projects, syncs } = &agent.details.unfinished;
-    let part = |(what, names): (&str, &Vec<String>)| {
-        let more = if names.len() == Unfinished::MAX { ", …" } else { "" };
-        (!names.is_empty()).then(|| format!("{what} {}{more}", names.join(", ")))
-    };
-    let parts = [("no sync window in AppProject", open_projects), ("still syncing:", syncs)];
-    let unseen = match agent.state.as_str() {
-        "dormant" => "its agent has not stopped all of Argo CD",
-        _ => "Applications outside its agent's --label-selector, if there are any",
-    };
-    let unseen = agent.details.may_deploy.then(|| format!("may deploy: {unseen}"));
-    parts.into_iter().filter_map(part).chain(unseen).collect::<Vec<_>>().join("; ")
+/// Returns the number of agents in each state as one line, with the names of those that need attention.
+fn count_states(agents: &[AgentRow]) -> String {
+    let mut parts = Vec::new();
+    for state in ["paused", "held", "dormant", "running"] {
+        let count = agents.iter().filter(|agent| agent.state == state).count();
+        if count > 0 {
+            parts.push(format!("{count} {state}"));
+        }
+    }
+
+    let is_any_paused_later = agents.iter().any(|agent| agent.state == "away" && !agent.pauses.is_empty());
+    for (state, word) in [
+        ("pausing", "pausing"),
+        ("advisory", "advisory"),
+        ("opted-out", "opted out"),
+        ("away", "disconnected"),
+    ] {
+        let names = names_where(agents, |agent| agent.state == state);
+        if !names.is_empty() {
+            let later = if state == "away" && is_any_paused_later { ", paused when back" } else { "" };
+            parts.push(format!("{} {word} ({}){later}", names.len(), names.join(", ")));
+        }
+    }
+
+    let local = names_where(agents, |agent| agent.pauses.contains(&LOCAL));
+    if !local.is_empty() {
+        parts.push(format!("paused at the agent itself, and to be resumed there: {}", local.join(", ")));
+    }
+    parts.join(" · ")
 }
 
+fn names_where(agents: &[AgentRow], condition: impl Fn(&AgentRow) -> bool) -> Vec<&str> {
+    agents.iter().filter(|agent| condition(agent)).map(|agent| agent.name.as_str()).collect()
+}
+
+/// Returns the reasons why an agent's cluster may still deploy during a pause, or an empty text if it has none.
+fn reasons_for_deploying(agent: &AgentRow) -> String {
+    let Unfinished { open_projects, syncs } = &agent.details.unfinished;
+    let mut reasons = Vec::new();
+    for (reason, names) in [("no sync window in AppProject", open_projects), ("still syncing:", syncs)] {
+        if !names.is_empty() {
+            // The agent cuts its lists at this length.
+            let more = if names.len() == Unfinished::MAX { ", …" } else { "" };
+            reasons.push(format!("{reason} {}{more}", names.join(", ")));
+        }
+    }
+    if agent.details.may_deploy {
+        let cause = match agent.state.as_str() {
+            "dormant" => "its agent has not stopped all of Argo CD",
+            _ => "Applications outside its agent's --label-selector, if there are any",
+        };
+        reasons.push(format!("may deploy: {cause}"));
+    }
+    reasons.join("; ")
+}
+
+/// Prints a row for each agent, and then the clusters whose API server is unreachable.
 pub(super) fn print_agents(format: Format, agents: &[AgentRow]) -> Result<(), Failure> {
     print_rows(format, agents)?;
     for agent in agents {
-        agent.details.cluster_problem.iter().for_each(|it| output::say(&unreachable(&agent.name, it)));
+        if let Some(problem) = &agent.details.cluster_problem {
+            output::say(&unreachable(&agent.name, problem));
+        }
     }
     Ok(())
 }
@@ -143,12 +178,13 @@ fn print_rows(format: Format, agents: &[AgentRow]) -> Result<(), Failure> {
             state_word(&agent.state).to_owned(),
             pauses.join(","),
             away.unwrap_or_default(),
-            deploying(agent),
+            reasons_for_deploying(agent),
         ]
     })
 }
 
-/// `resumes` have ended pauses for some agents.
+/// Returns a table of commands from the fleet's log. The column of a pause's agents leaves out those for which one of the
+/// `resumes` has ended it.
 pub(super) fn table(records: &[&Record], resumes: &[Record]) -> Table {
     let header = ["VERSION", "COMMAND", "NAME", "AGENTS", "BY", "SINCE", "UNTIL", "REASON"];
     Table::of(header, records, |record| {
@@ -158,25 +194,32 @@ pub(super) fn table(records: &[&Record], resumes: &[Record]) -> Table {
             user => format!("{updated_by} ({user})"),
         };
         let until = match &record.schedule {
-            Some(it) => format!("{} for {} ({})", it.schedule, it.length(), it.time_zone),
+            Some(times) => format!("{} for {} ({})", times.schedule, times.length(), times.time_zone),
             None => record.until.map(|until| format!("{until:.0}")).unwrap_or_default(),
         };
-        let mut agents =
-            if record.selector.is_empty() { "all".to_owned() } else { describe_agents(&record.selector) };
-        for resume in resumes.iter().filter(|it| it.version > record.version && it.is_end_of(record)) {
-            let selected = Some(describe_agents(&resume.selector)).filter(|selector| !selector.is_empty());
-            agents = format!("{agents} but {}", selected.as_deref().unwrap_or("those of the ramp so far"));
-        }
-        let is_pass = record.command == Command::Pass;
+        let name = if record.command == Command::Pass { &record.application } else { &record.name };
         [
             record.version.to_string(),
             record.command.as_str().to_owned(),
-            if is_pass { &record.application } else { &record.name }.clone(),
-            agents,
+            name.clone(),
+            affected_agents(record, resumes),
             by,
             format!("{:.0}", record.timestamp),
             until,
             record.reason.clone(),
         ]
     })
+}
+
+/// Describes the agents that a command selects, except those for which one of the later `resumes` has ended it.
+fn affected_agents(record: &Record, resumes: &[Record]) -> String {
+    let mut agents =
+        if record.selector.is_empty() { "all".to_owned() } else { describe_agents(&record.selector) };
+    for resume in resumes.iter().filter(|resume| resume.version > record.version && resume.is_end_of(record))
+    {
+        let resumed = describe_agents(&resume.selector);
+        let resumed = if resumed.is_empty() { "those of the ramp so far" } else { &resumed };
+        agents = format!("{agents} but {resumed}");
+    }
+    agents
 }

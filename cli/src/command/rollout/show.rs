@@ -1,4 +1,4 @@
-//! A rollout as text.
+//! Renders the state of rollouts as text.
 
 use std::collections::BTreeSet;
 
@@ -9,9 +9,10 @@ use tiphys_rollouts::report::{Cluster, Report, Stage, Vote, Wave, WaveState};
 use crate::failure::Failure;
 use crate::output::{self, Format, Table, counted, visible};
 
-/// Clusters of a wave whose reasons are shown.
-const SHOWN: usize = 5;
+/// The most clusters of one wave whose reasons for their votes are printed.
+const MAX_REASONS: usize = 5;
 
+/// Prints a row for each rollout, with its state and its current change.
 pub(super) fn list(reports: &[Report], format: Format) -> Result<(), Failure> {
     if reports.is_empty() && format.is_table() {
         return output::finish("the principal's namespace has no ProgressiveRollout");
@@ -36,6 +37,7 @@ pub(super) fn status(report: &Report, format: Format) -> Result<(), Failure> {
     }
 }
 
+/// Returns one line with the rollout's name, its current change, and the state of that change.
 fn headline(report: &Report) -> String {
     let name = &report.name;
     let Some(change) = &report.change else {
@@ -55,7 +57,7 @@ fn headline(report: &Report) -> String {
     format!("{name} change {}: {}   {state}", change.number, change.summary)
 }
 
-/// One line that changes with each step.
+/// Returns the line that `rollout wait` prints: the rollout's problem, or else its next step, or else its outcome.
 pub(super) fn progress(report: &Report) -> String {
     match (&report.problem, &report.waiting_for) {
         (Some(problem), _) => format!("{} is not ready: {}", report.name, problem.message),
@@ -64,44 +66,42 @@ pub(super) fn progress(report: &Report) -> String {
     }
 }
 
-/// The change, with the votes of its open wave or the reason for its rejection.
+/// Describes the rollout's change in one line, with the reason for its rejection or else the votes of its open wave.
 pub(super) fn outcome(report: &Report) -> String {
     let open = report.waves.iter().find(|wave| wave.state == WaveState::Open);
     let detail =
         report.change.as_ref().and_then(|change| change.reason.clone()).or_else(|| open.map(summary));
-    [headline(report)].into_iter().chain(detail).collect::<Vec<_>>().join(": ")
+    match detail {
+        Some(detail) => format!("{}: {detail}", headline(report)),
+        None => headline(report),
+    }
 }
 
+/// Returns the text of `rollout status`: the change, its waves, and the next steps for the rollout and the user.
 pub(super) fn text(report: &Report, now: Timestamp) -> String {
     let change = report.change.as_ref();
     let since =
         change.map(|change| format!(", since {}", output::age(change.since, now))).unwrap_or_default();
     let mut lines = vec![format!("{}{since}", headline(report))];
-    let name = |wave: &Wave| if wave.name.is_empty() { "(no wave)".to_owned() } else { wave.name.clone() };
-    let width = report.waves.iter().map(|wave| name(wave).len()).max().unwrap_or_default();
-    for wave in &report.waves {
-        lines.push(format!("  {:width$}  {}", name(wave), summary(wave)));
-        let mut notable: Vec<_> =
-            wave.clusters.iter().filter(|it| !it.reason.is_empty() && it.reason != "queued").collect();
-        notable.sort_by_key(|cluster| std::cmp::Reverse(cluster.vote));
-        let reasons = notable.iter().take(SHOWN).map(|it| format!("{}: {}", it.agent, it.reason));
-        let more =
-            (notable.len() > SHOWN).then(|| format!("{} more; -o json has all", notable.len() - SHOWN));
-        lines.extend(reasons.chain(more).map(|line| format!("  {:width$}    {line}", "")));
+    lines.extend(wave_lines(&report.waves));
+
+    if let Some(reason) = change.and_then(|change| change.reason.as_ref()) {
+        lines.push(format!("rejected: {reason}"));
     }
-    lines
-        .extend(change.and_then(|change| change.reason.as_ref()).map(|reason| format!("rejected: {reason}")));
     for wave in report.waves.iter().filter(|wave| wave.state == WaveState::Open) {
-        let missing = wave.approvers.iter().filter(|approver| approver.approved_by.is_none());
-        lines.extend(missing.map(|it| {
-            format!(
+        for approver in wave.approvers.iter().filter(|approver| approver.approved_by.is_none()) {
+            lines.push(format!(
                 "to approve: tiphys rollout vote {} yes --as {} --wave {}",
-                report.name, it.name, wave.name
-            )
-        }));
+                report.name, approver.name, wave.name
+            ));
+        }
     }
-    lines.extend(report.waiting_for.as_ref().map(|waiting_for| format!("next: {waiting_for}")));
-    lines.extend(report.problem.as_ref().map(|problem| format!("not ready: {}", problem.message)));
+    if let Some(waiting_for) = &report.waiting_for {
+        lines.push(format!("next: {waiting_for}"));
+    }
+    if let Some(problem) = &report.problem {
+        lines.push(format!("not ready: {}", problem.message));
+    }
     if report.unselected > 0 && report.unselected < report.applications {
         lines.push(format!(
             "{} held, but not selected: `tiphys rollout release {} --unselected` ends that",
@@ -112,50 +112,83 @@ pub(super) fn text(report: &Report, now: Timestamp) -> String {
     lines.iter().map(|line| visible(line)).collect::<Vec<_>>().join("\n")
 }
 
+/// Returns a line for each wave, each followed by the reasons that its clusters give for their votes, the worst first.
+fn wave_lines(waves: &[Wave]) -> Vec<String> {
+    let name = |wave: &Wave| if wave.name.is_empty() { "(no wave)".to_owned() } else { wave.name.clone() };
+    let width = waves.iter().map(|wave| name(wave).len()).max().unwrap_or_default();
+    let indent = " ".repeat(width);
+    let mut lines = Vec::new();
+    for wave in waves {
+        lines.push(format!("  {:width$}  {}", name(wave), summary(wave)));
+
+        let has_reason = |cluster: &&Cluster| !cluster.reason.is_empty() && cluster.reason != "queued";
+        let mut notable: Vec<&Cluster> = wave.clusters.iter().filter(has_reason).collect();
+        notable.sort_by_key(|cluster| std::cmp::Reverse(cluster.vote));
+        for cluster in notable.iter().take(MAX_REASONS) {
+            lines.push(format!("  {indent}    {}: {}", cluster.agent, cluster.reason));
+        }
+        if notable.len() > MAX_REASONS {
+            lines.push(format!("  {indent}    {} more; -o json has all", notable.len() - MAX_REASONS));
+        }
+    }
+    lines
+}
+
+/// Describes a wave in one line: its votes, or its clusters if none has voted, followed by its approvals.
 fn summary(wave: &Wave) -> String {
-    let [yes, wait, no] = [Vote::Yes, Vote::Wait, Vote::No].map(|vote| wave.count(vote));
-    let (asked, mut parts) = (yes + wait + no, Vec::new());
+    let yes = wave.count(Vote::Yes);
+    let wait = wave.count(Vote::Wait);
+    let no = wave.count(Vote::No);
+    let asked = yes + wait + no;
+
+    let mut parts = Vec::new();
     if asked > 0 {
         parts.push(format!("{yes}/{asked} yes"));
-        parts.extend(
-            [(wait, "wait"), (no, "no")]
-                .iter()
-                .filter(|(count, _)| *count > 0)
-                .map(|(count, vote)| format!("{count} {vote}")),
-        );
-        parts.extend(
-            (wave.state == WaveState::Open && yes < wave.quorum).then(|| format!("needs {}", wave.quorum)),
-        );
+        if wait > 0 {
+            parts.push(format!("{wait} wait"));
+        }
+        if no > 0 {
+            parts.push(format!("{no} no"));
+        }
+        if wave.state == WaveState::Open && yes < wave.quorum {
+            parts.push(format!("needs {}", wave.quorum));
+        }
     } else if wave.state == WaveState::Open {
         parts.push("waits for a cluster that is connected and not paused".to_owned());
     } else {
-        parts.push(places(&wave.clusters));
+        parts.push(describe_clusters(&wave.clusters));
     }
+
     for approver in &wave.approvers {
-        parts.extend(match (&approver.approved_by, wave.state) {
-            (Some(_), _) => Some(format!("approved by {}", approver.name)),
-            (None, WaveState::Open) => Some(format!("waits for {}", approver.name)),
-            (None, WaveState::Closed | WaveState::Passed | WaveState::Rejected) => None,
-        });
+        if approver.approved_by.is_some() {
+            parts.push(format!("approved by {}", approver.name));
+        } else if wave.state == WaveState::Open {
+            parts.push(format!("waits for {}", approver.name));
+        }
     }
-    parts.extend(wave.overridden_by.as_ref().map(|user| format!("passed by {user}")));
+    if let Some(user) = &wave.overridden_by {
+        parts.push(format!("passed by {user}"));
+    }
     parts.join(", ")
 }
 
-/// The number of clusters, and their revisions.
-fn places(clusters: &[Cluster]) -> String {
-    let (scouts, others): (Vec<_>, Vec<_>) = clusters.iter().partition(|cluster| cluster.is_scout);
-    let revisions: BTreeSet<&str> =
-        others.iter().map(|it| it.revision.as_str()).filter(|it| !it.is_empty()).collect();
+/// Describes the clusters of a wave: the number of the pinned ones with their revision, and the name of each scout.
+fn describe_clusters(clusters: &[Cluster]) -> String {
+    let (scouts, pinned): (Vec<_>, Vec<_>) = clusters.iter().partition(|cluster| cluster.is_scout);
+    let revisions = pinned.iter().map(|cluster| cluster.revision.as_str());
+    let revisions: BTreeSet<&str> = revisions.filter(|revision| !revision.is_empty()).collect();
     let at = match Vec::from_iter(revisions).as_slice() {
         [] => String::new(),
         [one] => format!(" at {one}"),
         several => format!(" at {} different revisions", several.len()),
     };
-    let pinned = (scouts.is_empty() || !others.is_empty())
-        .then(|| format!("{}{at}", counted(others.len(), "cluster")));
-    let scouts = scouts.iter().map(|scout| format!("scout {}", scout.agent));
-    pinned.into_iter().chain(scouts).collect::<Vec<_>>().join(", ")
+
+    let mut parts = Vec::new();
+    if scouts.is_empty() || !pinned.is_empty() {
+        parts.push(format!("{}{at}", counted(pinned.len(), "cluster")));
+    }
+    parts.extend(scouts.iter().map(|scout| format!("scout {}", scout.agent)));
+    parts.join(", ")
 }
 
 #[cfg(test)]
