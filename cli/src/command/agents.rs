@@ -126,11 +126,12 @@ pub(super) struct Reconfigure {
     dry_run: DryRun,
 }
 
-/// True for the subcommands of `agent` that are for operators. Without one of them, `agent` runs an agent.
+/// Returns true if `name` is a subcommand of `agent` for operators. Without one of them, `agent` runs an agent.
 pub(super) fn is_verb(name: &str) -> bool {
     name == "token" || Verb::has_subcommand(name)
 }
 
+/// Runs the subcommand for operators in `given`, which are the matches of `agent`.
 pub(super) async fn run(program: Program, given: &ArgMatches, targets: &Targets) -> Result<(), Failure> {
     if let Some(("token", given)) = given.subcommand() {
         return token::run(given, targets).await;
@@ -146,23 +147,10 @@ pub(super) async fn run(program: Program, given: &ArgMatches, targets: &Targets)
     match verb {
         Verb::Add(options) => add::run(&site, targets, options).await,
         Verb::Create(options) => create(&site, options).await,
-        Verb::Approve { name, consent, dry_run } => {
-            let found = refusal::find(&site, &name).await.or_fail("cannot read the registry of agents")?;
-            let found = found.or_fail(format!("agent {name} waits for no approval")).remedy(
-                "if the agent of the former cluster still runs, stop it; `tiphys status` then shows the new one as refused",
-            )?;
-            refusal::approve(&site, &name, found, consent, dry_run.dry_run).await
-        }
+        Verb::Approve { name, consent, dry_run } => approve(&site, &name, consent, dry_run).await,
         Verb::List { label, output } => {
-            let labels = Labels::new(label.into_iter().filter(|text| !text.is_empty()).collect());
-            let mut targets = targets.clone();
-            // There it names an entry of the local configuration, which scripts pass to every command.
-            if program == Program::ArgocdAgentctl && !std::mem::take(&mut targets.agents).is_empty() {
-                output::say("warning: --agent has no effect in `agent list`");
-            }
-            let selection = labels.and_names(&targets)?;
-            selection.check_names(&site).await?;
-            list(program, &site, &selection.selector().unwrap_or_default(), output).await
+            let selector = list_selector(program, &site, targets, label).await?;
+            list(program, &site, &selector, output).await
         }
         Verb::Inspect { name, output } => inspect(&site, &name, program.format(output)).await,
         Verb::PrintTls { name, what } => print_tls(&site, &name, &what.to_ascii_lowercase()).await,
@@ -172,13 +160,23 @@ pub(super) async fn run(program: Program, given: &ArgMatches, targets: &Targets)
     }
 }
 
+/// Admits the refused agent `name`, or fails if the registry has no refusal for it.
+async fn approve(site: &Site, name: &AgentName, consent: Consent, dry_run: DryRun) -> Result<(), Failure> {
+    let found = refusal::find(site, name).await.or_fail("cannot read the registry of agents")?;
+    let found = found.or_fail(format!("agent {name} waits for no approval")).remedy(
+        "if the agent of the former cluster still runs, stop it; `tiphys status` then shows the new one as refused",
+    )?;
+    refusal::approve(site, name, found, consent, dry_run.dry_run).await
+}
+
 impl IssueOptions {
     /// Issues the client certificate by which the resource proxy knows which agent Argo CD wants to reach.
-    async fn material(&self, site: &Site, agent: &AgentName) -> Result<TlsCredentials, Failure> {
+    async fn credentials(&self, site: &Site, agent: &AgentName) -> Result<TlsCredentials, Failure> {
         let ca = authority(site).await?.ca;
         issue(&ca, self.days, &self.key, agent.as_str(), &[], Some(Purpose::Cluster))
     }
 
+    /// Fails if the user has given options for a key although none is generated. `because` ends the message.
     fn refuse_key_options(&self, because: &str) -> Result<(), Failure> {
         if self.key.are_given() {
             return Err(Failure::usage(format!("--key-algorithm and --key-size have no effect {because}"))
@@ -188,8 +186,29 @@ impl IssueOptions {
     }
 }
 
+/// Combines the `labels` and `--agent` of `agent list` into one label selector, which is empty for all agents.
+async fn list_selector(
+    program: Program,
+    site: &Site,
+    targets: &Targets,
+    labels: Vec<String>,
+) -> Result<String, Failure> {
+    let labels = Labels::new(labels.into_iter().filter(|text| !text.is_empty()).collect());
+    let mut targets = targets.clone();
+    // In argocd-agentctl, --agent names an entry of the local configuration, which scripts pass to every command.
+    if program == Program::ArgocdAgentctl && !targets.agents.is_empty() {
+        targets.agents.clear();
+        output::say("warning: --agent has no effect in `agent list`");
+    }
+    let selection = labels.and_names(&targets)?;
+    selection.check_names(site).await?;
+    Ok(selection.selector().unwrap_or_default())
+}
+
+/// Prints the registered agents that match `selector`. Without `--output`, argocd-agentctl prints only their names.
 async fn list(program: Program, site: &Site, selector: &str, output: Option<Format>) -> Result<(), Failure> {
-    let (summaries, format) = (registered(site, selector).await?, output.unwrap_or(Format::Table));
+    let summaries = registered(site, selector).await?;
+    let format = output.unwrap_or(Format::Table);
     if !format.is_table() {
         return format.print(&summaries, Table::default);
     }
@@ -205,18 +224,23 @@ async fn list(program: Program, site: &Site, selector: &str, output: Option<Form
     if output.is_none() && program == Program::ArgocdAgentctl {
         return summaries.iter().try_for_each(|agent| output::line(&output::visible(&agent.name)));
     }
+    print_with_states(site, &summaries, format).await
+}
+
+/// Prints a table of agents, each with the state that the principals report for it.
+async fn print_with_states(site: &Site, summaries: &[Summary], format: Format) -> Result<(), Failure> {
     let rows = status::rows(site).await;
     let by_name: BTreeMap<_, _> = rows.iter().map(|row| (row.agent.as_str(), row)).collect();
     let row = |agent: &Summary| by_name.get(agent.name.as_str()).copied();
     let state = |agent| state_word(row(agent).map_or("unknown", |row| row.state.as_str()));
-    // The URL would leave no room for the state. Scripts find it in its column.
+    // On a terminal, the URL would leave no room for the state. Output for scripts keeps the URL's column.
     if format == Format::Table && output::is_interactive() {
-        return format.print_rows(&summaries, ["AGENT", "STATE", "NOT AFTER"], |agent| {
+        return format.print_rows(summaries, ["AGENT", "STATE", "NOT AFTER"], |agent| {
             [&agent.name, state(agent), &agent.not_valid_after]
         });
     }
     let header = ["AGENT", "SERVER", "NOT AFTER", "STATE", "PRINCIPAL", "ROLE", "CAPABILITIES"];
-    format.print_rows(&summaries, header, |agent| {
+    format.print_rows(summaries, header, |agent| {
         let principal = row(agent).and_then(|row| row.principal.as_deref()).unwrap_or_default();
         [
             &agent.name,
@@ -230,6 +254,7 @@ async fn list(program: Program, site: &Site, selector: &str, output: Option<Form
     })
 }
 
+/// Returns the agent's cluster Secret, and its parsed content.
 async fn load(site: &Site, agent: &AgentName) -> Result<(Secret, Cluster), Failure> {
     let secret = cluster_secret_of(site, agent).await?;
     let name = secret.name_any();
@@ -262,6 +287,7 @@ async fn print_tls(site: &Site, agent: &AgentName, part: &str) -> Result<(), Fai
     output::text(&String::from_utf8_lossy(&pem))
 }
 
+/// Writes the given settings into the agent's cluster Secret, unless it has them already.
 async fn reconfigure(site: &Site, options: Reconfigure) -> Result<(), Failure> {
     let name = options.name;
     if !options.reissue_client_cert {
@@ -270,7 +296,8 @@ async fn reconfigure(site: &Site, options: Reconfigure) -> Result<(), Failure> {
     let (mut secret, mut cluster) = load(site, &name).await?;
     let before = cluster.clone();
     let address = options.resource_proxy_server.filter(|text| !text.is_empty());
-    // The cluster's own credentials must not go to the proxy, nor the proxy's to the cluster.
+    // Argo CD may still reach the cluster directly. The cluster's own credentials must not go to the proxy, nor the
+    // proxy's to the cluster, so URL and credentials can only be replaced together.
     if cluster.is_direct(name.as_str()) {
         if address.is_none() || !options.reissue_client_cert {
             return Err(Failure::usage(format!("Argo CD reaches the cluster of agent {name} directly, at {}", cluster.server))
@@ -289,7 +316,7 @@ async fn reconfigure(site: &Site, options: Reconfigure) -> Result<(), Failure> {
         }
     }
     if options.reissue_client_cert {
-        cluster.set_material(&options.issue.material(site, &name).await?);
+        cluster.set_material(&options.issue.credentials(site, &name).await?);
     }
     if cluster == before {
         return output::finish(&format!("agent {name} already has these settings: nothing was changed"));

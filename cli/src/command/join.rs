@@ -18,6 +18,9 @@ use crate::operator::principal_address::principal_address;
 use crate::operator::{Site, Targets};
 use crate::{output, runtime};
 
+/// How long `join` waits in silence before it tells the user that the principal has not answered yet.
+const NOTICE_DELAY: Duration = Duration::from_secs(5);
+
 /// Join this cluster to a control plane, with a token
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "\
@@ -46,6 +49,7 @@ pub(super) struct Options {
     bus: BusOptions,
 }
 
+/// Exchanges the token for a certificate, stores that in the cluster's Secrets, and says how to start the agent.
 pub(super) fn run(options: Options, targets: &Targets) -> Result<(), Failure> {
     // A token from a file can have a byte-order mark and a line end.
     let token = options.token.to_string_lossy();
@@ -76,7 +80,10 @@ pub(super) fn run(options: Options, targets: &Targets) -> Result<(), Failure> {
     })
 }
 
-/// An old token in the chart's values must not keep an agent from starting.
+/// Awaits `joining` unless the cluster has joined with this token already, for `--idempotent`.
+///
+/// If the cluster has an older certificate of the same agent, a failure to join is only a warning: an old token in the
+/// chart's values must not keep the agent from starting.
 async fn unless_joined(
     store: &SecretStore,
     token: &JoinToken,
@@ -100,6 +107,7 @@ async fn unless_joined(
     }
 }
 
+/// Gets a certificate from the principal with the token, and saves it in `store`.
 async fn join(
     site: &Site,
     store: &SecretStore,
@@ -112,8 +120,9 @@ async fn join(
     output::say(&format!("joining the cluster at {} as {}", site.server, token.agent));
     // A token works only once, so check first that the Secrets can be written.
     store.check().await.map_err(failure)?;
+    // This future prints its notice and never ends, so that it cannot win the `select!`.
     let waiting = async {
-        tokio::time::sleep(Duration::from_secs(5)).await;
+        tokio::time::sleep(NOTICE_DELAY).await;
         output::say(match bus {
             Some(_) => "no answer yet from the broker or the principal",
             None => "the principal is busy, or its site is on standby; trying for two minutes",
@@ -138,6 +147,7 @@ async fn join(
     Ok(())
 }
 
+/// Turns an error of joining into a failure with the remedy for its cause.
 fn failure(error: join::Error) -> Failure {
     let failure = Failure::because("this cluster cannot join", &error);
     let remedy = match error {
@@ -153,7 +163,7 @@ fn failure(error: join::Error) -> Failure {
              `tiphys agent token list` no longer shows it, create a new one"
         }
         join::Error::NotOffered { .. } => "check --server; no proxy may terminate TLS before the principal",
-        // Its text has the remedy.
+        // An error of the message bus has its remedy in its own text.
         join::Error::Dial(transport::Error::Bus(_)) => return failure,
         join::Error::Dial(_) => "check --server: it must lead to a principal of the active site",
         _ => return failure,

@@ -55,68 +55,84 @@ pub(super) struct Options {
     replace: bool,
 }
 
+/// Builds a context from the agent's cluster Secret, and prints it or adds it to a kubeconfig file.
 pub(super) fn run(options: Options, targets: &Targets) -> Result<(), Failure> {
     options.check()?;
-    let agent = &match (options.name, &targets.agent) {
-        (Some(name), None) => name,
-        (None, Some(name)) => {
-            AgentName::new(name.as_str()).map_err(|error| Failure::usage(format!("--agent: {error}")))?
-        }
-        (None, None) | (Some(_), Some(_)) => {
-            return Err(Failure::usage("one agent must be named").remedy("write `tiphys kubeconfig NAME`"));
-        }
-    };
+    let agent = &options.agent(targets)?;
     operator::run(async {
         let secret = cluster_secret_of(&targets.control_plane().await?, agent).await?;
         let overrides = Overrides { server: options.server, tls_server_name: options.tls_server_name };
         let context = Context::read(agent, &secret, overrides)?;
         let name = options.context.unwrap_or_else(|| agent.to_string());
-        let written =
-            |document: &Value| serde_saphyr::to_string(document).or_fail("cannot write the kubeconfig");
-        // As in all other commands, these are formats. A file of such a name is ./yaml.
+
+        // As in all other commands, `-o yaml` and `-o json` are formats. A file of such a name is written as ./yaml.
+        let new_kubeconfig = || context.add_to(Value::Null, &name, true);
         match options.output.as_deref().and_then(Path::to_str) {
-            Some("-" | "yaml") => {
-                return output::text(&written(&context.add_to(Value::Null, &name, true)?)?);
-            }
-            Some("json") => return output::line(&format!("{:#}", context.add_to(Value::Null, &name, true)?)),
+            Some("-" | "yaml") => return output::text(&to_yaml(&new_kubeconfig()?)?),
+            Some("json") => return output::line(&format!("{:#}", new_kubeconfig()?)),
             Some(_) | None => {}
         }
-        let path = options
-            .output
-            .or_else(|| targets.kubeconfig().map(Path::to_owned))
-            .map_or_else(default_file, Ok)?;
-        let (there, file) = (read(&path)?, path.display());
-        let in_the_way = context.in_the_way(&there, &name).join(" and ");
-        if !in_the_way.is_empty() && !options.replace {
+
+        let path = match options.output.as_deref().or_else(|| targets.kubeconfig()) {
+            Some(path) => path.to_owned(),
+            None => default_file()?,
+        };
+        let file = path.display();
+        let existing = read(&path)?;
+        let conflicts = context.conflicts(&existing, &name).join(" and ");
+        if !conflicts.is_empty() && !options.replace {
             let what = format!(
-                "{file} already has {name:?} as {in_the_way}, not created by this command for agent {agent}"
+                "{file} already has {name:?} as {conflicts}, not created by this command for agent {agent}"
             );
             return Err(Failure::new(what)
                 .remedy("choose another name with --context, or give --replace to overwrite it"));
         }
-        let document = context.add_to(there, &name, options.make_current)?;
-        file::replace(&path, &written(&document)?).or_fail(format!("cannot write {file}"))?;
+        let document = context.add_to(existing, &name, options.make_current)?;
+        file::replace(&path, &to_yaml(&document)?).or_fail(format!("cannot write {file}"))?;
         output::finish(&format!("wrote context {name} to {file}"))
     })
 }
 
+fn to_yaml(kubeconfig: &Value) -> Result<String, Failure> {
+    serde_saphyr::to_string(kubeconfig).or_fail("cannot write the kubeconfig")
+}
+
+/// Returns true for a DNS name or an IP address.
+fn is_host(name: &str) -> bool {
+    HostPort::new(name, 443).is_ok()
+}
+
+/// Returns true for an HTTPS URL without query and credentials.
+fn is_proxy_url(text: &str) -> bool {
+    text.parse::<Uri>().is_ok_and(|uri| {
+        uri.scheme_str() == Some("https")
+            && uri.host().is_some_and(is_host)
+            && uri.query().is_none()
+            && uri.authority().is_some_and(|authority| !authority.as_str().contains('@'))
+    })
+}
+
 impl Options {
-    /// Rejects values that kubectl could not use.
+    /// Returns the agent that the command line names, either as an argument or with `--agent`.
+    fn agent(&self, targets: &Targets) -> Result<AgentName, Failure> {
+        match (&self.name, &targets.agent) {
+            (Some(name), None) => Ok(name.clone()),
+            (None, Some(name)) => {
+                AgentName::new(name.as_str()).map_err(|error| Failure::usage(format!("--agent: {error}")))
+            }
+            (None, None) | (Some(_), Some(_)) => {
+                Err(Failure::usage("one agent must be named").remedy("write `tiphys kubeconfig NAME`"))
+            }
+        }
+    }
+
+    /// Rejects values of options that kubectl could not use.
     fn check(&self) -> Result<(), Failure> {
-        let is_name = |name: &str| HostPort::new(name, 443).is_ok();
-        let is_url = |text: &str| {
-            text.parse::<Uri>().is_ok_and(|uri| {
-                uri.scheme_str() == Some("https")
-                    && uri.host().is_some_and(is_name)
-                    && uri.query().is_none()
-                    && uri.authority().is_some_and(|authority| !authority.as_str().contains('@'))
-            })
-        };
-        if let Some(server) = self.server.as_deref().filter(|server| !is_url(server)) {
+        if let Some(server) = self.server.as_deref().filter(|server| !is_proxy_url(server)) {
             return Err(Failure::usage(format!("--server {server:?} is not the URL of a resource proxy"))
                 .remedy("write https://HOST:PORT"));
         }
-        if let Some(name) = self.tls_server_name.as_deref().filter(|name| !is_name(name)) {
+        if let Some(name) = self.tls_server_name.as_deref().filter(|name| !is_host(name)) {
             return Err(Failure::usage(format!("--tls-server-name {name:?} is not a name in a certificate"))
                 .remedy("give a DNS name or an IP address from the proxy's certificate"));
         }
@@ -133,6 +149,7 @@ impl Options {
     }
 }
 
+/// Returns the kubeconfig that kubectl would write to: the first file in `$KUBECONFIG`, or `~/.kube/config`.
 fn default_file() -> Result<PathBuf, Failure> {
     let named = std::env::var_os("KUBECONFIG").unwrap_or_default();
     let first = std::env::split_paths(&named).find(|path| !path.as_os_str().is_empty());
@@ -140,9 +157,10 @@ fn default_file() -> Result<PathBuf, Failure> {
     path.or_fail("there is no home directory for the kubeconfig").remedy("name a file with --output")
 }
 
+/// Reads a kubeconfig as JSON. A file that does not exist reads as null.
 fn read(path: &Path) -> Result<Value, Failure> {
     let Some(text) = file::read(path)? else { return Ok(Value::Null) };
-    // The error's text names its source, too.
+    // The error's text includes its cause, so `or_fail` would print the cause twice.
     serde_saphyr::from_str(&text)
         .map_err(|error| Failure::new(format!("{} is not YAML: {error}", path.display())))
         .remedy("correct the file, or name another one with --output")

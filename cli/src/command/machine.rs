@@ -1,4 +1,4 @@
-//! `machine`: an agent on a machine without Kubernetes.
+//! `machine`: installs, configures and controls the agent of a machine without Kubernetes.
 
 mod install;
 mod setup;
@@ -17,8 +17,8 @@ use crate::failure::{Failure, OrFail as _};
 use crate::operator::{self, Targets};
 use crate::output::{self, Output, Table};
 
-/// How long `connect` waits for the outcome.
-const CONNECT_TIME: Duration = Duration::from_secs(10);
+/// How long `connect` waits for the restarted agent to connect or to fail.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 // No doc comment here: clap would use it as the description of `machine`.
 #[derive(Debug, Subcommand)]
@@ -72,6 +72,7 @@ struct File {
 }
 
 impl File {
+    /// Reads the configuration file. A file that the user has named must exist, but the default one need not.
     fn read(&self) -> Result<ConfigFile, Failure> {
         let file = ConfigFile::read(self.config.as_deref())?;
         if self.config.is_some() && !file.path.exists() {
@@ -81,6 +82,7 @@ impl File {
         Ok(file)
     }
 
+    /// Returns the checked configuration, from the file and the environment.
     fn load(&self) -> Result<Config, Failure> {
         self.read()?.with_environment().check()
     }
@@ -95,7 +97,7 @@ pub(super) fn command() -> Command {
         .mut_subcommand("install", Targets::add_to)
 }
 
-/// `given` are the matches of `machine`.
+/// Runs the subcommand in `given`, which are the matches of `machine`. For `start`, it returns the agent to run.
 pub(super) fn run(given: &ArgMatches) -> Result<Option<Server>, Failure> {
     let done = match Verb::from_arg_matches(given).map_err(Failure::Usage)? {
         Verb::Start(file) => {
@@ -121,7 +123,9 @@ pub(super) fn run(given: &ArgMatches) -> Result<Option<Server>, Failure> {
     done.map(|()| None)
 }
 
-/// The agent joins by itself, so that its key belongs to its own account.
+/// Writes the principal's URL and the token into the configuration file, and restarts the agent if it runs.
+///
+/// The agent then joins by itself, so that its key belongs to its own account and not to the user of this command.
 fn connect(file: &File, url: &str, mut token: Option<String>, rejoin: bool) -> Result<(), Failure> {
     if token.as_deref() == Some("-") {
         token = Some(std::io::read_to_string(std::io::stdin()).or_fail("cannot read the token")?);
@@ -131,7 +135,28 @@ fn connect(file: &File, url: &str, mut token: Option<String>, rejoin: bool) -> R
     if rejoin {
         file.allow_rejoin()?;
     }
+
     let config = file.clone().with_environment().check()?;
+    check_can_join(&config, &file)?;
+    file.save()?;
+    output::say(&format!("wrote {}", file.path.display()));
+
+    operator::run(async {
+        if control::ask(&config.cache_dir, ControlRequest::Restart).await?.is_none() {
+            return output::finish(
+                "start the agent with `systemctl start tiphys-machine`, or with `tiphys machine start`",
+            );
+        }
+        let status = control::settled(&config.cache_dir, CONNECT_TIMEOUT).await?;
+        if token.is_some() {
+            status.check_token()?;
+        }
+        output::finish(&status.to_string())
+    })
+}
+
+/// Refuses a configuration with which the agent could not join, before it is saved in `file`.
+fn check_can_join(config: &Config, file: &ConfigFile) -> Result<(), Failure> {
     if let Some(what) = config.foreign_token() {
         return Err(Failure::new(what).remedy("check the machine and the token, or give --rejoin"));
     }
@@ -145,29 +170,17 @@ fn connect(file: &File, url: &str, mut token: Option<String>, rejoin: bool) -> R
         return Err(Failure::usage("this machine has not joined, and no token was given")
             .remedy("create one with `tiphys agent token create NAME --machine`, and give it with --token"));
     }
-    file.save()?;
-    output::say(&format!("wrote {}", file.path.display()));
-    operator::run(async {
-        if control::ask(&config.cache_dir, ControlRequest::Restart).await?.is_none() {
-            return output::finish(
-                "start the agent with `systemctl start tiphys-machine`, or with `tiphys machine start`",
-            );
-        }
-        let status = control::settled(&config.cache_dir, CONNECT_TIME).await?;
-        if token.is_some() {
-            status.check_token()?;
-        }
-        output::finish(&status.to_string())
-    })
+    Ok(())
 }
 
+/// Stops the running agent. If systemd has started the agent, only systemd may stop it.
 async fn stop(config: Config) -> Result<(), Failure> {
     let Some(status) = control::ask(&config.cache_dir, ControlRequest::Status).await? else {
         return output::finish("the agent is not running");
     };
     // systemd sets this variable for the unit's own ExecStop.
-    let is_systemd = std::env::var("MAINPID").is_ok_and(|pid| pid == status.pid.to_string());
-    if let Some(unit) = status.unit.filter(|_| !is_systemd) {
+    let is_called_by_systemd = std::env::var("MAINPID").is_ok_and(|pid| pid == status.pid.to_string());
+    if !is_called_by_systemd && let Some(unit) = status.unit {
         let remedy = format!("systemctl stop {}", output::visible(&unit));
         return Err(Failure::new("systemd would start the agent again").remedy(remedy));
     }
@@ -175,6 +188,7 @@ async fn stop(config: Config) -> Result<(), Failure> {
     output::finish("the agent has stopped")
 }
 
+/// Asks the running agent for its state and prints it, followed by the problems that the agent reports.
 async fn status(config: Config, Output { output }: Output) -> Result<(), Failure> {
     let Some(status) = control::ask(&config.cache_dir, ControlRequest::Status).await? else {
         return Err(Failure::new("the agent of this machine is not running").remedy(
@@ -201,7 +215,7 @@ async fn status(config: Config, Output { output }: Output) -> Result<(), Failure
     Ok(())
 }
 
-/// Replaces this process by the runner.
+/// Replaces this process by `tiphys runner`, with the options from the configuration file followed by `options`.
 fn runner(file: &File, options: Vec<OsString>) -> Result<(), Failure> {
     let file = file.read()?;
     file.check_owner()?;

@@ -8,7 +8,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use k8s_openapi::api::core::v1::Namespace;
 use kube::api::{Api, ObjectMeta, PostParams};
 use tiphys_core::model::{AgentName, Mode};
-use tiphys_core::process::options::{self, HostPort};
+use tiphys_core::process::options::{self, HostPort, NamePattern};
 
 use super::name::{own_secret, shares_namespace};
 use super::token::{Terms, check_no_machine, check_ttl};
@@ -18,7 +18,7 @@ use crate::operator::principal_address::{Address, principal_address, warn_unless
 use crate::operator::{DryRun, Site, Targets, names};
 use crate::output;
 
-/// A release is built with the address of its chart in a registry.
+/// The address of the agent's Helm chart in a registry. Only the build of a release sets it.
 const PUBLISHED_CHART: Option<&str> = option_env!("TIPHYS_AGENT_CHART");
 const CHART_IN_CHECKOUT: &str = "manifests/helm/tiphys-agent";
 
@@ -60,11 +60,13 @@ pub(crate) struct Add {
     dry_run: DryRun,
 }
 
+/// Creates a join token and the agent's namespace at the control plane, and prints the `helm install` for the cluster.
 pub(super) async fn run(site: &Site, targets: &Targets, options: Add) -> Result<(), Failure> {
     let Add { agent, mode, server, chart, ttl, replace, ca_secret_name, dry_run: DryRun { dry_run } } =
         options;
     check_ttl(ttl)?;
     check_name(site, &agent).await?;
+
     let found = Installation::find(site, Part::Principal).await?;
     let defaults = Installation::default();
     let principal = found.as_ref().unwrap_or(&defaults);
@@ -75,28 +77,20 @@ pub(super) async fn run(site: &Site, targets: &Targets, options: Add) -> Result<
             warn_unless_in_certificate(site, settings.as_ref(), &server.host).await;
             server
         }
-        None => Address::of_installation(site, found.as_ref())
-            .await
-            .complete()
-            .or_fail("the principal's certificate and Service do not show where clusters reach it")
-            .remedy(
-                "give --server HOST:PORT, with a name that is in the certificate (`tiphys pki inspect`)",
-            )?,
+        None => discover_address(site, found.as_ref()).await?,
     };
     let by_destination = settings.as_ref().is_some_and(|settings| settings.sync.destination_based_mapping);
-    // With mapping by destination, the Applications of a managed agent are in other namespaces.
-    let has_namespace = mode == Mode::Autonomous || !by_destination;
-    let allowed = settings.map(|settings| settings.sync.allowed_namespaces).filter(|_| !by_destination);
-    if allowed.is_some_and(|allowed| !allowed.iter().any(|pattern| pattern.matches(agent.as_str()))) {
-        output::say(&format!(
-            "warning: add {agent} to the principal's --allowed-namespaces, or it gets no Applications"
-        ));
+    if !by_destination && let Some(settings) = &settings {
+        warn_unless_allowed(&agent, &settings.sync.allowed_namespaces);
     }
+
     let terms = Terms { agent: &agent, ca_secret_name: &ca_secret_name, ttl, replace, dry_run };
     let (token, expires) = terms.issue(site).await?;
-    if has_namespace {
+    // With mapping by destination, the Applications of a managed agent are in other namespaces.
+    if mode == Mode::Autonomous || !by_destination {
         create_namespace(site, &agent, dry_run).await?;
     }
+
     let cluster = targets.agent_access()?;
     let install = Install {
         chart: chart.as_deref(),
@@ -115,6 +109,25 @@ pub(super) async fn run(site: &Site, targets: &Targets, options: Add) -> Result<
     output::line(&install.command())
 }
 
+/// Returns the address at which clusters reach the principal, from its certificate and its Service.
+async fn discover_address(site: &Site, principal: Option<&Installation>) -> Result<HostPort, Failure> {
+    Address::of_installation(site, principal)
+        .await
+        .complete()
+        .or_fail("the principal's certificate and Service do not show where clusters reach it")
+        .remedy("give --server HOST:PORT, with a name that is in the certificate (`tiphys pki inspect`)")
+}
+
+/// Warns if the principal's `--allowed-namespaces` does not include the agent's namespace.
+fn warn_unless_allowed(agent: &AgentName, allowed: &[NamePattern]) {
+    if !allowed.iter().any(|pattern| pattern.matches(agent.as_str())) {
+        output::say(&format!(
+            "warning: add {agent} to the principal's --allowed-namespaces, or it gets no Applications"
+        ));
+    }
+}
+
+/// Refuses a name that belongs to the control plane, a machine or another cluster.
 async fn check_name(site: &Site, agent: &AgentName) -> Result<(), Failure> {
     // The agent would get the Applications that the control plane deploys itself.
     if agent.as_str() == site.namespace || agent.as_str() == "in-cluster" {
@@ -128,16 +141,17 @@ async fn check_name(site: &Site, agent: &AgentName) -> Result<(), Failure> {
     own_secret(site, agent).await.map(drop)
 }
 
+/// Creates the namespace for the agent's Applications at the control plane, unless it exists.
 async fn create_namespace(site: &Site, agent: &AgentName, dry_run: bool) -> Result<(), Failure> {
     let namespaces: Api<Namespace> = Api::all(site.client.clone());
-    // Users may have it created for them, and lack the permission to create one.
+    // An administrator may have created the namespace for a user who lacks the permission to create one.
     if namespaces.get_metadata(agent.as_str()).await.is_ok() {
         return Ok(());
     }
     let metadata = ObjectMeta { name: Some(agent.to_string()), ..ObjectMeta::default() };
     let params = PostParams { dry_run, ..PostParams::default() };
     match namespaces.create(&params, &Namespace { metadata, ..Namespace::default() }).await {
-        Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
+        Err(kube::Error::Api(status)) if status.is_already_exists() || status.is_conflict() => Ok(()),
         created => {
             created
                 .or_fail(format!("cannot create the namespace for the Applications of {agent}"))
@@ -147,7 +161,7 @@ async fn create_namespace(site: &Site, agent: &AgentName, dry_run: bool) -> Resu
     }
 }
 
-/// The installation of the agent's chart.
+/// The arguments of the `helm install` that installs the agent's chart on a cluster.
 struct Install<'a> {
     chart: Option<&'a str>,
     kubeconfig: Option<&'a Path>,
@@ -162,7 +176,7 @@ struct Install<'a> {
 }
 
 impl Install<'_> {
-    /// A command for a POSIX shell.
+    /// Returns the `helm install` as text for a POSIX shell, with one option on each line.
     fn command(&self) -> String {
         let chart = match (self.chart, PUBLISHED_CHART) {
             (Some(chart), _) => quoted(chart),
@@ -175,7 +189,10 @@ impl Install<'_> {
             format!("helm install tiphys-agent {chart}"),
             format!("{context}--namespace {}", quoted(self.namespace)),
         ];
-        lines.extend(self.kubeconfig.map(|file| format!("--kubeconfig {}", quoted(&file.to_string_lossy()))));
+        if let Some(file) = self.kubeconfig {
+            lines.push(format!("--kubeconfig {}", quoted(&file.to_string_lossy())));
+        }
+
         let mut set = |flag: &str, key: &str, value: &str| {
             // Helm would take the text after a comma for another value.
             let value = value.replace('\\', "\\\\").replace(',', "\\,");
@@ -197,7 +214,8 @@ impl Install<'_> {
     }
 }
 
-/// `shlex` would also quote each `=`, and double each backslash.
+/// Quotes a word for a POSIX shell, if it needs that. `shlex` is less readable: it would also quote each `=`, and double
+/// each backslash.
 fn quoted(word: &str) -> String {
     let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_./:=@".contains(letter);
     if !word.is_empty() && word.chars().all(is_plain) {
@@ -207,15 +225,22 @@ fn quoted(word: &str) -> String {
     }
 }
 
-/// The chart's values for an image reference.
+/// Splits an image reference into the chart's values: its repository, and its digest or else its tag.
 fn image_values(image: &str) -> Vec<(&'static str, &str)> {
-    let (name, digest) = image.split_once('@').map_or((image, None), |(name, digest)| (name, Some(digest)));
-    let (repository, tag) =
-        name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).unwrap_or((name, "latest"));
-    vec![
-        ("image.repository", repository),
-        digest.map_or(("image.tag", tag), |digest| ("image.digest", digest)),
-    ]
+    let (name, digest) = match image.split_once('@') {
+        Some((name, digest)) => (name, Some(digest)),
+        None => (image, None),
+    };
+    let (repository, tag) = match name.rsplit_once(':') {
+        // A colon before a slash belongs to the port of the registry.
+        Some((repository, tag)) if !tag.contains('/') => (repository, tag),
+        _ => (name, "latest"),
+    };
+    let version = match digest {
+        Some(digest) => ("image.digest", digest),
+        None => ("image.tag", tag),
+    };
+    vec![("image.repository", repository), version]
 }
 
 #[cfg(test)]

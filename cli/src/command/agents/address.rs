@@ -1,4 +1,4 @@
-//! Parses `--resource-proxy-server`. Pure.
+//! Parses `--resource-proxy-server`.
 
 use tiphys_core::model::AgentName;
 use tiphys_core::process::options::HostPort;
@@ -6,7 +6,21 @@ use tiphys_kube::cluster_secret::{agent_in_url, server};
 
 use crate::failure::Failure;
 
-/// The URL for the agent's cluster Secret. `address` is HOST:PORT or a full URL.
+/// The reason why a text is no HOST:PORT. Each message continues a sentence that names the text.
+#[derive(Debug, thiserror::Error)]
+enum AddressError {
+    #[error("has no port")]
+    NoPort,
+    #[error("has an IPv6 address without brackets")]
+    BareIpv6,
+    #[error("has no port from 1 to 65535")]
+    BadPort,
+    #[error("{0}")]
+    Invalid(String),
+}
+
+/// Returns the URL by which Argo CD reaches the agent through the resource proxy. `address` is the proxy's HOST:PORT, or
+/// a full URL, which must name this agent.
 pub(super) fn server_url(address: &str, agent: &AgentName) -> Result<String, Failure> {
     let wrong = |what: String| {
         Failure::usage(format!("--resource-proxy-server {address:?} {what}"))
@@ -14,24 +28,24 @@ pub(super) fn server_url(address: &str, agent: &AgentName) -> Result<String, Fai
     };
     if let Some(rest) = address.strip_prefix("https://") {
         let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
-        host_port(authority).map_err(wrong)?;
+        host_port(authority).map_err(|error| wrong(error.to_string()))?;
         return match agent_in_url(address) {
             Some(name) if name == agent.as_str() => Ok(address.to_owned()),
             Some(other) => Err(wrong(format!("names another agent, {other}"))),
             None => Err(wrong(format!("lacks the parameter agentName={agent}"))),
         };
     }
-    host_port(address).map_err(wrong)?;
+    host_port(address).map_err(|error| wrong(error.to_string()))?;
     Ok(server(address, agent))
 }
 
-fn host_port(text: &str) -> Result<HostPort, String> {
-    let (host, port) = text.rsplit_once(':').ok_or("has no port")?;
+fn host_port(text: &str) -> Result<HostPort, AddressError> {
+    let (host, port) = text.rsplit_once(':').ok_or(AddressError::NoPort)?;
     if host.contains(':') && !(host.starts_with('[') && host.ends_with(']')) {
-        return Err("has an IPv6 address without brackets".to_owned());
+        return Err(AddressError::BareIpv6);
     }
-    let port = port.parse().map_err(|_| "has no port from 1 to 65535")?;
-    HostPort::new(host, port).map_err(|error| error.message)
+    let port = port.parse().map_err(|_| AddressError::BadPort)?;
+    HostPort::new(host, port).map_err(|problem| AddressError::Invalid(problem.message))
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ use crate::operator::write::{self, IfThere};
 use crate::operator::{DryRun, Site};
 use crate::output;
 
+/// The remedy for an agent that has a cluster Secret already.
 const IF_THERE: &str = "change it with `agent reconfigure`, or choose another name";
 
 #[derive(Debug, Args)]
@@ -52,59 +53,62 @@ pub(super) async fn create(site: &Site, options: Create) -> Result<(), Failure> 
     let labels = parse_labels(&label)?;
     let server = match options.resource_proxy_server {
         Some(server) => server,
-        None => resource_proxy(site).await,
+        None => configured_proxy_address(site).await.unwrap_or_else(|| DEFAULT_PROXY_ADDRESS.to_owned()),
     };
     let server = server_url(&server, &name)?;
     if let Some(found) = own_secret(site, &name).await? {
         return Err(Failure::new(format!("agent {name} exists already, in Secret {found}")).remedy(IF_THERE));
     }
-    let material = match (tls_from_secret, ca_from_secret) {
+    let credentials = match (tls_from_secret, ca_from_secret) {
         (Some(tls), Some(ca)) => {
             issue.refuse_key_options("with --tls-from-secret")?;
-            borrowed(site, &tls, &ca).await?
+            credentials_from_secrets(site, &tls, &ca).await?
         }
-        _ => issue.material(site, &name).await?,
+        _ => issue.credentials(site, &name).await?,
     };
-    let secret = Cluster::new(&name, server, &material).into_secret(&name, labels);
+    let secret = Cluster::new(&name, server, &credentials).into_secret(&name, labels);
     if let Some(warning) = shares_namespace(&name, &site.namespace) {
         output::say(&format!("warning: {warning}"));
     }
     write::all(site, vec![(secret, IfThere::Refuse(IF_THERE))], dry_run).await
 }
 
-/// The resource proxy's address for Argo CD: the one that the principal was given for clusters that join, or the usual one.
-async fn resource_proxy(site: &Site) -> String {
-    let of_principal = async {
-        let found = Installation::find(site, Part::Principal).await.ok()??;
-        let loaded = found.load(Part::Principal, site, PrincipalOptions::validate).ok()?;
-        let is_given = |it: &Setting| it.key == "resource-proxy-address" && it.origin != Origin::Default;
-        let settings = loaded.value;
-        // The host in the kubeconfig also serves users on other machines.
-        match settings.embedded.is_some() && !loaded.settings.iter().any(is_given) {
-            true => Some(site.neighbour(settings.proxy?.listen.port)?.to_string()),
-            false => Some(settings.onboarding.proxy_address),
-        }
-    };
-    of_principal.await.unwrap_or_else(|| DEFAULT_PROXY_ADDRESS.to_owned())
+/// Returns the address at which Argo CD reaches the resource proxy according to the principal's options, or `None` if
+/// those cannot be read.
+async fn configured_proxy_address(site: &Site) -> Option<String> {
+    let principal = Installation::find(site, Part::Principal).await.ok()??;
+    let loaded = principal.load(Part::Principal, site, PrincipalOptions::validate).ok()?;
+    let sets_address =
+        |setting: &Setting| setting.key == "resource-proxy-address" && setting.origin != Origin::Default;
+    let is_address_given = loaded.settings.iter().any(sets_address);
+    let settings = loaded.value;
+    if settings.embedded.is_some() && !is_address_given {
+        // An embedded control plane has the proxy on the host in its kubeconfig, which other machines reach, too.
+        return Some(site.neighbour(settings.proxy?.listen.port)?.to_string());
+    }
+    Some(settings.onboarding.proxy_address)
 }
 
-/// Credentials from existing Secrets.
-async fn borrowed(site: &Site, tls: &str, ca: &str) -> Result<TlsCredentials, Failure> {
-    let part = async |reference: &str, key: &str| -> Result<Vec<u8>, Failure> {
-        let (namespace, name) = reference.split_once('/').unwrap_or(("", reference));
-        let namespace = if namespace.is_empty() { site.namespace.as_str() } else { namespace };
-        let site = Site { namespace: namespace.to_owned(), ..site.clone() };
-        let remedy = "check --tls-from-secret and --ca-from-secret";
-        let found = write::read_existing(&site, name, remedy).await?;
-        let entry = found.data.unwrap_or_default().remove(key).map(|bytes| bytes.0);
-        let remedy = "--tls-from-secret needs tls.crt and tls.key, --ca-from-secret needs ca.crt";
-        entry.or_fail(format!("Secret {namespace}/{name} has no {key}")).remedy(remedy)
-    };
-    let (chain, key) = (part(tls, "tls.crt").await?, part(tls, "tls.key").await?);
-    let material = TlsCredentials::new(chain, key, part(ca, "ca.crt").await?);
+/// Reads a certificate with its key from the Secret `tls`, and a CA from the Secret `ca`, and checks that TLS can use them.
+async fn credentials_from_secrets(site: &Site, tls: &str, ca: &str) -> Result<TlsCredentials, Failure> {
+    let chain = secret_entry(site, tls, "tls.crt").await?;
+    let key = secret_entry(site, tls, "tls.key").await?;
+    let ca = secret_entry(site, ca, "ca.crt").await?;
+    let credentials = TlsCredentials::new(chain, key, ca);
     let policy = Policy { client_certificate: ClientCertificate::Required, ..Policy::default() };
-    ServerTls::new(&material, policy)
+    ServerTls::new(&credentials, policy)
         .or_fail("the credentials in these Secrets cannot be used")
         .remedy("name a Secret with a certificate and its key, and one with a CA")?;
-    Ok(material)
+    Ok(credentials)
+}
+
+/// Reads the entry `key` of the Secret `reference`, which is NAMESPACE/NAME, or a NAME in the principal's namespace.
+async fn secret_entry(site: &Site, reference: &str, key: &str) -> Result<Vec<u8>, Failure> {
+    let (namespace, name) = reference.split_once('/').unwrap_or(("", reference));
+    let namespace = if namespace.is_empty() { site.namespace.as_str() } else { namespace };
+    let site = Site { namespace: namespace.to_owned(), ..site.clone() };
+    let found = write::read_existing(&site, name, "check --tls-from-secret and --ca-from-secret").await?;
+    let entry = found.data.unwrap_or_default().remove(key).map(|bytes| bytes.0);
+    let remedy = "--tls-from-secret needs tls.crt and tls.key, --ca-from-secret needs ca.crt";
+    entry.or_fail(format!("Secret {namespace}/{name} has no {key}")).remedy(remedy)
 }

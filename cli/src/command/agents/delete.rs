@@ -1,7 +1,7 @@
 //! `agent delete`: removes an agent from the control plane, and deletes nothing on its cluster.
 //!
-//! The agent is cut off first. Without its cluster Secret, ApplicationSets delete its Applications, and people who take it for
-//! gone delete its namespace: a connected agent would carry that out.
+//! The agent is disconnected first. Once its cluster Secret is gone, ApplicationSets delete its Applications, and people may
+//! delete its namespace. A connected agent would repeat those deletions on its cluster.
 
 use std::time::Duration;
 
@@ -30,10 +30,10 @@ use crate::operator::standby::check_role;
 use crate::operator::{Consent, DryRun, Principals, Site, blocklist, write};
 use crate::output::{self, joined};
 
-/// Time for the principals to end the agent's session.
+/// How long the principals may take to end the agent's session after its certificates are blocked.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(15);
-/// Interval between two looks at the principals.
-const INTERVAL: Duration = Duration::from_millis(200);
+/// Time between two checks whether the agent is still connected.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Args)]
 pub(crate) struct Delete {
@@ -49,20 +49,23 @@ pub(crate) struct Delete {
     dry_run: DryRun,
 }
 
+/// Removes an agent: deletes its unused join tokens, blocks its certificates, waits until it is disconnected, and then
+/// deletes its cluster Secrets.
 pub(super) async fn run(site: &Site, options: Delete) -> Result<(), Failure> {
     let Delete { name, force, consent, dry_run } = options;
-    // With one of them, the cluster could come back.
+    // With an unused join token, the cluster could come back.
     let tokens = token::ids_of(site, &name).await.unwrap_or_else(|failure| {
         output::say(&format!("warning: unused join tokens stay valid: {}", failure.what()));
         Vec::new()
     });
     let secrets = match cluster_secrets_of(site, &name).await {
-        // It was added, and has not joined yet.
+        // The agent was added and has not joined yet, so only its tokens exist.
         Err(_) if !tokens.is_empty() && own_secret(site, &name).await?.is_none() => {
             return token::delete(site, &tokens, dry_run).await;
         }
         found => found?,
     };
+
     check_direct(site, &name, &secrets)?;
     if !force {
         check_role(site).await?;
@@ -76,6 +79,7 @@ pub(super) async fn run(site: &Site, options: Delete) -> Result<(), Failure> {
             format!("this blocks the certificates of agent {name}, and deletes Secret {names} at {at}");
         consent.obtain(&what).await?;
     }
+
     if !tokens.is_empty() {
         token::delete(site, &tokens, dry_run).await?;
     }
@@ -100,60 +104,65 @@ pub(super) async fn run(site: &Site, options: Delete) -> Result<(), Failure> {
     ))
 }
 
-/// The cluster's own credentials may exist nowhere else, so `--force` does not skip this.
+/// Refuses to delete a Secret with which Argo CD reaches the cluster directly. The cluster's own credentials may exist
+/// nowhere else, so `--force` does not skip this check.
 fn check_direct(site: &Site, agent: &AgentName, secrets: &[Secret]) -> Result<(), Failure> {
     let Some(direct) = secrets.iter().find(|secret| cluster_secret::is_direct(secret, agent)) else {
         return Ok(());
     };
-    let (name, namespace, label) = (direct.name_any(), &site.namespace, label::AGENT_NAME);
+    let name = direct.name_any();
+    let namespace = &site.namespace;
+    let label = label::AGENT_NAME;
     Err(Failure::new(format!("Secret {name} is Argo CD's own way to the cluster of agent {agent}, so it stays")).remedy(format!(
         "uninstall the agent, and take the cluster from it: kubectl --namespace {namespace} label secret {name} {label}-"
     )))
 }
 
-/// A block keeps out certificates only. An agent that comes back would carry out the deletions that follow.
+/// Fails if the agent could log in again after its certificates are blocked, as with a password or SPIRE. An agent that
+/// comes back would carry out the deletions that follow its removal.
 async fn check_login(site: &Site, agent: &AgentName) -> Result<(), Failure> {
+    let remedy = "remove its password or uninstall it, and run this again with --force";
     let Some(installation) = Installation::find(site, Part::Principal).await? else { return Ok(()) };
     // The options are not validated: the files that they name, such as that of the passwords, are in the principal's pod.
-    let what = match installation.load(Part::Principal, site, |_: PrincipalOptions| Ok(())) {
-        Ok(loaded) => {
-            let auth = loaded.settings.iter().find(|setting| setting.key == "auth");
-            if loaded
-                .settings
-                .iter()
-                .any(|setting| setting.key == "spire-agent-socket" && !setting.value.is_empty())
-            {
-                return Err(Failure::new(format!(
-                    "SPIRE renews the identity of agent {agent}, so it cannot be blocked"
-                ))
-                .remedy("delete its registration entry and uninstall it, and run this again with --force"));
-            }
-            match auth.and_then(|setting| AuthRule::parse(&setting.value).ok()) {
-                None | Some(AuthRule::Mtls { .. }) => return Ok(()),
-                Some(AuthRule::UserPass { .. } | AuthRule::Header { .. } | AuthRule::SpiffeJwt { .. }) => {
-                    format!("agent {agent} logs in without a certificate, so it cannot be blocked")
-                }
-            }
-        }
-        Err(_) => format!(
+    let Ok(loaded) = installation.load(Part::Principal, site, |_: PrincipalOptions| Ok(())) else {
+        let what = format!(
             "the principal's options cannot be read, so agent {agent} may log in without a certificate"
-        ),
+        );
+        return Err(Failure::new(what).remedy(remedy));
     };
-    Err(Failure::new(what).remedy("remove its password or uninstall it, and run this again with --force"))
+
+    let settings = loaded.settings;
+    if settings.iter().any(|setting| setting.key == "spire-agent-socket" && !setting.value.is_empty()) {
+        return Err(Failure::new(format!(
+            "SPIRE renews the identity of agent {agent}, so it cannot be blocked"
+        ))
+        .remedy("delete its registration entry and uninstall it, and run this again with --force"));
+    }
+
+    let auth = settings.iter().find(|setting| setting.key == "auth");
+    match auth.and_then(|setting| AuthRule::parse(&setting.value).ok()) {
+        None | Some(AuthRule::Mtls { .. }) => Ok(()),
+        Some(AuthRule::UserPass { .. } | AuthRule::Header { .. } | AuthRule::SpiffeJwt { .. }) => {
+            let what = format!("agent {agent} logs in without a certificate, so it cannot be blocked");
+            Err(Failure::new(what).remedy(remedy))
+        }
+    }
 }
 
-/// The sync windows on the cluster would stay closed.
+/// Fails if a pause has put sync windows on the agent's cluster. No resume could remove them after the agent is deleted.
 async fn check_pauses(site: &Site, agent: &AgentName, secrets: &[Secret]) -> Result<(), Failure> {
     let log = pause_log::list(&site.api()).await.or_fail("cannot read the fleet's log")?;
-    let (log, now) = (pause::relevant(&log, clock::now()), clock::now());
-    let row = agents_if_known(site).await.into_iter().flatten().find(|row| row.name == agent.as_str());
-    // The agent ends its own pauses, which have the version 0, without a principal.
-    let lost = row.into_iter().flat_map(|row| row.details.agent_pauses).filter(|pause| pause.version > 0);
-    let mut pauses = secrets
-        .iter()
-        .flat_map(|secret| pause::pauses(&log, agent.as_str(), secret.labels(), now))
-        .chain(lost);
-    let Some(pause) = pauses.find(|pause| pause.depth == Depth::Syncs) else { return Ok(()) };
+    let log = pause::relevant(&log, clock::now());
+    let now = clock::now();
+    let logged = secrets.iter().flat_map(|secret| pause::pauses(&log, agent.as_str(), secret.labels(), now));
+
+    // The agent may also have pauses that the log has lost. It ends its own ones, with version 0, without a principal.
+    let rows = agents_if_known(site).await.unwrap_or_default();
+    let row = rows.into_iter().find(|row| row.name == agent.as_str());
+    let reported = row.map(|row| row.details.agent_pauses).unwrap_or_default();
+    let reported = reported.into_iter().filter(|pause| pause.version > 0);
+
+    let Some(pause) = logged.chain(reported).find(|pause| pause.depth == Depth::Syncs) else { return Ok(()) };
     Err(Failure::new(format!(
         "the sync windows of the pause {} would stay on the cluster for ever",
         pause.name
@@ -166,12 +175,14 @@ async fn check_pauses(site: &Site, agent: &AgentName, secrets: &[Secret]) -> Res
     )))
 }
 
+/// Waits until no principal has a session with the agent. With `force`, it is no failure if the principals cannot be
+/// asked.
 async fn until_disconnected(site: &Site, agent: &AgentName, force: bool) -> Result<(), Failure> {
     let began = Instant::now();
     loop {
         match is_connected(site, agent).await {
             Ok(false) => return Ok(()),
-            Ok(true) if began.elapsed() < DISCONNECT_TIMEOUT => tokio::time::sleep(INTERVAL).await,
+            Ok(true) if began.elapsed() < DISCONNECT_TIMEOUT => tokio::time::sleep(POLL_INTERVAL).await,
             Ok(true) => {
                 return Err(Failure::new(format!(
                     "agent {agent} is still connected, so it stays registered"
@@ -190,6 +201,7 @@ async fn until_disconnected(site: &Site, agent: &AgentName, force: bool) -> Resu
     }
 }
 
+/// Returns true if the metrics of a principal show the agent as connected. Fails unless all principals answer.
 async fn is_connected(site: &Site, agent: &AgentName) -> Result<bool, Failure> {
     let metrics = Principals::find(site).await?.metrics().await?;
     if let Some(missing) = metrics.missing.first() {

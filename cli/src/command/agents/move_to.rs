@@ -14,18 +14,19 @@ use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::{Site, agent_states, leases};
 use crate::output;
 
-/// As long as the other principals refuse the agent.
+/// How long the agent may take to arrive. The other principals refuse it for the same time.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Interval between two looks at the agents.
-const INTERVAL: Duration = Duration::from_millis(200);
+/// Time between two checks where the agent is connected.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// `to` is the name or the address of a principal, as `tiphys principals` shows them.
+/// Requests the move with an annotation on the Lease of the principal `to`, and waits until the agent has connected
+/// there. `to` is the name or the address of a principal, as `tiphys principals` shows them.
 ///
 /// # Errors
 /// The principal does not run, or the agent is not connected or does not arrive there.
 pub(super) async fn run(site: &Site, agent: &AgentName, to: &str) -> Result<(), Failure> {
     let Principal { name, address, lease, .. } = leases::find_running(site, to).await?;
-    // Principals on one machine have the same name.
+    // Principals on one machine have the same name, so messages add the address.
     let name = format!("{name} ({address})");
     let from = connected_to(site, agent).await?;
     let from = from.or_fail(format!("agent {agent} is not connected, so it cannot be moved"));
@@ -33,21 +34,26 @@ pub(super) async fn run(site: &Site, agent: &AgentName, to: &str) -> Result<(), 
     if from == address {
         return output::finish(&format!("agent {agent} is connected to {name} already"));
     }
+
     let request = json!({"metadata": {"annotations": {
         format!("{MOVE_PREFIX}{agent}"): clock::now().to_string(),
     }}});
     let patched = site.api::<Lease>().patch(&lease, &PatchParams::default(), &Patch::Merge(request)).await;
     patched.or_fail(format!("cannot annotate lease {}/{}", site.namespace, lease))?;
+
     let began = Instant::now();
     loop {
-        tokio::time::sleep(INTERVAL).await;
-        let now = connected_to(site, agent).await?;
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let current = connected_to(site, agent).await?;
         let seconds = began.elapsed().as_secs_f64();
-        if now.as_ref() == Some(&address) {
+        if current.as_ref() == Some(&address) {
             return output::finish(&format!("agent {agent} is connected to {name} after {seconds:.1} s"));
         }
         if began.elapsed() > MOVE_TIMEOUT {
-            let now = now.map_or_else(|| "not connected".to_owned(), |now| format!("connected to {now}"));
+            let now = match current {
+                Some(other) => format!("connected to {other}"),
+                None => "not connected".to_owned(),
+            };
             let what = format!("agent {agent} did not reach {name} within {seconds:.0} s; it is {now}");
             return Err(Failure::new(what).remedy(
                 "check that this principal answers, and that the load balancer may choose it: with session affinity, each \
@@ -57,7 +63,7 @@ pub(super) async fn run(site: &Site, agent: &AgentName, to: &str) -> Result<(), 
     }
 }
 
-/// Address of the agent's principal; `None` if the agent is not connected.
+/// Returns the address of the principal that the agent is connected to, or `None` if it is not connected.
 async fn connected_to(site: &Site, agent: &AgentName) -> Result<Option<String>, Failure> {
     let agents = agent_states::agents(site).await?;
     Ok(agents.into_iter().find(|row| row.name == agent.as_str()).and_then(|row| row.principal))

@@ -8,7 +8,7 @@ use crate::failure::Failure;
 use crate::operator::Site;
 use crate::operator::cluster_secrets::cluster_secrets;
 
-/// The name of the agent's cluster Secret, if it has one.
+/// Returns the name of the agent's cluster Secret, or `None` if it has none.
 ///
 /// # Errors
 /// Another cluster has the name. With a second Secret, ApplicationSets would generate the cluster's Applications twice, and
@@ -16,16 +16,16 @@ use crate::operator::cluster_secrets::cluster_secrets;
 pub(super) async fn own_secret(site: &Site, name: &AgentName) -> Result<Option<String>, Failure> {
     let mut own = None;
     for secret in cluster_secrets(site, name).await? {
-        let is_its = cluster_secret::agent(&secret).as_ref() == Some(name);
+        let belongs_to_agent = cluster_secret::agent(&secret).as_ref() == Some(name);
         let cluster_name = secret.data.as_ref().and_then(|data| data.get("name"));
-        let has_name = cluster_name.is_some_and(|it| it.0 == name.as_str().as_bytes());
+        let has_name = cluster_name.is_some_and(|bytes| bytes.0 == name.as_str().as_bytes());
         let found = secret.name_any();
-        if (is_its || has_name) && cluster_secret::is_direct(&secret, name) {
+        if (belongs_to_agent || has_name) && cluster_secret::is_direct(&secret, name) {
             let what = format!("Argo CD reaches the cluster {name} directly, with Secret {found}");
             return Err(Failure::new(what)
                 .remedy("keep that Secret, and follow \"Move existing clusters\" in the manual; or choose another name"));
         }
-        if is_its {
+        if belongs_to_agent {
             own = Some(found);
         } else if has_name || found == cluster_secret::name(name) {
             return Err(Failure::new(format!("the name {name} is taken by Secret {found}"))
@@ -35,10 +35,10 @@ pub(super) async fn own_secret(site: &Site, name: &AgentName) -> Result<Option<S
     Ok(own)
 }
 
-/// A warning if the agent's namespace at the control plane also serves another purpose.
-pub(super) fn shares_namespace(name: &AgentName, own: &str) -> Option<String> {
+/// Returns a warning if the agent's namespace at the control plane is also used by the principal or by Kubernetes.
+pub(super) fn shares_namespace(name: &AgentName, principal_namespace: &str) -> Option<String> {
     let what = match name.as_str() {
-        name if name == own => "the principal and Argo CD",
+        name if name == principal_namespace => "the principal and Argo CD",
         name if name == "default" || name.starts_with("kube-") => "Kubernetes itself",
         _ => return None,
     };

@@ -21,8 +21,8 @@ use crate::operator::standby::check_role;
 use crate::operator::{DryRun, Site, Targets, machine, names, write};
 use crate::output::{self, Format, Table};
 
-/// Longest lifetime of a token. Whoever holds a token can get a certificate with it.
-const LONGEST: Duration = Duration::from_secs(30 * 24 * 3600);
+/// The longest lifetime of a token. It is limited because anyone who has the token can get a certificate with it.
+const MAX_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Manage the tokens with which clusters join
 #[derive(Debug, Subcommand)]
@@ -118,20 +118,21 @@ impl Answer {
     }
 }
 
+/// A new token, as `agent token create` prints it in JSON or YAML.
 #[derive(Debug, Serialize)]
-struct Made {
+struct CreatedToken {
     token: String,
     id: String,
     agent: String,
     expires: String,
-    /// Command for the cluster; `None` if the principal's address is unknown.
+    /// The command with which the cluster joins, or `None` if the principal's address is unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     join: Option<String>,
 }
 
-/// A token that was not used yet.
+/// A row of `agent token list`: a token with which no cluster has joined yet.
 #[derive(Debug, Serialize)]
-struct Waiting {
+struct UnusedToken {
     id: String,
     agent: String,
     expires: String,
@@ -153,36 +154,38 @@ pub(super) async fn run(given: &ArgMatches, targets: &Targets) -> Result<(), Fai
     }
 }
 
-/// The terms of a new token, for `agent token create` and `agent add`.
+/// The properties of a join token that `agent token create` or `agent add` is about to create.
 pub(super) struct Terms<'a> {
     pub(super) agent: &'a AgentName,
     pub(super) ca_secret_name: &'a str,
     pub(super) ttl: Duration,
+    /// True if the cluster that joins may replace the one that has the agent's name.
     pub(super) replace: bool,
     pub(super) dry_run: bool,
 }
 
 impl Terms<'_> {
-    /// Stores a token, and returns it with its expiry.
+    /// Stores a new token at the control plane, and returns it with the time at which it expires.
     pub(super) async fn issue(&self, site: &Site) -> Result<(JoinToken, Timestamp), Failure> {
         let (token, expires) = issue(site, self.agent, self.ca_secret_name, self.ttl, self.dry_run).await?;
-        match (self.replace, self.dry_run) {
-            (false, _) => warn_if_in_use(site, self.agent).await,
-            (true, false) => allow_replacement(site, self.agent, expires).await?,
-            (true, true) => {}
+        if !self.replace {
+            warn_if_in_use(site, self.agent).await;
+        } else if !self.dry_run {
+            allow_replacement(site, self.agent, expires).await?;
         }
         Ok((token, expires))
     }
 }
 
 pub(super) fn check_ttl(ttl: Duration) -> Result<(), Failure> {
-    if ttl.is_zero() || ttl > LONGEST {
+    if ttl.is_zero() || ttl > MAX_TTL {
         return Err(Failure::usage("--ttl must be more than 0 and at most 720h")
             .remedy("give the time until the cluster joins, such as 15m"));
     }
     Ok(())
 }
 
+/// Fails if a machine without Kubernetes is registered under the agent's name.
 pub(super) async fn check_no_machine(site: &Site, agent: &AgentName) -> Result<(), Failure> {
     if write::read(site, &cluster_secret::name(agent)).await?.as_ref().is_some_and(machine::is_machine) {
         return Err(Failure::new(format!("a machine has the name {agent}"))
@@ -191,6 +194,7 @@ pub(super) async fn check_no_machine(site: &Site, agent: &AgentName) -> Result<(
     Ok(())
 }
 
+/// Creates a join token for a cluster or a machine, and prints it with the command that uses it.
 async fn create(targets: &Targets, options: Create) -> Result<(), Failure> {
     check_ttl(options.ttl)?;
     let server = options.server.as_deref().map(principal_address).transpose()?;
@@ -204,12 +208,20 @@ async fn create(targets: &Targets, options: Create) -> Result<(), Failure> {
     } else {
         check_no_machine(&site, &agent).await?;
     }
-    let (dry_run, ttl, replace) = (options.dry_run.dry_run, options.ttl, options.replace);
-    let terms = Terms { agent: &agent, ca_secret_name: &options.ca_secret_name, ttl, replace, dry_run };
+
+    let dry_run = options.dry_run.dry_run;
+    let terms = Terms {
+        agent: &agent,
+        ca_secret_name: &options.ca_secret_name,
+        ttl: options.ttl,
+        replace: options.replace,
+        dry_run,
+    };
     let (token, expires) = terms.issue(&site).await?;
     if dry_run {
         return output::finish(&format!("would create a token for agent {agent}, valid until {expires:.0}"));
     }
+
     let address = match server {
         Some(server) => server.into(),
         None => Address::of_principal(&site).await,
@@ -221,16 +233,17 @@ async fn create(targets: &Targets, options: Create) -> Result<(), Failure> {
         (format!("join --server {address}"), token.to_string())
     };
     let join = |token: &str| format!("tiphys {command} --token {token}");
+
     let format = options.answer.format();
     if !format.is_table() {
-        let made = Made {
+        let created = CreatedToken {
             join: address.complete().map(|_| join(&text)),
             token: text,
             id: token.id,
             agent: token.agent.to_string(),
             expires: format!("{expires:.0}"),
         };
-        return format.print(&made, Table::default);
+        return format.print(&created, Table::default);
     }
     output::line(&text)?;
     let place = if options.machine { "machine" } else { "cluster" };
@@ -244,23 +257,25 @@ async fn create(targets: &Targets, options: Create) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Prints the unused tokens, sorted by agent and expiry.
 async fn list(targets: &Targets, format: Format) -> Result<(), Failure> {
-    let found = tokens(&targets.control_plane().await?.api()).await?;
+    let found = token_secrets(&targets.control_plane().await?.api()).await?;
     let mut tokens: Vec<StoredToken> = found.iter().flat_map(join_secret::all).collect();
     tokens.sort_by(|one, other| (&one.agent, one.expires).cmp(&(&other.agent, other.expires)));
     let now = clock::now();
-    let tokens = tokens.into_iter().map(|token| Waiting {
+    let tokens = tokens.into_iter().map(|token| UnusedToken {
         id: token.id,
         agent: token.agent.to_string(),
         expires: format!("{:.0}", token.expires),
         state: if token.expires > now { "good" } else { "expired" },
     });
-    let tokens: Vec<Waiting> = tokens.collect();
+    let tokens: Vec<UnusedToken> = tokens.collect();
     format.print_rows(&tokens, ["ID", "AGENT", "EXPIRES", "STATE"], |token| {
         [token.id.as_str(), &token.agent, &token.expires, token.state]
     })
 }
 
+/// Deletes the tokens with these IDs, and withdraws the permission to replace a cluster that came with them.
 pub(super) async fn delete(site: &Site, ids: &[String], dry_run: DryRun) -> Result<(), Failure> {
     if let Some(id) = ids.iter().find(|id| !join_token::is_token_id(id)) {
         return Err(
@@ -268,17 +283,19 @@ pub(super) async fn delete(site: &Site, ids: &[String], dry_run: DryRun) -> Resu
         );
     }
     let secrets = site.api();
-    let found = tokens(&secrets).await?;
+    let found = token_secrets(&secrets).await?;
     let gone = |id: &str| {
         Failure::new(format!("there is no token {id}: it was used or deleted"))
             .remedy("see tiphys agent token list")
     };
+
     // All tokens are looked up before the first is deleted, so that a wrong ID deletes none.
-    let entries = ids.iter().map(|id| {
+    let mut entries = Vec::new();
+    for id in ids {
         let entry = found.iter().find_map(|secret| secret.data.as_ref()?.get(id));
-        entry.map(|entry| (id, entry)).ok_or_else(|| gone(id))
-    });
-    let entries = entries.collect::<Result<Vec<_>, _>>()?;
+        entries.push((id, entry.ok_or_else(|| gone(id))?));
+    }
+
     for (id, entry) in entries {
         if dry_run.dry_run {
             output::say(&format!("would delete token {id}"));
@@ -296,9 +313,9 @@ pub(super) async fn delete(site: &Site, ids: &[String], dry_run: DryRun) -> Resu
     Ok(())
 }
 
-/// The IDs of an agent's unused tokens.
+/// Returns the IDs of an agent's unused tokens.
 pub(super) async fn ids_of(site: &Site, agent: &AgentName) -> Result<Vec<String>, Failure> {
-    let found = tokens(&site.api()).await?;
+    let found = token_secrets(&site.api()).await?;
     Ok(found
         .iter()
         .flat_map(join_secret::all)
@@ -307,7 +324,7 @@ pub(super) async fn ids_of(site: &Site, agent: &AgentName) -> Result<Vec<String>
         .collect())
 }
 
-async fn tokens(secrets: &Api<Secret>) -> Result<Vec<Secret>, Failure> {
+async fn token_secrets(secrets: &Api<Secret>) -> Result<Vec<Secret>, Failure> {
     let found = secrets.list(&ListParams::default().labels(&join_secret::selector())).await;
     Ok(found.or_fail("cannot list the Secrets with the tokens")?.items)
 }

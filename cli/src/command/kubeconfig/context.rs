@@ -1,4 +1,4 @@
-//! Builds a kubeconfig context from Argo CD's cluster Secret. Pure.
+//! Builds a kubeconfig context from Argo CD's cluster Secret, without I/O.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -10,7 +10,7 @@ use tiphys_core::security::pki::Certificate;
 
 use crate::failure::Failure;
 
-/// Values that differ between Argo CD's connection and kubectl's.
+/// The settings in which kubectl's connection to the resource proxy differs from Argo CD's.
 #[derive(Debug, Default)]
 pub(super) struct Overrides {
     /// URL of the resource proxy.
@@ -22,7 +22,7 @@ pub(super) struct Overrides {
 /// Name of the kubeconfig extension that marks entries created by this command.
 const EXTENSION: &str = "tiphys.io";
 
-/// Cluster and user of a kubeconfig context.
+/// The cluster and the user with which kubectl reaches one agent, as the JSON of their kubeconfig entries.
 #[derive(Debug, PartialEq)]
 pub(super) struct Context {
     agent: AgentName,
@@ -30,7 +30,17 @@ pub(super) struct Context {
     user: Value,
 }
 
+/// One of the three entries that a context needs in a kubeconfig.
+struct KubeconfigEntry {
+    /// The kubeconfig's list for such entries, such as `clusters`.
+    list: &'static str,
+    /// The field of the entry that holds its settings, such as `cluster`.
+    kind: &'static str,
+    settings: Value,
+}
+
 impl Context {
+    /// Translates the URL and the credentials in the agent's cluster Secret into their form for kubectl.
     pub(super) fn read(agent: &AgentName, secret: &Secret, overrides: Overrides) -> Result<Self, Problems> {
         let secret_name = secret.metadata.name.as_deref().unwrap_or_default();
         let problem = |what: &str| {
@@ -46,24 +56,10 @@ impl Context {
         let config = text("config").ok_or_else(|| problem("has no config"))?;
         let config: Value = serde_json::from_str(config)
             .map_err(|error| problem(&format!("has a config that is not JSON: {error}")))?;
-        let tls = config.get("tlsClientConfig").cloned().unwrap_or_default();
-        let part = |from: &Value, key: &str| {
-            from.get(key).and_then(Value::as_str).filter(|text| !text.is_empty()).map(str::to_owned)
-        };
-        let token = part(&config, "bearerToken");
-        let certificate = part(&tls, "certData").zip(part(&tls, "keyData"));
-        if token.is_none() && certificate.is_none() {
+        let Some(user) = user_settings(&config) else {
             return Err(problem("has neither a token nor a client certificate with its key").into());
-        }
-        let mut user = json!({});
-        if let Some(token) = token {
-            user["token"] = json!(token);
-        }
-        // The proxy also requires a client certificate. With a token, all agents share one certificate.
-        if let Some((chain, key)) = certificate {
-            user["client-certificate-data"] = json!(chain);
-            user["client-key-data"] = json!(key);
-        }
+        };
+
         let server = match overrides.server.as_deref() {
             Some(server) => server,
             None => {
@@ -71,52 +67,47 @@ impl Context {
                 server.split(['?', '#']).next().unwrap_or_default()
             }
         };
-        let server = server.trim_end_matches('/');
+        let mut server = server.trim_end_matches('/').to_owned();
         // kubectl drops the query `agentName`. Credentials that do not name the agent need it in the path.
-        let server = if names(&user, agent) { server.to_owned() } else { format!("{server}/agents/{agent}") };
-        let mut cluster = json!({"server": server});
-        if let Some(ca) = part(&tls, "caData") {
-            cluster["certificate-authority-data"] = json!(ca);
-        } else if tls.get("insecure") == Some(&Value::Bool(true)) {
-            cluster["insecure-skip-tls-verify"] = json!(true);
+        if !identifies_agent(&user, agent) {
+            server = format!("{server}/agents/{agent}");
         }
-        if let Some(name) = overrides.tls_server_name.or_else(|| part(&tls, "serverName")) {
-            cluster["tls-server-name"] = json!(name);
-        }
+        let cluster = cluster_settings(&server, &config["tlsClientConfig"], overrides.tls_server_name);
         Ok(Self { agent: agent.clone(), cluster, user })
     }
 
-    /// The entries for a kubeconfig's clusters, users and contexts.
-    fn entries(&self, name: &str) -> [(&'static str, &'static str, Value); 3] {
-        let entry = |list, kind: &'static str, mut value: Value| {
-            let made_for = json!({"agent": self.agent.as_str()});
-            value["extensions"] = json!([{"name": EXTENSION, "extension": made_for}]);
-            (list, kind, json!({"name": name, kind: value}))
-        };
+    /// Returns the cluster, the user and the context to add to a kubeconfig under `name`.
+    fn entries(&self, name: &str) -> [KubeconfigEntry; 3] {
+        let context = json!({"cluster": name, "user": name});
         [
-            entry("clusters", "cluster", self.cluster.clone()),
-            entry("users", "user", self.user.clone()),
-            entry("contexts", "context", json!({"cluster": name, "user": name})),
+            KubeconfigEntry { list: "clusters", kind: "cluster", settings: self.cluster.clone() },
+            KubeconfigEntry { list: "users", kind: "user", settings: self.user.clone() },
+            KubeconfigEntry { list: "contexts", kind: "context", settings: context },
         ]
     }
 
-    /// Existing entries of this name that would change and were not created by this command for this agent.
-    pub(super) fn in_the_way(&self, kubeconfig: &Value, name: &str) -> Vec<&'static str> {
-        let is_in_the_way = |(list, kind, entry): &(&str, &str, Value)| {
-            let there = kubeconfig[*list].as_array().into_iter().flatten();
-            let mut there = there.filter(|other| other["name"] == entry["name"]);
-            there.any(|other| {
-                let (other, mut entry) = (&other[*kind], entry[*kind].clone());
-                let own = entry["extensions"][0].take();
-                let is_ours = other["extensions"].as_array().is_some_and(|all| all.contains(&own));
-                // Earlier versions did not mark their entries.
-                if let Value::Object(fields) = &mut entry {
-                    fields.remove("extensions");
-                }
-                !is_ours && *other != entry
-            })
-        };
-        self.entries(name).iter().filter(|entry| is_in_the_way(entry)).map(|(_, kind, _)| *kind).collect()
+    /// Returns the kubeconfig extension that marks an entry as created by this command for this agent.
+    fn marker(&self) -> Value {
+        json!({"name": EXTENSION, "extension": {"agent": self.agent.as_str()}})
+    }
+
+    /// Returns the kinds of entries (`cluster`, `user`, `context`) that `kubeconfig` has under `name` with other settings,
+    /// and that this command has not created for this agent.
+    pub(super) fn conflicts(&self, kubeconfig: &Value, name: &str) -> Vec<&'static str> {
+        let marker = self.marker();
+        let mut conflicts = Vec::new();
+        for KubeconfigEntry { list, kind, settings } in self.entries(name) {
+            let is_foreign = |existing: &Value| {
+                let is_marked = existing["extensions"].as_array().is_some_and(|all| all.contains(&marker));
+                // Earlier versions did not mark their entries, so an equal entry counts as ours.
+                !is_marked && *existing != settings
+            };
+            let mut existing = kubeconfig[list].as_array().into_iter().flatten();
+            if existing.any(|entry| entry["name"] == name && is_foreign(&entry[kind])) {
+                conflicts.push(kind);
+            }
+        }
+        conflicts
     }
 
     /// Adds the context to a kubeconfig, and keeps all other entries and fields.
@@ -131,8 +122,9 @@ impl Context {
         };
         document.entry("apiVersion").or_insert_with(|| json!("v1"));
         document.entry("kind").or_insert_with(|| json!("Config"));
-        for (list, _, entry) in self.entries(name) {
-            put(&mut document, list, entry)?;
+        for KubeconfigEntry { list, kind, mut settings } in self.entries(name) {
+            settings["extensions"] = json!([self.marker()]);
+            put(&mut document, list, json!({"name": name, kind: settings}))?;
         }
         if make_current || document.get("current-context").is_none_or(|current| current == "") {
             document.insert("current-context".to_owned(), json!(name));
@@ -141,15 +133,52 @@ impl Context {
     }
 }
 
-/// The credentials tell the resource proxy which agent is meant.
-fn names(user: &Value, agent: &AgentName) -> bool {
+/// Returns the string in the field `key` of `object`, or `None` if it is absent or empty.
+fn filled(object: &Value, key: &str) -> Option<String> {
+    object.get(key).and_then(Value::as_str).filter(|text| !text.is_empty()).map(str::to_owned)
+}
+
+/// Returns the settings of a kubeconfig's user for the `config` of a cluster Secret, or `None` if that has neither a
+/// token nor a client certificate with its key.
+fn user_settings(config: &Value) -> Option<Value> {
+    let tls = &config["tlsClientConfig"];
+    let mut user = Map::new();
+    if let Some(token) = filled(config, "bearerToken") {
+        user.insert("token".to_owned(), json!(token));
+    }
+    // The proxy requires a client certificate even with a token. All agents then share one certificate.
+    if let (Some(chain), Some(key)) = (filled(tls, "certData"), filled(tls, "keyData")) {
+        user.insert("client-certificate-data".to_owned(), json!(chain));
+        user.insert("client-key-data".to_owned(), json!(key));
+    }
+    if user.is_empty() { None } else { Some(Value::Object(user)) }
+}
+
+/// Returns the settings of a kubeconfig's cluster. `tls` is the `tlsClientConfig` of a cluster Secret, and `server_name`
+/// overrides the host name in it.
+fn cluster_settings(server: &str, tls: &Value, server_name: Option<String>) -> Value {
+    let mut cluster = json!({"server": server});
+    if let Some(ca) = filled(tls, "caData") {
+        cluster["certificate-authority-data"] = json!(ca);
+    } else if tls.get("insecure") == Some(&Value::Bool(true)) {
+        cluster["insecure-skip-tls-verify"] = json!(true);
+    }
+    if let Some(name) = server_name.or_else(|| filled(tls, "serverName")) {
+        cluster["tls-server-name"] = json!(name);
+    }
+    cluster
+}
+
+/// Returns true if the credentials of a kubeconfig's `user` tell the resource proxy that `agent` is meant: they have a
+/// token, or a certificate for the agent's name. A certificate that cannot be read counts as such.
+fn identifies_agent(user: &Value, agent: &AgentName) -> bool {
     let chain = user["client-certificate-data"].as_str().and_then(|chain| STANDARD.decode(chain).ok());
     let certificate = chain.and_then(|pem| Certificate::from_pem(&pem).ok());
     user.get("token").is_some()
         || certificate.is_none_or(|certificate| certificate.common_name.as_deref() == Some(agent.as_str()))
 }
 
-/// Adds an entry to a list, or replaces the one of the same name.
+/// Adds an entry to a list of the kubeconfig, or replaces the entry of the same name.
 fn put(document: &mut Map<String, Value>, list: &str, entry: Value) -> Result<(), Failure> {
     let entries = document.entry(list).or_insert_with(|| json!([]));
     if entries.is_null() {
@@ -207,17 +236,17 @@ mod tests {
             context(json!({"server": "new"}), json!({"token": "new"})),
         );
         let made = old.add_to(Value::Null, "edge-1", false).unwrap();
-        assert!(new.in_the_way(&made, "edge-1").is_empty());
+        assert!(new.conflicts(&made, "edge-1").is_empty());
         let other = Context { agent: AgentName::new("edge-2").unwrap(), ..old };
-        assert_eq!(other.in_the_way(&made, "edge-1"), ["cluster", "user", "context"]);
-        assert!(other.in_the_way(&made, "edge-2").is_empty());
+        assert_eq!(other.conflicts(&made, "edge-1"), ["cluster", "user", "context"]);
+        assert!(other.conflicts(&made, "edge-2").is_empty());
         let mine = json!({
             "clusters": [{"name": "edge-1", "cluster": {"server": "new"}}],
             "users": [{"name": "edge-1", "user": {"token": "admin"}}],
             "contexts": [{"name": "edge-1", "context": {"cluster": "edge-1", "user": "edge-1"}}],
         });
-        assert_eq!(new.in_the_way(&mine, "edge-1"), ["user"]);
-        assert!(new.in_the_way(&json!({"clusters": null}), "edge-1").is_empty());
+        assert_eq!(new.conflicts(&mine, "edge-1"), ["user"]);
+        assert!(new.conflicts(&json!({"clusters": null}), "edge-1").is_empty());
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! `machine install`: installs agent and runner on a machine, in one session of the user's own ssh.
 //!
-//! `install.sh` asks for each program with a line, and starts [`setup`](super::setup). Nothing is sent before it is asked
-//! for, because `head` may read ahead. The token is sent on stdin, where no other account sees it.
+//! On the machine, `install.sh` prints a line to request each program, and then starts [`setup`](super::setup). Nothing is
+//! sent before it is requested, because `head` may read ahead. The token is sent on stdin, where no other account sees it.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -20,6 +20,7 @@ use crate::operator::standby::check_role;
 use crate::operator::{Site, Targets, machine};
 use crate::output;
 
+/// A shell script that runs its arguments as root: directly if the user is root, otherwise with sudo.
 const AS_ROOT: &str = r#"[ "$(id -u)" = 0 ] && exec "$@"; exec sudo -n "$@""#;
 
 /// Install agent and runner on a machine without Kubernetes, by ssh
@@ -55,7 +56,9 @@ pub(super) struct Options {
     ssh: Vec<String>,
 }
 
+/// Copies the programs to the machine over ssh, registers it at the control plane, and lets `machine setup` install them.
 pub(super) async fn run(options: Options, targets: &Targets) -> Result<(), Failure> {
+    // Mistakes on the command line are reported before anything is copied.
     parse_labels(&options.label)?;
     options.server.as_deref().map(principal_address).transpose()?;
     let folder = match &options.programs {
@@ -79,38 +82,54 @@ pub(super) async fn run(options: Options, targets: &Targets) -> Result<(), Failu
     let mut ssh = ssh.spawn().or_fail("cannot start ssh")?;
     let (mut input, lines) = ssh.stdin.take().zip(ssh.stdout.take()).or_fail("cannot talk to ssh")?;
     let mut lines = BufReader::new(lines).lines();
-    let sent = converse(&options, &site, &programs, &mut input, &mut lines).await;
+
+    let conversation = converse(&options, &site, &programs, &mut input, &mut lines).await;
     drop(input);
+    // Pass on the machine's remaining output until it ends the session.
     while next_request(&mut lines).await?.is_some() {}
     let status = ssh.wait().await.or_fail("cannot wait for ssh")?;
-    match (sent?, status.success()) {
-        (true, true) => Ok(()),
-        (true, false) => {
-            Err(Failure::new(format!("the installation on {} is not finished", options.destination))
-                .remedy("correct the cause above, and run this again"))
-        }
-        (false, _) => Err(Failure::new(format!("nothing was changed on {}", options.destination))
-            .remedy("correct the cause above; the user must be root, or may use sudo without a password")),
+
+    let has_sent_plan = conversation?;
+    if !has_sent_plan {
+        return Err(Failure::new(format!("nothing was changed on {}", options.destination))
+            .remedy("correct the cause above; the user must be root, or may use sudo without a password"));
     }
+    if !status.success() {
+        return Err(Failure::new(format!("the installation on {} is not finished", options.destination))
+            .remedy("correct the cause above, and run this again"));
+    }
+    Ok(())
 }
 
-/// The command line for the shell of the machine's user.
+/// Returns the command line that ssh runs on the machine: `install.sh` as root, with the architecture of the programs,
+/// and the name and size of each.
 async fn remote_command(programs: &[PathBuf; 2]) -> Result<String, Failure> {
     let mut words =
         ["sh", "-c", AS_ROOT, "sh", "sh", "-c", include_str!("install.sh"), "sh"].map(str::to_owned).to_vec();
-    let [(architecture, _), (other, _)] = [inspect(&programs[0]).await?, inspect(&programs[1]).await?];
+    let tiphys = inspect(&programs[0]).await?;
+    let keeper = inspect(&programs[1]).await?;
+    let architecture = tiphys.architecture;
+    let other = keeper.architecture;
     if architecture != other {
         return Err(Failure::new(format!("tiphys is for {architecture}, and tiphys-keeper for {other}")));
     }
     words.push(architecture.to_owned());
-    for (name, path) in PROGRAMS.iter().zip(programs) {
-        words.extend([(*name).to_owned(), inspect(path).await?.1.to_string()]);
+    for (name, binary) in PROGRAMS.iter().zip([tiphys, keeper]) {
+        words.extend([(*name).to_owned(), binary.size.to_string()]);
     }
     shlex::try_join(words.iter().map(String::as_str)).or_fail("cannot quote the command")
 }
 
-/// The architecture of a program, as `uname -m` names it, and its size.
-async fn inspect(path: &Path) -> Result<(&'static str, u64), Failure> {
+/// The facts about an executable file that `install.sh` needs.
+struct Binary {
+    /// The CPU architecture, as `uname -m` names it.
+    architecture: &'static str,
+    /// The length of the file in bytes.
+    size: u64,
+}
+
+/// Reads the architecture and the size of an executable for Linux.
+async fn inspect(path: &Path) -> Result<Binary, Failure> {
     let mut head = [0; 20];
     let read = async {
         let mut file = File::open(path).await?;
@@ -118,14 +137,17 @@ async fn inspect(path: &Path) -> Result<(&'static str, u64), Failure> {
         file.metadata().await
     };
     let size = read.await.or_fail(format!("cannot read {}", path.display()))?.len();
+    // An ELF header has its magic number in the first four bytes, and the machine type in bytes 18 and 19.
     match head {
-        [0x7f, b'E', b'L', b'F', .., 62, 0] => Ok(("x86_64", size)),
-        [0x7f, b'E', b'L', b'F', .., 183, 0] => Ok(("aarch64", size)),
+        [0x7f, b'E', b'L', b'F', .., 62, 0] => Ok(Binary { architecture: "x86_64", size }),
+        [0x7f, b'E', b'L', b'F', .., 183, 0] => Ok(Binary { architecture: "aarch64", size }),
         _ => Err(Failure::new(format!("{} is no program for Linux on x86_64 or aarch64", path.display()))),
     }
 }
 
-/// Returns false if the machine has ended the session before it got the plan. It has said why on stderr.
+/// Sends each program when the machine requests it, reads the machine's facts, and answers with the plan.
+///
+/// Returns false if the machine has ended the session before it got the plan. It has then said why on stderr.
 async fn converse(
     options: &Options,
     site: &Site,
@@ -147,7 +169,8 @@ async fn converse(
     Ok(true)
 }
 
-/// Shows the other lines.
+/// Returns the machine's next line that begins with [`MARK`], without the mark, or `None` at the end of its output. Other
+/// lines are shown to the user.
 async fn next_request(lines: &mut Lines<BufReader<ChildStdout>>) -> Result<Option<String>, Failure> {
     while let Some(line) = lines.next_line().await.or_fail("cannot read from ssh")? {
         match line.strip_prefix(MARK) {
@@ -159,45 +182,72 @@ async fn next_request(lines: &mut Lines<BufReader<ChildStdout>>) -> Result<Optio
     Ok(None)
 }
 
-/// Registers the machine, and creates a token if it needs one.
+/// Registers the machine at the control plane, and returns its configuration, with a new token if it needs one.
 async fn plan(options: &Options, site: &Site, facts: Facts) -> Result<Plan, Failure> {
     let labels = parse_labels(&options.label)?;
-    let url = |server: &dyn std::fmt::Display| format!("https://{server}");
-    let given = options.server.as_ref().map(|server| url(server));
-    // The principal's --auth decides which part of a certificate is the name.
-    if facts.has_own_certificate && options.name.is_none() {
-        return Err(Failure::new("the machine has a certificate of its own")
-            .remedy("give the name in it with --name"));
-    }
-    let host = facts.host_name.split('.').next().unwrap_or_default().to_lowercase();
-    let name = options.name.clone().map_or_else(|| AgentName::new(facts.joined.clone().unwrap_or(host)), Ok);
-    let name = name.or_fail("the machine's host name is no name for an agent").remedy("give --name")?;
-    let is_registered = machine::is_registered(site, &name, options.rejoin).await?;
-    let refuse =
-        |what: String| Err(Failure::new(what).remedy("check --name and the context, or give --rejoin"));
-    let needs_token = match facts.joined.filter(|_| !options.rejoin) {
-        _ if facts.has_own_certificate => false,
-        Some(joined) if joined != name.as_str() => {
-            return refuse(format!("the machine has joined as {}", output::visible(&joined)));
-        }
-        Some(_) if !is_registered => {
-            return refuse(format!("the machine has joined as {name}, which {} does not know", site.server));
-        }
-        Some(_) => false,
-        None if !options.rejoin && machine::has_connected(site, &name).await? => {
-            return refuse(format!("another machine has connected as {name}"));
-        }
-        None => true,
-    };
-    // An invalid label or a missing permission must not leave a token behind.
+    let name = choose_name(options, &facts)?;
+    let needs_token = needs_token(options, site, &name, &facts).await?;
+    // A dry run comes first: an invalid label or a missing permission must not leave a token behind.
     machine::register(site, &name, labels.clone(), true).await?;
-    let mut plan = Plan { url: given, token: None };
+
+    let url = options.server.as_ref().map(|server| format!("https://{server}"));
+    let mut plan = Plan { url, token: None };
     if needs_token {
         if plan.url.is_none() {
-            plan.url = Some(url(&machine::principal(site).await?));
+            plan.url = Some(format!("https://{}", machine::principal(site).await?));
         }
         plan.token = Some(machine::token(site, &name).await?);
     }
     machine::register(site, &name, labels, false).await?;
     Ok(plan)
+}
+
+/// Returns the name for the machine's agent: `--name`, or else the name under which it has joined, or else its host name.
+fn choose_name(options: &Options, facts: &Facts) -> Result<AgentName, Failure> {
+    if let Some(name) = &options.name {
+        return Ok(name.clone());
+    }
+    // The name cannot be read from such a certificate here: the principal's --auth decides which part of it is the name.
+    if facts.has_own_certificate {
+        return Err(Failure::new("the machine has a certificate of its own")
+            .remedy("give the name in it with --name"));
+    }
+    let host = facts.host_name.split('.').next().unwrap_or_default().to_lowercase();
+    AgentName::new(facts.joined.clone().unwrap_or(host))
+        .or_fail("the machine's host name is no name for an agent")
+        .remedy("give --name")
+}
+
+/// Returns true if the machine has to join with a new token to become the agent `name`.
+///
+/// # Errors
+/// Without `--rejoin`: the machine has joined under another name or at another control plane, or another machine has
+/// connected with this name.
+async fn needs_token(
+    options: &Options,
+    site: &Site,
+    name: &AgentName,
+    facts: &Facts,
+) -> Result<bool, Failure> {
+    let is_registered = machine::is_registered(site, name, options.rejoin).await?;
+    if facts.has_own_certificate {
+        return Ok(false);
+    }
+    if options.rejoin {
+        return Ok(true);
+    }
+    let conflict = match &facts.joined {
+        Some(joined) if joined != name.as_str() => {
+            format!("the machine has joined as {}", output::visible(joined))
+        }
+        Some(_) if !is_registered => {
+            format!("the machine has joined as {name}, which {} does not know", site.server)
+        }
+        Some(_) => return Ok(false),
+        None if machine::has_connected(site, name).await? => {
+            format!("another machine has connected as {name}")
+        }
+        None => return Ok(true),
+    };
+    Err(Failure::new(conflict).remedy("check --name and the context, or give --rejoin"))
 }
