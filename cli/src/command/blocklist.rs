@@ -1,4 +1,4 @@
-//! `blocklist`: revokes single certificates, and all of an agent.
+//! `blocklist`: revokes single certificates, or all certificates of an agent.
 
 use clap::{Args, Subcommand};
 use serde::Serialize;
@@ -76,44 +76,50 @@ pub(super) struct Which {
     agent: Option<String>,
 }
 
+/// A row of `blocklist tls list`.
 #[derive(Debug, Serialize)]
-struct Entry {
+struct BlocklistRow {
     fingerprint: String,
     reason: String,
 }
 
+/// Adds certificates to the blocklist, removes them from it, or prints it.
 pub(super) async fn run(Verb::Tls(verb): Verb, targets: &Targets) -> Result<(), Failure> {
-    let active_site = async || {
-        let site = targets.control_plane().await?;
-        check_role(&site).await.map(|()| site)
-    };
     match verb {
         Tls::Add { which, reason, force, dry_run } => {
             let revoked = which.revoked()?;
-            let site = active_site().await?;
-            if let Some(agent) = which.agent.as_ref().filter(|_| !force) {
+            let site = active_site(targets).await?;
+            if !force && let Some(agent) = &which.agent {
                 refuse_unknown(agent, &site).await?;
             }
-            for one in &revoked {
-                add(one, &reason, &site, dry_run).await?;
+            for entry in &revoked {
+                add(entry, &reason, &site, dry_run).await?;
             }
-            warn_of_argo_cd(&revoked, &site).await;
+            warn_if_argo_cd_is_blocked(&revoked, &site).await;
             Ok(())
         }
         Tls::Remove { which, dry_run } => {
             let revoked = which.revoked()?;
+            // An agent's entries match whatever the time at which they were added.
             let is_meant = |entry: &Revoked| match (entry, &which.agent) {
                 (Revoked::Agent(agent, _), Some(wanted)) => agent.as_str() == wanted,
                 _ => revoked.contains(entry),
             };
-            remove(is_meant, &active_site().await?, dry_run).await
+            remove(is_meant, &active_site(targets).await?, dry_run).await
         }
         Tls::List(Output { output }) => list(&targets.control_plane().await?, output).await,
     }
 }
 
+/// Connects to the control plane, and fails if it is a standby.
+async fn active_site(targets: &Targets) -> Result<Site, Failure> {
+    let site = targets.control_plane().await?;
+    check_role(&site).await?;
+    Ok(site)
+}
+
 impl Which {
-    /// The entries for what was named.
+    /// Returns the blocklist entries for the agent, the certificate file or the fingerprint on the command line.
     fn revoked(&self) -> Result<Vec<Revoked>, Failure> {
         if let Some(agent) = &self.agent {
             let agent = AgentName::new(agent.as_str());
@@ -138,12 +144,13 @@ impl Which {
     }
 }
 
-/// Names of the agents that are registered with Argo CD.
+/// Returns the names of the agents that are registered with Argo CD.
 async fn known_agents(site: &Site) -> Result<Vec<String>, Failure> {
     Ok(registered(site, "").await?.into_iter().map(|agent| agent.name).collect())
 }
 
-/// Refuses a name that is probably mistyped: the agent that was meant would stay connected.
+/// Refuses an agent that neither Argo CD nor the registry knows. Its name is probably mistyped, and the agent that was
+/// meant would stay connected.
 async fn refuse_unknown(agent: &str, site: &Site) -> Result<(), Failure> {
     let has_connected = match AgentName::new(agent) {
         Ok(name) => agent_registry::read(&site.api(), &name)
@@ -162,14 +169,15 @@ async fn refuse_unknown(agent: &str, site: &Site) -> Result<(), Failure> {
         .remedy("look for its name in `agent list`, or block this one all the same with --force"))
 }
 
-/// Certificates that do not say what they are for count as the agent's. Argo CD may have one to reach the cluster.
-async fn warn_of_argo_cd(revoked: &[Revoked], site: &Site) {
-    for one in revoked {
-        let Revoked::Agent(agent, _) = one else { continue };
+/// Warns if blocking an agent also blocks the certificate with which Argo CD reaches that agent's cluster. This happens
+/// if the certificate does not state its purpose, because it then counts as one of the agent's.
+async fn warn_if_argo_cd_is_blocked(revoked: &[Revoked], site: &Site) {
+    for entry in revoked {
+        let Revoked::Agent(agent, _) = entry else { continue };
         let secret = write::read(site, &cluster_secret::name(agent)).await.ok().flatten();
         let cluster = secret.and_then(|secret| Cluster::read(&secret).ok());
         let certificate = cluster.and_then(|cluster| cluster.certificate());
-        if certificate.is_some_and(|certificate| one.includes(&(&certificate).into())) {
+        if certificate.is_some_and(|certificate| entry.includes(&(&certificate).into())) {
             output::say(&format!(
                 "this includes Argo CD's certificate for the cluster: replace it with `agent reconfigure {agent} --reissue-client-cert`"
             ));
@@ -177,9 +185,10 @@ async fn warn_of_argo_cd(revoked: &[Revoked], site: &Site) {
     }
 }
 
+/// Removes the entries for which `is_meant` is true from the blocklist.
 async fn remove(is_meant: impl Fn(&Revoked) -> bool, site: &Site, dry_run: DryRun) -> Result<(), Failure> {
-    let there = read(site).await?.unwrap_or_default();
-    let keys = keys(&there, is_meant);
+    let blocklist = read(site).await?.unwrap_or_default();
+    let keys = keys(&blocklist, is_meant);
     if keys.is_empty() {
         return output::finish("this is not on the blocklist");
     }
@@ -191,7 +200,7 @@ async fn remove(is_meant: impl Fn(&Revoked) -> bool, site: &Site, dry_run: DryRu
 
 async fn list(site: &Site, format: Format) -> Result<(), Failure> {
     let entries = read(site).await?.unwrap_or_default().into_iter();
-    let entries: Vec<Entry> = entries.map(|(fingerprint, reason)| Entry { fingerprint, reason }).collect();
+    let entries: Vec<_> = entries.map(|(fingerprint, reason)| BlocklistRow { fingerprint, reason }).collect();
     if entries.is_empty() && format.is_table() {
         return output::finish("the blocklist is empty");
     }

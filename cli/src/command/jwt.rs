@@ -12,6 +12,7 @@ use crate::operator::write::{self, IfThere, OPAQUE, secret};
 use crate::operator::{Consent, DryRun, Site, Targets, names};
 use crate::output::{self, Format, Table};
 
+/// The remedy for a key that cannot be used.
 const REMAKE: &str = "create a new key with `jwt create-key --upsert`";
 
 #[derive(Debug, Subcommand)]
@@ -69,13 +70,15 @@ pub(super) async fn run(program: Program, verb: Verb, targets: &Targets) -> Resu
 async fn create(site: &Site, upsert: bool, dry_run: DryRun) -> Result<(), Failure> {
     let refuse = "give --upsert to replace it; agents then have to log in again";
     let if_there = if upsert { IfThere::Replace } else { IfThere::Refuse(refuse) };
-    let with = |key: &[u8]| vec![(secret(names::JWT, OPAQUE, [(names::JWT_KEY, key)]), if_there)];
-    write::check(site, with(b"")).await?;
+    let secrets_with = |key: &[u8]| vec![(secret(names::JWT, OPAQUE, [(names::JWT_KEY, key)]), if_there)];
+    // Generating a key is slow, so an empty one shows first whether the Secret can be written.
+    write::check(site, secrets_with(b"")).await?;
     output::say("generating a key, which takes a moment");
     let key = Issuer::generate_key(JWT_BITS).or_fail("cannot generate a key")?;
-    write::all(site, with(key.expose()), dry_run).await
+    write::all(site, secrets_with(key.expose()), dry_run).await
 }
 
+/// Prints the size, the creation time and the fingerprint of the JWT signing key.
 async fn inspect(site: &Site, format: Format) -> Result<(), Failure> {
     let at = format!("{}/{}", site.namespace, names::JWT);
     let found = write::read_existing(site, names::JWT, "create the key with `jwt create-key`").await?;

@@ -80,6 +80,7 @@ pub(super) async fn run(program: Program, verb: Verb, targets: &Targets) -> Resu
     }
 }
 
+/// Prints the CA's certificate, its private key, or both, in PEM.
 async fn dump(targets: &Targets, certificate: bool, key: bool) -> Result<(), Failure> {
     if !key && !certificate {
         return Err(Failure::usage("nothing to print was selected").remedy("give --cert, --key or --all"));
@@ -94,12 +95,13 @@ async fn dump(targets: &Targets, certificate: bool, key: bool) -> Result<(), Fai
     Ok(())
 }
 
-/// The Secret with the trusted CAs for an agent's cluster.
-fn trust(authority: &Authority) -> Secret {
+/// Returns the Secret for an agent's cluster with the CA certificates that the agent should trust.
+fn trust_secret(authority: &Authority) -> Secret {
     secret(names::CA, OPAQUE, [(BUNDLE, authority.believed.as_slice())])
 }
 
-/// Fails if both sites are the same, because the Secret for the agent would overwrite the CA's key.
+/// Fails if control plane and agent are in the same namespace of the same cluster, because the Secret for the agent would
+/// overwrite the CA's key.
 async fn check_apart(control: &Site, edge: &Site) -> Result<(), Failure> {
     if control.namespace == edge.namespace && control.is_on_cluster_of(edge).await? {
         return Err(Failure::usage(format!(
@@ -112,12 +114,14 @@ async fn check_apart(control: &Site, edge: &Site) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Copies the CA's certificate, without its key, from the control plane to an agent's cluster.
 async fn propagate(targets: &Targets, force: bool, dry_run: DryRun) -> Result<(), Failure> {
-    let (control, edge) = (targets.control_plane().await?, targets.agent_cluster().await?);
+    let control = targets.control_plane().await?;
+    let edge = targets.agent_cluster().await?;
     check_apart(&control, &edge).await?;
     let authority = authority(&control).await?;
     let if_there = if force { IfThere::Replace } else { IfThere::Refuse("give --force to replace it") };
-    write::all(&edge, vec![(trust(&authority), if_there)], dry_run).await
+    write::all(&edge, vec![(trust_secret(&authority), if_there)], dry_run).await
 }
 
 async fn delete(targets: &Targets, consent: Consent, dry_run: DryRun) -> Result<(), Failure> {

@@ -1,4 +1,4 @@
-//! `pki init`: creates the CA, and with the principal's names everything else that a control plane needs.
+//! `pki init`: creates the CA. Given the principal's host names, it also creates all other keys of a control plane.
 
 use clap::{ArgAction, Args};
 use k8s_openapi::api::core::v1::Secret;
@@ -6,7 +6,7 @@ use tiphys_core::process::clock;
 use tiphys_core::security::pki::{Ca, Certificate};
 use tiphys_core::security::token::Issuer;
 
-use super::issue::{PRINCIPAL, PROXY, hosts, pair};
+use super::issue::{PRINCIPAL, PROXY, hosts, tls_secret};
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::authority::{LEAF_DAYS, authority, issue};
 use crate::operator::keys::{JWT_BITS, KeyOptions, days};
@@ -14,7 +14,7 @@ use crate::operator::write::{self, IfThere, OPAQUE, TLS, secret};
 use crate::operator::{DryRun, Site, Targets, names};
 use crate::output;
 
-/// Default lifetime of a CA; argocd-agentctl's.
+/// The default lifetime of a CA in days, which is the same as in argocd-agentctl.
 const CA_DAYS: u32 = 3650;
 
 #[derive(Debug, Args)]
@@ -41,14 +41,14 @@ pub(crate) struct Init {
 pub(super) async fn run(targets: &Targets, options: Init) -> Result<(), Failure> {
     options.key.algorithm()?;
     if options.dns.is_empty() && options.ip.is_empty() {
-        return only_ca(&targets.control_plane().await?, &options).await;
+        return create_ca(&targets.control_plane().await?, &options).await;
     }
     let hosts = hosts(&options.ip, &options.dns)?;
     if hosts.is_empty() {
         return Err(Failure::usage("--dns and --ip are empty")
             .remedy("give the name at which agents reach the principal"));
     }
-    everything(&targets.control_plane().await?, &options, &hosts).await
+    create_missing(&targets.control_plane().await?, &options, &hosts).await
 }
 
 impl Init {
@@ -58,13 +58,15 @@ impl Init {
     }
 }
 
+/// Returns the Secret that stores `ca`. Without a CA its entries are empty, which suffices to check that it can be written.
 fn ca_secret(ca: Option<&Ca>) -> Secret {
     let (certificate, key) =
         ca.map(|ca| (ca.certificate_pem().as_bytes(), ca.key_pem().expose())).unwrap_or_default();
     secret(names::CA, TLS, [("tls.crt", certificate), ("tls.key", key)])
 }
 
-async fn only_ca(site: &Site, options: &Init) -> Result<(), Failure> {
+/// Creates only the CA. With `--force`, it replaces an existing one.
+async fn create_ca(site: &Site, options: &Init) -> Result<(), Failure> {
     let refuse = "give --force to replace it; certificates that it signed become invalid, unless ca.crt has the old CA";
     let if_there = if options.force { IfThere::Extend } else { IfThere::Refuse(refuse) };
     if options.key.takes_a_moment() {
@@ -74,56 +76,64 @@ async fn only_ca(site: &Site, options: &Init) -> Result<(), Failure> {
     write::all(site, vec![(ca_secret(Some(&options.new_ca()?)), if_there)], options.dry_run).await
 }
 
-/// Creates the Secrets that are missing and replaces none, so that it can be repeated.
-async fn everything(site: &Site, options: &Init, hosts: &[String]) -> Result<(), Failure> {
+/// A server of the control plane that needs a certificate.
+struct TlsServer {
+    secret_name: &'static str,
+    common_name: &'static str,
+    hosts: Vec<String>,
+}
+
+/// Returns the principal and the resource proxy. Both get `hosts`, and the proxy also gets the names of its Service.
+fn servers(namespace: &str, hosts: &[String]) -> [TlsServer; 2] {
+    let mut proxy_hosts = vec![
+        PROXY.to_owned(),
+        format!("{PROXY}.{namespace}.svc"),
+        format!("{PROXY}.{namespace}.svc.cluster.local"),
+    ];
+    proxy_hosts.extend_from_slice(hosts);
+    [
+        TlsServer { secret_name: names::PRINCIPAL_TLS, common_name: PRINCIPAL, hosts: hosts.to_vec() },
+        TlsServer { secret_name: names::PROXY_TLS, common_name: PROXY, hosts: proxy_hosts },
+    ]
+}
+
+/// Creates those of the CA, the servers' certificates and the JWT signing key that do not exist. It replaces nothing, so
+/// that the command can be repeated.
+async fn create_missing(site: &Site, options: &Init, hosts: &[String]) -> Result<(), Failure> {
     let mut kept = Vec::new();
     for name in [names::CA, names::PRINCIPAL_TLS, names::PROXY_TLS, names::JWT] {
-        kept.extend(write::read(site, name).await?.map(|secret| (name, secret)));
+        let Some(secret) = write::read(site, name).await? else { continue };
+        kept.push((name, secret));
     }
-    let existing = |name: &str| kept.iter().find(|(it, _)| *it == name).map(|(_, secret)| secret);
+    let existing = |wanted: &str| kept.iter().find(|(name, _)| *name == wanted).map(|(_, secret)| secret);
     if let Some(secret) = existing(names::PRINCIPAL_TLS) {
-        let flags = format!("--dns={} --ip={}", options.dns.join(","), options.ip.join(","));
-        check_names(site, secret, hosts, &flags)?;
+        check_names(site, secret, hosts, options)?;
     }
-    let services =
-        ["", &format!(".{}.svc", site.namespace), &format!(".{}.svc.cluster.local", site.namespace)];
-    let proxy_hosts =
-        services.map(|domain| format!("{PROXY}{domain}")).into_iter().chain(hosts.iter().cloned()).collect();
-    let servers = [(names::PRINCIPAL_TLS, PRINCIPAL, hosts.to_vec()), (names::PROXY_TLS, PROXY, proxy_hosts)];
-    let (present, missing): (Vec<_>, Vec<_>) =
-        servers.into_iter().partition(|(name, ..)| existing(name).is_some());
+    let (present, missing): (Vec<_>, Vec<_>) = servers(&site.namespace, hosts)
+        .into_iter()
+        .partition(|server| existing(server.secret_name).is_some());
 
     let mut secrets = Vec::new();
-    let ca = match (existing(names::CA), present.first()) {
-        (Some(_), _) if missing.is_empty() => None,
-        (Some(_), _) => Some(authority(site).await?.ca),
-        // A new CA would lock out the agents of an installation that has only lost its Secret.
-        (None, Some((name, ..))) => {
-            return Err(Failure::new(format!(
-                "Secret {}/{name} exists, but not its CA in {}",
-                site.namespace,
-                names::CA
-            ))
-            .remedy("restore the CA from a backup; to start over, delete the other Secret, too"));
+    if existing(names::CA).is_none() {
+        // A new CA would lock out the agents of an installation that has only lost its CA's Secret.
+        if let Some(TlsServer { secret_name, .. }) = present.first() {
+            let what =
+                format!("Secret {}/{secret_name} exists, but not its CA in {}", site.namespace, names::CA);
+            return Err(Failure::new(what)
+                .remedy("restore the CA from a backup; to start over, delete the other Secret, too"));
         }
-        (None, None) => {
-            let ca = options.new_ca()?;
-            secrets.push(ca_secret(Some(&ca)));
-            Some(ca)
-        }
-    };
-    if let Some(ca) = ca {
-        let days_left = ca.certificate().not_after.duration_since(clock::now()).as_hours() / 24;
-        let days = u32::try_from(days_left).unwrap_or(0).clamp(1, LEAF_DAYS);
-        for (name, common_name, hosts) in &missing {
-            secrets.push(pair(name, &issue(&ca, days, &options.key, common_name, hosts, None)?));
-        }
+        let ca = options.new_ca()?;
+        secrets.push(ca_secret(Some(&ca)));
+        secrets.extend(server_secrets(&ca, &missing, &options.key)?);
+    } else if !missing.is_empty() {
+        secrets.extend(server_secrets(&authority(site).await?.ca, &missing, &options.key)?);
     }
     if existing(names::JWT).is_none() {
         output::say("generating the JWT signing key, which takes a moment");
         let key = Issuer::generate_key(JWT_BITS).or_fail("cannot generate a key")?;
         secrets.push(secret(names::JWT, OPAQUE, [(names::JWT_KEY, key.expose())]));
     }
+
     for (name, _) in &kept {
         output::say(&format!("kept Secret {}/{name}", site.namespace));
     }
@@ -131,19 +141,33 @@ async fn everything(site: &Site, options: &Init, hosts: &[String]) -> Result<(),
     write::all(site, secrets.into_iter().map(|secret| (secret, if_there)).collect(), options.dry_run).await
 }
 
-/// Fails if the principal's certificate lacks one of the names, as after a typing error in the first attempt.
-fn check_names(site: &Site, secret: &Secret, hosts: &[String], flags: &str) -> Result<(), Failure> {
+/// Issues a certificate for each server, and returns their Secrets. The lifetime is cut to the days that the CA has left.
+fn server_secrets(ca: &Ca, servers: &[TlsServer], key: &KeyOptions) -> Result<Vec<Secret>, Failure> {
+    let days_left = ca.certificate().not_after.duration_since(clock::now()).as_hours() / 24;
+    let days = u32::try_from(days_left).unwrap_or(0).clamp(1, LEAF_DAYS);
+    let mut secrets = Vec::new();
+    for server in servers {
+        let issued = issue(ca, days, key, server.common_name, &server.hosts, None)?;
+        secrets.push(tls_secret(server.secret_name, &issued));
+    }
+    Ok(secrets)
+}
+
+/// Fails if the principal's certificate in `secret` lacks one of the `hosts`, as after a typing error in a first attempt.
+fn check_names(site: &Site, secret: &Secret, hosts: &[String], options: &Init) -> Result<(), Failure> {
     let pem = secret.data.as_ref().and_then(|data| data.get("tls.crt"));
     let certificate = pem.and_then(|pem| Certificate::from_pem(&pem.0).ok());
-    match hosts.iter().find(|host| !certificate.as_ref().is_some_and(|it| it.matches_host(host))) {
-        Some(host) => Err(Failure::new(format!(
-            "Secret {}/{} exists, and has no certificate for {host}",
-            site.namespace,
-            names::PRINCIPAL_TLS
-        ))
-        .remedy(format!(
-            "if agents use no other names, replace it: tiphys pki issue principal --upsert {flags}"
-        ))),
-        None => Ok(()),
-    }
+    let is_covered =
+        |host: &str| certificate.as_ref().is_some_and(|certificate| certificate.matches_host(host));
+    let Some(host) = hosts.iter().find(|host| !is_covered(host)) else { return Ok(()) };
+
+    let what = format!(
+        "Secret {}/{} exists, and has no certificate for {host}",
+        site.namespace,
+        names::PRINCIPAL_TLS
+    );
+    let flags = format!("--dns={} --ip={}", options.dns.join(","), options.ip.join(","));
+    Err(Failure::new(what).remedy(format!(
+        "if agents use no other names, replace it: tiphys pki issue principal --upsert {flags}"
+    )))
 }

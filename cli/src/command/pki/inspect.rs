@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use serde::Serialize;
 use tiphys_core::process::clock;
-use tiphys_core::security::pki::Certificate;
+use tiphys_core::security::pki::{self, Certificate};
 
 use crate::failure::Failure;
 use crate::operator::authority::no_ca;
@@ -14,7 +14,7 @@ use crate::operator::keys::rfc1123;
 use crate::operator::{Targets, names, write};
 use crate::output::{self, Format, Table};
 
-/// A certificate, with the field names of argocd-agentctl's output.
+/// The description of a certificate, with the field names of argocd-agentctl's output.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Summary {
@@ -36,7 +36,7 @@ struct Summary {
 
 #[derive(Debug, Default, Serialize)]
 struct Report {
-    /// Certificates by their keys in [`CERTIFICATES`].
+    /// The readable certificates, by their keys in [`CERTIFICATES`].
     #[serde(flatten)]
     certificates: BTreeMap<&'static str, Summary>,
     /// Certificates that cannot be read, with the reason.
@@ -44,17 +44,29 @@ struct Report {
     unreadable: BTreeMap<&'static str, String>,
 }
 
-/// The certificates at a control plane: name in tables, key in JSON and YAML, and Secret.
+/// The certificates of a control plane. Each has a name for tables, a key for JSON and YAML, and the name of its Secret.
 const CERTIFICATES: [(&str, &str, &str); 3] = [
     ("ca", "ca", names::CA),
     ("principal", "principal", names::PRINCIPAL_TLS),
     ("resource-proxy", "resourceProxy", names::PROXY_TLS),
 ];
 
-/// Prints the certificates, with `full` in PEM. Fails at the end if one was unreadable, so that the others are shown.
+/// The reason why a Secret has no readable certificate.
+#[derive(Debug, thiserror::Error)]
+enum Unreadable {
+    #[error("it has no tls.crt")]
+    Missing,
+    #[error("it cannot be read: {0}")]
+    Invalid(pki::Error),
+}
+
+/// Describes the certificates of the control plane, or with `full` prints them in PEM. If one is unreadable, the command
+/// fails only after it has shown the others.
 pub(super) async fn run(targets: &Targets, format: Format, full: bool) -> Result<(), Failure> {
     let site = targets.control_plane().await?;
-    let (mut report, mut pem, mut unreadable) = (Report::default(), String::new(), Vec::new());
+    let mut report = Report::default();
+    let mut pem = String::new();
+    let mut unreadable = Vec::new();
     for (_, key, name) in CERTIFICATES {
         let is_ca = name == names::CA;
         match write::read(&site, name).await?.map(|secret| certificate(&secret)) {
@@ -63,17 +75,18 @@ pub(super) async fn run(targets: &Targets, format: Format, full: bool) -> Result
                 report.certificates.insert(key, summary(certificate, is_ca));
             }
             Some(Err(why)) => {
-                report.unreadable.insert(key, why);
+                report.unreadable.insert(key, why.to_string());
                 unreadable.push(format!("{}/{name}", site.namespace));
             }
             None if is_ca => return Err(no_ca(&site)),
             None => {}
         }
     }
+
     if full {
-        output::text(&pem)?
+        output::text(&pem)?;
     } else {
-        format.print(&report, || table(&report))?
+        format.print(&report, || table(&report))?;
     }
     if unreadable.is_empty() {
         return Ok(());
@@ -82,11 +95,12 @@ pub(super) async fn run(targets: &Targets, format: Format, full: bool) -> Result
         .remedy("issue a new one with `pki issue … --upsert`, or create a new CA with `pki init --force`"))
 }
 
-fn certificate(secret: &Secret) -> Result<Certificate, String> {
-    let pem = secret.data.as_ref().and_then(|data| data.get("tls.crt")).ok_or("it has no tls.crt")?;
-    Certificate::from_pem(&pem.0).map_err(|error| format!("it cannot be read: {error}"))
+fn certificate(secret: &Secret) -> Result<Certificate, Unreadable> {
+    let pem = secret.data.as_ref().and_then(|data| data.get("tls.crt")).ok_or(Unreadable::Missing)?;
+    Certificate::from_pem(&pem.0).map_err(Unreadable::Invalid)
 }
 
+/// Returns a table with a row for each of the control plane's certificates, including missing and unreadable ones.
 fn table(report: &Report) -> Table {
     let header = ["CERTIFICATE", "SUBJECT", "KEY", "NAMES", "NOT AFTER", "WARNINGS"];
     Table::of(header, CERTIFICATES, |(name, key, _)| {
@@ -105,6 +119,7 @@ fn table(report: &Report) -> Table {
     })
 }
 
+/// Describes a certificate, with a warning if it is not valid now, or if it must be a CA's and is not.
 fn summary(certificate: Certificate, must_be_ca: bool) -> Summary {
     let now = clock::now();
     let mut warnings = Vec::new();

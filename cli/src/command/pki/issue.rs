@@ -7,15 +7,16 @@ use tiphys_core::model::AgentName;
 use tiphys_core::security::pki::Purpose;
 use tiphys_core::security::tls::TlsCredentials;
 
-use super::{check_apart, trust};
+use super::{check_apart, trust_secret};
 use crate::failure::Failure;
 use crate::operator::authority::{LEAF_DAYS, authority, issue};
 use crate::operator::keys::KeyOptions;
 use crate::operator::write::{self, IfThere, TLS, secret};
 use crate::operator::{DryRun, Site, Targets, names};
 
-/// Common names of the servers' certificates, and the names of their Services.
+/// The common name of the principal's certificate, which is also the name of its Service.
 pub(super) const PRINCIPAL: &str = "argocd-agent-principal";
+/// The common name of the resource proxy's certificate, which is also the name of its Service.
 pub(super) const PROXY: &str = "argocd-agent-resource-proxy";
 
 #[derive(Debug, Subcommand)]
@@ -83,7 +84,7 @@ impl Common {
     }
 
     /// Issues a server's certificate and stores it at the control plane.
-    async fn server(
+    async fn issue_for_server(
         &self,
         targets: &Targets,
         secret_name: &str,
@@ -93,15 +94,17 @@ impl Common {
         let site = targets.control_plane().await?;
         let ca = authority(&site).await?.ca;
         let issued = issue(&ca, self.days, &self.key, common_name, hosts, None)?;
-        write::all(&site, vec![(pair(secret_name, &issued), self.if_there())], self.dry_run).await
+        write::all(&site, vec![(tls_secret(secret_name, &issued), self.if_there())], self.dry_run).await
     }
 }
 
-pub(super) fn pair(name: &str, issued: &TlsCredentials) -> k8s_openapi::api::core::v1::Secret {
+/// Returns a Secret of the type `kubernetes.io/tls` with the issued certificate and its key.
+pub(super) fn tls_secret(name: &str, issued: &TlsCredentials) -> k8s_openapi::api::core::v1::Secret {
     secret(name, TLS, [("tls.crt", &issued.chain), ("tls.key", issued.key.expose())])
 }
 
 impl Issue {
+    /// Issues the certificate that the subcommand names, and stores it in a Secret.
     pub(super) async fn run(self, targets: &Targets) -> Result<(), Failure> {
         let nameless = |remedy| Err(Failure::usage("the certificate would have no names").remedy(remedy));
         match self {
@@ -110,24 +113,27 @@ impl Issue {
                 if hosts.is_empty() {
                     return nameless("give --dns or --ip: agents verify the host name that they connect to");
                 }
-                common.server(targets, names::PRINCIPAL_TLS, PRINCIPAL, &hosts).await
+                common.issue_for_server(targets, names::PRINCIPAL_TLS, PRINCIPAL, &hosts).await
             }
             Self::ResourceProxy { ip, dns, no_san, common } => {
                 let hosts = hosts(&ip, &dns)?;
-                match (hosts.is_empty(), no_san) {
-                    (true, false) => {
-                        nameless("give --dns or --ip, as in the server URL of cluster Secrets, or --no-san")
-                    }
-                    (false, true) => Err(Failure::usage("--no-san contradicts --dns and --ip")
-                        .remedy("give names, or --no-san")),
-                    _ => common.server(targets, names::PROXY_TLS, PROXY, &hosts).await,
+                if hosts.is_empty() && !no_san {
+                    return nameless(
+                        "give --dns or --ip, as in the server URL of cluster Secrets, or --no-san",
+                    );
                 }
+                if !hosts.is_empty() && no_san {
+                    return Err(Failure::usage("--no-san contradicts --dns and --ip")
+                        .remedy("give names, or --no-san"));
+                }
+                common.issue_for_server(targets, names::PROXY_TLS, PROXY, &hosts).await
             }
             Self::SharedClient(common) => {
                 let site = targets.control_plane().await?;
-                let (ca, name) = (authority(&site).await?.ca, "argocd-agent-shared-client");
+                let ca = authority(&site).await?.ca;
+                let name = "argocd-agent-shared-client";
                 let issued = issue(&ca, common.days, &common.key, name, &[], Some(Purpose::Cluster))?;
-                let secret = (pair(names::SHARED_CLIENT_TLS, &issued), common.if_there());
+                let secret = (tls_secret(names::SHARED_CLIENT_TLS, &issued), common.if_there());
                 write::all(&site, vec![secret], common.dry_run).await
             }
             Self::Agent(options) => options.run(targets).await,
@@ -136,6 +142,8 @@ impl Issue {
 }
 
 impl Agent {
+    /// Issues the agent's client certificate with the control plane's CA, and stores it on the agent's cluster, together
+    /// with the CA's certificate.
     async fn run(self, targets: &Targets) -> Result<(), Failure> {
         let control = targets.control_plane().await?;
         let edge = if self.same_context && !targets.names_agent_cluster() {
@@ -148,12 +156,14 @@ impl Agent {
             return Err(Failure::usage(format!("control plane and agent are both at {}", control.server))
                 .remedy("choose another --agent-context, or give --same-context if this is intended"));
         }
+
         let authority = authority(&control).await?;
-        let (ca, common) = (&authority.ca, &self.common);
-        let issued = issue(ca, common.days, &common.key, self.name.as_str(), &[], Some(Purpose::Agent))?;
-        let client = (pair(names::CLIENT_TLS, &issued), common.if_there());
+        let common = &self.common;
+        let issued =
+            issue(&authority.ca, common.days, &common.key, self.name.as_str(), &[], Some(Purpose::Agent))?;
+        let client = (tls_secret(names::CLIENT_TLS, &issued), common.if_there());
         // Keep the CAs that the agent trusts now: the principal's certificate may still be signed by an older CA.
-        let ca = (trust(&authority), IfThere::Extend);
+        let ca = (trust_secret(&authority), IfThere::Extend);
         write::all(&edge, vec![client, ca], common.dry_run).await
     }
 }
@@ -163,7 +173,8 @@ pub(super) fn hosts(addresses: &[String], dns: &[String]) -> Result<Vec<String>,
     let trimmed = |list: &[String]| -> Vec<String> {
         list.iter().map(|text| text.trim().to_owned()).filter(|text| !text.is_empty()).collect()
     };
-    let (addresses, dns) = (trimmed(addresses), trimmed(dns));
+    let addresses = trimmed(addresses);
+    let dns = trimmed(dns);
     let is_address = |text: &&String| text.parse::<IpAddr>().is_ok();
     if let Some(address) = addresses.iter().find(|text| !is_address(text)) {
         return Err(Failure::usage(format!("--ip {address:?} is not an IP address"))
