@@ -20,6 +20,7 @@ use crate::operator::standby::{check_role, warn_of_standby};
 use crate::operator::{Consent, DryRun, Principals, Site, Targets, refusal};
 use crate::output::{self, Format, Table};
 
+/// The effect of confirming the deletion of fleet-wide keys.
 const KEYS_REMOVED: &str =
     "clients of the cluster's catalog lose the keys that the control plane does not send";
 
@@ -84,47 +85,55 @@ fn reasons() -> impl clap::builder::TypedValueParser<Value = Reason> {
 
 #[derive(Debug, Serialize)]
 struct Report<'a> {
-    /// Number of held deletions. Only the first 2000 are listed.
+    /// The number of all held deletions, of which the principal lists only the first 2000.
     total: usize,
     deletions: Vec<&'a HeldDeletion>,
     reasons: Vec<Explanation>,
 }
 
-/// Cause, remedy and consequence of a reason, printed once for all copies that are kept for it.
+/// The cause and the consequence of one reason for holding deletions, printed once for all copies that are kept for it.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct Explanation {
     reason: Reason,
     count: usize,
     cause: &'static str,
-    /// Effect of a confirmation on the workloads.
+    /// The effect that confirming these deletions has on the workloads.
     workloads: &'static str,
 }
 
+/// Lists, confirms or cancels the held deletions of the selected agents.
 pub(super) async fn run(options: Options, targets: &Targets) -> Result<(), Failure> {
-    let (selection, site) = (options.labels.and_names(targets)?, targets.control_plane().await?);
+    let selection = options.labels.and_names(targets)?;
+    let site = targets.control_plane().await?;
     match options.verb {
         Some(Verb::Confirm(_) | Verb::Cancel(_)) => check_role(&site).await?,
         Some(Verb::List(_)) | None => warn_of_standby(&site).await,
     }
-    if let (Some(Verb::Confirm(verb)), Some(agent)) = (&options.verb, selection.only_name())
+
+    // `confirm --agent NAME` admits a refused agent that has no held deletions. Users expect that, because the same
+    // command admits an agent that was renamed, by deleting its copies.
+    if let Some(Verb::Confirm(verb)) = &options.verb
+        && let Some(agent) = selection.only_name()
         && verb.names.is_empty()
         && verb.selection.reason.is_none()
-        && kept(&site).await?.held.iter().all(|held| held.agent != *agent)
+        && !has_held_deletions(&site, agent).await?
     {
-        // As for an agent that was renamed, which this command lets in by deleting its copies.
-        let found = refusal::find(&site, agent)
-            .await
-            .or_else(|error| if is_forbidden(&error) { Ok(None) } else { Err(error) });
-        if let Some(found) = found.or_fail(format!("cannot check whether agent {agent} is refused"))? {
+        let found = match refusal::find(&site, agent).await {
+            Err(error) if is_forbidden(&error) => None,
+            found => found.or_fail(format!("cannot check whether agent {agent} is refused"))?,
+        };
+        if let Some(found) = found {
             return refusal::approve(&site, agent, found, verb.consent, verb.dry_run.dry_run).await;
         }
     }
-    // A refused or removed agent can have held copies.
+
+    // An unknown name is no mistake if it has held deletions: the agent was refused or removed.
     if let Some(name) = selection.unknown_name(&site).await
-        && kept(&site).await?.held.iter().all(|held| held.agent != *name)
+        && !has_held_deletions(&site, name).await?
     {
         return Err(no_such_agent(name.as_str()));
     }
+
     let agents = selection.find(&site).await?;
     match options.verb {
         None => list(&site, &Selection { agents, reason: None }, options.output).await,
@@ -135,13 +144,17 @@ pub(super) async fn run(options: Options, targets: &Targets) -> Result<(), Failu
         }
         Some(Verb::Cancel(mut verb)) => {
             verb.selection.agents = agents;
-            let listing = kept(&site).await?;
+            let listing = required_listing(&site).await?;
             cancel::cancel(&site, &select(&listing, &verb)?, &verb.consent, verb.dry_run.dry_run).await
         }
     }
 }
 
-/// The principal's list; `None` if no principal keeps one.
+async fn has_held_deletions(site: &Site, agent: &AgentName) -> Result<bool, Failure> {
+    Ok(required_listing(site).await?.held.iter().any(|held| held.agent == *agent))
+}
+
+/// Returns the principal's list of held deletions, or `None` if no principal has written one.
 pub(super) async fn read(site: &Site) -> Result<Option<Listing>, Failure> {
     let failed = format!("cannot read ConfigMap {}/{CONFIG_MAP}", site.namespace);
     let read = match held_deletions::read(&site.api()).await {
@@ -152,8 +165,8 @@ pub(super) async fn read(site: &Site) -> Result<Option<Listing>, Failure> {
     site.or_ask(read, &failed, "/api/deletions").await
 }
 
-/// The same, but a missing list is an error, because held deletions would then be unknown.
-async fn kept(site: &Site) -> Result<Listing, Failure> {
+/// Returns the principal's list of held deletions. A missing list is an error, because held deletions are then unknown.
+async fn required_listing(site: &Site) -> Result<Listing, Failure> {
     let at = format!("{}/{CONFIG_MAP}", site.namespace);
     let what = format!("held deletions are unknown: no principal keeps ConfigMap {at}");
     read(site).await?.or_fail(what).remedy(
@@ -163,20 +176,21 @@ async fn kept(site: &Site) -> Result<Listing, Failure> {
 }
 
 impl Selection {
-    fn takes(&self, held: &HeldDeletion) -> bool {
+    fn includes(&self, held: &HeldDeletion) -> bool {
         self.agents.has(held.agent.as_str()) && self.reason.is_none_or(|reason| reason == held.reason)
     }
 }
 
 async fn list(site: &Site, selection: &Selection, format: Format) -> Result<(), Failure> {
-    let listing = kept(site).await?;
-    let selected: Vec<&HeldDeletion> = listing.held.iter().filter(|held| selection.takes(held)).collect();
+    let listing = required_listing(site).await?;
+    let selected: Vec<&HeldDeletion> = listing.held.iter().filter(|held| selection.includes(held)).collect();
     if selected.is_empty() && format.is_table() {
         return output::finish("no deletions are held");
     }
     print(&listing, selected, format)
 }
 
+/// Prints the selected deletions, followed by the cause and the consequence of each reason among them.
 fn print(listing: &Listing, selected: Vec<&HeldDeletion>, format: Format) -> Result<(), Failure> {
     let reasons = explain(&selected);
     let report = Report { total: listing.total, deletions: selected, reasons };
@@ -202,6 +216,7 @@ fn print(listing: &Listing, selected: Vec<&HeldDeletion>, format: Format) -> Res
     Ok(())
 }
 
+/// Groups the deletions by reason, place and effect, and returns an explanation for each group.
 fn explain(selected: &[&HeldDeletion]) -> Vec<Explanation> {
     let mut counts: BTreeMap<(Reason, bool, &str), usize> = BTreeMap::new();
     for held in selected {
@@ -220,6 +235,7 @@ fn explain(selected: &[&HeldDeletion]) -> Vec<Explanation> {
     counts.into_iter().map(explanation).collect()
 }
 
+/// Describes how confirming a deletion that is held for `reason` affects the workloads.
 fn workloads(reason: Reason, at_control_plane: bool) -> &'static str {
     if at_control_plane {
         return "only the copy at the control plane is deleted, nothing on the cluster";
@@ -243,13 +259,13 @@ fn workloads(reason: Reason, at_control_plane: bool) -> &'static str {
     }
 }
 
-/// The held deletions that the command line selects.
+/// Returns the held deletions that the command line selects by agent, reason and name.
 ///
 /// # Errors
 /// A given name is not in the list.
 fn select<'a>(listing: &'a Listing, options: &Confirm) -> Result<Vec<&'a HeldDeletion>, Failure> {
     let selected: Vec<&HeldDeletion> =
-        listing.held.iter().filter(|held| options.selection.takes(held)).collect();
+        listing.held.iter().filter(|held| options.selection.includes(held)).collect();
     let is_named = |held: &HeldDeletion, name: &str| {
         name.split_once('/') == Some((held.namespace.as_str(), held.name.as_str()))
     };
@@ -263,25 +279,27 @@ fn select<'a>(listing: &'a Listing, options: &Confirm) -> Result<Vec<&'a HeldDel
     Ok(named.collect())
 }
 
+/// Prints the selected deletions, asks the user, and confirms exactly those that were printed.
 async fn confirm(site: &Site, options: &Confirm, format: Format) -> Result<(), Failure> {
-    let listing = kept(site).await?;
+    let listing = required_listing(site).await?;
     let selected = select(&listing, options)?;
     if selected.is_empty() {
         return output::finish("no deletions are held");
     }
     let shown = held_deletion::shown(selected.iter().copied());
-    let (question, count) = (question(&selected), selected.len());
+    let question = question(&selected);
+    let count = selected.len();
     print(&listing, selected, format)?;
     let dry_run = options.dry_run.dry_run;
     if !dry_run {
         options.consent.obtain(&question).await?;
     }
-    write(site, &shown, dry_run).await?;
+    write_confirmation(site, &shown, dry_run).await?;
     let verb = if dry_run { "would confirm" } else { "confirmed" };
     output::finish(&format!("{verb} {}", output::counted(count, "deletion")))
 }
 
-/// Summarises the deletions for the question to the user.
+/// Returns the sentence to which the user must consent: how many copies are deleted where, and whether workloads may be.
 fn question(selected: &[&HeldDeletion]) -> String {
     let agents: BTreeSet<&AgentName> = selected.iter().map(|held| &held.agent).collect();
     let mut kinds: BTreeMap<Kind, usize> = BTreeMap::new();
@@ -289,23 +307,26 @@ fn question(selected: &[&HeldDeletion]) -> String {
         *kinds.entry(held.kind).or_default() += 1;
     }
     let kinds: Vec<String> = kinds.into_iter().map(|(kind, count)| format!("{count} {kind}")).collect();
-    let clusters = match agents.len() {
-        _ if selected.iter().all(|held| held.at_control_plane) => "the control plane".to_owned(),
-        1 => "the cluster of 1 agent".to_owned(),
-        many => format!("the clusters of {many} agents"),
+    let clusters = if selected.iter().all(|held| held.at_control_plane) {
+        "the control plane".to_owned()
+    } else if agents.len() == 1 {
+        "the cluster of 1 agent".to_owned()
+    } else {
+        format!("the clusters of {} agents", agents.len())
     };
-    let may_delete = |held: &&&HeldDeletion| {
-        !held.at_control_plane && (held.reason.is_decision() || held.reason == Reason::OldAgent)
-    };
-    let workloads = match selected.iter().filter(may_delete).count() {
+    let workloads = match selected.iter().filter(|held| may_delete_workload(held)).count() {
         0 => "all workloads stay".to_owned(),
         some => format!("{some} of them possibly with their workloads, as listed above"),
     };
     format!("this deletes {} on {clusters}, {workloads}", kinds.join(", "))
 }
 
-/// Lets a principal confirm them if the user may not write the ConfigMap.
-async fn write(site: &Site, shown: &Confirmed, dry_run: bool) -> Result<(), Failure> {
+fn may_delete_workload(held: &HeldDeletion) -> bool {
+    !held.at_control_plane && (held.reason.is_decision() || held.reason == Reason::OldAgent)
+}
+
+/// Writes the confirmation into the ConfigMap of held deletions, or asks a principal to if the user may not write it.
+async fn write_confirmation(site: &Site, shown: &Confirmed, dry_run: bool) -> Result<(), Failure> {
     match held_deletions::confirm(&site.api(), shown, dry_run).await {
         Err(Error::Kube(error)) if is_forbidden(&error) => {
             let path = format!("/api/deletions/confirm?dry_run={dry_run}");

@@ -63,34 +63,42 @@ struct Folder {
     embedded: Option<PathBuf>,
 }
 
+/// Reads all objects of the embedded control plane, and prints them as YAML or applies them to a cluster.
 pub(super) fn run(options: Options, targets: &Targets) -> Result<(), Failure> {
     if !options.apply {
-        let remedy = "add --apply, or leave out these flags to print";
-        if targets.has_control_plane_flag {
-            return Err(Failure::usage("the choice of a cluster needs --apply").remedy(remedy));
-        }
-        if options.consent.yes || options.replace_keys || options.dry_run.dry_run {
-            return Err(Failure::usage("--yes, --replace-keys and --dry-run need --apply").remedy(remedy));
-        }
-        if std::io::stdout().is_terminal() {
-            return Err(Failure::usage("the export contains secrets and is not printed on a terminal")
-                .remedy("redirect it to a file or to another command, or add --apply"));
-        }
+        check_printing(&options, targets)?;
     }
     operator::run(async {
         // Connect to the target first, to fail early if it is unreachable.
         let target = if options.apply { Some(target(targets).await?) } else { None };
+        // The embedded API server must stay open while its client is used.
         let (_server, source) = source(&options).await?;
-        let found = read(&source).await?;
+        let kinds = read(&source).await?;
         if let Some(target) = target {
-            return target::apply(&target, &found, &options).await;
+            return target::apply(&target, &kinds, &options).await;
         }
-        for object in found.iter().flat_map(|kind| &kind.objects) {
+        for object in kinds.iter().flat_map(|kind| &kind.objects) {
             let text = serde_saphyr::to_string(object).or_fail("cannot write an object")?;
             output::text(&format!("---\n{text}"))?;
         }
         Ok(())
     })
+}
+
+/// Refuses flags that have an effect only with `--apply`, and refuses to print secrets on a terminal.
+fn check_printing(options: &Options, targets: &Targets) -> Result<(), Failure> {
+    let remedy = "add --apply, or leave out these flags to print";
+    if targets.has_control_plane_flag {
+        return Err(Failure::usage("the choice of a cluster needs --apply").remedy(remedy));
+    }
+    if options.consent.yes || options.replace_keys || options.dry_run.dry_run {
+        return Err(Failure::usage("--yes, --replace-keys and --dry-run need --apply").remedy(remedy));
+    }
+    if std::io::stdout().is_terminal() {
+        return Err(Failure::usage("the export contains secrets and is not printed on a terminal")
+            .remedy("redirect it to a file or to another command, or add --apply"));
+    }
+    Ok(())
 }
 
 async fn target(targets: &Targets) -> Result<Target, Failure> {
@@ -99,7 +107,8 @@ async fn target(targets: &Targets) -> Result<Target, Failure> {
     Ok(Target { client, server })
 }
 
-/// Opens the control plane's file, or connects to the running principal if that has it open.
+/// Returns a client for the embedded control plane. It opens the database with an API server of its own, which it returns,
+/// too, or connects to the running principal if that has the database open.
 async fn source(options: &Options) -> Result<(Option<ApiServer>, Client), Failure> {
     let Folder { folder, embedded } = &options.folder;
     let folder = folder.as_deref().or(embedded.as_deref()).unwrap_or_else(|| Path::new(""));
@@ -122,8 +131,8 @@ async fn source(options: &Options) -> Result<(Option<ApiServer>, Client), Failur
     }
 }
 
-/// All exported objects of a kind.
-struct Found {
+/// One kind of resource with all its exported objects.
+struct ExportedKind {
     stage: Stage,
     resource: ApiResource,
     capabilities: ApiCapabilities,
@@ -131,26 +140,31 @@ struct Found {
 }
 
 /// Reads all objects that can be exported, in the order in which they must be created.
-async fn read(client: &Client) -> Result<Vec<Found>, Failure> {
+async fn read(client: &Client) -> Result<Vec<ExportedKind>, Failure> {
     let discovery = Discovery::new(client.clone()).run_aggregated().await;
     let discovery = discovery.or_fail("cannot read the control plane")?;
     let mut all = Vec::new();
     for (resource, capabilities) in discovery.groups().flat_map(|group| group.recommended_resources()) {
-        let is_state =
+        let can_be_copied =
             capabilities.supports_operation(verbs::LIST) && capabilities.supports_operation(verbs::CREATE);
-        let Some(stage) = objects::stage(&resource).filter(|_| is_state) else { continue };
+        if !can_be_copied {
+            continue;
+        }
+        let Some(stage) = objects::stage(&resource) else { continue };
         let has_status = capabilities.subresources.iter().any(|(part, _)| part.plural == "status");
+
         let api: Api<DynamicObject> = Api::all_with(client.clone(), &resource);
-        let objects = list_all(&api, ListParams::default()).await.or_fail("cannot read the control plane")?;
-        let objects: Result<Vec<DynamicObject>, _> = objects.into_iter().collect();
-        let objects = objects.or_fail(format!("cannot export {}", resource.plural))?.into_iter();
-        let carried = |object| objects::carried(object, &resource, has_status);
-        let objects: Vec<DynamicObject> = objects.filter_map(carried).collect();
+        let listed = list_all(&api, ListParams::default()).await.or_fail("cannot read the control plane")?;
+        let mut objects = Vec::new();
+        for object in listed {
+            let object = object.or_fail(format!("cannot export {}", resource.plural))?;
+            objects.extend(objects::for_export(object, &resource, has_status));
+        }
         if !objects.is_empty() {
-            all.push(Found { stage, resource, capabilities, objects });
+            all.push(ExportedKind { stage, resource, capabilities, objects });
         }
     }
-    // A stable order, so that two exports can be compared.
+    // The order is stable, so that two exports can be compared.
     all.sort_by_key(|kind| (kind.stage, kind.resource.group.clone(), kind.resource.plural.clone()));
     Ok(all)
 }

@@ -47,11 +47,11 @@ pub(super) enum Verb {
     },
 }
 
-/// Printed by `ha status`.
+/// The state of this site, as `ha status` prints it.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Row {
-    /// As argocd-agent names it: active, replicating, or disconnected.
+struct SiteReport {
+    /// The site's state in the words of argocd-agent: `active`, `replicating` or `disconnected`.
     state: &'static str,
     term: u64,
     since: String,
@@ -64,74 +64,87 @@ struct Row {
     resources: usize,
     lost_agents: usize,
     registered_agents: usize,
-    /// Connected agents that do not reach the standby; null if that is not known.
+    /// The connected agents that do not reach the standby, or `None` if that is not known.
     unreached: Option<AgentSample>,
     error: Option<String>,
 }
 
 pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
     let site = targets.control_plane().await?;
-    let mut state = read(&site).await?;
+    let state = read(&site).await?;
     match verb {
         Verb::Status(Output { output }) => show(output, state),
-        Verb::Promote { .. } if state.record.role == Role::Active => {
-            output::finish("this site is active already")
-        }
-        Verb::Promote { force, consent } => {
-            if !force {
-                let on_wait = || output::say("waiting for the other site");
-                site_requests::until_in_sync(&mut state, || read(&site), on_wait).await?;
-                let age = state.status.in_sync.map(|time| format!(" with the resources of {time:.0}"));
-                let what = format!("this site will serve the agents{}", age.unwrap_or_default());
-                consent.obtain(&what).await?;
-            }
-            let Record { term, .. } = give(&site, SiteRequest::Promote, &state.status).await?;
-            if force {
-                output::say(
-                    "if the other site is active, it serves its agents until it or one of them reaches this one",
-                );
-            }
-            output::finish(&format!(
-                "this site is active, with term {term}; start Argo CD's ApplicationSet controller here, and stop that of the \
-                 other site"
-            ))
-        }
-        Verb::Resync(consent) => {
-            site_requests::check_resync(&state.record)?;
-            consent.obtain("resources that are missing at the other site will be deleted here, too").await?;
-            give(&site, SiteRequest::Resync, &state.status).await?;
-            output::finish(
-                "this standby replicates the other site from scratch; `tiphys ha status` shows when it is in sync",
-            )
-        }
-        Verb::Demote { .. }
-            if state.record.role == Role::Standby && !state.record.has_withdrawn(&state.status) =>
-        {
-            output::finish("this site is on standby already")
-        }
-        Verb::Demote { force, consent } => {
-            if !force && state.record.role == Role::Active {
-                site_requests::check_successor(&state.status, clock::now())?;
-                let what = "this site will disconnect its agents, which are not served until the other one is promoted";
-                consent.obtain(what).await?;
-            }
-            give(&site, SiteRequest::Demote, &state.status).await?;
-            output::finish("this site is on standby; promote the other one with `tiphys ha promote`")
-        }
+        Verb::Promote { force, consent } => promote(&site, state, force, consent).await,
+        Verb::Resync(consent) => resync(&site, &state, consent).await,
+        Verb::Demote { force, consent } => demote(&site, &state, force, consent).await,
     }
 }
 
+/// Makes this site the active one. Without `force`, it first waits until the site is in sync, and asks the user.
+async fn promote(site: &Site, mut state: SiteState, force: bool, consent: Consent) -> Result<(), Failure> {
+    if state.record.role == Role::Active {
+        return output::finish("this site is active already");
+    }
+    if !force {
+        let on_wait = || output::say("waiting for the other site");
+        site_requests::until_in_sync(&mut state, || read(site), on_wait).await?;
+        let age = state.status.in_sync.map(|time| format!(" with the resources of {time:.0}"));
+        let what = format!("this site will serve the agents{}", age.unwrap_or_default());
+        consent.obtain(&what).await?;
+    }
+
+    let Record { term, .. } = submit(site, SiteRequest::Promote, &state.status).await?;
+    if force {
+        output::say(
+            "if the other site is active, it serves its agents until it or one of them reaches this one",
+        );
+    }
+    output::finish(&format!(
+        "this site is active, with term {term}; start Argo CD's ApplicationSet controller here, and stop that of the \
+         other site"
+    ))
+}
+
+/// Lets this standby replicate the active site from scratch, after the user has consented.
+async fn resync(site: &Site, state: &SiteState, consent: Consent) -> Result<(), Failure> {
+    site_requests::check_resync(&state.record)?;
+    consent.obtain("resources that are missing at the other site will be deleted here, too").await?;
+    submit(site, SiteRequest::Resync, &state.status).await?;
+    output::finish(
+        "this standby replicates the other site from scratch; `tiphys ha status` shows when it is in sync",
+    )
+}
+
+/// Makes this site the standby. Without `force`, an active site first checks that the other one can take over, and asks
+/// the user.
+async fn demote(site: &Site, state: &SiteState, force: bool, consent: Consent) -> Result<(), Failure> {
+    // A site that has withdrawn by itself would become active again, so it still needs the request.
+    if state.record.role == Role::Standby && !state.record.has_withdrawn(&state.status) {
+        return output::finish("this site is on standby already");
+    }
+    if !force && state.record.role == Role::Active {
+        site_requests::check_successor(&state.status, clock::now())?;
+        let what =
+            "this site will disconnect its agents, which are not served until the other one is promoted";
+        consent.obtain(what).await?;
+    }
+    submit(site, SiteRequest::Demote, &state.status).await?;
+    output::finish("this site is on standby; promote the other one with `tiphys ha promote`")
+}
+
+/// Reads the role and the status of this site from its ConfigMap, or from a principal if the user may not read that.
 async fn read(site: &Site) -> Result<SiteState, Failure> {
     let failed = format!("cannot read the role of the site in namespace {}", site.namespace);
     let state = site.or_ask(site_requests::read(&site.api()).await, &failed, SITE).await?;
     Ok(state.ok_or_else(|| site_requests::no_site(&site.namespace))?)
 }
 
-/// Lets a principal write the order if the user may not write the ConfigMap. The checks are over by then.
-async fn give(site: &Site, order: SiteRequest, status: &Status) -> Result<Record, Failure> {
-    match order.write(&site.api(), status, &site.user().await).await {
+/// Writes the request into the site's ConfigMap, and returns the new record. If the user may not write it, a principal
+/// does, with `force=true`, because this command has made the checks already.
+async fn submit(site: &Site, request: SiteRequest, status: &Status) -> Result<Record, Failure> {
+    match request.write(&site.api(), status, &site.user().await).await {
         Err(error) if is_forbidden(&error) => {
-            let path = match order {
+            let path = match request {
                 SiteRequest::Promote => "/api/site/promote?force=true",
                 SiteRequest::Demote => "/api/site/demote?force=true",
                 SiteRequest::Resync => "/api/site/resync",
@@ -142,83 +155,116 @@ async fn give(site: &Site, order: SiteRequest, status: &Status) -> Result<Record
     }
 }
 
+/// Prints the role of this site, and its view of the other one.
 fn show(format: Format, SiteState { record, status }: SiteState) -> Result<(), Failure> {
     let now = clock::now();
     let peer_reachable = is_recent(status.other_seen, now);
-    let is_running = has_principal(&status, now);
-    let has_withdrawn = record.has_withdrawn(&status);
-    let row = Row {
-        registered_agents: status.all_agents(),
-        unreached: match record.role {
-            Role::Active => {
-                status.other.as_ref().filter(|_| peer_reachable).and_then(|other| other.unreached.clone())
-            }
-            Role::Standby => status.unreached.filter(|_| is_running),
-        },
-        state: match (record.role, is_recent(status.in_sync, now)) {
-            (Role::Active, _) => "active",
-            (Role::Standby, true) => "replicating",
-            (Role::Standby, false) => "disconnected",
-        },
+    let local = LocalState {
+        role: record.role,
+        has_principal: has_principal(&status, now),
+        has_withdrawn: record.has_withdrawn(&status),
+    };
+    let registered_agents = status.all_agents();
+    // The standby knows which agents reach it, and tells the active site. The number counts only while it is fresh.
+    let unreached = match record.role {
+        Role::Active if peer_reachable => status.other.as_ref().and_then(|other| other.unreached.clone()),
+        Role::Standby if local.has_principal => status.unreached,
+        Role::Active | Role::Standby => None,
+    };
+    let state = match record.role {
+        Role::Active => "active",
+        Role::Standby if is_recent(status.in_sync, now) => "replicating",
+        Role::Standby => "disconnected",
+    };
+
+    let report = SiteReport {
+        state,
         term: record.term,
         since: format!("{:.0}", record.since),
-        by: record.by.clone(),
+        by: record.by,
         peer_address: status.other_address,
         peer_reachable,
         peer: status.other,
         in_sync: status.in_sync,
         resources: status.resources,
         lost_agents: status.lost_agents,
+        registered_agents,
+        unreached,
         error: status.error,
     };
-    format.print(&row, || {
-        let mut lines = vec![
-            ("State", format!("{} since {}, by {}", row.state, row.since, row.by)),
-            ("Term", row.term.to_string()),
-        ];
-        if !is_running {
-            lines.push(("Principal", "not running".to_owned()));
+    format.print(&report, || table(&report, &local))
+}
+
+/// The facts about this site that only the table of `ha status` shows, and JSON and YAML do not.
+struct LocalState {
+    role: Role,
+    has_principal: bool,
+    /// True if the site has stopped serving by itself, because it has lost the other site and most agents.
+    has_withdrawn: bool,
+}
+
+impl SiteReport {
+    /// Returns the state of the other site, or `None` if that site has not answered recently.
+    fn reachable_peer(&self) -> Option<&OtherSite> {
+        if self.peer_reachable { self.peer.as_ref() } else { None }
+    }
+}
+
+/// Returns the report as a table with one fact in each row.
+fn table(report: &SiteReport, local: &LocalState) -> Table {
+    let mut lines = vec![
+        ("State", format!("{} since {}, by {}", report.state, report.since, report.by)),
+        ("Term", report.term.to_string()),
+    ];
+    if !local.has_principal {
+        lines.push(("Principal", "not running".to_owned()));
+    }
+
+    let other = match report.reachable_peer() {
+        Some(other) => {
+            let agents = counted(other.agents, "agent");
+            format!("{}, with term {} and {agents}", other.role.as_str(), other.term)
         }
-        let other = match (&row.peer, peer_reachable) {
-            (Some(other), true) => {
-                let agents = counted(other.agents, "agent");
-                format!("{}, with term {} and {agents}", other.role.as_str(), other.term)
-            }
-            _ => "does not answer".to_owned(),
-        };
-        lines.push(("Other site", format!("{} {other}", row.peer_address)));
-        let reach = match &row.unreached {
-            None => "unknown".to_owned(),
-            Some(unreached) if unreached.count == 0 => "reached by all connected agents".to_owned(),
-            Some(unreached) => format!("not reached by {unreached}"),
-        };
-        lines.push(("Standby", reach));
-        if record.role == Role::Standby {
-            let in_sync = row.in_sync.map_or_else(|| "never".to_owned(), |time| format!("{time:.0}"));
-            lines.push(("In sync", format!("{in_sync}, {}", counted(row.resources, "resource"))));
-            lines.push((
-                "Lost by",
-                format!("{} of {}", row.lost_agents, counted(row.registered_agents, "agent")),
-            ));
+        None => "does not answer".to_owned(),
+    };
+    lines.push(("Other site", format!("{} {other}", report.peer_address)));
+
+    let reach = match &report.unreached {
+        None => "unknown".to_owned(),
+        Some(unreached) if unreached.count == 0 => "reached by all connected agents".to_owned(),
+        Some(unreached) => format!("not reached by {unreached}"),
+    };
+    lines.push(("Standby", reach));
+
+    if local.role == Role::Standby {
+        let in_sync = report.in_sync.map_or_else(|| "never".to_owned(), |time| format!("{time:.0}"));
+        lines.push(("In sync", format!("{in_sync}, {}", counted(report.resources, "resource"))));
+        let registered = counted(report.registered_agents, "agent");
+        lines.push(("Lost by", format!("{} of {registered}", report.lost_agents)));
+    }
+    if let Some(text) = attention(report, local) {
+        lines.push(("Attention", text.to_owned()));
+    }
+    if let Some(error) = &report.error {
+        lines.push(("Error", error.clone()));
+    }
+    Table::of(["SITE", ""], lines, |(name, value)| [name.to_owned(), value])
+}
+
+/// Returns a hint for the operator if no site serves the agents, or if both may.
+fn attention(report: &SiteReport, local: &LocalState) -> Option<&'static str> {
+    if local.has_withdrawn {
+        return Some("this site serves again when the other one or half of the agents are back");
+    }
+    let peer_role = report.reachable_peer().map(|other| other.role);
+    match (local.role, peer_role) {
+        (Role::Standby, Some(Role::Standby)) => Some("no site serves the agents: `tiphys ha promote`"),
+        (Role::Active, Some(Role::Active)) => {
+            Some("both sites are active; the one with the lower term steps down")
         }
-        let attention =
-            match (record.role, row.peer.as_ref().filter(|_| peer_reachable).map(|other| other.role)) {
-                _ if has_withdrawn => {
-                    Some("this site serves again when the other one or half of the agents are back")
-                }
-                (Role::Standby, Some(Role::Standby)) => {
-                    Some("no site serves the agents: `tiphys ha promote`")
-                }
-                (Role::Active, Some(Role::Active)) => {
-                    Some("both sites are active; the one with the lower term steps down")
-                }
-                (Role::Active, None) if !row.peer_address.is_empty() => {
-                    Some("run `tiphys ha status` at the other site, too: it may be active")
-                }
-                (Role::Active | Role::Standby, _) => None,
-            };
-        lines.extend(attention.map(|text| ("Attention", text.to_owned())));
-        lines.extend(row.error.clone().map(|error| ("Error", error)));
-        Table::of(["SITE", ""], lines, |(name, value)| [name.to_owned(), value])
-    })
+        (Role::Active, None) if !report.peer_address.is_empty() => {
+            Some("run `tiphys ha status` at the other site, too: it may be active")
+        }
+        (Role::Active | Role::Standby, _) => None,
+    }
 }

@@ -1,4 +1,4 @@
-//! Selects and cleans the objects to export, and orders them. Pure.
+//! Selects and cleans the objects to export, and orders them, without I/O.
 
 use kube::api::DynamicObject;
 use kube::discovery::ApiResource;
@@ -21,7 +21,8 @@ pub(super) enum Stage {
     Rest,
 }
 
-/// The stage of a kind; `None` for kinds that are not exported, such as events and leases.
+/// Returns the stage in which objects of a kind are created, or `None` for kinds that are not exported, such as Events
+/// and Leases.
 pub(super) fn stage(resource: &ApiResource) -> Option<Stage> {
     match (resource.group.as_str(), resource.plural.as_str()) {
         ("apiextensions.k8s.io", "customresourcedefinitions") => Some(Stage::Crd),
@@ -32,35 +33,46 @@ pub(super) fn stage(resource: &ApiResource) -> Option<Stage> {
     }
 }
 
-/// The object without server-set fields; `None` if it is not exported.
-pub(super) fn carried(
+/// Returns true if an object must not be exported, because every cluster has it, or because it only describes this
+/// embedded control plane.
+fn is_local(object: &DynamicObject, name: &str, resource: &ApiResource, stage: Stage) -> bool {
+    if stage == Stage::Namespace {
+        return ["default", "kube-node-lease", "kube-public", "kube-system"].contains(&name);
+    }
+    let (ca_namespace, ca_name) = API_CA;
+    match resource.plural.as_str() {
+        "secrets" => object.metadata.namespace.as_deref() == Some(ca_namespace) && name == ca_name,
+        "configmaps" => {
+            [held_deletion::CONFIG_MAP, held_deletion::KNOWN_ORIGINALS, OPTIONS].contains(&name)
+                || object.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(ADDRESS))
+        }
+        _ => false,
+    }
+}
+
+/// Returns the object without the fields that an API server sets, or `None` if it is not exported. `has_status` is true
+/// if its kind has a status subresource, so that a status could not be created with the object.
+pub(super) fn for_export(
     mut object: DynamicObject,
     resource: &ApiResource,
     has_status: bool,
 ) -> Option<DynamicObject> {
     let stage = stage(resource)?;
-    let name = object.metadata.name.clone()?;
-    let every_cluster_has_it =
-        ["default", "kube-node-lease", "kube-public", "kube-system"].contains(&name.as_str());
-    if stage == Stage::Namespace && every_cluster_has_it {
+    let name = object.metadata.name.as_deref()?;
+    if is_local(&object, name, resource, stage) || object.metadata.deletion_timestamp.is_some() {
         return None;
     }
-    let is_own = resource.plural == "secrets"
-        && (object.metadata.namespace.as_deref(), name.as_str()) == (Some(API_CA.0), API_CA.1);
-    let is_of_this_place = resource.plural == "configmaps"
-        && ([held_deletion::CONFIG_MAP, held_deletion::KNOWN_ORIGINALS, OPTIONS].contains(&name.as_str())
-            || object.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(ADDRESS)));
-    if is_own || is_of_this_place || object.metadata.deletion_timestamp.is_some() {
-        return None;
-    }
+
     object.types =
         Some(kube::api::TypeMeta { api_version: resource.api_version.clone(), kind: resource.kind.clone() });
     let mut moved = Object { metadata: object.metadata, ..Object::default() };
+    // The copies on the agents' clusters refer to the present UID, which the target will not keep.
     if Kind::of(&resource.group, &resource.plural, &moved).is_some() {
         moved.remember_first_uid();
     }
     moved.remove_server_fields();
     object.metadata = moved.metadata;
+
     if stage == Stage::Crd {
         object.metadata.finalizers = None;
     }
@@ -75,9 +87,11 @@ pub(super) fn carried(
     Some(object)
 }
 
+/// Returns true if the API server has begun to serve the CRD.
 pub(super) fn is_established(crd: &DynamicObject) -> bool {
     let conditions = crd.data["status"]["conditions"].as_array();
-    conditions.into_iter().flatten().any(|one| one["type"] == "Established" && one["status"] == "True")
+    let mut conditions = conditions.into_iter().flatten();
+    conditions.any(|condition| condition["type"] == "Established" && condition["status"] == "True")
 }
 
 #[cfg(test)]
@@ -116,7 +130,7 @@ mod tests {
             },
             "spec": {"project": "default"}, "status": {"sync": {"status": "Synced"}},
         }));
-        let taken = serde_json::to_value(carried(there.clone(), &application, false).unwrap()).unwrap();
+        let taken = serde_json::to_value(for_export(there.clone(), &application, false).unwrap()).unwrap();
         assert_eq!(
             taken,
             json!({
@@ -126,7 +140,7 @@ mod tests {
                 "spec": {"project": "default"}, "status": {"sync": {"status": "Synced"}},
             })
         );
-        assert_eq!(carried(there, &application, true).unwrap().data.get("status"), None);
+        assert_eq!(for_export(there, &application, true).unwrap().data.get("status"), None);
     }
 
     #[test]
@@ -145,14 +159,14 @@ mod tests {
         let secrets = ApiResource::from_gvk(&GroupVersionKind::gvk("", "v1", "Secret"));
         let named =
             |name: &str| object(json!({"metadata": {"name": name}, "spec": {"finalizers": ["kubernetes"]}}));
-        assert_eq!(carried(named("kube-system"), &namespaces, true), None);
-        let taken = carried(named("edge-1"), &namespaces, true).unwrap();
+        assert_eq!(for_export(named("kube-system"), &namespaces, true), None);
+        let taken = for_export(named("edge-1"), &namespaces, true).unwrap();
         assert_eq!(taken.data.get("spec"), None);
         let own = object(json!({"metadata": {"name": API_CA.1, "namespace": API_CA.0}}));
-        assert_eq!(carried(own, &secrets, false), None);
+        assert_eq!(for_export(own, &secrets, false), None);
         let mut going = named("s");
         going.metadata.deletion_timestamp =
             Some(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(tiphys_core::process::clock::now()));
-        assert_eq!(carried(going, &secrets, false), None);
+        assert_eq!(for_export(going, &secrets, false), None);
     }
 }

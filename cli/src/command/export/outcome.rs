@@ -1,9 +1,9 @@
-//! Predicts the effect of applying an object from a dry run. Pure.
+//! Predicts the effect of applying an object from the result of a dry run.
 
 use kube::api::DynamicObject;
 use tiphys_kube::private_key::is_private_key;
 
-/// Effect of applying an object.
+/// The effect that applying an object has on the target cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Outcome {
     /// The object does not exist yet.
@@ -12,25 +12,30 @@ pub(super) enum Outcome {
     Same,
     /// The object exists with other content.
     Changed {
-        /// Entries of a Secret with private keys that would be replaced.
+        /// The names of the entries with private keys that would be replaced, if the object is a Secret.
         keys: Vec<String>,
     },
 }
 
-/// Compares the existing object with the result of the dry run.
-pub(super) fn compare(there: Option<&DynamicObject>, then: &DynamicObject) -> Outcome {
-    let Some(there) = there else { return Outcome::New };
-    if content(there) == content(then) {
+/// Compares the `existing` object with the object that a dry run has returned as `applied`.
+pub(super) fn compare(existing: Option<&DynamicObject>, applied: &DynamicObject) -> Outcome {
+    let Some(existing) = existing else { return Outcome::New };
+    if content(existing) == content(applied) {
         return Outcome::Same;
     }
-    let is_secret = there.types.as_ref().is_some_and(|types| types.kind == "Secret");
-    let entries = there.data["data"].as_object().filter(|_| is_secret).into_iter().flatten();
-    let keys =
-        entries.filter(|(name, value)| is_private_key(name) && then.data["data"][name.as_str()] != **value);
-    Outcome::Changed { keys: keys.map(|(name, _)| name.clone()).collect() }
+    let is_secret = existing.types.as_ref().is_some_and(|types| types.kind == "Secret");
+    let mut keys = Vec::new();
+    if is_secret && let Some(entries) = existing.data["data"].as_object() {
+        for (name, value) in entries {
+            if is_private_key(name) && applied.data["data"][name.as_str()] != *value {
+                keys.push(name.clone());
+            }
+        }
+    }
+    Outcome::Changed { keys }
 }
 
-/// An object without the fields that every write changes.
+/// Returns the object without the fields that every write changes.
 fn content(object: &DynamicObject) -> DynamicObject {
     let mut content = object.clone();
     content.metadata.managed_fields = None;

@@ -11,36 +11,43 @@ use kube::{Api, Client};
 
 use super::objects::{self, Stage};
 use super::outcome::{Outcome, compare};
-use super::{Found, Options};
+use super::{ExportedKind, Options};
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::output::{self, counted};
 
 /// Field manager for server-side apply.
 const MANAGER: &str = "tiphys-export";
-/// Time for the API server to serve a new CRD.
+/// How long the API server may take to serve a new CRD.
 const CRD_TIMEOUT: Duration = Duration::from_secs(30);
-/// Number of concurrent dry runs.
-const AT_ONCE: usize = 8;
+/// The number of dry runs that are sent concurrently.
+const CONCURRENCY: usize = 8;
 
-/// The target cluster.
+/// The cluster to which the export is applied.
 pub(super) struct Target {
     pub(super) client: Client,
     /// URL of the API server.
     pub(super) server: String,
 }
 
-/// An object to apply.
+/// An object to apply, with the result of its last dry run.
 struct Item<'a> {
-    kind: &'a Found,
+    kind: &'a ExportedKind,
     object: &'a DynamicObject,
-    /// The object's CRD or namespace is part of the same export.
-    follows: bool,
+    /// True if the export itself creates the object's CRD or namespace.
+    depends_on_export: bool,
     verdict: Verdict,
 }
 
-/// Result of an object's dry run.
+/// Whether the CRDs and namespaces of the export were applied before a dry run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Prerequisites {
+    Pending,
+    Applied,
+}
+
+/// The result of an object's dry run.
 enum Verdict {
-    /// The predicted effect, and the resource version of the existing object.
+    /// The dry run has succeeded. The fields are its predicted effect, and the resource version of the existing object.
     Known(Outcome, Option<String>),
     /// The object's CRD or namespace does not exist yet, so the dry run must wait for it.
     Later,
@@ -66,7 +73,8 @@ impl Item<'_> {
     }
 
     fn api(&self, target: &Target) -> Api<DynamicObject> {
-        let (client, Found { resource, capabilities, .. }) = (target.client.clone(), self.kind);
+        let client = target.client.clone();
+        let ExportedKind { resource, capabilities, .. } = self.kind;
         match (self.object.metadata.namespace.as_deref(), &capabilities.scope) {
             (Some(namespace), Scope::Namespaced) => Api::namespaced_with(client, namespace, resource),
             _ => Api::all_with(client, resource),
@@ -74,29 +82,30 @@ impl Item<'_> {
     }
 
     /// Predicts the effect of applying the object with a dry run.
-    async fn look(&self, target: &Target, may_follow: bool) -> Verdict {
+    async fn dry_run(&self, target: &Target, prerequisites: Prerequisites) -> Verdict {
         let api = self.api(target);
-        let there = match api.get(self.name()).await {
-            Ok(there) => Some(there),
+        let existing = match api.get(self.name()).await {
+            Ok(existing) => Some(existing),
             // The object is missing, or the server does not know its kind.
-            Err(kube::Error::Api(status)) if status.code == 404 => None,
+            Err(kube::Error::Api(status)) if status.is_not_found() => None,
             Err(error) => return Verdict::Refused(error),
         };
+        let can_wait = self.depends_on_export && prerequisites == Prerequisites::Pending;
         let parameters = PatchParams::apply(MANAGER).force().dry_run();
         match api.patch(self.name(), &parameters, &Patch::Apply(self.object)).await {
-            Ok(then) => {
-                let version = there.as_ref().and_then(|there| there.metadata.resource_version.clone());
-                Verdict::Known(compare(there.as_ref(), &then), version)
+            Ok(applied) => {
+                let version =
+                    existing.as_ref().and_then(|existing| existing.metadata.resource_version.clone());
+                Verdict::Known(compare(existing.as_ref(), &applied), version)
             }
             // Apply creates missing objects, so 404 means that the kind or the namespace is missing.
-            Err(kube::Error::Api(status)) if status.code == 404 && may_follow && self.follows => {
-                Verdict::Later
-            }
+            Err(kube::Error::Api(status)) if status.is_not_found() && can_wait => Verdict::Later,
             Err(error) => Verdict::Refused(error),
         }
     }
 
-    /// Applies the object, unless it changed since the dry run.
+    /// Applies the object unless the cluster has it already, and waits until a CRD is served. The request fails if the
+    /// existing object has changed since the dry run.
     async fn apply(&self, target: &Target) -> Result<(), Failure> {
         let version = match &self.verdict {
             Verdict::Known(Outcome::Same, _) => return Ok(()),
@@ -111,7 +120,7 @@ impl Item<'_> {
         applied.or_fail(format!("cannot apply {self}")).remedy(
             "fix the reported problem and run the command again: objects that were applied are skipped",
         )?;
-        if self.kind.stage == Stage::Crd { served(&api, self.name()).await } else { Ok(()) }
+        if self.kind.stage == Stage::Crd { until_established(&api, self.name()).await } else { Ok(()) }
     }
 }
 
@@ -120,87 +129,105 @@ impl Item<'_> {
 /// # Errors
 /// An object is rejected, a private key would be replaced, or the user declines. Then at most CRDs and
 /// namespaces were created, which the dry run of other objects needs.
-pub(super) async fn apply(target: &Target, found: &[Found], options: &Options) -> Result<(), Failure> {
-    let mut items = items(found);
-    look(target, &mut items, true).await;
+pub(super) async fn apply(target: &Target, kinds: &[ExportedKind], options: &Options) -> Result<(), Failure> {
+    let mut items = items(kinds);
+    dry_run_all(target, &mut items, Prerequisites::Pending).await;
     for item in items.iter().filter(|item| item.is_new()) {
         output::say(&format!("would create {item}"));
     }
-    let summary = judge(target, &items, options, "nothing was changed")?;
+    let summary = check_verdicts(target, &items, options, "nothing was changed")?;
     if options.dry_run.dry_run {
         return output::finish(&format!("nothing was changed at {}: {summary}", target.server));
     }
-    let changes = changed(&items);
+    let changes = count_changed(&items);
     if changes > 0 {
         let what = format!("this changes {} at {}", counted(changes, "existing object"), target.server);
         options.consent.obtain(&what).await?;
     }
+
+    // CRDs and namespaces come first. Then the objects that have waited for them get their dry run.
     let total = items.len();
-    let (first, rest): (Vec<_>, Vec<_>) =
+    let (prerequisites, rest): (Vec<_>, Vec<_>) =
         items.into_iter().partition(|item| item.kind.stage < Stage::Declared);
-    write(target, &first, 0, total).await?;
-    let (mut later, known): (Vec<_>, Vec<_>) =
+    apply_all(target, &prerequisites, 0, total).await?;
+    let (mut postponed, checked): (Vec<_>, Vec<_>) =
         rest.into_iter().partition(|item| matches!(item.verdict, Verdict::Later));
-    look(target, &mut later, false).await;
+    dry_run_all(target, &mut postponed, Prerequisites::Applied).await;
     let state = "only CRDs and namespaces were created";
-    judge(target, &later, options, state)?;
-    let surprises = changed(&later);
+    check_verdicts(target, &postponed, options, state)?;
+    let surprises = count_changed(&postponed);
     if surprises > 0 && !options.consent.yes {
         return Err(Failure::new(format!(
             "{surprises} of the objects were created by others in the meantime; {state}"
         ))
         .remedy("run the command again, which asks about them"));
     }
-    let mut rest: Vec<_> = known.into_iter().chain(later).collect();
+
+    let mut rest: Vec<_> = checked.into_iter().chain(postponed).collect();
     rest.sort_by_key(|item| item.kind.stage);
-    write(target, &rest, first.len(), total).await?;
+    apply_all(target, &rest, prerequisites.len(), total).await?;
     output::finish(&format!("{} applied to {}: {summary}", counted(total, "object"), target.server))
 }
 
-fn items(found: &[Found]) -> Vec<Item<'_>> {
-    let of_stage =
-        |stage: Stage| found.iter().filter(move |kind| kind.stage == stage).flat_map(|kind| &kind.objects);
-    let defines = |resource: &ApiResource| {
-        of_stage(Stage::Crd).any(|crd| {
-            let spec = &crd.data["spec"];
-            spec["group"] == *resource.group && spec["names"]["plural"] == *resource.plural
-        })
-    };
-    let brings = |namespace: Option<&String>| {
-        namespace.is_some() && of_stage(Stage::Namespace).any(|one| one.metadata.name.as_ref() == namespace)
-    };
+/// Returns an item for each exported object, none of which has had its dry run.
+fn items(kinds: &[ExportedKind]) -> Vec<Item<'_>> {
     let mut items = Vec::new();
-    for kind in found {
-        let is_defined = defines(&kind.resource);
-        items.extend(kind.objects.iter().map(|object| {
-            let follows = is_defined || brings(object.metadata.namespace.as_ref());
-            Item { kind, object, follows, verdict: Verdict::Later }
-        }));
+    for kind in kinds {
+        let has_exported_crd = exports_crd(kinds, &kind.resource);
+        for object in &kind.objects {
+            let namespace = object.metadata.namespace.as_deref();
+            let depends_on_export =
+                has_exported_crd || namespace.is_some_and(|name| exports_namespace(kinds, name));
+            items.push(Item { kind, object, depends_on_export, verdict: Verdict::Later });
+        }
     }
     items
 }
 
-async fn look(target: &Target, items: &mut [Item<'_>], may_follow: bool) {
-    let looks = items.iter().map(|item| item.look(target, may_follow));
-    let verdicts: Vec<Verdict> = stream::iter(looks).buffered(AT_ONCE).collect().await;
+fn objects_in(kinds: &[ExportedKind], stage: Stage) -> impl Iterator<Item = &DynamicObject> {
+    kinds.iter().filter(move |kind| kind.stage == stage).flat_map(|kind| &kind.objects)
+}
+
+fn exports_crd(kinds: &[ExportedKind], resource: &ApiResource) -> bool {
+    objects_in(kinds, Stage::Crd).any(|crd| {
+        let spec = &crd.data["spec"];
+        spec["group"] == *resource.group && spec["names"]["plural"] == *resource.plural
+    })
+}
+
+fn exports_namespace(kinds: &[ExportedKind], name: &str) -> bool {
+    objects_in(kinds, Stage::Namespace).any(|namespace| namespace.metadata.name.as_deref() == Some(name))
+}
+
+/// Makes a dry run of each item, and stores its verdict in the item.
+async fn dry_run_all(target: &Target, items: &mut [Item<'_>], prerequisites: Prerequisites) {
+    let dry_runs = items.iter().map(|item| item.dry_run(target, prerequisites));
+    let verdicts: Vec<Verdict> = stream::iter(dry_runs).buffered(CONCURRENCY).collect().await;
     for (item, verdict) in items.iter_mut().zip(verdicts) {
         item.verdict = verdict;
     }
 }
 
-/// Prints the changes and returns a summary.
+/// Prints the changes and rejections that the dry runs have found, and returns the numbers of new, changed and equal
+/// objects as text. `state` tells the user in an error how much has been applied so far.
 ///
 /// # Errors
 /// An object was rejected, or a private key would be replaced without `--replace-keys`.
-fn judge(target: &Target, items: &[Item<'_>], options: &Options, state: &str) -> Result<String, Failure> {
-    let (mut refused, mut keys) = (0, Vec::new());
+fn check_verdicts(
+    target: &Target,
+    items: &[Item<'_>],
+    options: &Options,
+    state: &str,
+) -> Result<String, Failure> {
+    let mut refused = 0;
+    let mut keys = Vec::new();
     for item in items {
         match &item.verdict {
             Verdict::Known(Outcome::New | Outcome::Same, _) | Verdict::Later => {}
-            Verdict::Known(Outcome::Changed { keys: others }, _) => {
+            Verdict::Known(Outcome::Changed { keys: replaced }, _) => {
                 output::say(&format!("would change {item}"));
-                if !others.is_empty() {
-                    keys.push(format!("{item} ({})", others.join(", ")));
+                if !replaced.is_empty() {
+                    keys.push(format!("{item} ({})", replaced.join(", ")));
                 }
             }
             Verdict::Refused(error) => {
@@ -209,6 +236,7 @@ fn judge(target: &Target, items: &[Item<'_>], options: &Options, state: &str) ->
             }
         }
     }
+
     let server = &target.server;
     if refused > 0 {
         let what = format!("{server} rejects {refused} of {} objects; {state}", items.len());
@@ -222,17 +250,20 @@ fn judge(target: &Target, items: &[Item<'_>], options: &Options, state: &str) ->
             "choose another cluster with --kubecontext, or give --replace-keys if the existing keys are no longer needed",
         ));
     }
-    let (new, changed) = (items.iter().filter(|item| item.is_new()).count(), changed(items));
+    let new = items.iter().filter(|item| item.is_new()).count();
+    let changed = count_changed(items);
     Ok(format!("{new} new, {changed} changed, {} the same", items.len() - new - changed))
 }
 
-/// Number of existing objects that would change.
-fn changed(items: &[Item<'_>]) -> usize {
+/// Returns the number of existing objects that would change.
+fn count_changed(items: &[Item<'_>]) -> usize {
     let changes = |item: &&Item<'_>| matches!(item.verdict, Verdict::Known(Outcome::Changed { .. }, _));
     items.iter().filter(changes).count()
 }
 
-async fn write(target: &Target, items: &[Item<'_>], before: usize, total: usize) -> Result<(), Failure> {
+/// Applies the items in order. An error says how many of the `total` objects were applied, counting the `before` earlier
+/// ones.
+async fn apply_all(target: &Target, items: &[Item<'_>], before: usize, total: usize) -> Result<(), Failure> {
     for (done, item) in items.iter().enumerate() {
         item.apply(target).await.map_err(|failure| {
             failure.after(&format!("{} of {total} objects were applied", before + done))
@@ -241,7 +272,8 @@ async fn write(target: &Target, items: &[Item<'_>], before: usize, total: usize)
     Ok(())
 }
 
-async fn served(crds: &Api<DynamicObject>, name: &str) -> Result<(), Failure> {
+/// Waits until the API server serves the CRD `name`.
+async fn until_established(crds: &Api<DynamicObject>, name: &str) -> Result<(), Failure> {
     let is_established = |object: Option<&DynamicObject>| object.is_some_and(objects::is_established);
     let established = await_condition(crds.clone(), name, is_established);
     match tokio::time::timeout(CRD_TIMEOUT, established).await {
