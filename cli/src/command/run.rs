@@ -66,25 +66,27 @@ pub(super) struct Options {
     start: Start,
 }
 
+/// Starts the command at the chosen agents and follows it, or with `--list` prints the commands that are offered.
 pub(super) async fn run(options: Options, remote: &Remote) -> Result<(), Failure> {
     let Options { command, args, mut agents, selector, all, max_parallel, stop_after, .. } = options;
     if options.list {
         return remote.until_stopped(list(remote, &agents, options.start.output.output)).await;
     }
-    match (remote.is_local(), !agents.is_empty() || selector.is_some() || all) {
-        (true, false) => agents.push(requests::local_agent()?),
-        (true, true) => {
+
+    let chooses_agents = !agents.is_empty() || selector.is_some() || all;
+    if remote.is_local() {
+        if chooses_agents {
             return Err(
                 Failure::usage("--local reaches no agents").remedy("leave out --agent, --selector and --all")
             );
         }
-        (false, false) => {
-            return Err(
-                Failure::usage("no agent is chosen").remedy("give --agent NAMES, --selector LABELS or --all")
-            );
-        }
-        (false, true) => {}
+        agents.push(requests::local_agent()?);
+    } else if !chooses_agents {
+        return Err(
+            Failure::usage("no agent is chosen").remedy("give --agent NAMES, --selector LABELS or --all")
+        );
     }
+
     let parameters = parameters(&options.parameters)?;
     let request = Request {
         command,
@@ -100,6 +102,7 @@ pub(super) async fn run(options: Options, remote: &Remote) -> Result<(), Failure
     options.start.run(request, options.consent, remote).await
 }
 
+/// Parses words of the form NAME=VALUE, and refuses a name that occurs twice.
 fn parameters(words: &[String]) -> Result<BTreeMap<String, String>, Failure> {
     let mut parameters = BTreeMap::new();
     for word in words {
@@ -116,10 +119,13 @@ fn parameters(words: &[String]) -> Result<BTreeMap<String, String>, Failure> {
     Ok(parameters)
 }
 
+/// Prints the commands that the given agents offer, or those of all agents if none is given.
 async fn list(remote: &Remote, agents: &[AgentName], format: Format) -> Result<(), Failure> {
     let mut offered = requests::commands(&remote.connect().await?).await?;
     if !agents.is_empty() {
-        offered.iter_mut().for_each(|row| row.agents.retain(|agent| agents.contains(agent)));
+        for row in &mut offered {
+            row.agents.retain(|agent| agents.contains(agent));
+        }
         offered.retain(|row| !row.agents.is_empty());
     }
     if offered.is_empty() && format.is_table() {

@@ -1,4 +1,4 @@
-//! `runs`: everything about a run after its start.
+//! `runs`: lists, shows, cancels, approves and repeats the runs of remote commands, and reads their output.
 
 use clap::{Args, Subcommand};
 use http::Method;
@@ -87,18 +87,22 @@ pub(super) struct Read {
     cast: bool,
 }
 
+/// Runs a verb of `runs`, through a principal or with `--local` at the runner of this machine.
 pub(super) async fn run(verb: Verb, remote: &Remote) -> Result<(), Failure> {
     if remote.is_local() && matches!(verb, Verb::Approve(_) | Verb::Again { .. }) {
         return Err(Failure::usage("only a principal approves and repeats runs").remedy("leave out --local"));
     }
     match verb {
         Verb::List { limit, output } => remote.until_stopped(list(remote, limit, output.output)).await,
-        Verb::Show(One { id, output }) => show(&fetch(remote, Method::GET, &id).await?.1, output.output),
+        Verb::Show(One { id, output }) => {
+            let (_, view) = request_run(remote, Method::GET, &id).await?;
+            show(&view, output.output)
+        }
         Verb::Cancel(One { id, output }) => cancel(remote, &id, output.output).await,
         Verb::Approve(One { id, output }) => remote.until_stopped(approve(remote, &id, output.output)).await,
         Verb::Again { run, failed, missed, queue_for, new_id, check, save, consent } => {
-            let (id, path) =
-                (new_id.unwrap_or_else(|| run.id.again()), format!("/api/runs/{}/again", run.id));
+            let id = new_id.unwrap_or_else(|| run.id.again());
+            let path = format!("/api/runs/{}/again", run.id);
             let send = async |api: &Api, check| {
                 let again =
                     Again { id: Some(id.clone()), failed, missed, queue_for: queue_for.clone(), check };
@@ -106,8 +110,8 @@ pub(super) async fn run(verb: Verb, remote: &Remote) -> Result<(), Failure> {
                     .await
                     .map_err(|error| requests::unanswered(error, &id))
             };
-            let (save, format) =
-                (save.map(|text| Template::new(text, false)).transpose()?, run.output.output);
+            let save = save.map(|text| Template::new(text, false)).transpose()?;
+            let format = run.output.output;
             let launch = Launch {
                 id: id.clone(),
                 is_check: check,
@@ -124,7 +128,9 @@ pub(super) async fn run(verb: Verb, remote: &Remote) -> Result<(), Failure> {
     }
 }
 
-async fn fetch(remote: &Remote, method: Method, id: &Name) -> Result<(Api, View), Failure> {
+/// Connects, and sends one request for the run `id`: GET reads it, and DELETE cancels it. Returns the connection and the
+/// run's state.
+async fn request_run(remote: &Remote, method: Method, id: &Name) -> Result<(Api, View), Failure> {
     let fetched = async {
         let api = remote.connect().await?;
         requests::one(&api, method, id).await.map(|view| (api, view))
@@ -132,6 +138,7 @@ async fn fetch(remote: &Remote, method: Method, id: &Name) -> Result<(Api, View)
     remote.until_stopped(fetched).await
 }
 
+/// Returns a watch for a run that this process has not started, so it sends no input and saves nothing.
 fn onlooker<'a>(remote: &'a Remote, api: &'a Api, shown: Shown, until: Until) -> Watch<'a> {
     Watch {
         remote,
@@ -146,6 +153,7 @@ fn onlooker<'a>(remote: &'a Remote, api: &'a Api, shown: Shown, until: Until) ->
     }
 }
 
+/// Prints the newest runs, at most `limit` of them.
 async fn list(remote: &Remote, limit: usize, format: Format) -> Result<(), Failure> {
     let runs = requests::list(&remote.connect().await?, limit).await?;
     if runs.is_empty() && format.is_table() {
@@ -164,20 +172,37 @@ async fn list(remote: &Remote, limit: usize, format: Format) -> Result<(), Failu
     })
 }
 
-/// Everything that an approver has to know.
+/// Describes a run in one line, with everything that an approver has to know: command line, agents, author and reason.
 fn headline(view: &View) -> String {
     let mut words = vec![view.command.to_string()];
     let mut facts = vec![format!("by {} at {}", view.by, report::time(view.created, "%F %T"))];
     if let Some(order) = &view.order {
         words.extend(order.parameters.iter().map(|(name, value)| format!("{name}={value}")));
-        words.extend(order.args.first().map(|_| "--".to_owned()).into_iter().chain(order.args.clone()));
-        facts.extend(order.session.as_ref().map(|session| format!("in session {session}")));
-        facts.extend(order.terminal.map(|_| "with a terminal".to_owned()));
-        facts.extend(order.stdin.then(|| "with input that only its author knows".to_owned()));
+        if !order.args.is_empty() {
+            words.push("--".to_owned());
+            words.extend(order.args.iter().cloned());
+        }
+        if let Some(session) = &order.session {
+            facts.push(format!("in session {session}"));
+        }
+        if order.terminal.is_some() {
+            facts.push("with a terminal".to_owned());
+        }
+        if order.stdin {
+            facts.push("with input that only its author knows".to_owned());
+        }
     }
-    facts.extend(view.approved_by.as_ref().map(|user| format!("approved by {user}")));
-    facts.extend(view.cancelled_by.as_ref().map(|user| format!("cancelled by {user}")));
-    facts.extend((!view.reason.is_empty()).then(|| format!("reason: {}", view.reason)));
+    if let Some(user) = &view.approved_by {
+        facts.push(format!("approved by {user}"));
+    }
+    if let Some(user) = &view.cancelled_by {
+        facts.push(format!("cancelled by {user}"));
+    }
+    if !view.reason.is_empty() {
+        facts.push(format!("reason: {}", view.reason));
+    }
+
+    // Quotes show the approver where each argument ends.
     let is_plain = |word: &str| !word.is_empty() && !word.contains(|c: char| c.is_whitespace() || c == '"');
     let words: Vec<_> =
         words.into_iter().map(|word| if is_plain(&word) { word } else { format!("{word:?}") }).collect();
@@ -191,6 +216,7 @@ fn headline(view: &View) -> String {
     output::visible(&line).into_owned()
 }
 
+/// Prints a run with its outcome at each agent.
 fn show(view: &View, format: Format) -> Result<(), Failure> {
     if !format.is_table() {
         return format.print(view, Table::default);
@@ -200,12 +226,15 @@ fn show(view: &View, format: Format) -> Result<(), Failure> {
         [agent.to_string(), outcome.word().to_owned(), size, report::details(outcome)]
     });
     let mut lines = vec![headline(view), table.render(output::colours_on_stdout()), report::totals(view)];
-    lines.extend(view.invalid_signature.then(|| format!("warning: {}", report::INVALID_SIGNATURE)));
+    if view.invalid_signature {
+        lines.push(format!("warning: {}", report::INVALID_SIGNATURE));
+    }
     output::line(&lines.join("\n"))
 }
 
+/// Cancels a run, and waits for its end. It fails if the run continues on disconnected agents.
 async fn cancel(remote: &Remote, id: &Name, format: Format) -> Result<(), Failure> {
-    let (api, view) = fetch(remote, Method::DELETE, id).await?;
+    let (api, view) = request_run(remote, Method::DELETE, id).await?;
     let view =
         Watch { format, ..onlooker(remote, &api, Shown::Nothing, Until::Parked) }.last_view(view).await?;
     if view.is_final() {
@@ -222,8 +251,9 @@ async fn approve(remote: &Remote, id: &Name, format: Format) -> Result<(), Failu
     if format.is_table() { output::finish(&headline(&view)) } else { show(&view, format) }
 }
 
+/// Prints or saves the output of a run, from the chosen agents or from all.
 async fn read(remote: &Remote, Read { id, agents, follow, save, cast }: Read) -> Result<(), Failure> {
-    let (api, mut view) = fetch(remote, Method::GET, &id).await?;
+    let (api, mut view) = request_run(remote, Method::GET, &id).await?;
     if let Some(stranger) = agents.iter().find(|agent| !view.agents.contains_key(agent)) {
         return Err(Failure::usage(format!("run {id} has no agent {stranger}"))
             .remedy(format!("`{} show {id}` lists its agents", remote.runs_command())));
@@ -231,18 +261,21 @@ async fn read(remote: &Remote, Read { id, agents, follow, save, cast }: Read) ->
     if cast {
         require_terminal(remote, &view)?;
     }
+
     view.agents.retain(|agent, _| agents.is_empty() || agents.contains(agent));
     requests::recount(&mut view);
     let is_single = view.total == 1;
     let save = save.map(|text| Template::new(text, is_single)).transpose()?;
-    save.as_ref().map(Template::prepare).transpose()?;
+    if let Some(template) = &save {
+        template.prepare()?;
+    }
     let shown = if cast { Shown::Cast } else { Shown::Output };
     let until = if follow { Until::Final } else { Until::Now };
     Watch { save, is_single, ..onlooker(remote, &api, shown, until) }.run(view).await
 }
 
 async fn attach(remote: &Remote, id: &Name) -> Result<(), Failure> {
-    let (api, view) = fetch(remote, Method::GET, id).await?;
+    let (api, view) = request_run(remote, Method::GET, id).await?;
     require_terminal(remote, &view)?;
     Watch { is_single: true, ..onlooker(remote, &api, Shown::Terminal, Until::Final) }.run(view).await
 }

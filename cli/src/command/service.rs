@@ -1,4 +1,4 @@
-//! `service`: the ports of sessions, with their checks.
+//! `service`: lists, checks, starts and stops the services of sessions, which are ports with a health check.
 
 use clap::{Args, Subcommand};
 use http::Method;
@@ -39,29 +39,51 @@ pub(super) struct One {
     output: Output,
 }
 
-fn name(text: &str) -> Result<String, String> {
-    let (session, service) =
-        text.split_once('.').ok_or("write SESSION.NAME, as `tiphys service list` shows it")?;
-    session.parse::<Name>().and_then(|_| service.parse::<Name>()).map(|_| text.to_owned())
+/// The reason why an argument is not the name of a service.
+#[derive(Debug, thiserror::Error)]
+enum NameError {
+    #[error("write SESSION.NAME, as `tiphys service list` shows it")]
+    NoDot,
+    #[error("{0}")]
+    InvalidPart(String),
+}
+
+/// Checks that `text` has the form SESSION.NAME, and returns it unchanged.
+fn name(text: &str) -> Result<String, NameError> {
+    let (session, service) = text.split_once('.').ok_or(NameError::NoDot)?;
+    for part in [session, service] {
+        part.parse::<Name>().map_err(NameError::InvalidPart)?;
+    }
+    Ok(text.to_owned())
 }
 
 pub(super) async fn run(verb: Verb, remote: &Remote) -> Result<(), Failure> {
-    let (One { name, at, output }, method, change) = match verb {
-        Verb::List { at, output } => return list(remote, at, output.output).await,
-        Verb::Status(one) => (one, Method::GET, ""),
-        Verb::Start(one) => (one, Method::POST, "/start"),
-        Verb::Stop(one) => (one, Method::POST, "/stop"),
-        Verb::Update(one) => (one, Method::POST, "/update"),
-    };
-    let (agent, api) = (remote.agent(at)?, remote.connect().await?);
-    let path = api.at_runner(&agent, &format!("services/{name}{change}"));
+    match verb {
+        Verb::List { at, output } => list(remote, at, output.output).await,
+        Verb::Status(one) => {
+            let service = request(remote, one, Method::GET, "").await?;
+            if service.state == "healthy" { Ok(()) } else { Err(Failure::Exit(1)) }
+        }
+        Verb::Start(one) => request(remote, one, Method::POST, "/start").await.map(drop),
+        Verb::Stop(one) => request(remote, one, Method::POST, "/stop").await.map(drop),
+        Verb::Update(one) => request(remote, one, Method::POST, "/update").await.map(drop),
+    }
+}
+
+/// Sends a request to the service's path at the runner, followed by `suffix`. Prints the service's state, and returns it.
+async fn request(remote: &Remote, one: One, method: Method, suffix: &str) -> Result<Service, Failure> {
+    let One { name, at, output } = one;
+    let agent = remote.agent(at)?;
+    let api = remote.connect().await?;
+    let path = api.at_runner(&agent, &format!("services/{name}{suffix}"));
     let service: Service = api.call(method, &path, None::<&()>).await?;
     output.output.print(&service, || table([&service]))?;
-    if change.is_empty() && service.state != "healthy" { Err(Failure::Exit(1)) } else { Ok(()) }
+    Ok(service)
 }
 
 async fn list(remote: &Remote, at: OneAgent, format: Format) -> Result<(), Failure> {
-    let (agent, api) = (remote.agent(at)?, remote.connect().await?);
+    let agent = remote.agent(at)?;
+    let api = remote.connect().await?;
     let services: Vec<Service> = api.get(&api.at_runner(&agent, "services")).await?;
     if services.is_empty() && format.is_table() {
         return output::finish(&format!("{agent} has no services"));
@@ -70,7 +92,7 @@ async fn list(remote: &Remote, at: OneAgent, format: Format) -> Result<(), Failu
 }
 
 fn table<'a>(services: impl IntoIterator<Item = &'a Service>) -> Table {
-    Table::of(["NAME", "PORT", "STATE", "MESSAGE"], services, |it| {
-        [it.name.clone(), it.port.to_string(), it.state.clone(), it.message.clone()]
+    Table::of(["NAME", "PORT", "STATE", "MESSAGE"], services, |service| {
+        [service.name.clone(), service.port.to_string(), service.state.clone(), service.message.clone()]
     })
 }

@@ -1,4 +1,4 @@
-//! `session`: workspaces at an agent, which outlive the commands in them.
+//! `session`: manages workspaces at an agent, which outlive the commands that run in them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,8 +17,8 @@ use crate::operator::api::Api;
 use crate::operator::runs::{OneAgent, Remote, Start, report};
 use crate::output::{self, Format, Output, Table};
 
-/// Longest time between two looks at a session that changes its state.
-const LOOK: Duration = Duration::from_secs(1);
+/// The longest time between two requests for the state of a session that is changing.
+const MAX_POLL_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
@@ -85,48 +85,93 @@ pub(super) struct One {
     output: Output,
 }
 
+/// A change of a session's state that the user asks for.
+enum Transition {
+    Create { file: Name },
+    Start,
+    Stop,
+    Destroy { ignore_not_found: bool },
+}
+
+impl Transition {
+    /// Returns the state that the session has when the transition has succeeded.
+    fn goal(&self) -> SessionState {
+        match self {
+            Self::Create { .. } | Self::Start => SessionState::Running,
+            Self::Stop => SessionState::Stopped,
+            Self::Destroy { .. } => SessionState::Gone,
+        }
+    }
+
+    /// Asks the agent's runner to begin the transition of the session `name`, and returns the session's first state.
+    async fn begin(&self, api: &Api, agent: &AgentName, name: &Name) -> Result<Session, Failure> {
+        let (method, path, body) = match self {
+            Self::Create { file } => {
+                let body = NewSession { name: name.clone(), command: file.clone() };
+                (Method::POST, "sessions".to_owned(), Some(body))
+            }
+            Self::Start => (Method::POST, format!("sessions/{name}/start"), None),
+            Self::Stop => (Method::POST, format!("sessions/{name}/stop"), None),
+            Self::Destroy { .. } => (Method::DELETE, format!("sessions/{name}"), None),
+        };
+        Ok(api.call(method, &api.at_runner(agent, &path), body.as_ref()).await?)
+    }
+}
+
+/// Runs a verb of `session`. Verbs that change the state of a session wait until the change has ended.
 pub(super) async fn run(verb: Verb, remote: &Remote) -> Result<(), Failure> {
-    let may_be_missing = matches!(verb, Verb::Destroy { ignore_not_found: true, .. });
-    let (One { name, at, output }, method, path, file, goal) = match verb {
-        Verb::List { at, output } => return remote.until_stopped(list(remote, at, output.output)).await,
-        Verb::Extend { one, ttl } => return remote.until_stopped(extend(remote, one, ttl)).await,
+    match verb {
+        Verb::List { at, output } => remote.until_stopped(list(remote, at, output.output)).await,
+        Verb::Extend { one, ttl } => remote.until_stopped(extend(remote, one, ttl)).await,
         Verb::Exec { name, args, at, start } => {
             let request =
                 Request { session: Some(name), args, agents: vec![remote.agent(at)?], ..Request::default() };
-            return start.run(request, Consent { yes: true }, remote).await;
+            start.run(request, Consent { yes: true }, remote).await
         }
         Verb::Create { file, name, at, output } => {
-            let name = name.map_or_else(|| new_name(&file), Ok)?;
-            (One { name, at, output }, Method::POST, "", Some(file), SessionState::Running)
+            let name = match name {
+                Some(name) => name,
+                None => new_name(&file)?,
+            };
+            change(remote, One { name, at, output }, Transition::Create { file }).await
         }
-        Verb::Start(one) => (one, Method::POST, "/start", None, SessionState::Running),
-        Verb::Stop(one) => (one, Method::POST, "/stop", None, SessionState::Stopped),
-        Verb::Destroy { one, .. } => (one, Method::DELETE, "", None, SessionState::Gone),
-    };
-    let (agent, is_new) = (remote.agent(at)?, file.is_some());
+        Verb::Start(one) => change(remote, one, Transition::Start).await,
+        Verb::Stop(one) => change(remote, one, Transition::Stop).await,
+        Verb::Destroy { one, ignore_not_found } => {
+            change(remote, one, Transition::Destroy { ignore_not_found }).await
+        }
+    }
+}
+
+/// Begins a transition of one session, waits for its end, and prints the session. Fails unless it has reached its goal.
+async fn change(remote: &Remote, one: One, transition: Transition) -> Result<(), Failure> {
+    let One { name, at, output: Output { output: format } } = one;
+    let agent = remote.agent(at)?;
+    let goal = transition.goal();
     let changed = async {
         let api = remote.connect().await?;
-        let new = file.map(|command| NewSession { name: name.clone(), command });
-        let path = if is_new { "sessions".to_owned() } else { format!("sessions/{name}{path}") };
-        let session = api.call(method, &api.at_runner(&agent, &path), new.as_ref()).await?;
-        settled(&api, &agent, session, goal).await
+        let session = transition.begin(&api, &agent, &name).await?;
+        until_settled(&api, &agent, session, goal).await
     };
     let session = remote.until_stopped(changed).await?;
-    // The runner makes up a session for a name that it does not know.
+
+    // For a name that it does not know, the runner answers with a session that has no provider.
+    let may_be_missing = matches!(transition, Transition::Destroy { ignore_not_found: true });
     if session.provider.is_empty() && !may_be_missing {
         return Err(Failure::new(format!("{agent} has no session {name}"))
             .remedy("`tiphys session list` shows the names"));
     }
-    let state: &str = session.state.into();
-    if !output.output.is_table() {
-        output.output.print(&session, Table::default)?;
+
+    if !format.is_table() {
+        format.print(&session, Table::default)?;
     }
     if session.state != goal {
+        let state: &str = session.state.into();
         return Err(Failure::new(with_cause(&format!("session {name} is {state}"), &session.message)));
     }
-    if output.output.is_table() {
-        if is_new {
-            // For `name=$(tiphys session create …)`.
+    if format.is_table() {
+        // Only the name goes to stdout, so that scripts can write `name=$(tiphys session create …)`.
+        if matches!(transition, Transition::Create { .. }) {
             output::line(name.as_str())?;
         }
         say_state(&session);
@@ -134,6 +179,7 @@ pub(super) async fn run(verb: Verb, remote: &Remote) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Tells the user the state of a session, and when it will be destroyed.
 fn say_state(Session { name, state, expires, .. }: &Session) {
     let end = if *state == SessionState::Gone {
         String::new()
@@ -143,12 +189,14 @@ fn say_state(Session { name, state, expires, .. }: &Session) {
     output::say(&format!("session {name} is {}{end}", <&str>::from(state)));
 }
 
+/// Asks the runner to keep a session for `ttl` from now, or for the lifetime in its file, and prints the session.
 async fn extend(
     remote: &Remote,
     One { name, at, output }: One,
     ttl: Option<Duration>,
 ) -> Result<(), Failure> {
-    let (agent, api) = (remote.agent(at)?, remote.connect().await?);
+    let agent = remote.agent(at)?;
+    let api = remote.connect().await?;
     let query = ttl.map(|ttl| format!("?ttl={}s", ttl.as_secs())).unwrap_or_default();
     let session = api
         .call(Method::POST, &api.at_runner(&agent, &format!("sessions/{name}/extend{query}")), None::<&()>)
@@ -160,19 +208,22 @@ async fn extend(
     Ok(())
 }
 
+/// Returns a name for a new session: at most 40 characters of its file's name, and 5 random ones.
 fn new_name(file: &Name) -> Result<Name, Failure> {
     format!("{:.40}-{:.5}", file.as_str(), Name::random().as_str()).try_into().map_err(Failure::usage)
 }
 
-/// Waits for a state that does not change by itself.
-async fn settled(
+/// Polls a session until it is in a state that does not change by itself, and returns it. That state may differ from
+/// `goal`. If the wait is long, the runner's messages about its progress are printed.
+async fn until_settled(
     api: &Api,
     agent: &AgentName,
     mut session: Session,
     goal: SessionState,
 ) -> Result<Session, Failure> {
     let path = api.at_runner(agent, &format!("sessions/{}", session.name));
-    let (mut pause, mut step) = (Duration::from_millis(10), String::new());
+    let mut delay = Duration::from_millis(10);
+    let mut last_message = String::new();
     loop {
         match session.state {
             // The provider has failed, and the runner tries again later.
@@ -185,27 +236,31 @@ async fn settled(
                 return Ok(session);
             }
         }
-        if pause == LOOK && !session.message.is_empty() && session.message != step {
+
+        let is_slow = delay == MAX_POLL_DELAY;
+        if is_slow && !session.message.is_empty() && session.message != last_message {
             output::say(&format!("session {}: {}", session.name, session.message));
-            step.clone_from(&session.message);
+            last_message.clone_from(&session.message);
         }
-        tokio::time::sleep(pause).await;
-        pause = LOOK.min(pause * 2);
+        tokio::time::sleep(delay).await;
+        delay = MAX_POLL_DELAY.min(delay * 2);
         match api.get(&path).await {
             Ok(next) => session = next,
             Err(error) if error.is(StatusCode::NOT_FOUND) && goal == SessionState::Gone => {
-                session.state = goal
+                session.state = goal;
             }
             Err(error) => return Err(error.into()),
         }
     }
 }
 
+/// Prints the sessions of the chosen agent, or those of all agents if none is chosen.
 async fn list(remote: &Remote, at: OneAgent, format: Format) -> Result<(), Failure> {
     if !at.is_given() && !remote.is_local() {
         return list_all(&remote.connect().await?.get::<Vec<_>>("/api/sessions").await?, format);
     }
-    let (agent, api) = (remote.agent(at)?, remote.connect().await?);
+    let agent = remote.agent(at)?;
+    let api = remote.connect().await?;
     let sessions: Vec<Session> = api.get(&api.at_runner(&agent, "sessions")).await?;
     if sessions.is_empty() && format.is_table() {
         return output::finish(&format!("{agent} has no sessions"));
@@ -213,16 +268,22 @@ async fn list(remote: &Remote, at: OneAgent, format: Format) -> Result<(), Failu
     format.print_rows(&sessions, ["NAME", "FILE", "PROVIDER", "STATE", "BY", "EXPIRES", "MESSAGE"], row)
 }
 
+/// Prints the sessions of all agents, after a note on the agents whose sessions are not known.
 fn list_all(all: &[AgentSessions], format: Format) -> Result<(), Failure> {
     let mut unknown = BTreeMap::<_, Vec<_>>::new();
     for AgentSessions { agent, problem, .. } in all {
-        problem.iter().for_each(|problem| unknown.entry(problem).or_default().push(agent));
+        if let Some(problem) = problem {
+            unknown.entry(problem).or_default().push(agent);
+        }
     }
     for (problem, agents) in unknown {
         output::say(&format!("the sessions of {} are not known: {problem}", some_of(agents)));
     }
-    let rows: Vec<_> =
-        all.iter().flat_map(|it| it.sessions.iter().map(move |session| (&it.agent, session))).collect();
+
+    let mut rows = Vec::new();
+    for AgentSessions { agent, sessions, .. } in all {
+        rows.extend(sessions.iter().map(|session| (agent, session)));
+    }
     if rows.is_empty() && format.is_table() {
         return output::finish("no sessions are known");
     }
@@ -238,8 +299,9 @@ fn list_all(all: &[AgentSessions], format: Format) -> Result<(), Failure> {
     })
 }
 
-fn row(it: &Session) -> [String; 7] {
-    let (state, expires): (&str, _) = (it.state.into(), report::time(it.expires, "%F %T"));
-    [it.name.as_str(), it.command.as_str(), &it.provider, state, &it.by, &expires, &it.message]
-        .map(str::to_owned)
+fn row(session: &Session) -> [String; 7] {
+    let Session { name, command, provider, by, message, .. } = session;
+    let state: &str = session.state.into();
+    let expires = report::time(session.expires, "%F %T");
+    [name.as_str(), command.as_str(), provider, state, by, &expires, message].map(str::to_owned)
 }

@@ -1,4 +1,4 @@
-//! `system`: a runner's reports about itself and its machine.
+//! `system`: prints a runner's reports about itself and its machine.
 
 use clap::{Args, Subcommand};
 use serde_json::Value;
@@ -25,13 +25,15 @@ pub(super) struct Options {
     output: Output,
 }
 
+/// Prints one of the runner's reports. `health` exits with 1 unless the runner reports `ok`.
 pub(super) async fn run(verb: Verb, remote: &Remote) -> Result<(), Failure> {
     let (Options { at, output }, page) = match verb {
         Verb::Status(options) => (options, "status"),
         Verb::Info(options) => (options, "info"),
         Verb::Health(options) => (options, "health"),
     };
-    let (agent, api) = (remote.agent(at)?, remote.connect().await?);
+    let agent = remote.agent(at)?;
+    let api = remote.connect().await?;
     let report: Value = api.get(&api.at_runner(&agent, &format!("system/{page}"))).await?;
     output.output.print(&report, || {
         let mut table = Table::new(&["NAME", "VALUE"]);
@@ -41,13 +43,20 @@ pub(super) async fn run(verb: Verb, remote: &Remote) -> Result<(), Failure> {
     if page == "health" && report["status"] != "ok" { Err(Failure::Exit(1)) } else { Ok(()) }
 }
 
-/// A newer runner can report more, so the fields are not named here.
+/// Adds a row for each scalar in `value`, named by its path with dots below `name`. The report stays untyped JSON, so that
+/// the additional fields of a newer runner are shown, too.
 fn add_rows(table: &mut Table, name: &str, value: &Value) {
     let below = |key: &str| if name.is_empty() { key.to_owned() } else { format!("{name}.{key}") };
     match value {
-        Value::Object(fields) => fields.iter().for_each(|(key, field)| add_rows(table, &below(key), field)),
+        Value::Object(fields) => {
+            for (key, field) in fields {
+                add_rows(table, &below(key), field);
+            }
+        }
         Value::Array(items) => {
-            items.iter().enumerate().for_each(|(at, item)| add_rows(table, &below(&at.to_string()), item));
+            for (index, item) in items.iter().enumerate() {
+                add_rows(table, &below(&index.to_string()), item);
+            }
         }
         Value::Null => {}
         _ => table.row([name.to_owned(), output::plain(value)]),
