@@ -31,41 +31,61 @@ pub(super) struct Options {
     output: Output,
 }
 
+/// Asks a principal for the Applications that match the search and the selected agents, and prints them.
 pub(super) async fn run(options: Options, targets: &Targets) -> Result<(), Failure> {
     let Options { search, problems, labels, output: Output { output: format } } = options;
-    let (selection, site) = (labels.and_names(targets)?, targets.control_plane().await?);
+    let selection = labels.and_names(targets)?;
+    let site = targets.control_plane().await?;
     selection.check_names(&site).await?;
-    // A mistyped selector must not look like a healthy fleet.
+    // This fails if the selector matches no agent: a mistyped one must not look like a healthy fleet.
     selection.find(&site).await?;
     warn_of_standby(&site).await;
+
     let principals = Principals::find(&site).await?.with_long_timeout();
-    let ask = async |problems: bool, limit: &str| {
-        let query =
-            [("search", search.join(" ")), ("problems", problems.to_string()), ("limit", limit.to_owned())];
-        let query = query.into_iter().chain(selection.selector().map(|it| ("selector", it)));
+    let search_text = search.join(" ");
+    let fetch = async |only_problems: bool, limit: &str| {
+        let mut query = vec![
+            ("search", search_text.clone()),
+            ("problems", only_problems.to_string()),
+            ("limit", limit.to_owned()),
+        ];
+        if let Some(selector) = selection.selector() {
+            query.push(("selector", selector));
+        }
         principals.get::<ApplicationList>(&with_query("/api/applications", query)).await
     };
-    let list = ask(problems, "0").await?;
-    // Neither must a mistyped name.
-    if list.total == 0 && !search.is_empty() && (!problems || ask(false, "1").await?.total == 0) {
-        return Err(Failure::new(format!("no Application matches {:?}", search.join(" ")))
-            .remedy("`tiphys apps` lists all"));
+    // A limit of 0 means all Applications.
+    let list = fetch(problems, "0").await?;
+
+    // A mistyped search must not look healthy either, so with --problems it is repeated among all Applications.
+    if list.total == 0 && !search.is_empty() && (!problems || fetch(false, "1").await?.total == 0) {
+        return Err(
+            Failure::new(format!("no Application matches {search_text:?}")).remedy("`tiphys apps` lists all")
+        );
     }
+
     if !format.is_table() {
         return format.print(&list.items, Table::default);
     }
     if list.items.is_empty() {
         return output::finish(if problems { "no problems" } else { "no Applications" });
     }
-    format.print(&list.items, || table(&list.items, format == Format::Wide))?;
-    let (applications, clusters) = (counted(list.total, "Application"), counted(list.clusters, "cluster"));
+    format.print(&list.items, || table(&list.items, format))?;
+    let applications = counted(list.total, "Application");
+    let clusters = counted(list.clusters, "cluster");
     output::finish(&format!("{applications} on {clusters}, {} with problems", list.problems))
 }
 
-fn table(rows: &[ApplicationRow], is_wide: bool) -> Table {
-    let more: &[&str] = if is_wide { &["NAMESPACE", "PROJECT"] } else { &[] };
-    let mut table =
-        Table::new(&[&["NAME", "AGENT", "SYNC", "HEALTH", "REVISION"], more, &["MESSAGE"]].concat());
+/// Returns a table of Applications. The wide format adds namespace and project, and has the full revision.
+fn table(rows: &[ApplicationRow], format: Format) -> Table {
+    let is_wide = format == Format::Wide;
+    let mut header = vec!["NAME", "AGENT", "SYNC", "HEALTH", "REVISION"];
+    if is_wide {
+        header.extend(["NAMESPACE", "PROJECT"]);
+    }
+    header.push("MESSAGE");
+
+    let mut table = Table::new(&header);
     for row in rows {
         let revision = if is_wide { row.revision.clone() } else { row.short_revision() };
         let message = match (&row.error, row.connected) {
@@ -73,9 +93,13 @@ fn table(rows: &[ApplicationRow], is_wide: bool) -> Table {
             (_, false) => "cluster is disconnected".to_owned(),
             (error, true) => error.clone().unwrap_or_default(),
         };
-        let cells = [row.name.clone(), row.agent.to_string(), row.sync.clone(), row.health.clone(), revision];
-        let more = is_wide.then(|| [row.namespace.clone(), row.project.clone()]);
-        table.row(cells.into_iter().chain(more.into_iter().flatten()).chain([message]));
+        let mut cells =
+            vec![row.name.clone(), row.agent.to_string(), row.sync.clone(), row.health.clone(), revision];
+        if is_wide {
+            cells.extend([row.namespace.clone(), row.project.clone()]);
+        }
+        cells.push(message);
+        table.row(cells);
     }
     table
 }

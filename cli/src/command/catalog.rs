@@ -8,6 +8,7 @@ use crate::failure::Failure;
 use crate::operator::{Principals, Targets, command_with};
 use crate::output::{self, Output};
 
+/// The name of this subcommand of `catalog`.
 pub(super) const NAME: &str = "services";
 
 #[derive(Debug, Args)]
@@ -26,22 +27,26 @@ pub(super) fn command() -> Command {
     ))
 }
 
+/// Prints a row for each service and each cluster that exports it, with the number of its passing instances.
 pub(super) async fn run(
     Options { service, output: Output { output } }: Options,
     targets: &Targets,
 ) -> Result<(), Failure> {
     let principals = Principals::find(&targets.control_plane().await?).await?;
     let mut services: Vec<ExportedService> = principals.get("/api/catalog/services").await?;
-    services.retain(|it| service.as_ref().is_none_or(|name| name.eq_ignore_ascii_case(&it.name)));
+    if let Some(name) = &service {
+        services.retain(|exported| name.eq_ignore_ascii_case(&exported.name));
+    }
     if services.is_empty() && output.is_table() {
         return output::finish(&format!("no cluster exports {}", service.as_deref().unwrap_or("a service")));
     }
-    output.print_rows(&services, ["SERVICE", "DATACENTER", "PASSING", "NOTE"], |it| {
-        let note = match it.disconnected_since {
+    output.print_rows(&services, ["SERVICE", "DATACENTER", "PASSING", "NOTE"], |exported| {
+        let note = match exported.disconnected_since {
             Some(since) => format!("disconnected for {}", output::age(since, clock::now())),
-            None if it.instances == 0 => "too large for the exports".to_owned(),
+            None if exported.instances == 0 => "too large for the exports".to_owned(),
             None => String::new(),
         };
-        [it.name.clone(), it.agent.to_string(), format!("{}/{}", it.passing, it.instances), note]
+        let passing = format!("{}/{}", exported.passing, exported.instances);
+        [exported.name.clone(), exported.agent.to_string(), passing, note]
     })
 }

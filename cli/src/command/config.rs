@@ -55,13 +55,13 @@ pub(super) enum Add {
     /// Add a principal
     Principal {
         #[command(flatten)]
-        entry: New,
+        entry: NewEntry,
         /// Make this principal the default
         #[arg(long, action = ArgAction::Set, default_value = "false")]
         set_default: bool,
     },
     /// Add an agent
-    Agent(New),
+    Agent(NewEntry),
 }
 
 #[derive(Debug, Subcommand)]
@@ -69,13 +69,13 @@ pub(super) enum Edit {
     /// Change a principal
     Principal {
         #[command(flatten)]
-        entry: Change,
+        entry: EntryChange,
         /// Make this principal the default
         #[arg(long, action = ArgAction::Set, default_value = "false")]
         set_default: bool,
     },
     /// Change an agent
-    Agent(Change),
+    Agent(EntryChange),
 }
 
 #[derive(Debug, Subcommand)]
@@ -87,7 +87,7 @@ pub(super) enum Delete {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct New {
+pub(super) struct NewEntry {
     #[command(flatten)]
     name: EntryName,
     /// Context in the kubeconfig
@@ -101,7 +101,7 @@ pub(super) struct New {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct Change {
+pub(super) struct EntryChange {
     #[command(flatten)]
     name: EntryName,
     /// New context in the kubeconfig
@@ -134,12 +134,12 @@ struct EntryName {
 }
 
 impl EntryName {
-    fn get(self) -> String {
-        self.entry.or(self.name).unwrap_or_default()
+    /// Returns the name, whether it was given as an argument or with `--name`.
+    fn get(&self) -> String {
+        self.entry.as_ref().or(self.name.as_ref()).cloned().unwrap_or_default()
     }
 }
 
-/// Change nothing in the file.
 #[derive(Debug, Args)]
 struct FileDryRun {
     /// Check the change, but do not write the file
@@ -169,19 +169,29 @@ fn run_local(verb: Verb, path: &Path) -> Result<(), Failure> {
     // `add` may create the file. The other commands need it to exist if --config names it.
     let must_exist = !matches!(verb, Verb::Add(_)) && default_path().ok().as_deref() != Some(path);
     let mut config = if must_exist { LocalConfig::read_existing(path)? } else { LocalConfig::read(path)? };
-    let (principal, agent) = (Part::Principal, Part::Agent);
+
     let FileDryRun { dry_run } = match verb {
         Verb::List { kind, output } => return list(&config, kind, output),
-        Verb::Add(Add::Principal { entry, set_default }) => add(&mut config, principal, entry, set_default)?,
-        Verb::Add(Add::Agent(entry)) => add(&mut config, agent, entry, false)?,
-        Verb::Edit(Edit::Principal { entry, set_default }) => {
-            edit(&mut config, principal, entry, set_default)?
+        Verb::Add(Add::Principal { entry, set_default }) => {
+            if set_default {
+                config.default_principal = entry.name.get();
+            }
+            add(&mut config, Part::Principal, entry)?
         }
-        Verb::Edit(Edit::Agent(entry)) => edit(&mut config, agent, entry, false)?,
-        Verb::Delete(Delete::Principal(entry)) => delete(&mut config, principal, entry)?,
-        Verb::Delete(Delete::Agent(entry)) => delete(&mut config, agent, entry)?,
+        Verb::Add(Add::Agent(entry)) => add(&mut config, Part::Agent, entry)?,
+        Verb::Edit(Edit::Principal { entry, set_default }) => {
+            if set_default {
+                config.default_principal = entry.name.get();
+            }
+            edit(&mut config, Part::Principal, entry)?
+        }
+        Verb::Edit(Edit::Agent(entry)) => edit(&mut config, Part::Agent, entry)?,
+        Verb::Delete(Delete::Principal(entry)) => delete(&mut config, Part::Principal, entry)?,
+        Verb::Delete(Delete::Agent(entry)) => delete(&mut config, Part::Agent, entry)?,
+        // `run` handles these two itself.
         Verb::Create(_) | Verb::Show(_) => return Ok(()),
     };
+
     if dry_run {
         config.check_to_write()?;
         return output::finish(&format!("would write {}", path.display()));
@@ -190,38 +200,31 @@ fn run_local(verb: Verb, path: &Path) -> Result<(), Failure> {
     output::finish(&format!("wrote {}", path.display()))
 }
 
-fn add(config: &mut LocalConfig, part: Part, new: New, set_default: bool) -> Result<FileDryRun, Failure> {
-    let (kind, name) = (part.name(), new.name.get());
+/// Adds an entry to `config` in memory, and returns the command's `--dry-run`.
+fn add(config: &mut LocalConfig, part: Part, new: NewEntry) -> Result<FileDryRun, Failure> {
+    let kind = part.name();
+    let name = new.name.get();
     let component = Component { kube_context: new.context, namespace: new.namespace };
     if config.entries_mut(part).insert(name.clone(), component).is_some() {
         return Err(Failure::usage(format!("{kind} {name} exists already"))
             .remedy(format!("change it with `config edit {kind}`, or choose another name")));
     }
-    if set_default {
-        config.default_principal = name;
-    }
     Ok(new.dry_run)
 }
 
-fn edit(
-    config: &mut LocalConfig,
-    part: Part,
-    change: Change,
-    set_default: bool,
-) -> Result<FileDryRun, Failure> {
+/// Changes an entry of `config` in memory, and returns the command's `--dry-run`.
+fn edit(config: &mut LocalConfig, part: Part, change: EntryChange) -> Result<FileDryRun, Failure> {
     let name = change.name.get();
     let old = config.entry(part, &name)?;
     let component = Component {
         kube_context: change.context.unwrap_or(old.kube_context),
         namespace: change.namespace.unwrap_or(old.namespace),
     };
-    config.entries_mut(part).insert(name.clone(), component);
-    if set_default {
-        config.default_principal = name;
-    }
+    config.entries_mut(part).insert(name, component);
     Ok(change.dry_run)
 }
 
+/// Removes an entry from `config` in memory, and returns the command's `--dry-run`.
 fn delete(config: &mut LocalConfig, part: Part, named: Named) -> Result<FileDryRun, Failure> {
     let name = named.name.get();
     config.entry(part, &name)?;

@@ -36,35 +36,28 @@ pub(super) struct Options {
     no_browser: bool,
 }
 
+/// The principals to which the page's requests are forwarded, and the control plane in which to find them again.
 struct Upstream {
     site: Site,
     principals: Mutex<Arc<Principals>>,
 }
 
+/// Serves the web page on loopback and opens it in a browser, until `stop` is cancelled.
 pub(super) async fn run(options: Options, targets: &Targets, stop: CancellationToken) -> Result<(), Failure> {
-    let connect = async {
-        let site = targets.control_plane().await?;
-        warn_of_standby(&site).await;
-        let principals = Mutex::new(Arc::new(Principals::find(&site).await?.with_long_timeout()));
-        let upstream = Upstream { site, principals };
-        // A missing permission has its remedy in the terminal.
-        match upstream.read("/api/applications?limit=1").await {
-            // A standby has only its own state to show.
-            Err(error) if !error.is(StatusCode::SERVICE_UNAVAILABLE) => Err(error.failure),
-            _ => Ok(upstream),
-        }
-    };
-    let upstream = stop.run_until_cancelled(connect).await.ok_or_else(Failure::interrupted)??;
+    let upstream =
+        stop.run_until_cancelled(Upstream::connect(targets)).await.ok_or_else(Failure::interrupted)??;
+
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, options.port)).await;
     let listener =
         listener.or_fail(format!("cannot listen on port {}", options.port)).remedy("leave out --port")?;
     let url = format!("http://{}/", listener.local_addr().or_fail("cannot find the port")?);
     output::line(&url)?;
     output::say("serving the web page; Ctrl-C ends it");
+
     let api = Router::new().route("/api/{*rest}", get(forward)).with_state(Arc::new(upstream));
     let page = tiphys_principal::local_web_page(api);
     let browser = async {
-        if !options.no_browser && stop.run_until_cancelled(opens(&url)).await == Some(false) {
+        if !options.no_browser && stop.run_until_cancelled(open_browser(&url)).await == Some(false) {
             output::say("cannot start a browser: open the address yourself");
         }
     };
@@ -72,7 +65,8 @@ pub(super) async fn run(options: Options, targets: &Targets, stop: CancellationT
     Ok(())
 }
 
-async fn opens(url: &str) -> bool {
+/// Opens `url` in the user's browser, and returns false if that fails.
+async fn open_browser(url: &str) -> bool {
     let opener = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
     let mut opener = tokio::process::Command::new(opener);
     // In its own process group, a browser that it starts survives Ctrl-C.
@@ -81,6 +75,21 @@ async fn opens(url: &str) -> bool {
 }
 
 impl Upstream {
+    /// Finds the principals and makes a first request, so that a missing permission is reported in the terminal, with its
+    /// remedy.
+    async fn connect(targets: &Targets) -> Result<Self, Failure> {
+        let site = targets.control_plane().await?;
+        warn_of_standby(&site).await;
+        let principals = Mutex::new(Arc::new(Principals::find(&site).await?.with_long_timeout()));
+        let upstream = Self { site, principals };
+        match upstream.read("/api/applications?limit=1").await {
+            // A standby answers 503 here. The page can still show its state.
+            Err(error) if !error.is(StatusCode::SERVICE_UNAVAILABLE) => Err(error.failure),
+            _ => Ok(upstream),
+        }
+    }
+
+    /// Gets `path` from a principal. If none answers, it looks for the principals again, and tries once more.
     async fn read(&self, path: &str) -> Result<Value, ApiError> {
         let known = Arc::clone(&self.principals.lock());
         match known.get_or_refusal(path).await {
@@ -95,6 +104,7 @@ impl Upstream {
     }
 }
 
+/// Answers a request of the page with the answer of a principal.
 async fn forward(State(upstream): State<Arc<Upstream>>, uri: Uri) -> Response {
     match upstream.read(uri.path_and_query().map_or("", |path| path.as_str())).await {
         Ok(answer) => Json(answer).into_response(),

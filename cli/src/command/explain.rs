@@ -1,6 +1,7 @@
 //! `explain`: shows why an agent gets a resource or not, with the verdict of each mapping rule.
 //!
-//! A principal answers. For those of earlier versions, and with the options of one, the same code runs here.
+//! A principal computes the answer. This command runs the same code itself if no principal answers, as with earlier
+//! versions, or if the user gives a principal's options after `--`.
 
 use clap::Args;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
@@ -19,6 +20,7 @@ use crate::operator::scrape::Sample;
 use crate::operator::{Principals, Site, Targets, with_query};
 use crate::output::{self, Format, Table};
 
+/// The remedy for a resource that does not exist at the control plane.
 const MISSING: &str = "check its name and namespace (NAMESPACE/NAME), and --principal-context; Applications that an app of apps \
                        has made are on the cluster only";
 
@@ -52,7 +54,8 @@ pub(super) struct Options {
     own: OwnOptions,
 }
 
-/// A kind on the command line. `None` if all agents get its resources.
+/// Returns the name of a kind on the command line, or `None` if all agents get its resources, so that nothing needs
+/// explaining.
 fn named(kind: Kind) -> Option<PossibleValue> {
     match kind {
         Kind::Application => Some(PossibleValue::new("application").alias("app")),
@@ -70,52 +73,62 @@ fn kinds() -> impl TypedValueParser<Value = Kind> {
     })
 }
 
+/// Prints whether the agent should have the resource, and the verdict of each mapping rule.
 pub(super) async fn run(options: Options, targets: &Targets) -> Result<(), Failure> {
     let control = targets.control_plane().await?;
     let question = Question { agent: options.name, kind: options.kind, name: options.resource };
-    let here = async || answer_here(&control, &question, &options.own).await;
-    let mut answer = if options.own.options.is_empty() {
-        match ask(&control, &question).await {
-            Ok(answer) => answer,
-            Err(error) if error.is_answer() => return Err(error.failure.remedy(MISSING)),
-            Err(error) => here().await.map_err(|own| own.and(&error.failure))?,
-        }
-    } else {
-        here().await?
-    };
+    let mut answer = find_answer(&control, &question, &options.own).await?;
     if let Some(refusal) = last_refusal(&control.client, &answer).await {
         answer.notes.push(refusal);
         answer.is_refused = true;
     }
+    // This field only serves to find the refusal, and is not printed.
     answer.events_of = None;
     if targets.names_agent_cluster() {
-        let edge = targets.agent_cluster().await?;
-        let place = if answer.keeps_namespace {
-            answer.namespace.as_str()
-        } else {
-            answer.kind.namespace(&edge.namespace)
-        };
-        let found = kinds::api(&edge.client, answer.kind, Some(place)).get_opt(&answer.name).await;
-        let is_there =
-            found.or_fail(format!("cannot read {} {place}/{}", answer.kind, answer.name))?.is_some();
-        answer.is_there = Some(is_there);
-        if !is_there && answer.belongs && !answer.is_refused {
-            let note = "it is not on the cluster yet: run `validate agent`, and check the logs of both sides";
-            answer.notes.push(note.to_owned());
-        }
+        check_cluster(&targets.agent_cluster().await?, &mut answer).await?;
     }
     print(&answer, options.output)
 }
 
-/// A principal's answer.
-async fn ask(site: &Site, question: &Question) -> Result<Answer, ApiError> {
+/// Asks a principal, and computes the answer locally if none answers or if the user has given a principal's options.
+async fn find_answer(site: &Site, question: &Question, own: &OwnOptions) -> Result<Answer, Failure> {
+    if !own.options.is_empty() {
+        return answer_locally(site, question, own).await;
+    }
+    match ask_principal(site, question).await {
+        Ok(answer) => Ok(answer),
+        Err(error) if error.is_answer() => Err(error.failure.remedy(MISSING)),
+        Err(error) => answer_locally(site, question, own).await.map_err(|local| local.and(&error.failure)),
+    }
+}
+
+/// Records in `answer` whether the resource exists on the agent's cluster.
+async fn check_cluster(cluster: &Site, answer: &mut Answer) -> Result<(), Failure> {
+    let namespace = if answer.keeps_namespace {
+        answer.namespace.as_str()
+    } else {
+        answer.kind.namespace(&cluster.namespace)
+    };
+    let found = kinds::api(&cluster.client, answer.kind, Some(namespace)).get_opt(&answer.name).await;
+    let is_there =
+        found.or_fail(format!("cannot read {} {namespace}/{}", answer.kind, answer.name))?.is_some();
+    answer.is_there = Some(is_there);
+    if !is_there && answer.belongs && !answer.is_refused {
+        let note = "it is not on the cluster yet: run `validate agent`, and check the logs of both sides";
+        answer.notes.push(note.to_owned());
+    }
+    Ok(())
+}
+
+async fn ask_principal(site: &Site, question: &Question) -> Result<Answer, ApiError> {
     let Question { agent, kind, name } = question;
     let path =
         with_query("/api/explain", [("agent", agent.as_str()), ("kind", &kind.to_string()), ("name", name)]);
     Principals::find(site).await?.get_or_refusal(&path).await
 }
 
-async fn answer_here(site: &Site, question: &Question, own: &OwnOptions) -> Result<Answer, Failure> {
+/// Computes the answer in this process, with the principal's code and options.
+async fn answer_locally(site: &Site, question: &Question, own: &OwnOptions) -> Result<Answer, Failure> {
     let (mapping, mut notes) = mapping(site, own).await?;
     let mode = mode(site, &question.agent).await;
     let answer = explain(&site.client, &mapping, mode.as_deref(), question).await;
@@ -133,33 +146,39 @@ async fn answer_here(site: &Site, question: &Question, own: &OwnOptions) -> Resu
     Ok(Answer { notes, ..answer })
 }
 
-/// The agent's mode, read from the principal's metrics. `None` if they cannot be read or do not list the agent.
+/// Returns the agent's mode from the principal's metrics, or `None` if they cannot be read or do not list the agent.
 async fn mode(site: &Site, agent: &AgentName) -> Option<String> {
     let samples = Principals::find(site).await.ok()?.metrics().await.ok()?.samples;
-    let is_its = |sample: &&Sample| {
+    let is_about_agent = |sample: &&Sample| {
         sample.name == "tiphys_principal_agent_connected"
             && sample.label("agent_name") == Some(agent.as_str())
     };
-    samples.iter().find(is_its)?.label("mode").map(str::to_owned)
+    samples.iter().find(is_about_agent)?.label("mode").map(str::to_owned)
 }
 
-/// The mapping of the principal in the namespace, with notes for the user.
+/// Rebuilds the principal's mapping of resources to agents from its options and the cluster Secrets. Also returns notes
+/// for the user on where the options come from, and on where the result may differ from the principal's.
 async fn mapping(site: &Site, own: &OwnOptions) -> Result<(Mapping, Vec<String>), Failure> {
-    let installation = match own.options.is_empty() {
-        true => Installation::find(site, Part::Principal).await?,
-        false => Some(Installation::by_hand(own)),
+    let installation = if own.options.is_empty() {
+        Installation::find(site, Part::Principal).await?
+    } else {
+        Some(Installation::by_hand(own))
     };
     let installation = installation
         .or_fail(format!("no workload in namespace {} runs a principal", site.namespace))
         .remedy("name its namespace with --principal-namespace, or give its options after --")?;
-    let workload = installation.workload.iter();
-    let mut notes: Vec<String> = workload.map(|name| format!("using the options of {name}")).collect();
+
+    let mut notes = Vec::new();
+    if let Some(name) = &installation.workload {
+        notes.push(format!("using the options of {name}"));
+    }
     let settings = installation.principal_settings(site).map_err(Failure::Setup)?;
     if settings.sync.unscoped_repositories {
         notes.push(
             "only a running principal knows which repositories without a project an agent uses".to_owned(),
         );
     }
+
     let labels = format!("{}=cluster", label::SECRET_TYPE);
     let clusters = match site.api::<Secret>().list(&ListParams::default().labels(&labels)).await {
         Ok(secrets) => Clusters::from_secrets(&secrets.items),
@@ -176,12 +195,13 @@ async fn mapping(site: &Site, own: &OwnOptions) -> Result<(Mapping, Vec<String>)
         by_destination: settings.sync.destination_based_mapping,
         ignores_destinations: settings.sync.ignore_destinations,
         used_urls: None,
-        rendered: settings.repo_server.map(|it| it.agents).unwrap_or_default(),
+        rendered: settings.repo_server.map(|repo_server| repo_server.agents).unwrap_or_default(),
         clusters,
     };
     Ok((mapping, notes))
 }
 
+/// Prints the answer. A table of the rules' verdicts comes after a sentence with the result, and after the notes.
 fn print(answer: &Answer, format: Format) -> Result<(), Failure> {
     if format.is_table() {
         let Answer { agent, kind, namespace, name, belongs, is_there, .. } = answer;

@@ -1,6 +1,4 @@
-//! The help of `tiphys` and of `tiphys agent`, with commands in groups. clap has only one list.
-
-use std::fmt::Write as _;
+//! Arranges the commands in the help of `tiphys` and `tiphys agent` in groups, because clap prints them as one list.
 
 use clap::Command;
 use clap::builder::StyledStr;
@@ -8,6 +6,7 @@ use clap::builder::StyledStr;
 /// Help is wrapped to this many columns.
 pub(super) const WIDTH: usize = 80;
 
+/// The groups of a help page: the title of each, and the names of its commands.
 type Groups = &'static [(&'static str, &'static [&'static str])];
 
 const ROOT: Groups = &[
@@ -35,6 +34,7 @@ Examples:
 
 `tiphys COMMAND --help` describes a command.";
 
+/// Returns `root` with grouped help for itself and for its command `agent`.
 pub(super) fn grouped(root: Command) -> Command {
     let root = root.mut_subcommand("agent", |agent| {
         let agent = agent.about("Add, list and remove clusters, or run their agent");
@@ -43,15 +43,17 @@ pub(super) fn grouped(root: Command) -> Command {
     in_groups(root, ROOT).after_help(ROOT_EXAMPLES)
 }
 
+/// Replaces the help of `command` by a template that lists its subcommands under the titles of `groups`.
 fn in_groups(command: Command, groups: Groups) -> Command {
-    let (heading, literal) = (command.get_styles().get_header(), command.get_styles().get_literal());
+    let heading = command.get_styles().get_header();
+    let literal = command.get_styles().get_literal();
     let width = groups.iter().flat_map(|(_, names)| *names).map(|name| name.len()).max().unwrap_or_default();
     let mut template = StyledStr::from("{about}\n\n{usage-heading} {usage}");
     for (title, names) in groups {
-        _ = write!(template, "\n\n{heading}{title}:{heading:#}");
+        template.push_str(&format!("\n\n{heading}{title}:{heading:#}"));
         for below in names.iter().filter_map(|name| command.find_subcommand(name)) {
             let about = below.get_about().map(ToString::to_string).unwrap_or_default();
-            _ = write!(template, "\n  {literal}{:width$}{literal:#}  {about}", below.get_name());
+            template.push_str(&format!("\n  {literal}{:width$}{literal:#}  {about}", below.get_name()));
         }
     }
     template.push_str("{after-help}");

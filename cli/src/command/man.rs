@@ -16,13 +16,14 @@ pub(super) struct Options {
     dir: PathBuf,
 }
 
-pub(super) fn run(root: Command, options: Options) -> Result<(), Failure> {
+/// Writes a page for `root` and for each of its visible subcommands, with names such as `tiphys-agent-list.1`.
+pub(super) fn run(mut root: Command, options: Options) -> Result<(), Failure> {
     let failed = |error: std::io::Error| {
         Failure::because(&format!("cannot write to {}", options.dir.display()), &error)
             .remedy("check the directory given with --dir")
     };
     std::fs::create_dir_all(&options.dir).map_err(failed)?;
-    let mut root = root;
+
     root.build();
     let mut count = 0;
     let mut pages = vec![(root.get_name().to_owned(), root)];

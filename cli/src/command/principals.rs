@@ -1,5 +1,6 @@
 //! `principals`: lists the running principals of a control plane.
 
+use jiff::Timestamp;
 use tiphys_admin::principal_lease::{Principal, RUNNING, differences};
 
 use crate::failure::Failure;
@@ -8,11 +9,12 @@ use crate::operator::standby::warn_of_standby;
 use crate::operator::{PrincipalPods, Targets};
 use crate::output::{self, Output};
 
+/// Prints the principals that have a Lease or a pod, and warns if the running ones have different options.
 pub(super) async fn run(Output { output }: Output, targets: &Targets) -> Result<(), Failure> {
     let site = targets.control_plane().await?;
     warn_of_standby(&site).await;
     let mut rows = rows(&site).await?;
-    // The Leases are the answer also for users who may not list pods.
+    // Pods only add to the list, so a user who may not list them still sees the Leases.
     if let Ok(pods) = PrincipalPods::list(&site).await {
         add_pods(&mut rows, &pods);
     }
@@ -26,6 +28,7 @@ pub(super) async fn run(Output { output }: Output, targets: &Targets) -> Result<
     output.print_rows(&rows, ["NAME", "ADDRESS", "AGENTS", "STARTED", "STATE"], |row| {
         [&row.name, &row.address, &row.agents, &row.started, &row.state]
     })?;
+
     let mut running = rows.iter().filter(|row| row.state == RUNNING && !row.address.is_empty());
     let Some(first) = running.next() else { return Ok(()) };
     for other in running {
@@ -39,30 +42,51 @@ pub(super) async fn run(Output { output }: Output, targets: &Targets) -> Result<
     Ok(())
 }
 
-/// Adds the pods that have no Lease, and drops the Leases of replaced pods: one outlasts a pod that was killed, or has
-/// lost the permission to delete it.
+/// A pod of a principal, with its state as the table shows it.
+struct PodRow<'a> {
+    name: &'a str,
+    started: Option<Timestamp>,
+    state: &'static str,
+}
+
+/// Corrects the `rows`, which come from Leases, with the pods that exist, and reports the pods that do not run.
 fn add_pods(rows: &mut Vec<Principal>, pods: &PrincipalPods) {
-    let deployment = |pod: &str| pod.rsplitn(3, '-').nth(2).map(str::to_owned);
-    let running = pods.running.iter().map(|pod| (&pod.name, pod.started, RUNNING));
-    let all: Vec<_> = running.chain(pods.stuck.iter().map(|pod| (&pod.pod, None, "not-running"))).collect();
-    rows.retain_mut(|row| {
-        let own = all.iter().find(|(name, ..)| **name == row.name);
-        if let Some((_, _, state)) = own.filter(|(_, _, state)| *state != RUNNING) {
-            row.state = (*state).to_owned();
-        }
-        let is_sibling = |name: &str| deployment(name).is_some_and(|it| Some(it) == deployment(&row.name));
-        own.is_some() || !all.iter().any(|(name, ..)| is_sibling(name))
+    let running =
+        pods.running.iter().map(|pod| PodRow { name: &pod.name, started: pod.started, state: RUNNING });
+    let stuck = pods.stuck.iter().map(|pod| PodRow { name: &pod.pod, started: None, state: "not-running" });
+    let all: Vec<PodRow<'_>> = running.chain(stuck).collect();
+
+    // A Lease outlasts a pod that was killed or may not delete it. Such a Lease is left out if its pod was replaced.
+    rows.retain(|row| {
+        let has_pod = all.iter().any(|pod| pod.name == row.name);
+        has_pod || !all.iter().any(|pod| is_same_deployment(pod.name, &row.name))
     });
-    for (name, started, state) in all {
-        if rows.iter().all(|row| row.name != *name) {
-            let started = started.map(|time| format!("{time:.0}")).unwrap_or_default();
+    for row in rows.iter_mut() {
+        if let Some(pod) = all.iter().find(|pod| pod.name == row.name)
+            && pod.state != RUNNING
+        {
+            row.state = pod.state.to_owned();
+        }
+    }
+
+    for pod in all {
+        let has_lease = rows.iter().any(|row| row.name == pod.name);
+        if !has_lease {
             rows.push(Principal {
-                name: name.clone(),
-                started,
-                state: state.to_owned(),
+                name: pod.name.to_owned(),
+                started: pod.started.map(|time| format!("{time:.0}")).unwrap_or_default(),
+                state: pod.state.to_owned(),
                 ..Principal::default()
             });
         }
     }
-    pods.stuck.iter().for_each(|pod| output::say(&output::visible(&pod.to_string())));
+    for pod in &pods.stuck {
+        output::say(&output::visible(&pod.to_string()));
+    }
+}
+
+/// Returns true if two pods belong to one Deployment, judging by their names of the form DEPLOYMENT-HASH-SUFFIX.
+fn is_same_deployment(pod: &str, other: &str) -> bool {
+    let deployment = pod.rsplitn(3, '-').nth(2);
+    deployment.is_some() && deployment == other.rsplitn(3, '-').nth(2)
 }

@@ -1,5 +1,5 @@
-//! `sample`: takes a CPU profile of another tiphys process. A process starts this internal command to profile itself, see
-//! `http::profiles`.
+//! `sample`: takes a CPU profile of another tiphys process. This command is internal: a process starts it to profile itself
+//! (see `http::profiles`).
 
 use clap::Args;
 
@@ -19,6 +19,7 @@ pub(super) fn run(_: Options) -> Result<(), Failure> {
     Err(Failure::new("CPU profiles need Linux"))
 }
 
+/// Samples the stacks of the process `pid` for some seconds, and writes the profile to stdout.
 #[cfg(target_os = "linux")]
 pub(super) fn run(Options { pid, seconds }: Options) -> Result<(), Failure> {
     use std::io::{Read as _, Write as _};
@@ -36,28 +37,28 @@ pub(super) fn run(Options { pid, seconds }: Options) -> Result<(), Failure> {
     std::io::stdin().read_to_end(&mut Vec::new()).or_fail("cannot wait for permission")?;
     let failed = |error: profile::Error| {
         let failure = Failure::because("cannot create a profile", &error);
-        match error.is_denied() {
-            true => failure.remedy(
-                "allow ptrace between processes of one user: the seccomp profile of the pod, or kernel.yama.ptrace_scope of \
-                 the node, forbids it",
-            ),
-            false => failure,
+        if !error.is_denied() {
+            return failure;
         }
+        failure.remedy(
+            "allow ptrace between processes of one user: the seccomp profile of the pod, or kernel.yama.ptrace_scope of \
+             the node, forbids it",
+        )
     };
     runtime::run(1, async move |stop| {
         let mut sampler = Sampler::new(pid).map_err(failed)?;
         let began =
             Duration::try_from(clock::now().duration_since(Timestamp::UNIX_EPOCH)).unwrap_or_default();
         let start = Instant::now();
-        let mut looks = interval(SAMPLE_INTERVAL);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        let mut ticks = interval(SAMPLE_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let end = sleep_until(start + Duration::from_secs(seconds));
         tokio::pin!(end);
         loop {
             tokio::select! {
                 () = &mut end => break,
                 () = stop.cancelled() => break,
-                _ = looks.tick() => sampler.sample().map_err(failed)?,
+                _tick = ticks.tick() => sampler.sample().map_err(failed)?,
             }
         }
         let packed = profile::pack(&sampler.profile(began, start.elapsed())).map_err(failed)?;

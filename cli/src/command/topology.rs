@@ -30,14 +30,15 @@ enum GraphFormat {
     Wide,
     Json,
     Yaml,
-    // For Graphviz.
+    // Graphviz reads this format. No doc comment here: clap would print it in the help.
     Dot,
 }
 
+/// Prints the lookups between the clusters' catalogs, as a table, as data, or as a graph for Graphviz.
 pub(super) async fn run(Options { all, output }: Options, targets: &Targets) -> Result<(), Failure> {
     let principals = Principals::find(&targets.control_plane().await?).await?.with_long_timeout();
     let topology: Topology = principals.get(&format!("/api/topology?all={all}")).await?;
-    // The edges that come only from joining would hide the others.
+    // Tables leave out the edges that were never used, which come only from joining, and would hide the others.
     let used: Vec<_> = topology.edges.iter().filter_map(|edge| Some((edge, edge.last_used?))).collect();
     let format = match output {
         GraphFormat::Dot => return output::line(&dot(&topology)),
@@ -63,7 +64,8 @@ pub(super) async fn run(Options { all, output }: Options, targets: &Targets) -> 
     })
 }
 
-/// Names of agents need no escaping.
+/// Returns the topology as a graph in Graphviz's language, in which unused and pruned edges are dashed. The names of agents
+/// need no escaping there.
 fn dot(topology: &Topology) -> String {
     let line = |Edge { from, to, weight, last_used }: &Edge| {
         let style = if *weight > 0.0 && last_used.is_some() { "solid" } else { "dashed" };

@@ -26,13 +26,13 @@ enum Format {
 
 pub(super) fn run(program: &str, options: Options) -> Result<(), Failure> {
     let version = env!("CARGO_PKG_VERSION");
-    let (os, arch) = (std::env::consts::OS, std::env::consts::ARCH);
-    output::line(&match (options.short, options.output) {
-        (true, _) => version.to_owned(),
-        (false, Format::Text) => format!("{program} {version} (tiphys, {os}/{arch})"),
-        (false, Format::Yaml) => format!("name: {program}\nversion: {version}\nplatform: {os}/{arch}"),
-        (false, Format::Json) => {
-            json!({ "name": program, "version": version, "platform": format!("{os}/{arch}") }).to_string()
-        }
+    let platform = format!("{}/{}", std::env::consts::OS, std::env::consts::ARCH);
+    if options.short {
+        return output::line(version);
+    }
+    output::line(&match options.output {
+        Format::Text => format!("{program} {version} (tiphys, {platform})"),
+        Format::Yaml => format!("name: {program}\nversion: {version}\nplatform: {platform}"),
+        Format::Json => json!({ "name": program, "version": version, "platform": platform }).to_string(),
     })
 }

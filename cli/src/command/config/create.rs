@@ -24,7 +24,8 @@ pub(crate) struct Create {
 }
 
 impl Create {
-    pub(super) async fn run(self, default: PathBuf) -> Result<(), Failure> {
+    /// Asks the user about each context of the kubeconfig, and writes the answers to `--output-path` or `default_path`.
+    pub(super) async fn run(self, default_path: PathBuf) -> Result<(), Failure> {
         let path = self.kubeconfig_path.or_else(|| in_home(".kube/config"));
         let path = path.or_fail("there is no home directory to search for a kubeconfig");
         let path = path.remedy("give --kubeconfig-path")?;
@@ -32,7 +33,8 @@ impl Create {
             .or_fail(format!("cannot read {}", path.display()))
             .remedy("name another kubeconfig with --kubeconfig-path")?;
         let contexts: Vec<String> = kubeconfig.contexts.into_iter().map(|context| context.name).collect();
-        let output = self.output_path.unwrap_or(default);
+
+        let output = self.output_path.unwrap_or(default_path);
         // The file may hold other entries, or something else entirely.
         if std::fs::metadata(&output).is_ok_and(|found| found.len() > 0) {
             let what = format!("this replaces {} and all entries in it", output.display());
@@ -45,7 +47,8 @@ impl Create {
     }
 }
 
-/// Asks for each context whether it belongs to a principal or an agent.
+/// Builds a configuration by asking for each context whether it belongs to a principal or an agent, and at the end which
+/// principal is the default.
 fn ask(contexts: &[String], answers: &mut dyn BufRead) -> Result<LocalConfig, Failure> {
     let mut config = LocalConfig::default();
     for context in contexts {
@@ -71,11 +74,11 @@ fn ask(contexts: &[String], answers: &mut dyn BufRead) -> Result<LocalConfig, Fa
     Ok(config)
 }
 
-/// Repeats the question until `is_one` accepts the answer.
+/// Repeats the question until `is_valid` accepts the answer, and returns that answer.
 fn answer(
     question: &str,
     answers: &mut dyn BufRead,
-    is_one: impl Fn(&str) -> bool,
+    is_valid: impl Fn(&str) -> bool,
 ) -> Result<String, Failure> {
     loop {
         output::say(question);
@@ -84,7 +87,7 @@ fn answer(
             return Err(Failure::new("the answers ended before the last question; nothing was written")
                 .remedy("answer at a terminal, or add entries one by one with `config add`"));
         }
-        if is_one(line.trim()) {
+        if is_valid(line.trim()) {
             return Ok(line.trim().to_owned());
         }
     }

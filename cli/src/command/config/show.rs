@@ -35,16 +35,17 @@ struct Row {
 }
 
 impl Show {
+    /// Finds the workload of the principal or agent, and prints its options with the origin of each value.
     pub(super) async fn run(self, targets: &Targets) -> Result<(), Failure> {
         let targets = &self.namespace.map_or_else(|| targets.clone(), |namespace| targets.within(namespace));
         let part = self.part;
-        let (site, a) = match part {
+        let (site, article) = match part {
             Part::Principal => (targets.control_plane().await?, "a"),
             Part::Agent => (targets.agent_cluster().await?, "an"),
         };
         let found = Installation::find(&site, part).await?.ok_or_else(|| {
             let name = part.name();
-            Failure::new(format!("no workload in namespace {} runs {a} {name}", site.namespace))
+            Failure::new(format!("no workload in namespace {} runs {article} {name}", site.namespace))
                 .remedy(format!("check --{name}-context and --{name}-namespace"))
         })?;
         let settings = match part {
@@ -52,12 +53,13 @@ impl Show {
             Part::Agent => found.load(part, &site, |_: AgentOptions| Ok(())),
         };
         let settings = settings.map_err(Failure::Setup)?.settings;
-        let stood_in = |setting: &Setting| {
-            setting.key == "kubeconfig" && !found.arguments.iter().any(|it| it.starts_with("--kubeconfig"))
-        };
+
+        // Loading fills in a kubeconfig that the workload does not have, which must not be shown as one of its options.
+        let has_kubeconfig = found.arguments.iter().any(|argument| argument.starts_with("--kubeconfig"));
+        let is_stand_in = |setting: &Setting| setting.key == "kubeconfig" && !has_kubeconfig;
         let rows: Vec<Row> = settings
             .into_iter()
-            .filter(|setting| !stood_in(setting) && (self.all || setting.origin != Origin::Default))
+            .filter(|setting| !is_stand_in(setting) && (self.all || setting.origin != Origin::Default))
             .map(|setting| Row {
                 origin: origin(&found, &setting.origin),
                 option: setting.key,
@@ -73,7 +75,7 @@ impl Show {
     }
 }
 
-/// Names the place of an option's value; for a variable, the ConfigMap or Secret that sets it.
+/// Describes where an option's value comes from. For an environment variable, that is the ConfigMap or Secret that sets it.
 fn origin(found: &Installation, origin: &Origin) -> String {
     match origin {
         Origin::Environment(name) => match found.environment.get(name) {
