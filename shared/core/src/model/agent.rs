@@ -29,14 +29,15 @@ impl AgentName {
     }
 }
 
-/// The first names, and the number of the others.
+/// Lists agents for a message: the first three by name, and the others by their number, as in `a, b, c and 5 more`.
+/// Four are all named, because "and 1 more" would be no shorter.
 pub fn some_of<'a>(agents: impl IntoIterator<Item = &'a AgentName>) -> String {
     const NAMED: usize = 3;
     let names: Vec<&str> = agents.into_iter().map(AgentName::as_str).collect();
-    match names.split_at_checked(NAMED) {
-        Some((first, rest @ [_, _, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
-        _ => names.join(", "),
+    if names.len() <= NAMED + 1 {
+        return names.join(", ");
     }
+    format!("{} and {} more", names[..NAMED].join(", "), names.len() - NAMED)
 }
 
 /// Checks the characters of a DNS-1123 label, but not its maximum length.
@@ -67,7 +68,7 @@ impl<'de> Deserialize<'de> for AgentName {
     }
 }
 
-/// Decides which side owns the Argo CD resources.
+/// The mode of an agent, which decides whether the control plane or the cluster owns the Argo CD resources.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {

@@ -14,37 +14,38 @@ const EXEC_SUBRESOURCES: [&str; 3] = ["attach", "exec", "portforward"];
 /// Subresources whose connection stays open until one side closes it.
 const STREAMING_SUBRESOURCES: [&str; 4] = ["attach", "exec", "portforward", "proxy"];
 
+/// A request to an API server, in the terms in which RBAC describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ApiRequest {
-    /// `get`, `list`, `watch`, `create`, `update`, `patch`, `delete`, `deletecollection` or `proxy`; for a path without
-    /// a resource, the method in lower case.
+    /// The Kubernetes verb: `get`, `list`, `watch`, `create`, `update`, `patch`, `delete`, `deletecollection` or `proxy`.
+    /// For a path without a resource, it is the HTTP method in lower case.
     pub verb: &'static str,
     pub target: Target,
-    /// The response has no fixed end, as for watches, followed logs and `exec`.
+    /// True if the response has no fixed end, as for watches, followed logs and `exec`.
     pub long_running: bool,
-    /// The API server stores nothing.
+    /// True if the request has `dryRun=All`, so that the API server stores nothing.
     pub dry_run: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// One resource, or all of a kind.
+    /// The request is about one resource, or about all resources of a kind.
     Resource(ResourcePath),
-    /// Any other path, such as `/version`.
+    /// The request is for a path that names no resource, such as `/version`.
     Other {
-        /// Decoded, without a trailing slash.
+        /// The path after percent-decoding, without a trailing slash.
         path: String,
     },
 }
 
-/// Absent parts are empty.
+/// The parts of a path such as `/apis/apps/v1/namespaces/shop/deployments/web/scale`. Absent parts are empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ResourcePath {
-    /// API group; empty for the core group.
+    /// The API group, which is empty for the core group.
     pub group: String,
     pub version: String,
     pub namespace: String,
-    /// Plural name, such as `pods`.
+    /// The plural name of the resource, such as `pods`.
     pub resource: String,
     pub name: String,
     pub subresource: String,
@@ -56,18 +57,18 @@ pub enum Invalid {
     Method(String),
     #[error("the path does not begin with a slash")]
     NotAbsolute,
-    /// A percent sign without two hexadecimal digits, or bytes that are not UTF-8.
+    /// The path has a percent sign without two hexadecimal digits, or decodes to bytes that are not UTF-8.
     #[error("the path is not properly encoded")]
     Encoding,
-    /// A segment that servers interpret in different ways.
+    /// The path has a segment that servers interpret in different ways.
     #[error("ambiguous path: {0}")]
     Ambiguous(&'static str),
 }
 
 impl ApiRequest {
-    /// Takes path and query as sent, still percent-encoded.
+    /// Finds the verb and the target of an HTTP request. `path` and `query` are as they were sent, still percent-encoded.
     pub fn parse(method: &Method, path: &str, query: Option<&str>) -> Result<Self, Invalid> {
-        let (mut verb, plain) = match *method {
+        let (resource_verb, non_resource_verb) = match *method {
             Method::GET => ("get", "get"),
             Method::HEAD => ("get", "head"),
             Method::POST => ("create", "post"),
@@ -77,6 +78,7 @@ impl ApiRequest {
             Method::OPTIONS => ("options", "options"),
             _ => return Err(Invalid::Method(method.as_str().chars().take(20).collect())),
         };
+
         let segments = segments(path)?;
         let parts: Vec<&str> = segments.iter().map(AsRef::as_ref).collect();
         let (group, version, parts) = match parts.as_slice() {
@@ -84,68 +86,32 @@ impl ApiRequest {
             ["apis", group, version, rest @ ..] if !rest.is_empty() => (*group, *version, rest),
             _ => {
                 let target = Target::Other { path: format!("/{}", parts.join("/")) };
-                return Ok(Self { verb: plain, target, long_running: false, dry_run: false });
+                return Ok(Self { verb: non_resource_verb, target, long_running: false, dry_run: false });
             }
         };
-        let parts = match parts {
-            // Kubernetes' deprecated form of a watch.
-            ["watch", rest @ ..] if verb == "get" && !rest.is_empty() => {
-                verb = "watch";
-                rest
-            }
-            ["watch", ..] => return Err(Invalid::Ambiguous("watch as a resource")),
-            // Kubernetes' own APIs no longer have such paths, but aggregated APIs may.
-            ["proxy", rest @ ..] if !rest.is_empty() => {
-                verb = "proxy";
-                rest
-            }
-            ["proxy"] => return Err(Invalid::Ambiguous("proxy as a resource")),
-            parts => parts,
-        };
-        let (namespace, parts) = match parts {
-            ["namespaces", namespace, third, ..] if !NAMESPACE_SUBRESOURCES.contains(third) => {
-                (*namespace, &parts[2..])
-            }
-            ["namespaces", namespace, ..] => (*namespace, parts),
-            parts => ("", parts),
-        };
-        let part = |index: usize| parts.get(index).copied().unwrap_or_default().to_owned();
-        let path = ResourcePath {
-            group: group.to_owned(),
-            version: version.to_owned(),
-            namespace: namespace.to_owned(),
-            resource: part(0),
-            name: part(1),
-            // After the verb `proxy`, the rest is a path on the proxied server.
-            subresource: if verb == "proxy" { String::new() } else { part(2) },
-        };
-        // WebSocket clients start these with GET. The verb `create` keeps users who may only read pods from running
-        // commands.
-        if verb == "get" && EXEC_SUBRESOURCES.contains(&path.subresource.as_str()) {
-            verb = "create";
+
+        let (verb, parts) = take_verb_from_path(resource_verb, parts)?;
+        let mut path = ResourcePath::from_segments(group, version, parts);
+        if verb == "proxy" {
+            // The segments after the name are a path on the proxied server, not a subresource.
+            path.subresource.clear();
         }
-        if path.name.is_empty() {
-            verb = match verb {
-                "get" if flag(query, "watch") => "watch",
-                "get" => "list",
-                "delete" => "deletecollection",
-                verb => verb,
-            };
-        }
-        let follows = path.subresource == "log" && flag(query, "follow");
+        let verb = verb_for_resource(verb, &path, query);
+
+        let follows_log = path.subresource == "log" && flag(query, "follow");
         let long_running = matches!(verb, "watch" | "proxy")
-            || follows
+            || follows_log
             || STREAMING_SUBRESOURCES.contains(&path.subresource.as_str());
         let dry_run = pairs(query).any(|pair| pair == ("dryRun", "All"));
         Ok(Self { verb, target: Target::Resource(path), long_running, dry_run })
     }
 
-    /// False also for requests that open a connection into a pod or service.
+    /// Returns true if the request cannot change anything. One that opens a connection into a pod or service can.
     pub fn is_read_only(&self) -> bool {
         match &self.target {
             // Commands and servers in the pod can do anything.
             Target::Resource(path) if STREAMING_SUBRESOURCES.contains(&path.subresource.as_str()) => false,
-            // These are queries, although they use POST.
+            // Self reviews, such as `SelfSubjectAccessReview`, only ask a question, although they use POST.
             Target::Resource(path) if self.verb == "create" => {
                 matches!(path.group.as_str(), "authorization.k8s.io" | "authentication.k8s.io")
                     && path.resource.starts_with("self")
@@ -153,6 +119,60 @@ impl ApiRequest {
             Target::Resource(_) => ["get", "list", "watch"].contains(&self.verb),
             Target::Other { .. } => ["get", "head", "options"].contains(&self.verb),
         }
+    }
+}
+
+impl ResourcePath {
+    /// Reads the segments that follow the API version: `namespaces/NAMESPACE` if any, then resource, name and subresource.
+    fn from_segments(group: &str, version: &str, parts: &[&str]) -> Self {
+        let (namespace, parts) = match parts {
+            ["namespaces", namespace, third, ..] if !NAMESPACE_SUBRESOURCES.contains(third) => {
+                (*namespace, &parts[2..])
+            }
+            // The resource is the Namespace itself.
+            ["namespaces", namespace, ..] => (*namespace, parts),
+            parts => ("", parts),
+        };
+        let part = |index: usize| parts.get(index).copied().unwrap_or_default().to_owned();
+        Self {
+            group: group.to_owned(),
+            version: version.to_owned(),
+            namespace: namespace.to_owned(),
+            resource: part(0),
+            name: part(1),
+            subresource: part(2),
+        }
+    }
+}
+
+/// Handles the old forms of paths in which `watch` or `proxy` follows the API version. Returns that word, or else `verb`,
+/// and the remaining segments.
+fn take_verb_from_path<'a>(
+    verb: &'static str,
+    parts: &'a [&'a str],
+) -> Result<(&'static str, &'a [&'a str]), Invalid> {
+    match parts {
+        // This is Kubernetes' deprecated form of a watch.
+        ["watch", rest @ ..] if verb == "get" && !rest.is_empty() => Ok(("watch", rest)),
+        ["watch", ..] => Err(Invalid::Ambiguous("watch as a resource")),
+        // Kubernetes' own APIs no longer have such paths, but aggregated APIs may.
+        ["proxy", rest @ ..] if !rest.is_empty() => Ok(("proxy", rest)),
+        ["proxy"] => Err(Invalid::Ambiguous("proxy as a resource")),
+        parts => Ok((verb, parts)),
+    }
+}
+
+/// Refines the verb of an HTTP method by the resource that it is applied to. For example, `get` without a name is `list`.
+fn verb_for_resource(verb: &'static str, path: &ResourcePath, query: Option<&str>) -> &'static str {
+    let is_collection = path.name.is_empty();
+    match verb {
+        // WebSocket clients start these with GET. The verb `create` keeps users who may only read pods from running
+        // commands.
+        "get" if EXEC_SUBRESOURCES.contains(&path.subresource.as_str()) => "create",
+        "get" if is_collection && flag(query, "watch") => "watch",
+        "get" if is_collection => "list",
+        "delete" if is_collection => "deletecollection",
+        verb => verb,
     }
 }
 
@@ -166,6 +186,7 @@ fn segments(path: &str) -> Result<Vec<Cow<'_, str>>, Invalid> {
     path.split('/').map(segment).collect()
 }
 
+/// Decodes one segment of a path, and refuses it if servers could interpret it in different ways.
 fn segment(text: &str) -> Result<Cow<'_, str>, Invalid> {
     let decoded = decode(text)?;
     match decoded.as_ref() {
@@ -178,6 +199,7 @@ fn segment(text: &str) -> Result<Cow<'_, str>, Invalid> {
     }
 }
 
+/// Replaces percent-encoded bytes such as `%2F` by their characters.
 fn decode(text: &str) -> Result<Cow<'_, str>, Invalid> {
     if !text.contains('%') {
         return Ok(Cow::Borrowed(text));
@@ -195,7 +217,7 @@ fn decode(text: &str) -> Result<Cow<'_, str>, Invalid> {
     String::from_utf8(decoded).map(Cow::Owned).map_err(|_| Invalid::Encoding)
 }
 
-/// The parameters, still encoded. Go ignores pairs that contain a semicolon.
+/// Returns the names and values of the query parameters, still encoded. Like Go, it ignores pairs with a semicolon.
 fn pairs(query: Option<&str>) -> impl Iterator<Item = (&str, &str)> {
     let pairs = query.unwrap_or_default().split('&').filter(|pair| !pair.contains(';'));
     pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")))

@@ -44,106 +44,109 @@ pub mod field {
 }
 
 pub mod annotation {
-    /// On an AppProject at the control plane: its own `--deletion-limit`.
+    /// Users set this on an AppProject at the control plane to override `--deletion-limit` for that project.
     pub const DELETION_LIMIT: &str = "tiphys.io/deletion-limit";
-    /// On the Secret with an agent's certificate: the ID of the token with which it joined.
+    /// The ID of the token with which an agent joined. It is on the Secret with the agent's certificate.
     pub const JOIN_TOKEN: &str = "tiphys.io/join-token";
-    /// UID of the original, on every copy.
+    /// The UID of the original. Every copy has this annotation.
     pub const SOURCE_UID: &str = "argocd.argoproj.io/source-uid";
-    /// Identity of the control plane that a copy came from.
+    /// The identity of the control plane that a copy came from.
     pub const PRINCIPAL_UID: &str = "argocd.argoproj.io/principal-uid";
-    /// Action if a copy has another source UID than the incoming resource: `recreate` or `upsert`.
+    /// Says how to treat a copy that has another source UID than the incoming resource: `recreate` or `upsert`.
     pub const MISMATCH_POLICY: &str = "argocd.argoproj.io/source-uid-mismatch-policy";
-    /// Permission to turn an existing resource into a copy: `always` or `never`.
+    /// Says whether an existing resource may be adopted, that is, turned into a copy: `always` or `never`.
     pub const ADOPTION_POLICY: &str = "argocd.argoproj.io/adoption-policy";
-    /// `true` on an Application whose namespace differs from that at the control plane.
+    /// This is `true` on an Application whose namespace differs from the one that it has at the control plane.
     pub const NAMESPACE_REMAPPED: &str = "argocd.argoproj.io/namespace-remapped";
-    /// Requests a refresh. Argo CD removes it afterwards.
+    /// Asks Argo CD to refresh an Application. Argo CD removes the annotation afterwards.
     pub const REFRESH: &str = "argocd.argoproj.io/refresh";
-    /// Time at which a user approved the deletion of resources with `Delete=confirm`. Argo CD ignores a time before the
-    /// deletion began.
+    /// The time at which a user approved the deletion of resources with `Delete=confirm`. Argo CD ignores a time before
+    /// the deletion began.
     pub const DELETION_APPROVED: &str = "argocd.argoproj.io/deletion-approved";
-    /// Name of the agent that a copy was made for.
+    /// The name of the agent that a copy was made for.
     pub const AGENT: &str = "tiphys.io/agent";
-    /// `true` on the copy of an AppProject that contains restrictions of global projects.
+    /// This is `true` on the copy of an AppProject into which the restrictions of global projects were merged.
     pub const GLOBAL_RESTRICTIONS: &str = "tiphys.io/global-restrictions";
-    /// On the copy of an autonomous agent's AppProject: the names and URLs that were taken for those of its cluster, besides
-    /// `in-cluster`.
+    /// Lists the destination names and URLs, besides `in-cluster`, that were taken to mean an autonomous agent's own
+    /// cluster. It is on the control plane's copy of that agent's AppProject.
     pub const CLUSTER_NAMES: &str = "tiphys.io/cluster-names";
-    /// On the delete event of a copy whose original may still exist. The value is [`ELSEWHERE`] or [`WITHDRAWN`].
+    /// Marks a delete event as the release of a copy whose original may still exist. The value is [`ELSEWHERE`] or
+    /// [`WITHDRAWN`].
     pub const RELEASED: &str = "tiphys.io/released";
-    /// The original belongs to another cluster or has another name. Earlier releases send nothing else.
+    /// The value of [`RELEASED`] if the original now belongs to another cluster or has another name. Earlier releases
+    /// send no other value.
     pub const ELSEWHERE: &str = "true";
-    /// No other cluster gets the original.
+    /// The value of [`RELEASED`] if no other cluster gets the original.
     pub const WITHDRAWN: &str = "withdrawn";
-    /// Time at which the other side's state was last written into this object.
+    /// The time at which the other side's state was last written into this object.
     pub const LAST_UPDATED: &str = "argocd-agent.argoproj.io/last-updated";
-    /// State of the notifications controller, separate on each side.
+    /// The state of Argo CD's notifications controller. Each side keeps its own.
     pub const NOTIFIED: &str = "notified.notifications.argoproj.io";
-    /// Digests of the original and of the copy at the time of writing: see `protocol::resync::digest`.
+    /// The digests that the original and the copy had when the copy was written. See `protocol::resync::digest`.
     pub const CHECKSUMS: &str = "tiphys.io/seal";
-    /// ID of the requested operation, on the side that requests it.
+    /// The ID of a requested operation, such as a sync. It is set on the side that requests the operation.
     pub const OPERATION_REQUESTED: &str = "tiphys.io/operation-requested";
-    /// ID of the last requested operation that this side started.
+    /// The ID of the last requested operation that this side has started.
     pub const OPERATION_TAKEN: &str = "tiphys.io/operation-taken";
-    /// On an original that was brought from another control plane: its namespace, name and UID there, separated by slashes.
-    /// Clusters still have copies with that UID.
+    /// The namespace, name and UID, separated by slashes, that an original had before it was brought here from another
+    /// control plane. The copies on clusters still refer to that UID.
     pub const FIRST_UID: &str = "tiphys.io/first-uid";
-    /// On the copy of an Application that a rollout holds: see `protocol::rollout_mark`.
+    /// Marks the copy of an Application whose spec a rollout controls. See `protocol::rollout_mark`.
     pub const ROLLOUT: &str = "tiphys.io/rollout";
-    /// On a copy: backup of the object that it replaced, in JSON.
+    /// A backup, in JSON, of the cluster's own object that a copy has replaced. It is kept on the copy.
     pub const REPLACED: &str = "tiphys.io/replaced";
-    /// On a cluster's own ConfigMap: the entries that came from the control plane, in JSON.
+    /// Records, in JSON, which entries of a cluster's own ConfigMap were merged in from the control plane.
     pub const MERGED: &str = "tiphys.io/merged";
-    /// `true` on a cluster Secret whose cluster Argo CD must not reconcile.
+    /// If this is `true` on a cluster Secret, Argo CD does not reconcile that cluster.
     pub const SKIP_RECONCILE: &str = "argocd.argoproj.io/skip-reconcile";
-    /// Name of the program that maintains a cluster Secret.
+    /// The name of the tool that maintains a cluster Secret.
     pub const MANAGED_BY: &str = "managed-by";
-    /// On a Secret with stored manifests: their Application, as NAME or NAMESPACE_NAME.
+    /// Names the Application, as NAME or NAMESPACE_NAME, whose manifests a Secret stores.
     pub const APPLICATION: &str = "tiphys.io/application";
-    /// On an Application: the paths of its repository that concern it.
+    /// Lists the paths in an Application's repository on which its manifests depend.
     pub const GENERATE_PATHS: &str = "argocd.argoproj.io/manifest-generate-paths";
-    /// The Application that a resource belongs to, and the resource itself.
+    /// Argo CD's mark on a deployed resource. It names the Application that the resource belongs to, and the resource itself.
     pub const TRACKING_ID: &str = "argocd.argoproj.io/tracking-id";
-    /// State of client-side `kubectl apply`; meaningless on another cluster.
+    /// The state of client-side `kubectl apply`, which is meaningless on another cluster.
     pub const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 }
 
 pub mod label {
-    /// `true` excludes a resource from synchronisation.
+    /// If this is `true`, the resource is not synchronised.
     pub const IGNORE_SYNC: &str = "argocd-agent.argoproj-labs.io/ignore-sync";
-    /// Name of the agent that a cluster Secret represents.
+    /// The name of the agent that a cluster Secret represents.
     pub const AGENT_NAME: &str = "argocd-agent.argoproj-labs.io/agent-name";
-    /// `true` on a cluster Secret that was created when its agent logged in.
+    /// This is `true` on a cluster Secret that the principal created when its agent logged in.
     pub const SELF_REGISTERED: &str = "argocd-agent.argoproj-labs.io/self-registered-cluster";
-    /// `true` on a Secret with join tokens.
+    /// This is `true` on a Secret that stores join tokens.
     pub const JOIN_TOKENS: &str = "tiphys.io/join-tokens";
-    /// `true` on a Secret in which an agent stores the manifests of an Application.
+    /// This is `true` on a Secret in which an agent stores the manifests of an Application.
     pub const MANIFESTS: &str = "tiphys.io/manifests";
-    /// `true` on a Secret whose certificate is renewed: by the agent, or in a cluster Secret by the principal.
+    /// If this is `true` on a Secret, its certificate is renewed automatically: by the principal if it is a cluster
+    /// Secret, and otherwise by the agent.
     pub const RENEW: &str = "tiphys.io/renew";
-    /// Application that a resource belongs to, if Argo CD tracks resources by label.
+    /// Names the Application that a resource belongs to, if Argo CD tracks resources by label.
     pub const INSTANCE: &str = "app.kubernetes.io/instance";
-    /// The other label that Argo CD's manual recommends for this.
+    /// The tracking label that Argo CD's manual recommends as the alternative to [`INSTANCE`].
     pub const OTHER_INSTANCE: &str = "argocd.argoproj.io/instance";
-    /// Type of an Argo CD Secret: `repository`, `repo-creds`, `cluster` …
+    /// The type of an Argo CD Secret, such as `repository`, `repo-creds` or `cluster`.
     pub const SECRET_TYPE: &str = "argocd.argoproj.io/secret-type";
 }
 
-/// ConfigMap with Argo CD's settings.
+/// The name of the ConfigMap with Argo CD's settings.
 pub const SETTINGS: &str = "argocd-cm";
-/// Type of the condition of an Application that its agent refuses.
+/// The type of the condition that is added to an Application if its agent refuses it.
 pub const AGENT_ERROR: &str = "AgentError";
-/// ConfigMap with the identity of a control plane.
+/// The name of the ConfigMap that stores the identity of a control plane.
 pub const PRINCIPAL_IDENTITY: &str = "argocd-agent-principal-identity";
 /// Argo CD creates this AppProject on every cluster, and uses it for Applications that name none.
 pub const DEFAULT_PROJECT: &str = "default";
-/// Destination name of the cluster that Argo CD runs in.
+/// The destination name of the cluster that Argo CD runs in.
 pub const IN_CLUSTER: &str = "in-cluster";
-/// Destination URL of the cluster that Argo CD runs in.
+/// The destination URL of the cluster that Argo CD runs in.
 pub const IN_CLUSTER_SERVER: &str = "https://kubernetes.default.svc";
 
-/// A condition in the status of an Application. Kubernetes' times have whole seconds.
+/// Builds a condition for the status of an Application. The time is rounded, because Kubernetes stores whole seconds.
 pub fn condition(kind: &str, message: &str, since: Timestamp) -> Value {
     let since = since.round(Unit::Second).unwrap_or(since).to_string();
     json!({ "type": kind, "message": message, "lastTransitionTime": since })
@@ -151,9 +154,9 @@ pub fn condition(kind: &str, message: &str, since: Timestamp) -> Value {
 
 /// Appends a condition to the status of an Application.
 pub fn add_condition(application: &mut Object, condition: Value) {
-    application.edit_status(|status| match status["conditions"].as_array_mut() {
+    application.edit_status(|status| match status[field::CONDITIONS].as_array_mut() {
         Some(conditions) => conditions.push(condition),
-        None => status["conditions"] = json!([condition]),
+        None => status[field::CONDITIONS] = json!([condition]),
     });
 }
 
@@ -168,13 +171,13 @@ pub fn set_conditions(application: &mut Object, conditions: Vec<Value>) {
     });
 }
 
-/// The form in which Argo CD compares the URLs of repositories.
+/// Converts the URL of a Git repository to the form in which Argo CD compares such URLs.
 pub fn normalize_git_url(url: &str) -> String {
     let url = url.trim().to_lowercase();
     let url = url.strip_suffix(".git").unwrap_or(&url);
     match url.strip_prefix("ssh://") {
         Some(rest) => rest.to_owned(),
-        // As in git@example.com:team/app
+        // This is the scp-like form, as in git@example.com:team/app.
         None if url.contains('@') && !url.contains("://") => url.replacen(':', "/", 1),
         None => url.to_owned(),
     }
@@ -188,6 +191,7 @@ pub struct HydratedBranch {
 }
 
 impl HydratedBranch {
+    /// Returns the repository and branch that the hydrator writes, or `None` if the Application does not use it.
     pub fn of(application: &Object) -> Option<Self> {
         let hydrator = Application::of(application).spec().source_hydrator()?;
         let repositories = [hydrator.sync_source().repo_url(), hydrator.dry_source().repo_url()];
@@ -198,27 +202,27 @@ impl HydratedBranch {
     }
 }
 
-/// Name of an Application's AppProject.
+/// Returns the name of an Application's AppProject.
 pub fn project_of(application: &Object) -> &str {
-    project_or_default(application.data["spec"]["project"].as_str())
+    Application::of(application).spec().project()
 }
 
-/// `project`: an Application's field of this name.
+/// Returns the AppProject that the value of `spec.project` names: `default` if it is absent or empty.
 pub fn project_or_default(project: Option<&str>) -> &str {
     project.filter(|name| !name.is_empty()).unwrap_or(DEFAULT_PROJECT)
 }
 
-/// The `automated` of an Application's sync policy, unless it is turned off.
+/// Returns `spec.syncPolicy.automated` of an Application, or `None` if automated sync is not turned on.
 pub fn automated_sync(application: &Object) -> Option<&Value> {
-    automated_sync_in(application.data.get("spec")?)
+    automated_sync_in(Application::of(application).spec().json())
 }
 
-/// Like [`automated_sync`], for a spec alone.
+/// Like [`automated_sync`], but takes the spec instead of the whole Application.
 pub fn automated_sync_in(spec: &Value) -> Option<&Value> {
-    spec.pointer("/syncPolicy/automated").filter(|it| it.is_object() && it["enabled"] != false)
+    ApplicationSpec::new(spec).sync_policy().automated().map(AutomatedSync::json)
 }
 
-/// True for an entry of a status, an operation or a resource tree that stands for an Application.
+/// Returns true if a resource that is listed in a status, an operation or a resource tree is itself an Application.
 pub fn is_application(resource: &Value) -> bool {
     resource["group"] == GROUP && resource["kind"] == Kind::Application.as_str()
 }

@@ -3,60 +3,67 @@
 //! The form is `app|resources-tree|NAME|1.8.3.gz`. `NAME` is `NAMESPACE_NAME` for an Application outside Argo CD's own
 //! namespace. A split tree has the number of the part before the version. Channels have the same names without `.gz`.
 
-/// Entries of an Application that change often.
-const KEY_PREFIXES: [&str; 2] = ["app|managed-resources|", "app|resources-tree|"];
-/// Longer than any key that Argo CD writes, in bytes.
+/// The prefix of the key under which Argo CD caches the live and desired state of an Application's resources.
+const MANAGED_RESOURCES: &str = "app|managed-resources|";
+/// The prefix of the key under which Argo CD caches the resource tree of an Application.
+const RESOURCES_TREE: &str = "app|resources-tree|";
+/// Keys with more bytes than this are not parsed. Argo CD writes none that are as long.
 const MAX_LENGTH: usize = 1024;
 
+/// A parsed Redis key of an Application's resource tree or managed resources.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CacheKey<'a> {
-    kind: &'static str,
-    /// Namespace of the Application; `None` for Argo CD's own.
+    prefix: &'static str,
+    /// The namespace of the Application, or `None` if it is in Argo CD's own namespace.
     pub namespace: Option<&'a str>,
     pub name: &'a str,
-    rest: &'a str,
+    /// The part after the name, such as `1.8.3.gz`.
+    suffix: &'a str,
 }
 
 impl<'a> CacheKey<'a> {
-    /// Returns `None` for a key that is not about one Application, or that Argo CD does not write in this form.
+    /// Parses a key. Returns `None` if it is not about one Application, or if Argo CD would not write it in this form.
     pub fn parse(key: &'a str) -> Option<Self> {
         if key.len() > MAX_LENGTH {
             return None;
         }
-        let (kind, text) = KEY_PREFIXES.iter().find_map(|kind| Some((*kind, key.strip_prefix(kind)?)))?;
-        let (application, rest) = text.split_once('|')?;
-        let is_rest = !rest.is_empty()
-            && rest.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'|'));
-        // Neither namespaces nor names have underscores.
+        let prefix =
+            [MANAGED_RESOURCES, RESOURCES_TREE].into_iter().find(|prefix| key.starts_with(prefix))?;
+        let (application, suffix) = key[prefix.len()..].split_once('|')?;
+        // The split is unambiguous, because neither namespaces nor names have underscores.
         let (namespace, name) = match application.split_once('_') {
             Some((namespace, name)) => (Some(namespace), name),
             None => (None, application),
         };
-        (is_rest && namespace.is_none_or(is_name) && is_name(name)).then_some(Self {
-            kind,
-            namespace,
-            name,
-            rest,
-        })
+        let is_valid = is_suffix(suffix) && namespace.is_none_or(is_name) && is_name(name);
+        is_valid.then_some(Self { prefix, namespace, name, suffix })
     }
 
-    /// Channel on which Argo CD announces changes of this resource tree. `None` for other keys.
+    /// Returns the channel on which Argo CD announces changes of this resource tree, or `None` if this is no tree's key.
     pub fn tree_channel(&self) -> Option<String> {
-        let [managed, tree] = KEY_PREFIXES;
-        let version = self.rest.rsplit('|').next()?;
+        if self.prefix != RESOURCES_TREE {
+            return None;
+        }
+        let version = self.suffix.rsplit('|').next()?;
         let version = version.strip_suffix(".gz").unwrap_or(version);
-        let channel = CacheKey { kind: managed, rest: version, ..*self };
-        (self.kind == tree).then(|| channel.in_namespace(self.namespace))
+        // Argo CD names the channel after the key of the managed resources, not after that of the tree.
+        let channel = CacheKey { prefix: MANAGED_RESOURCES, suffix: version, ..*self };
+        Some(channel.in_namespace(self.namespace))
     }
 
-    /// Key of the same Application in another namespace; `None` is Argo CD's own.
+    /// Returns this key as it would be if the Application were in `namespace`. `None` means Argo CD's own namespace.
     pub fn in_namespace(&self, namespace: Option<&str>) -> String {
-        let Self { kind, name, rest, .. } = self;
+        let Self { prefix, name, suffix, .. } = self;
         match namespace {
-            Some(namespace) => format!("{kind}{namespace}_{name}|{rest}"),
-            None => format!("{kind}{name}|{rest}"),
+            Some(namespace) => format!("{prefix}{namespace}_{name}|{suffix}"),
+            None => format!("{prefix}{name}|{suffix}"),
         }
     }
+}
+
+fn is_suffix(text: &str) -> bool {
+    !text.is_empty()
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'|'))
 }
 
 fn is_name(text: &str) -> bool {

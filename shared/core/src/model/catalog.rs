@@ -1,4 +1,5 @@
-//! Objects that the edge catalog shares with agents and principals. They meet only at API servers.
+//! Objects that the edge catalog shares with agents and principals. It has no connection to them, and exchanges data
+//! only through these objects on API servers.
 
 use std::time::Duration;
 
@@ -8,28 +9,32 @@ use serde_json::Value;
 use super::object::{Object, ObjectExt as _};
 use super::uses::USES;
 
-/// Namespace of all objects of the catalog, on clusters and at the control plane.
+/// The namespace of all objects of the catalog, on clusters and at the control plane.
 pub const NAMESPACE: &str = "tiphys-catalog";
 
-/// Label with the value `true` of a ConfigMap that has fleet-wide keys, and of its copies.
+/// The label, with the value `true`, that marks a ConfigMap with fleet-wide keys, and its copies.
 pub const FLEET_KEYS: &str = "tiphys.io/kv";
-/// Annotation of such a map: the start of its keys, instead of `config/NAME/`.
+/// The annotation that sets the prefix of all keys in a ConfigMap with fleet-wide keys. The default is `config/NAME/`.
 pub const KEY_PREFIX: &str = "tiphys.io/kv-prefix";
-/// Annotation of such a map that a principal has written: the agent whose [`EXPORTS`] it has, and no fleet-wide keys.
+/// The annotation with which a principal marks a ConfigMap that carries an agent's [`EXPORTS`] instead of fleet-wide
+/// keys. Its value is the name of that agent.
 pub const EXPORTED_BY: &str = "tiphys.io/exported-by";
-/// Annotation of exports: the agents that may have a copy, as globs that are separated by commas. Without it, all may.
+/// The annotation that limits which agents get a copy of a cluster's exports: globs, separated by commas. Without it,
+/// all agents may get one.
 pub const EXPORTED_TO: &str = "tiphys.io/exported-to";
-/// Annotation of exports: the time since which their agent has been disconnected, so that their health is unknown.
+/// The annotation on a cluster's exports that says since when its agent has been disconnected. While it is set, the
+/// health of the exported services is unknown.
 pub const DISCONNECTED_SINCE: &str = "tiphys.io/disconnected-since";
 
-/// ConfigMap in which a cluster's catalog keeps the services and keys that other clusters may read.
+/// The name of the ConfigMap in which a cluster's catalog keeps the services and keys that other clusters may read.
 pub const EXPORTS: &str = "exports";
-/// Its only entry. Agents do not look inside.
+/// The key of the only entry of the ConfigMap [`EXPORTS`]. Agents pass its value on without parsing it.
 pub const EXPORTS_ENTRY: &str = "exports.json";
-/// Longest text of that entry, in bytes.
+/// The largest size of a cluster's exports, that is, of the value of [`EXPORTS_ENTRY`], in bytes.
 pub const MAX_EXPORTS: usize = 512 << 10;
 
-/// That text as the content of the event `exports-set`, a JSON string. Empty: the cluster exports nothing.
+/// A cluster's exports as the event `exports-set` carries them: the value of [`EXPORTS_ENTRY`] as one JSON string. It is
+/// empty if the cluster exports nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String")]
 pub struct Exports(String);
@@ -52,29 +57,32 @@ impl Exports {
     }
 }
 
-/// ConfigMap that keeps the name of a cluster's datacenter.
+/// The name of the ConfigMap in which a cluster's catalog keeps its settings, such as the name of its datacenter.
 pub const SETTINGS: &str = "catalog";
-/// Starts of the names of the ConfigMaps with a cluster's own keys, and with registrations.
+/// The prefix of the names of the ConfigMaps that store a cluster's own keys.
 pub const KEY_MAPS: &str = "key-";
+/// The prefix of the names of the ConfigMaps that store the services and checks which clients have registered.
 pub const CALLER_MAPS: &str = "caller-";
 
-/// True for the name of a ConfigMap that a cluster's catalog writes, or may write later.
+/// Returns true for the name of a ConfigMap that a cluster's catalog writes, or may write later.
 pub fn is_reserved(name: &str) -> bool {
     [SETTINGS, EXPORTS, USES].contains(&name)
         || [KEY_MAPS, CALLER_MAPS].iter().any(|start| name.starts_with(start))
 }
 
-/// Lease that an agent renews while fleet-wide keys can reach it.
+/// The name of the Lease that an agent renews while it can receive fleet-wide keys.
 pub const LINK: &str = "link";
+/// How often an agent renews the Lease [`LINK`].
 pub const LINK_RENEWAL: Duration = Duration::from_secs(10);
 
-/// True for a list that [`EXPORTED_TO`] may have. Agents choose it, and principals match it for each agent, so it is simple.
+/// Returns true if these globs are allowed in [`EXPORTED_TO`]. They must be few, short and simple, because agents choose
+/// them, and principals match them against every agent.
 pub fn are_readers(globs: &[String]) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-*?".contains(&byte);
     globs.len() <= 60 && globs.iter().all(|glob| (1..64).contains(&glob.len()) && glob.bytes().all(is_plain))
 }
 
-/// The start of all keys of a fleet map: empty, or a text that ends with a slash.
+/// Returns the prefix of all keys in a ConfigMap with fleet-wide keys. It is empty, or ends with a slash.
 pub fn key_prefix(map: &Object) -> String {
     match map.annotation(KEY_PREFIX).map(|prefix| prefix.trim().trim_matches('/')) {
         None => format!("config/{}/", map.name()),
@@ -83,21 +91,24 @@ pub fn key_prefix(map: &Object) -> String {
     }
 }
 
-/// The value of an entry of a ConfigMap.
+/// The value of an entry of a ConfigMap: text from `data`, or base64 from `binaryData`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Entry<'a> {
     Text(&'a str),
     Base64(&'a str),
 }
 
-/// The entries of `data` and `binaryData`, with their names.
+/// Returns the names and values of all entries of a ConfigMap: first those of `data`, then those of `binaryData`.
 pub fn entries(map: &Object) -> impl Iterator<Item = (&str, Entry<'_>)> {
-    let texts = |field| {
-        let entries = map.field(field).and_then(Value::as_object).into_iter().flatten();
-        entries.map(|(name, value)| (name.as_str(), value.as_str().unwrap_or_default()))
-    };
-    let binary = texts("binaryData").map(|(name, value)| (name, Entry::Base64(value)));
-    texts("data").map(|(name, value)| (name, Entry::Text(value))).chain(binary)
+    let text = strings_in(map, "data").map(|(name, value)| (name, Entry::Text(value)));
+    let binary = strings_in(map, "binaryData").map(|(name, value)| (name, Entry::Base64(value)));
+    text.chain(binary)
+}
+
+/// Returns the names and string values in a top-level field of `map`, or none if the field is missing.
+fn strings_in<'a>(map: &'a Object, field: &'static str) -> impl Iterator<Item = (&'a str, &'a str)> {
+    let entries = map.field(field).and_then(Value::as_object).into_iter().flatten();
+    entries.map(|(name, value)| (name.as_str(), value.as_str().unwrap_or_default()))
 }
 
 #[cfg(test)]

@@ -9,10 +9,10 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-/// Version in the names of Argo CD's cache entries. Entries of other versions are ignored.
+/// The version that Argo CD puts into the keys of its cache entries. Entries of other versions are ignored.
 const CACHE_VERSION: &str = "1.8.3";
-/// Maximum size of a decompressed entry in bytes.
-const LARGEST: u64 = 1 << 20;
+/// The largest size of an entry after decompression, in bytes. It keeps a bad entry from using much memory.
+const MAX_ENTRY_BYTES: u64 = 1 << 20;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Compression {
@@ -27,19 +27,20 @@ pub enum Compression {
 pub enum Error {
     #[error("cannot decompress the entry: {0}")]
     Packed(#[from] std::io::Error),
-    #[error("the entry is larger than {LARGEST} bytes")]
+    #[error("the entry is larger than {MAX_ENTRY_BYTES} bytes")]
     TooLarge,
     #[error("not a cluster entry of Argo CD: {0}")]
     Json(#[from] serde_json::Error),
 }
 
+/// The entry that Argo CD keeps in Redis about one cluster.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ClusterInfo {
     pub connection_state: ConnectionState,
     pub cache_info: CacheInfo,
     pub applications_count: i64,
-    /// Fields of other Argo CD versions, kept unchanged.
+    /// All other fields, such as those of other Argo CD versions. They are written back unchanged.
     #[serde(flatten)]
     pub rest: Map<String, Value>,
 }
@@ -47,11 +48,11 @@ pub struct ClusterInfo {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ConnectionState {
-    /// `Successful`, `Failed` or `Unknown`.
+    /// The state of the connection to the cluster: `Successful`, `Failed` or `Unknown`.
     pub status: String,
-    /// Shown to users.
+    /// The explanation that Argo CD shows to users.
     pub message: String,
-    /// Time of the last check, in RFC 3339 without fractions of a second.
+    /// When the connection was last checked, in RFC 3339 without fractions of a second.
     #[serde(rename = "attemptedAt")]
     pub attempted_at: Option<String>,
 }
@@ -61,10 +62,10 @@ pub struct ConnectionState {
 pub struct CacheInfo {
     #[serde(skip_serializing_if = "is_zero")]
     pub resources_count: i64,
-    /// Number of resource kinds.
+    /// The number of resource kinds that Argo CD watches on the cluster.
     #[serde(skip_serializing_if = "is_zero")]
     pub apis_count: i64,
-    /// Time of the last full sync of the cache, in RFC 3339.
+    /// When Argo CD last rebuilt its cache of the cluster, in RFC 3339.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_cache_sync_time: Option<String>,
 }
@@ -74,18 +75,18 @@ fn is_zero(count: &i64) -> bool {
     *count == 0
 }
 
-/// Figures that an agent reports about its cluster.
+/// The numbers of Applications, kinds and resources that an agent reports about its cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Counts {
     pub applications_count: i64,
-    /// Number of resource kinds.
+    /// The number of resource kinds that Argo CD watches on the cluster.
     pub apis_count: i64,
     pub resources_count: i64,
 }
 
 impl Counts {
-    /// True if no count is negative.
+    /// Returns true if no count is negative.
     pub fn are_plausible(&self) -> bool {
         [self.applications_count, self.apis_count, self.resources_count].iter().all(|count| *count >= 0)
     }
@@ -95,7 +96,7 @@ impl Counts {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Health {
-    /// Why the agent cannot use it; `None` if it can.
+    /// Why the agent cannot use its API server, or `None` if it can.
     pub problem: Option<String>,
 }
 
@@ -117,14 +118,13 @@ impl ConnectionState {
         Self { status: status.to_owned(), message, attempted_at }
     }
 
-    /// Ignores the time.
     pub fn equals_ignoring_time(&self, other: &Self) -> bool {
         self.status == other.status && self.message == other.message
     }
 }
 
 impl ClusterInfo {
-    /// Redis key of the entry for the cluster with this server URL.
+    /// Returns the Redis key of the entry for the cluster with this server URL.
     pub fn key(server: &str, compression: Compression) -> String {
         let suffix = if compression == Compression::Gzip { ".gz" } else { "" };
         format!("cluster|info|{server}|{CACHE_VERSION}{suffix}")
@@ -148,18 +148,18 @@ impl ClusterInfo {
         let mut unpacked = Vec::new();
         let json = match compression {
             Compression::Gzip => {
-                GzDecoder::new(entry).take(LARGEST + 1).read_to_end(&mut unpacked)?;
+                GzDecoder::new(entry).take(MAX_ENTRY_BYTES + 1).read_to_end(&mut unpacked)?;
                 &unpacked
             }
             Compression::None => entry,
         };
-        if json.len() as u64 > LARGEST {
+        if json.len() as u64 > MAX_ENTRY_BYTES {
             return Err(Error::TooLarge);
         }
         Ok(serde_json::from_slice(json)?)
     }
 
-    /// The JSON ends with a line break, as from Go's encoder.
+    /// Encodes this entry for Redis. The JSON ends with a line break, as that of Go's encoder does.
     pub fn encode(&self, compression: Compression) -> Result<Vec<u8>, Error> {
         let mut json = serde_json::to_vec(self)?;
         json.push(b'\n');

@@ -8,77 +8,77 @@ use serde::{Deserialize, Serialize};
 use super::profile::Profile;
 use super::{Kind, SourceUid};
 
-/// gRPC metadata key of `Subscribe`. The value is a [`ClusterClaims`] in JSON.
+/// The key in the gRPC metadata of `Subscribe` under which an agent sends its [`ClusterClaims`] as JSON.
 pub const METADATA_KEY: &str = "tiphys-cluster";
-/// Maximum length of the lists. A few entries are enough to recognise the agent of a cluster.
+/// The largest number of entries in a list of [`ClusterClaims`]. A few are enough to recognise the agent of a cluster.
 pub const SAMPLE_SIZE: usize = 12;
-/// Maximum length of an identifier. UIDs have 36 characters, and names of agents and namespaces at most 63.
+/// The largest length of a UID or name in the claims. UIDs have 36 characters, and names of agents and namespaces at most 63.
 const MAX_ID_LENGTH: usize = 63;
-/// Maximum length of Argo CD's name for a cluster, which can be an ARN.
+/// The largest length of Argo CD's name or URL for a cluster. Such a name can be as long as an AWS ARN.
 const MAX_NAME_LENGTH: usize = 253;
 
-/// The lists are samples.
+/// The facts that an agent states about its cluster when it connects. The lists are samples, and need not be complete.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ClusterClaims {
-    /// Applications keep their namespace of the control plane (`--destination-based-mapping`).
+    /// True if Applications keep the namespace that they have at the control plane (`--destination-based-mapping`).
     pub destination_based_mapping: bool,
-    /// Source UIDs of Applications that are copies.
+    /// The source UIDs of the Applications on the cluster that are copies.
     pub copies: Vec<SourceUid>,
-    /// Names of the agents that the copies were made for.
+    /// The names of the agents that the copies on the cluster were made for.
     pub copies_of: BTreeSet<String>,
-    /// UIDs of the control planes that the copies came from, with the number of copies.
+    /// The UIDs of the control planes that the copies came from, each with its number of copies.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub control_planes: BTreeMap<String, usize>,
-    /// Copies of AppProjects contain restrictions of global projects.
+    /// True if the restrictions of global projects are merged into copies of AppProjects on the cluster.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_global_restrictions: bool,
-    /// Namespace of the agent.
+    /// The namespace that the agent works in.
     pub namespace: String,
-    /// The namespaces of other copies, by agent, if the agent's namespace has none.
+    /// If the agent's namespace has no copies: the other namespaces that have some, by the agent that they were made for.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub namespaces_of: BTreeMap<String, String>,
-    /// One of these copies for each agent: the UIDs of its control plane and of its original.
+    /// One sample copy for each agent in `namespaces_of`, given by the UIDs of its control plane and of its original.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub copies_elsewhere: BTreeMap<String, (String, SourceUid)>,
-    /// Identity of the cluster: the UID of its namespace `kube-system`.
+    /// The identity of the cluster, which is the UID of its namespace `kube-system`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
-    /// Names of this cluster in its Argo CD, other than `in-cluster`. Autonomous agents only.
+    /// The names that the cluster's own Argo CD has for it, other than `in-cluster`. Only autonomous agents send them.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub cluster_names: BTreeSet<String>,
-    /// Its URLs there, other than that of `in-cluster`.
+    /// The server URLs that the cluster's own Argo CD has for it, other than the URL of `in-cluster`.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub cluster_servers: BTreeSet<String>,
-    /// Random ID of the agent's process.
+    /// A random ID of the agent's process, which tells two processes with the same agent name apart.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub instance: Option<String>,
-    /// Another process has replaced this one as the agent. It wants a session only if the other one has none.
+    /// True if another process has replaced this one as the agent. It then wants a session only if the other one has none.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_replaced: bool,
-    /// Number of the session, larger than that of any earlier one. If several principals believe to have the agent, the
-    /// one with the largest number is right.
+    /// The number of this session, which is larger than that of any earlier one. If several principals believe that the
+    /// agent is connected to them, the one with the largest number is right.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub session: Option<u64>,
-    /// Version of the agent, if it did not log in for this connection.
+    /// The version of the agent. It is sent here if the agent did not log in for this connection.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// Resource version of the newest change to Applications at the control plane that a principal had seen when it sent
-    /// its last event. A principal that has not seen it yet would send older states.
+    /// The resource version of the newest change to Applications at the control plane that a principal had seen when it
+    /// last sent this agent an event. A principal that has not seen that change yet would send older states.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub newest_change: Option<u64>,
-    /// The same for the other kinds, by [`Kind::as_str`].
+    /// Like `newest_change`, for each kind other than Applications. The keys are those of [`Kind::as_str`].
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub newest_changes: BTreeMap<String, u64>,
     #[serde(skip_serializing_if = "Profile::is_empty")]
     pub profile: Profile,
 }
 
-/// Most agents of one cluster whose namespaces are compared.
+/// The largest number of entries in [`ClusterClaims::namespaces_of`], and so of agents on one cluster that are compared.
 const MAX_NAMESPACES: usize = 30;
 
 impl ClusterClaims {
-    /// With the newest changes by kind that an agent knows.
+    /// Adds to the claims, for each kind, the resource version of the newest change that the agent has heard of.
     #[must_use]
     pub fn with_newest_changes(self, newest: &BTreeMap<Kind, u64>) -> Self {
         let others = newest.iter().filter(|(kind, _)| **kind != Kind::Application);
@@ -89,6 +89,7 @@ impl ClusterClaims {
         }
     }
 
+    /// Returns the resource version of the newest change to `kind` that the agent has heard of.
     pub fn newest_change(&self, kind: Kind) -> Option<u64> {
         match kind {
             Kind::Application => self.newest_change,
@@ -96,12 +97,12 @@ impl ClusterClaims {
         }
     }
 
-    /// Returns `None` if this version cannot read the value.
+    /// Parses claims from gRPC metadata, and drops invalid or excess entries. Returns `None` if the text cannot be read.
     pub fn parse(text: &str) -> Option<Self> {
         serde_json::from_str(text).ok().map(Self::bounded)
     }
 
-    /// gRPC metadata is ASCII, so other characters are escaped.
+    /// Encodes the claims as JSON for gRPC metadata. That must be ASCII, so all other characters are escaped.
     pub fn to_metadata(&self) -> String {
         let json = serde_json::to_string(&self.clone().bounded()).unwrap_or_default();
         let escape = |unit: u16| match u8::try_from(unit) {
@@ -111,34 +112,31 @@ impl ClusterClaims {
         json.encode_utf16().map(escape).collect()
     }
 
-    /// Without texts that are no identifiers: users can edit the annotations that they come from.
+    /// Drops invalid identifiers, and cuts the lists to their limits. The identifiers come from annotations that users can
+    /// edit, and servers and proxies limit the size of gRPC metadata, some to 8 KiB.
     fn bounded(mut self) -> Self {
         self.copies.retain(|uid| is_identifier(&uid.0));
         self.copies.truncate(SAMPLE_SIZE);
         self.copies_of.retain(|name| is_identifier(name));
+
         self.control_planes.retain(|uid, _| is_identifier(uid));
+        keep_first(&mut self.control_planes, SAMPLE_SIZE);
         self.namespaces_of.retain(|agent, namespace| is_identifier(agent) && is_identifier(namespace));
-        // Servers and proxies limit the length of all metadata, some to 8 KiB.
-        while self.control_planes.len() > SAMPLE_SIZE {
-            self.control_planes.pop_last();
-        }
-        while self.namespaces_of.len() > MAX_NAMESPACES {
-            self.namespaces_of.pop_last();
-        }
+        keep_first(&mut self.namespaces_of, MAX_NAMESPACES);
         self.copies_elsewhere.retain(|agent, (control_plane, uid)| {
-            [agent, control_plane, &uid.0].into_iter().all(|id| is_identifier(id))
+            is_identifier(agent) && is_identifier(control_plane) && is_identifier(&uid.0)
         });
-        while self.copies_elsewhere.len() > SAMPLE_SIZE {
-            self.copies_elsewhere.pop_last();
-        }
-        if !is_identifier(&self.namespace) {
-            self.namespace.clear();
-        }
+        keep_first(&mut self.copies_elsewhere, SAMPLE_SIZE);
+
         for texts in [&mut self.cluster_names, &mut self.cluster_servers] {
             texts.retain(|text| text.len() <= MAX_NAME_LENGTH && !text.contains(char::is_control));
             while texts.len() > SAMPLE_SIZE {
                 texts.pop_last();
             }
+        }
+
+        if !is_identifier(&self.namespace) {
+            self.namespace.clear();
         }
         self.profile = self.profile.bounded();
         self.cluster.take_if(|uid| !is_identifier(uid));
@@ -147,7 +145,14 @@ impl ClusterClaims {
     }
 }
 
-/// True for UIDs and names, which can be part of a command.
+/// Removes all but the first `count` entries of a map.
+fn keep_first<V>(map: &mut BTreeMap<String, V>, count: usize) {
+    while map.len() > count {
+        map.pop_last();
+    }
+}
+
+/// Returns true if a text looks like a UID or a name, so that it is safe to put into a command that a message suggests.
 fn is_identifier(text: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
     (1..=MAX_ID_LENGTH).contains(&text.len()) && text.bytes().all(is_allowed)

@@ -6,43 +6,52 @@ use serde::{Deserialize, Serialize};
 
 use super::selector::is_label_text;
 
-/// ConfigMap in the agent's namespace.
+/// The name of the ConfigMap, in the agent's namespace, from which the agent reads the facts.
 pub const CONFIG_MAP: &str = "tiphys-cluster-facts";
-/// Facts are annotations with this prefix, so that a cluster cannot set a label that routes Applications to it.
+/// Facts become annotations with this prefix. They are not labels, because a cluster could then set a label that routes
+/// Applications to it.
 pub const PREFIX: &str = "facts.tiphys.io/";
-/// For people.
+/// The limits on facts in words, for the warning about facts that are left out.
 pub const LIMITS: &str = "at most 64 keys, each like the name of a label, with values of at most 1024 bytes";
 const MAX_FACTS: usize = 64;
-const MAX_VALUE: usize = 1024;
+const MAX_VALUE_BYTES: usize = 1024;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ClusterFacts {
-    /// As [`plain_version`] returns it.
+    /// The cluster's Kubernetes version, in the form of [`plain_version`].
     pub kubernetes_version: Option<String>,
-    /// `None` without the ConfigMap. The control plane then keeps the facts that it has, because templates depend on them.
+    /// The entries of the ConfigMap [`CONFIG_MAP`], or `None` if that does not exist. The control plane then keeps the
+    /// facts that it has, because templates depend on them.
     pub facts: Option<BTreeMap<String, String>>,
 }
 
 impl ClusterFacts {
-    /// Returns the keys of the facts that exceed the [`LIMITS`].
+    /// Normalises the version, and removes the facts that exceed the [`LIMITS`]. Returns the keys of the removed facts.
     pub fn drop_invalid(&mut self) -> Vec<String> {
         self.kubernetes_version = self.kubernetes_version.as_deref().and_then(plain_version);
-        let mut valid = 0;
-        let is_invalid = |key: &String, value: &mut String| {
-            let is_valid = is_label_text(key) && value.len() <= MAX_VALUE && valid < MAX_FACTS;
-            valid += usize::from(is_valid);
-            !is_valid
-        };
         let Some(facts) = &mut self.facts else { return Vec::new() };
-        facts.extract_if(.., is_invalid).map(|(key, _)| key).collect()
+        let mut kept = 0;
+        let mut dropped = Vec::new();
+        facts.retain(|key, value| {
+            let is_kept = is_label_text(key) && value.len() <= MAX_VALUE_BYTES && kept < MAX_FACTS;
+            if is_kept {
+                kept += 1;
+            } else {
+                dropped.push(key.clone());
+            }
+            is_kept
+        });
+        dropped
     }
 }
 
-/// The form in which Argo CD shows the version of a cluster: `v1.33.2` for `v1.33.2-eks-1234`.
+/// Shortens a Kubernetes version to the form that Argo CD shows: `v1.33.2` for `v1.33.2-eks-1234`. Returns `None` if
+/// the text does not have three numbers.
 pub fn plain_version(text: &str) -> Option<String> {
-    let numbers = text.strip_prefix('v').unwrap_or(text).split(['-', '+']).next()?.split('.');
-    let numbers: Vec<u16> = numbers.map(|number| number.parse().ok()).collect::<Option<_>>()?;
+    let without_suffix = text.strip_prefix('v').unwrap_or(text).split(['-', '+']).next()?;
+    let numbers: Vec<u16> =
+        without_suffix.split('.').map(|number| number.parse().ok()).collect::<Option<_>>()?;
     let [major, minor, patch] = numbers[..] else { return None };
     Some(format!("v{major}.{minor}.{patch}"))
 }

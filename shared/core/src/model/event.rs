@@ -14,33 +14,37 @@ use super::object::Object;
 use super::redis::{RedisRequest, RedisResponse};
 use super::stream_requests::{LogRequest, TerminalRequest};
 
-/// An event with its CloudEvents attributes.
+/// One message between principal and agent, with its CloudEvents attributes.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Event {
-    /// Set by the sender, such as `agent://agent-managed`. Not authenticated: never an identity.
+    /// The sender's name for itself, such as `agent://agent-managed`. It is not authenticated, so it must never be used
+    /// as an identity.
     pub source: String,
     pub target: Target,
     pub kind: EventKind,
-    /// The acknowledgement has the same ID.
+    /// The ID of this event. Its acknowledgement has the same ID.
     pub id: EventId,
-    /// ID of the resource. An argocd-agent keeps one event per resource in flight.
+    /// The ID of the resource that the event is about. An argocd-agent keeps one event per resource in flight.
     pub resource_id: String,
-    /// `namespace/name`, if the event is about an object.
+    /// The `namespace/name` of the object, if the event is about one.
     pub subject: Option<String>,
     pub sent_at: Option<Timestamp>,
-    /// Identity of the control plane. Principals set it on events about Applications.
+    /// The identity of the control plane. Principals set it on events about Applications.
     pub principal_uid: Option<String>,
-    /// Extension attributes without a field here, such as the reason of a refusal and the trace context.
+    /// The CloudEvents extensions that have no field of their own, such as the reason of a refusal and the trace context.
     pub extensions: BTreeMap<String, String>,
     pub payload: Payload,
-    /// Not on the wire: the number of acknowledgements that the receiver had got from the sender when this event arrived.
+    /// How many acknowledgements the receiver had got from the sender when this event arrived. The receiver fills this
+    /// in; it is not sent.
     pub acks_before: u64,
 }
 
-/// Extension of an acknowledgement with the reason of a refusal. Only sent to peers that support it.
+/// The name of the extension in which an acknowledgement gives the reason of a refusal. It is only sent to peers that
+/// support it.
 pub const REFUSED: &str = "refused";
-/// Extension of events about a resource: resource version of the newest change to its kind that the principal has seen.
-/// Other kinds than Applications have their own name, because earlier agents do not look at the kind.
+
+/// Returns the name of the extension in which a principal sends the resource version of the newest change to `kind` that
+/// it has seen. Kinds other than Applications use a second name, because earlier agents do not look at the kind.
 pub const fn newest_change(kind: Kind) -> &'static str {
     match kind {
         Kind::Application => "tiphysnewest",
@@ -67,6 +71,7 @@ impl Event {
         }
     }
 
+    /// Creates the acknowledgement of this event. It repeats the event's IDs, time and extensions, and has no payload.
     pub fn ack(&self) -> Self {
         Self {
             source: String::new(),
@@ -93,7 +98,7 @@ pub fn random_uuid() -> String {
     uuid::Builder::from_random_bytes(fastrand::u128(..).to_be_bytes()).into_uuid().to_string()
 }
 
-/// `NAME_UID_RESOURCEVERSION` or a UUID.
+/// The ID of an event: `NAME_UID_RESOURCEVERSION` if it is made from a resource, and otherwise a UUID.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EventId(pub String);
 
@@ -103,6 +108,8 @@ impl fmt::Display for EventId {
     }
 }
 
+/// Declares an enum of names that are sent on the wire, with its conversions from and to text. One further variant keeps
+/// any name that this version does not know.
 macro_rules! wire_names {
     ($(#[$doc:meta])* $name:ident, $unknown:ident: $other:literal, { $($(#[$vdoc:meta])* $variant:ident = $text:literal,)* }) => {
         $(#[$doc])*
@@ -114,7 +121,7 @@ macro_rules! wire_names {
         }
 
         impl $name {
-            /// Name on the wire.
+            /// Returns the name on the wire.
             pub fn as_str(&self) -> &str {
                 match self {
                     Self::$unknown(text) => text,
@@ -122,7 +129,7 @@ macro_rules! wire_names {
                 }
             }
 
-            /// Name on the wire; `None` if this version does not know it.
+            /// Returns the name on the wire, or `None` if this version does not know it.
             pub fn as_known(&self) -> Option<&'static str> {
                 match self {
                     $(Self::$variant => Some($text),)*
@@ -149,58 +156,58 @@ macro_rules! wire_names {
 }
 
 wire_names! {
-    /// Subject of an event: the `dataschema` attribute.
+    /// The subject matter of an event, which is sent as its `dataschema` attribute.
     Target, Unknown: "A target that this version does not know.", {
         Application = "application",
         AppProject = "appproject",
         ApplicationSet = "applicationset",
-        /// Repository or repository credentials.
+        /// A Secret with a repository or with credentials for repositories.
         Repository = "repository",
         GpgKey = "gpgkey",
-        /// ConfigMap with fleet-wide keys. Only between peers with the feature `keys`.
+        /// A ConfigMap with fleet-wide keys. It is only sent between peers with the feature `keys`.
         FleetKeys = "fleetKeys",
-        /// Argo CD's ConfigMap with SSH host keys. Only between peers with the feature `git-trust`, like the next one.
+        /// Argo CD's ConfigMap with SSH host keys. It is only sent between peers with the feature `git-trust`.
         KnownHosts = "knownHosts",
-        /// Argo CD's ConfigMap with the CAs of Git servers.
+        /// Argo CD's ConfigMap with the CAs of Git servers. It is only sent between peers with the feature `git-trust`.
         TlsCerts = "tlsCerts",
-        /// The application controller's part of `argocd-cm`. Only between peers with the feature `settings`.
+        /// The application controller's part of `argocd-cm`. It is only sent between peers with the feature `settings`.
         Settings = "settings",
-        /// Version and facts of the agent's cluster. Only between peers with the feature `cluster-facts`.
+        /// The version and facts of the agent's cluster. They are only sent between peers with the feature `cluster-facts`.
         ClusterFacts = "clusterFacts",
-        /// Request to the cluster's API server, or the response.
+        /// A request to the cluster's API server, or the response to it.
         Resource = "resource",
-        /// Comparison of the resources on both sides.
+        /// A step of a resync, which compares the resources on both sides.
         ResourceResync = "resourceResync",
-        /// Redis command, or the response.
+        /// A command for the cluster's Redis, or the response to it.
         Redis = "redis",
-        /// Figures about the agent's cluster.
+        /// The numbers of Applications, kinds and resources on the agent's cluster.
         ClusterCacheInfo = "clusterCacheInfoUpdate",
         ContainerLog = "containerlog",
         Terminal = "terminal",
         Heartbeat = "heartbeat",
-        /// Pauses of the fleet.
+        /// The pauses that apply to an agent, or its confirmation of them.
         FleetControl = "fleetControl",
-        /// Services and keys that a cluster's catalog offers to other clusters.
+        /// The services and keys that a cluster's catalog offers to other clusters.
         Exports = "exports",
-        /// Look-ups of other clusters by a cluster's catalog. Only between peers with the feature `uses`.
+        /// How often a cluster's catalog has looked up other clusters. It is only sent between peers with the feature `uses`.
         Uses = "uses",
-        /// Acknowledgement.
+        /// The acknowledgement of another event.
         EventProcessed = "eventProcessed",
     }
 }
 
 impl Target {
-    /// For metric labels. All unknown names become `unknown`, because a peer could otherwise create any number of
-    /// labels.
+    /// Returns the name for a metric label. All unknown names become `unknown`, because a peer could otherwise create
+    /// any number of time series.
     pub fn label(&self) -> &'static str {
         self.as_known().unwrap_or("unknown")
     }
 }
 
 wire_names! {
-    /// Type of an event: the `type` attribute without its prefix.
+    /// The type of an event, which is its `type` attribute without the prefix.
     EventKind, Verb: "A type without the prefix: the HTTP method of a resource request.", {
-        /// Heartbeat that requires a `pong` in response.
+        /// A heartbeat, to which the peer must answer with `pong`.
         Ping = "ping",
         Pong = "pong",
         Create = "create",
@@ -209,40 +216,40 @@ wire_names! {
         SpecUpdate = "spec-update",
         /// The cluster reports a new state of the resource.
         StatusUpdate = "status-update",
-        /// Start an operation.
+        /// Asks the peer to start an operation on an Application, such as a sync.
         SetOperation = "set-operation",
-        /// Stop the running operation.
+        /// Asks the peer to stop the running operation of an Application.
         TerminateOperation = "terminate-operation",
-        /// Pauses that are in force for the agent.
+        /// Tells an agent all pauses that are in force for it.
         ControlSet = "control-set",
-        /// The agent knows its pauses.
+        /// The agent confirms that it knows its pauses.
         ControlAck = "control-ack",
-        /// All that the agent's cluster exports.
+        /// Reports all services and keys that the agent's cluster exports.
         ExportsSet = "exports-set",
-        /// All counts of the look-ups by the agent's cluster.
+        /// Reports how often the agent's cluster has looked up each other cluster.
         UsesSet = "uses-set",
-        /// Acknowledgement.
+        /// Acknowledges another event.
         Processed = "processed",
-        /// Request for a resource.
+        /// Requests a resource from the cluster's API server.
         Get = "get",
-        /// Response to a resource request.
+        /// Answers a request to the cluster's API server.
         Response = "response",
         RedisRequest = "redis-request",
         RedisResponse = "redis-response",
-        /// Asks for the names of all resources in a set if its checksum differs.
+        /// Asks the peer for the names of all its resources, unless their checksum equals the one in this event.
         RequestSyncedResourceList = "request-synced-resource-list",
-        /// One of these names.
+        /// Names one resource, in answer to `request-synced-resource-list`.
         ResponseSyncedResource = "response-synced-resource",
-        /// Asks the owner to send or delete a resource if its checksum differs.
+        /// Asks the owner of a resource to send it again if its checksum differs, or to report it as deleted.
         RequestUpdate = "request-update",
         /// Asks the peer to send a `request-update` for each of its resources.
         RequestResourceResync = "request-resource-resync",
-        /// Sums of the receiver's resources that the sender holds. Only between Tiphys peers.
+        /// Reports the checksums of the sender's copies of the receiver's resources. It is only sent between Tiphys peers.
         ResyncReport = "resync-report",
-        /// Asks for the parts of reported sums.
+        /// Asks for the parts that make up some checksums of a `resync-report`, to narrow a difference down.
         ResyncQuery = "resync-query",
         ClusterCacheInfoUpdate = "cluster-cache-info-update",
-        /// The agent has lost or found its API server. Only between Tiphys peers.
+        /// Reports that the agent has lost its API server, or reaches it again. It is only sent between Tiphys peers.
         ClusterHealth = "cluster-health",
         TerminalRequest = "terminal-request",
         /// The peer failed to apply an event.
@@ -252,7 +259,7 @@ wire_names! {
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Payload {
-    /// No data and no content type.
+    /// The event has no data and no content type.
     Empty,
     Object(Box<Object>),
     SyncedResourceList(SyncedResourceList),
@@ -265,39 +272,39 @@ pub enum Payload {
     RedisResponse(RedisResponse),
     LogRequest(LogRequest),
     TerminalRequest(TerminalRequest),
-    /// Any other JSON document.
+    /// The data is a JSON document for which no other variant exists.
     Document(Value),
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncedResourceList {
-    /// SHA-256 over the set; empty for an empty set.
+    /// The SHA-256 over the sender's whole set of resources. It is empty if the set is empty.
     #[serde(default)]
     pub checksum: Checksum,
 }
 
-/// One resource of a set.
+/// Names one resource in the answer to a `request-synced-resource-list`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncedResource {
     pub name: String,
-    /// Namespace at the sender.
+    /// The namespace that the resource has at the sender.
     pub namespace: String,
     pub uid: String,
-    /// Kind, as in [`Kind::as_str`](super::resource::Kind::as_str).
+    /// The kind of the resource, as [`Kind::as_str`](super::resource::Kind::as_str) writes it.
     pub kind: String,
 }
 
-/// Identifies a resource, with the checksum of the sender's copy.
+/// The content of a `request-update`: it identifies a resource, and gives the checksum of the sender's copy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestUpdate {
     pub name: String,
-    /// Namespace at the sender.
+    /// The namespace that the resource has at the sender.
     pub namespace: String,
-    /// Source UID; empty when the sender does not hold the resource.
+    /// The source UID of the sender's copy. It is empty if the sender does not have the resource.
     pub uid: String,
-    /// Kind, as in [`Kind::as_str`](super::resource::Kind::as_str).
+    /// The kind of the resource, as [`Kind::as_str`](super::resource::Kind::as_str) writes it.
     pub kind: String,
-    /// SHA-256 of the content. Empty, and omitted in JSON, when the sender does not hold the resource.
+    /// The SHA-256 of the copy's content. It is empty, and omitted in JSON, if the sender does not have the resource.
     #[serde(default, skip_serializing_if = "Checksum::is_empty")]
     pub checksum: Checksum,
 }
@@ -308,35 +315,35 @@ pub struct RequestUpdate {
 pub struct Failure {
     pub resource_name: String,
     pub resource_namespace: String,
-    /// Shown to users.
+    /// The explanation that is shown to users.
     pub message: String,
 }
 
-/// Request to the cluster's API server, in argocd-agent's JSON form.
+/// A request to the cluster's API server, in argocd-agent's JSON form.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ResourceRequest {
-    /// ID of the request. The event with the response has the same ID.
+    /// The ID of the request. The event with the response has the same ID.
     pub uuid: String,
-    /// Empty for cluster-scoped resources.
+    /// The namespace of the resource, which is empty for cluster-scoped resources.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub namespace: String,
-    /// Empty for lists.
+    /// The name of the resource, which is empty in a request for a list.
     pub name: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub subresource: String,
-    /// HTTP method.
+    /// The HTTP method of the request.
     pub method: String,
-    /// Base64.
+    /// The body of the HTTP request, in base64.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub body: String,
-    /// Query parameters.
+    /// The query parameters of the HTTP request.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub params: BTreeMap<String, String>,
-    /// API group; empty for the core group.
+    /// The API group, which is empty for the core group.
     pub group: String,
     pub version: String,
-    /// Plural name, such as `pods`.
+    /// The plural name of the resource, such as `pods`.
     pub resource: String,
 }
 
@@ -353,16 +360,16 @@ impl ResourceRequest {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ResourceResponse {
-    /// Same as in the request.
+    /// The ID of the request that this response answers.
     pub uuid: String,
-    /// HTTP status.
+    /// The HTTP status code of the response.
     pub status: u16,
-    /// Response body.
+    /// The body of the HTTP response.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub resource: String,
 }
 
-/// A SHA-256 digest, or empty. Base64 in JSON; `null` is read as empty.
+/// A SHA-256 digest, or no bytes at all. In JSON it is base64, and `null` is read as empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Checksum(pub Vec<u8>);
 

@@ -5,6 +5,7 @@ mod check;
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
+use std::ops::Range;
 
 use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::Value;
@@ -18,12 +19,13 @@ pub fn to_string(value: &Value) -> String {
     text
 }
 
+/// Appends `value` to `out`, in the form that Go's encoder writes.
 pub fn write(value: &Value, out: &mut String) {
-    // Only reading the input can fail, and a `Value` is read already.
-    _ = Writer(out).deserialize(value);
+    // Only parsing the input can fail, and a `Value` is parsed already.
+    let _ = Writer(out).deserialize(value);
 }
 
-/// Appends the value that a deserializer has, without building a tree of it.
+/// Appends the value that a deserializer delivers to a string, in Go's form, without building a tree of it first.
 pub(super) struct Writer<'a>(pub(super) &'a mut String);
 
 impl<'de> DeserializeSeed<'de> for Writer<'_> {
@@ -63,13 +65,13 @@ impl<'de> Visitor<'de> for Writer<'_> {
         self.put(number)
     }
 
-    /// Kubernetes decodes integers as integers, so Go has floats only for numbers with a fraction or an exponent. Go writes
-    /// them in the shortest form, with an exponent below 1e-6 and from 1e21.
+    /// Writes a float as Go does: in its shortest form, with an exponent only below 1e-6 and from 1e21. Kubernetes decodes
+    /// integers as integers, so only numbers with a fraction or an exponent get here.
     fn visit_f64<E: de::Error>(self, number: f64) -> Result<(), E> {
         if number == 0.0 || (1e-6..1e21).contains(&number.abs()) {
             return self.put(number);
         }
-        // Go writes `e+21` and `e-7`: like Rust, its JSON encoder drops the leading zero.
+        // Go writes `1e+21` and `1e-7`. Rust writes the same, except that it omits the plus sign.
         self.put(format!("{number:e}").replace('e', "e+").replace("e+-", "e-"))
     }
 
@@ -87,20 +89,28 @@ impl<'de> Visitor<'de> for Writer<'_> {
         Ok(())
     }
 
+    /// Writes the fields of an object in the order in which they arrive, and sorts them afterwards only if needed.
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<(), A::Error> {
-        let (out, mut previous, mut is_sorted) = (self.0, None, true);
+        let Self(out) = self;
         let start = out.len();
+        // Names are remembered as their ranges in `out`, without the quotes, which saves copying them.
+        let mut previous_name: Option<Range<usize>> = None;
+        let mut is_sorted = true;
         out.push('{');
         loop {
-            let quote = out.len();
+            let opening_quote = out.len();
             if fields.next_key_seed(Writer(out))?.is_none() {
                 break;
             }
-            // Escaped names sort in another order than the names.
-            let name = quote + 1..out.len() - 1;
-            let bytes = out.as_bytes();
-            is_sorted &= !bytes[name.clone()].contains(&b'\\')
-                && previous.replace(name.clone()).is_none_or(|previous| bytes[previous] < bytes[name]);
+            let name_range = opening_quote + 1..out.len() - 1;
+            let name = &out.as_bytes()[name_range.clone()];
+            let follows_previous = previous_name.is_none_or(|previous| &out.as_bytes()[previous] < name);
+            // A name with an escape may sort differently from its escaped text, so it always leads to sorting.
+            if !follows_previous || name.contains(&b'\\') {
+                is_sorted = false;
+            }
+            previous_name = Some(name_range);
+
             out.push(':');
             fields.next_value_seed(Writer(out))?;
             out.push(',');
@@ -110,6 +120,7 @@ impl<'de> Visitor<'de> for Writer<'_> {
     }
 }
 
+/// Ends an array or object: removes the comma after its last member, and appends the closing bracket.
 fn close(out: &mut String, bracket: char) {
     if out.ends_with(',') {
         out.pop();
@@ -117,7 +128,8 @@ fn close(out: &mut String, bracket: char) {
     out.push(bracket);
 }
 
-/// Sorts the object that begins at `start` and ends `out`. Of fields with the same name, the last one stays.
+/// Sorts the fields of the JSON object that reaches from `start` to the end of `out`. Of fields with the same name, the
+/// last one stays.
 fn sort_fields(out: &mut String, start: usize) -> serde_json::Result<()> {
     let unsorted = out.split_off(start);
     out.push('{');
@@ -129,9 +141,10 @@ fn sort_fields(out: &mut String, start: usize) -> serde_json::Result<()> {
     Ok(())
 }
 
-/// True for the bytes with which an escaped character can begin.
+/// Says for each byte whether a character that needs escaping can begin with it. 0xe2 begins U+2028 and U+2029.
 const MAY_BE_ESCAPED: [bool; 256] = {
-    let (mut table, mut byte) = ([false; 256], 0);
+    let mut table = [false; 256];
+    let mut byte = 0;
     while byte < table.len() {
         table[byte] = matches!(byte as u8, ..0x20 | b'"' | b'\\' | b'<' | b'>' | b'&' | 0xe2);
         byte += 1;
@@ -139,7 +152,9 @@ const MAY_BE_ESCAPED: [bool; 256] = {
     table
 };
 
+/// Appends `text` as a JSON string, with the escapes that Go's encoder uses.
 fn write_string(text: &str, out: &mut String) {
+    // The part before the first possible escape, usually the whole text, is copied at once.
     let plain = text.bytes().position(|byte| MAY_BE_ESCAPED[usize::from(byte)]).unwrap_or(text.len());
     out.push('"');
     out.push_str(&text[..plain]);
@@ -152,9 +167,9 @@ fn write_string(text: &str, out: &mut String) {
             '\t' => out.push_str("\\t"),
             '\u{8}' => out.push_str("\\b"),
             '\u{c}' => out.push_str("\\f"),
-            // Writing to a String cannot fail.
             '<' | '>' | '&' | '\u{2028}' | '\u{2029}' | '\0'..='\x1f' => {
-                _ = write!(out, "\\u{:04x}", c as u32)
+                // Writing to a String cannot fail.
+                let _ = write!(out, "\\u{:04x}", c as u32);
             }
             c => out.push(c),
         }

@@ -15,13 +15,14 @@ use super::resource::ResourceKey;
 
 const STATUS: &str = "status";
 
-/// Fields that Tiphys does not know are kept; `managedFields` are not.
+/// A Kubernetes object of any kind. Fields that Tiphys does not know are kept, but `managedFields` are dropped.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Object {
     pub types: Option<TypeMeta>,
     pub metadata: ObjectMeta,
-    /// The top-level fields that have no field here. [`ObjectExt::at`] finds the status, too.
+    /// All top-level fields except `apiVersion`, `kind`, `metadata` and `status`, such as `spec`.
     pub data: Value,
+    /// The status, as compressed text. [`ObjectExt::at`] and [`Self::parse_status`] read parts of it.
     pub status: Option<PackedJson>,
 }
 
@@ -32,12 +33,14 @@ impl Object {
         Self { types: Some(types), metadata, ..Self::default() }
     }
 
-    /// Parses a part of the status. Unlike [`ObjectExt::at`], this does not keep it: for large parts.
+    /// Parses the part of the status at `path`. Unlike [`ObjectExt::at`], this does not keep the result in memory, so
+    /// it suits large parts.
     pub fn parse_status(&self, path: &[&str]) -> Option<Value> {
         self.status.as_ref()?.parse(path)
     }
 
-    /// A status that is absent or no JSON object is edited as an empty one.
+    /// Parses the status, lets `edit` change it, and stores it again. If it is absent or no JSON object, `edit` gets an
+    /// empty object.
     pub fn edit_status(&mut self, edit: impl FnOnce(&mut Value)) {
         let mut status = self.parse_status(&[]).filter(Value::is_object).unwrap_or_else(|| Map::new().into());
         edit(&mut status);
@@ -87,38 +90,41 @@ impl fmt::Display for SourceUid {
     }
 }
 
+/// Shortcuts for reading and changing the fields of an [`Object`].
 pub trait ObjectExt {
-    /// Empty if absent.
+    /// Returns the name, or an empty string if it is absent.
     fn name(&self) -> &str;
-    /// Empty if absent.
+    /// Returns the namespace, or an empty string if it is absent.
     fn namespace(&self) -> &str;
-    /// UID on the API server of this object; empty if absent.
+    /// Returns the UID that this object has on its own API server, or an empty string if it is absent.
     fn uid(&self) -> &str;
-    /// Empty if absent.
+    /// Returns the resource version, or an empty string if it is absent.
     fn resource_version(&self) -> &str;
     fn annotation(&self, key: &str) -> Option<&str>;
     fn label(&self, key: &str) -> Option<&str>;
     fn annotate(&mut self, key: &str, value: impl Into<String>);
     fn is_deleting(&self) -> bool;
-    /// Returns a top-level field other than metadata. `null` counts as absent. Not for the status, which [`Self::at`] would keep
-    /// as a tree.
+    /// Returns a top-level field other than the metadata. `null` counts as absent. Do not use it for the status, all of
+    /// which would then stay parsed in memory.
     fn field(&self, name: &str) -> Option<&Value>;
-    /// `None` removes the field.
+    /// Sets a top-level field other than the metadata, or removes it if `value` is `None`.
     fn set_field(&mut self, name: &str, value: Option<Value>);
-    /// Returns the field at `path` below the top level. `null` counts as absent. A part of the status stays in memory as a tree
-    /// from then on: see [`Object::parse_status`].
+    /// Returns the nested field at `path`, such as `["spec", "project"]`. `null` counts as absent. A part of the status
+    /// stays parsed in memory from then on, which [`Object::parse_status`] avoids.
     fn at(&self, path: &[&str]) -> Option<&Value>;
-    /// UID of the original; `None` if this object is not a copy.
+    /// Returns the UID of the original, or `None` if this object is not a copy.
     fn source_uid(&self) -> Option<SourceUid>;
-    /// UID of the original if this object is a copy, otherwise its own.
+    /// Returns the UID of the original if this object is a copy, and otherwise its own UID.
     fn origin_uid(&self) -> SourceUid;
-    /// UID of this original at the control plane that had it first, if that was another one. `None` for an object that was
-    /// made from the original's manifest under another name.
+    /// Returns the UID that this original had at its first control plane, if it was brought here from another one.
+    /// Returns `None` for an object that was only made from such an original's manifest, under another name.
     fn first_uid(&self) -> Option<SourceUid>;
-    /// Call before the object is brought to another control plane.
+    /// Records this object's UID in an annotation for [`Self::first_uid`], unless an earlier one is recorded. Call it
+    /// before the object is brought to another control plane.
     fn remember_first_uid(&mut self);
     fn key<K>(&self, kind: K) -> ResourceKey<K>;
-    /// Removes the metadata that belongs to one API server, for a copy on another one.
+    /// Removes the metadata that belongs to one API server, such as UID and resource version, so that the object can be
+    /// created on another one.
     fn remove_server_fields(&mut self);
 }
 
@@ -178,7 +184,10 @@ impl ObjectExt for Object {
     fn at(&self, path: &[&str]) -> Option<&Value> {
         match path {
             [STATUS, inside @ ..] => self.status.as_ref()?.at(inside),
-            _ => path.iter().try_fold(&self.data, |value, step| value.get(step)).filter(|it| !it.is_null()),
+            _ => {
+                let found = path.iter().try_fold(&self.data, |value, step| value.get(step));
+                found.filter(|value| !value.is_null())
+            }
         }
     }
 
@@ -193,8 +202,10 @@ impl ObjectExt for Object {
     }
 
     fn first_uid(&self) -> Option<SourceUid> {
-        let uid = self.annotation(annotation::FIRST_UID)?.strip_prefix(self.namespace())?;
-        let uid = uid.strip_prefix('/')?.strip_prefix(self.name())?.strip_prefix('/')?;
+        // The annotation is `NAMESPACE/NAME/UID`, and counts only if namespace and name are those of this object.
+        let annotation = self.annotation(annotation::FIRST_UID)?;
+        let after_namespace = annotation.strip_prefix(self.namespace())?.strip_prefix('/')?;
+        let uid = after_namespace.strip_prefix(self.name())?.strip_prefix('/')?;
         Some(SourceUid(uid.to_owned()))
     }
 

@@ -1,4 +1,4 @@
-//! A JSON value that is kept as compressed text, and parsed only where somebody looks inside.
+//! A JSON value that is kept as compressed text, and parsed only when a part of it is read.
 //!
 //! An ordinary status of an Application has 12 kB as text, 74 kB as a tree of `serde_json::Value`, and about 2 kB here.
 //! Most statuses are only compared and passed on.
@@ -15,22 +15,42 @@ use serde_json::value::RawValue;
 
 use super::go_json;
 
-/// Values that were read lately, each with the checksum of its text, which also chooses its place. A status that is written
-/// comes back twice, in the response and in the watch, and is recognised faster than it could be checked and compressed.
-static RECENT: [Mutex<(u32, Weak<Content>)>; 64] = [const { Mutex::new((0, Weak::new())) }; _];
+/// A small cache of recently read values. A status that is written comes back twice, in the response and in the watch,
+/// and is recognised here faster than it could be checked and compressed. The checksum of a text chooses its slot.
+static RECENT: [Mutex<RecentValue>; 64] =
+    [const { Mutex::new(RecentValue { checksum: 0, content: Weak::new() }) }; _];
 
-/// Immutable, and cheap to clone and to compare. Only `serde_json` can serialise it.
+struct RecentValue {
+    /// The CRC-32 of the value's text.
+    checksum: u32,
+    /// The value, as long as it is still in use elsewhere.
+    content: Weak<Content>,
+}
+
+impl RecentValue {
+    fn get(&self, checksum: u32) -> Option<PackedJson> {
+        if self.checksum != checksum {
+            return None;
+        }
+        self.content.upgrade().map(PackedJson)
+    }
+}
+
+/// An immutable JSON value that is stored as compressed text. It is cheap to clone and to compare. Only `serde_json` can
+/// serialise it.
 #[derive(Clone)]
 pub struct PackedJson(Arc<Content>);
 
 struct Content {
-    /// The text in [`go_json`]'s form, as an LZ4 block after its length. Equal values have equal bytes.
+    /// The text in [`go_json`]'s form, compressed as an LZ4 block that follows its length. Equal values have equal bytes.
     bytes: Box<[u8]>,
-    parts: OnceLock<Box<Part>>,
+    /// The first of the parts that [`PackedJson::at`] has parsed.
+    parts: OnceLock<Box<ParsedPart>>,
 }
 
-/// A part that was looked at, in a list that only grows, so that parts can be borrowed.
-struct Part {
+/// A part of the value that has been parsed. The parts form a linked list that only grows, so that they can be borrowed
+/// without a lock.
+struct ParsedPart {
     path: Vec<String>,
     value: Option<Value>,
     next: OnceLock<Box<Self>>,
@@ -41,48 +61,57 @@ impl PackedJson {
         Self::of_text(&go_json::to_string(value))
     }
 
-    /// `None` unless `text` is known to have [`go_json`]'s form.
+    /// Stores a JSON text without parsing it. Returns `None` unless the text is certain to have [`go_json`]'s form.
     pub(super) fn without_parsing(text: &str) -> Option<Self> {
         let checksum = crc32fast::hash(text.as_bytes());
-        let place = &RECENT[checksum as usize % RECENT.len()];
-        let recent = Some(place.lock()).filter(|it| it.0 == checksum).and_then(|it| it.1.upgrade());
-        recent.map(Self).filter(|recent| recent.text() == text).or_else(|| {
-            let packed = go_json::has_form(text).then(|| Self::of_text(text))?;
-            *place.lock() = (checksum, Arc::downgrade(&packed.0));
-            Some(packed)
-        })
+        let slot = &RECENT[checksum as usize % RECENT.len()];
+        let recent = slot.lock().get(checksum);
+        // Different texts can have the same checksum, so the texts are compared, too.
+        if let Some(recent) = recent
+            && recent.text() == text
+        {
+            return Some(recent);
+        }
+
+        if !go_json::has_form(text) {
+            return None;
+        }
+        let packed = Self::of_text(text);
+        *slot.lock() = RecentValue { checksum, content: Arc::downgrade(&packed.0) };
+        Some(packed)
     }
 
     fn of_text(text: &str) -> Self {
-        // A copy of the permission size: the compressor's buffer is larger than the text.
+        // The bytes are copied into an allocation of the right size, because the compressor's buffer is larger than the text.
         let bytes = lz4_flex::compress_prepend_size(text.as_bytes()).as_slice().into();
         Self(Arc::new(Content { bytes, parts: OnceLock::new() }))
     }
 
-    /// The text as Go's encoder writes it.
+    /// Decompresses the value, and returns its text as Go's encoder writes it.
     #[expect(clippy::expect_used, reason = "the bytes are private, and were made of a string")]
     pub fn text(&self) -> String {
         let bytes = lz4_flex::decompress_size_prepended(&self.0.bytes).expect("compressed by this type");
         String::from_utf8(bytes).expect("made of a string")
     }
 
-    /// Parses the part at `path`, and nothing beside it. `null` counts as absent.
+    /// Parses only the part at `path`, and returns it. `null` counts as absent.
     pub fn parse(&self, path: &[&str]) -> Option<Value> {
         serde_json::from_str(part(&self.text(), path)?).ok()
     }
 
-    /// True if [`Self::parse`] would find a part.
+    /// Returns true if the value has a part at `path` that is not `null`.
     pub fn has(&self, path: &[&str]) -> bool {
         part(&self.text(), path).is_some()
     }
 
-    /// Like [`Self::parse`], but keeps the part as long as this value exists. For small parts.
+    /// Like [`Self::parse`], but keeps the parsed part in memory as long as this value exists. Use it only for small parts.
     pub fn at(&self, path: &[&str]) -> Option<&Value> {
+        // This walks the list of parsed parts. If it reaches the end, it parses the wanted part and appends it.
         let mut slot = &self.0.parts;
         loop {
             let part = slot.get_or_init(|| {
                 let steps = path.iter().map(|&step| step.to_owned()).collect();
-                Box::new(Part { path: steps, value: self.parse(path), next: OnceLock::new() })
+                Box::new(ParsedPart { path: steps, value: self.parse(path), next: OnceLock::new() })
             });
             if part.path == path {
                 return part.value.as_ref();
@@ -92,13 +121,14 @@ impl PackedJson {
     }
 }
 
-/// The text of the part at `path`, unless that is `null`.
+/// Returns the text of the part at `path` in a JSON text, or `None` if that part is absent or `null`.
 fn part<'a>(text: &'a str, path: &[&str]) -> Option<&'a str> {
-    let part = path.iter().try_fold(text, |text, step| {
-        let fields: BTreeMap<String, &RawValue> = serde_json::from_str(text).ok()?;
-        fields.get(*step).map(|field| field.get())
-    });
-    part.filter(|part| *part != "null")
+    let mut part = text;
+    for step in path {
+        let fields: BTreeMap<String, &RawValue> = serde_json::from_str(part).ok()?;
+        part = fields.get(*step).copied()?.get();
+    }
+    (part != "null").then_some(part)
 }
 
 impl PartialEq for PackedJson {

@@ -6,10 +6,11 @@ use serde::{Deserialize, Serialize};
 
 use super::selector::is_label_text;
 
-/// Annotations of the cluster Secret. The capabilities are separated by commas.
+/// The annotation of the cluster Secret that shows an agent's role.
 pub const ROLE: &str = "tiphys.io/role";
+/// The annotation of the cluster Secret that shows an agent's capabilities, separated by commas.
 pub const CAPABILITIES: &str = "tiphys.io/capabilities";
-/// It travels in gRPC metadata, which some proxies limit to 8 KiB.
+/// The largest number of capabilities of one agent. They are sent in gRPC metadata, which some proxies limit to 8 KiB.
 pub const MAX_CAPABILITIES: usize = 16;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,17 +25,17 @@ impl Profile {
         *self == Self::default()
     }
 
-    /// Without texts that could not be the value of a label, and within [`MAX_CAPABILITIES`].
+    /// Drops a role or capability that is not a valid label value, and all capabilities beyond [`MAX_CAPABILITIES`].
     #[must_use]
     pub fn bounded(self) -> Self {
         let capabilities = self.capabilities.into_iter().filter(|text| is_label_text(text));
         Self {
-            role: Some(self.role).filter(|text| is_label_text(text)).unwrap_or_default(),
+            role: if is_label_text(&self.role) { self.role } else { String::new() },
             capabilities: capabilities.take(MAX_CAPABILITIES).collect(),
         }
     }
 
-    /// Only those with a value.
+    /// Returns the annotations that show this profile on the cluster Secret. Those with an empty value are left out.
     pub fn annotations(&self) -> impl Iterator<Item = (String, String)> {
         let capabilities = Vec::from_iter(self.capabilities.iter().map(String::as_str)).join(",");
         let all = [(ROLE.to_owned(), self.role.clone()), (CAPABILITIES.to_owned(), capabilities)];

@@ -4,15 +4,15 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RedisRequest {
-    /// ID of the request. Its responses and all notifications that follow have the same ID.
+    /// The ID of the request. Its responses and all notifications that follow have the same ID.
     pub uuid: String,
-    /// ID of the Redis client connection. Its subscriptions expire without pings.
+    /// The ID of the client's connection to the Redis proxy. The subscriptions of a connection expire without pings.
     #[serde(rename = "connectionUuid", alias = "connectionUUID", default)]
     pub connection: String,
     pub body: RedisCommand,
 }
 
-/// Keys and channels have the names of the control plane.
+/// A command for a cluster's Redis. Keys and channels are named as they are at the control plane.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum RedisCommand {
@@ -22,12 +22,12 @@ pub enum RedisCommand {
     Subscribe {
         channel: String,
     },
-    /// Extends the connection's subscriptions.
+    /// Keeps the subscriptions of the connection from expiring.
     Ping {},
 }
 
 impl RedisCommand {
-    /// For metric labels.
+    /// Returns the name of the command for a metric label.
     pub fn label(&self) -> &'static str {
         match self {
             Self::Get { .. } => "get",
@@ -39,23 +39,23 @@ impl RedisCommand {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RedisResponse {
-    /// Same as in the request.
+    /// The ID of the request that this response answers.
     pub uuid: String,
-    /// Same as in the request.
+    /// The ID of the client's connection, as in the request.
     #[serde(rename = "connectionUuid", alias = "connectionUUID", default)]
     pub connection: String,
     pub body: RedisAnswer,
 }
 
-/// An empty `error` means success.
+/// The answer of a cluster's Redis to a [`RedisCommand`], or a published message. An empty `error` means success.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum RedisAnswer {
     Get {
-        /// Base64 in JSON. Only valid with `hit`.
+        /// The value of the key, which is base64 in JSON. It is only meaningful if `hit` is true.
         #[serde(default, with = "bytes")]
         bytes: Option<Vec<u8>>,
-        /// The key exists.
+        /// True if the key exists.
         #[serde(rename = "cacheHit", default)]
         hit: bool,
         #[serde(default)]
@@ -65,9 +65,9 @@ pub enum RedisAnswer {
         #[serde(default)]
         error: String,
     },
-    /// A message was published.
+    /// A message was published on a channel that the connection has subscribed to.
     PushFromSubscribe {
-        /// The control plane's name of the channel.
+        /// The name that the channel has at the control plane.
         #[serde(rename = "channelName", default)]
         channel: String,
     },

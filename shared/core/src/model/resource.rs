@@ -12,24 +12,25 @@ use super::catalog;
 use super::event::Target;
 use super::object::{Object, ObjectExt as _};
 
-/// API group of Argo CD's own kinds.
+/// The API group of Argo CD's own kinds.
 pub const GROUP: &str = "argoproj.io";
-/// Name of the ConfigMap with the GPG keys.
+/// The name of Argo CD's ConfigMap with GPG keys.
 pub const GPG_KEYS: &str = "argocd-gpg-keys-cm";
 
-/// Name of the ConfigMap with SSH host keys.
+/// The name of Argo CD's ConfigMap with SSH host keys.
 pub const KNOWN_HOSTS: &str = "argocd-ssh-known-hosts-cm";
-/// Name of the ConfigMap with the CAs of repositories.
+/// The name of Argo CD's ConfigMap with the CAs of repositories.
 pub const TLS_CERTS: &str = "argocd-tls-certs-cm";
 
-/// Kind of the resources that an informer watches and a backend writes.
+/// A kind of resource that an informer can watch and a backend can write.
 pub trait Watched: Copy + Ord + Hash + fmt::Debug + fmt::Display + Send + Sync + 'static {
     fn api(self) -> ApiNames;
 
-    /// Whether Kubernetes deletes what belongs to a deleted resource.
+    /// Returns whether Kubernetes should also delete the objects that a deleted resource of this kind owns.
     fn dependents(self) -> Dependents;
 }
 
+/// The fate of the objects that a resource owns, when that resource is deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dependents {
     Delete,
@@ -46,35 +47,37 @@ impl Watched for Kind {
     }
 }
 
-/// In the order in which an agent needs them: Applications refer to the others.
+/// The kinds of resources that are synchronised. They are declared in the order in which an agent needs them, because
+/// Applications refer to the kinds before them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, EnumCount, VariantArray)]
 pub enum Kind {
-    /// ConfigMap with the GPG keys that are allowed to sign commits.
+    /// The ConfigMap with the GPG keys that are allowed to sign commits.
     GpgKey,
     AppProject,
-    /// Secret with a repository or with credentials for repositories.
+    /// A Secret with a repository or with credentials for repositories.
     Repository,
     Application,
-    /// ConfigMap with fleet-wide keys for the edge catalog.
+    /// A ConfigMap with fleet-wide keys for the edge catalog.
     FleetKeys,
-    /// ConfigMap with the SSH host keys of Git servers.
+    /// The ConfigMap with the SSH host keys of Git servers.
     KnownHosts,
-    /// ConfigMap with the CAs of Git servers and Helm repositories.
+    /// The ConfigMap with the CAs of Git servers and Helm repositories.
     TlsCerts,
     /// The keys of `argocd-cm` that the application controller reads.
     Settings,
 }
 
 impl Kind {
-    /// In the order of their declaration.
+    /// All kinds, in the order of their declaration.
     pub const ALL: [Self; Self::COUNT] = *Self::VARIANTS.first_chunk().unwrap();
 
-    /// The kinds that every peer knows, and that a process waits for.
+    /// Returns Argo CD's core kinds: those that every peer knows, and whose first list a process waits for.
     pub fn of_argocd() -> impl DoubleEndedIterator<Item = Self> {
         Self::ALL.into_iter().filter(|kind| !kind.is_optional())
     }
 
-    /// One row per kind. A new one also needs a [`Target`], and rules in the principal's mapping.
+    /// Returns the properties of this kind. This is a table with one row per kind. A new kind also needs a [`Target`], and
+    /// rules in the principal's mapping.
     pub const fn info(self) -> KindInfo {
         match self {
             Self::Application => KindInfo {
@@ -109,7 +112,7 @@ impl Kind {
                 selector: Selector::All,
                 is_in_all_namespaces: false,
                 finalizer: Finalizer::WaitsForApplications,
-                // They have the sync windows that stop Argo CD.
+                // A pause stops Argo CD through the sync windows of AppProjects, so these must still be written.
                 is_held_by_pauses: false,
                 published: Published::KeepsOriginals,
                 adoption: Adoption::ByPolicy,
@@ -133,7 +136,7 @@ impl Kind {
                 published: Published::No,
                 adoption: Adoption::ByAnnotation,
                 removal: Removal::Delete,
-                // The Secrets of clusters have the same label.
+                // A standby also needs the cluster Secrets, which have the same label with another value.
                 at_standby: Some(Selector::HasLabel(label::SECRET_TYPE)),
             },
             Self::GpgKey => KindInfo {
@@ -188,7 +191,7 @@ impl Kind {
         self.info().target
     }
 
-    /// Reads a name from a resync message. Returns `None` for a kind that is not synchronised.
+    /// Finds the kind with this name, as resync messages write it. Returns `None` for a kind that is not synchronised.
     pub fn parse(text: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| kind.as_str() == text)
     }
@@ -197,15 +200,16 @@ impl Kind {
         Self::ALL.into_iter().find(|kind| kind.target() == *target)
     }
 
-    /// The kind of an object of this API group and plural name. `None` if it is not synchronised.
+    /// Returns the kind of an object that has this API group and plural name, or `None` if it is not synchronised.
     pub fn of(group: &str, plural: &str, object: &Object) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| {
             let info = kind.info();
-            (info.api.0, info.api.3) == (group, plural) && info.selector.selects(object)
+            let (kind_group, _, _, kind_plural) = info.api;
+            kind_group == group && kind_plural == plural && info.selector.selects(object)
         })
     }
 
-    /// True if the control plane shows an autonomous agent's resources of this kind.
+    /// Returns true if the control plane shows copies of an autonomous agent's resources of this kind.
     pub fn is_published(self) -> bool {
         self.info().published != Published::No
     }
@@ -214,13 +218,13 @@ impl Kind {
         self.info().content_field
     }
 
-    /// All top-level fields that the owner declares.
+    /// Returns the names of all top-level fields whose content the owner of a resource decides, such as `spec`.
     pub fn content_fields(self) -> impl Iterator<Item = &'static str> {
         [self.content_field()].into_iter().chain(self.info().more_content.iter().copied())
     }
 
-    /// True if the kind needs a feature on both sides. Nothing waits for it, and while it is off or cannot be read, it
-    /// is not compared: its store is not empty, but unknown.
+    /// Returns true if the kind is only synchronised when both sides have its feature. No process waits for its first list.
+    /// While it is off or cannot be read, resyncs skip it: its store is then unknown rather than empty.
     pub fn is_optional(self) -> bool {
         match self.info().part {
             Part::ArgoCd => false,
@@ -228,7 +232,8 @@ impl Kind {
         }
     }
 
-    /// The unit in which its content is merged into the cluster's own object. `None` if clusters have copies.
+    /// Returns the unit, such as lines, in which this kind is merged into the cluster's own ConfigMap. Returns `None` for
+    /// kinds of which clusters get whole copies.
     pub fn merged_entries(self) -> Option<Entries> {
         match self.info().adoption {
             Adoption::Merge(entries) => Some(entries),
@@ -236,7 +241,7 @@ impl Kind {
         }
     }
 
-    /// The namespace of its resources, on a side whose Argo CD is in `argocd`. Applications may also be in others.
+    /// Returns the namespace of this kind's resources, given that of Argo CD. Applications may also be in other namespaces.
     pub fn namespace(self, argocd: &str) -> &str {
         match self.info().part {
             Part::ArgoCd | Part::Configuration => argocd,
@@ -244,13 +249,15 @@ impl Kind {
         }
     }
 
-    /// The mode that applies to this kind at an agent of this mode.
+    /// Returns the mode in which this kind is synchronised with an agent. That is the agent's own mode, except for kinds
+    /// that the control plane always owns.
     pub fn mode_at(self, agent: Mode) -> Mode {
         if self.info().goes_to_autonomous { Mode::Managed } else { agent }
     }
 }
 
-/// The row of one of Argo CD's ConfigMaps that each cluster has of its own.
+/// Returns the properties of one of Argo CD's configuration ConfigMaps. Each cluster keeps its own such ConfigMap, into
+/// which the entries of the control plane's are merged.
 const fn merged(name: &'static str, target: Target, config_map: &'static str, entries: Entries) -> KindInfo {
     KindInfo {
         name,
@@ -269,124 +276,127 @@ const fn merged(name: &'static str, target: Target, config_map: &'static str, en
         published: Published::No,
         adoption: Adoption::Merge(entries),
         removal: Removal::Keep,
-        // They belong to the installation of each site.
+        // A standby does not copy these ConfigMaps, because each site's installation of Argo CD has its own.
         at_standby: None,
     }
 }
 
-/// Group, version, kind and plural name.
+/// The names of a kind in the Kubernetes API: group, version, kind and plural name.
 pub type ApiNames = (&'static str, &'static str, &'static str, &'static str);
 
-/// Properties of a synchronised kind: an answer to each question that a kind raises.
+/// The properties of a synchronised kind. Code that treats kinds differently asks these, so that a new kind must
+/// provide an answer to each such question.
 pub struct KindInfo {
-    /// Name in resync messages.
+    /// The name of the kind in resync messages.
     pub name: &'static str,
     pub target: Target,
-    /// Its part in the names of the principal's counters of changes, if it has any.
+    /// The word for this kind in the names of the principal's metrics that count changes, or `None` if it has no such metrics.
     pub metric: Option<&'static str>,
-    /// Top-level field that the owner declares and that is compared.
+    /// The top-level field, such as `spec`, whose content the owner decides, and which is compared between both sides.
     pub content_field: &'static str,
-    /// Further fields of that sort. Backups do not have them.
+    /// Further top-level fields that are treated like `content_field`, except that backups do not include them.
     pub more_content: &'static [&'static str],
     pub part: Part,
-    /// The control plane owns it, whatever the mode of an agent.
+    /// True if the control plane owns this kind in every mode, and so also sends it to autonomous agents.
     pub goes_to_autonomous: bool,
     pub counted: Counted,
     pub api: ApiNames,
     pub selector: Selector,
-    /// At a control plane, also outside the namespace of its Argo CD.
+    /// True if resources of this kind can be in any namespace of the control plane, not only in that of Argo CD.
     pub is_in_all_namespaces: bool,
     pub finalizer: Finalizer,
-    /// Changes wait while the fleet is paused.
+    /// True if changes to this kind are not applied on a cluster while it is paused.
     pub is_held_by_pauses: bool,
     pub published: Published,
     pub adoption: Adoption,
     pub removal: Removal,
-    /// The objects of its API resource that a standby copies, if any.
+    /// Selects the objects of this kind's API resource that a standby site copies. `None` means that it copies none.
     pub at_standby: Option<Selector>,
 }
 
-/// The program that reads a kind.
+/// The part of the system that a kind belongs to, which decides about its namespace and the options that apply to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
     ArgoCd,
-    /// Argo CD's own ConfigMaps, to which `--label-selector` does not apply.
+    /// The kind is one of Argo CD's configuration ConfigMaps, to which `--label-selector` does not apply.
     Configuration,
-    /// Needs `--catalog`, and has a namespace of its own, where `--label-selector` and `--create-namespace` do not apply.
+    /// The kind belongs to the edge catalog. It needs `--catalog`, and has a namespace of its own, where
+    /// `--label-selector` and `--create-namespace` do not apply.
     Catalog,
 }
 
-/// The unit of the deletion limit.
+/// The unit in which deletions of a kind count towards the deletion limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Counted {
     Objects,
-    /// Also those that a change removes.
+    /// Each key in an object counts, whether the whole object is deleted or an update removes the key.
     Keys,
 }
 
-/// Whether an agent turns an existing object into a copy.
+/// Whether an agent adopts an object that already exists on its cluster, that is, turns it into a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Adoption {
-    /// If its adoption policy allows it.
+    /// The object is adopted if the adoption policy allows it.
     ByPolicy,
-    /// If the object's annotation allows it. The former credentials could not be given back, because annotations, which
-    /// keep the former content, are shown to people who may not read Secrets.
+    /// The object is adopted only if its own annotation allows it. This is for Secrets, whose former content is lost by
+    /// adoption: backups are kept in annotations, which are shown to people who may not read Secrets.
     ByAnnotation,
     Never,
-    /// The object stays the cluster's own, and gets the entries of the original if its adoption policy allows it.
+    /// The object stays the cluster's own. The entries of the original are merged into it if the adoption policy allows it.
     Merge(Entries),
 }
 
-/// The units of a ConfigMap that is merged.
+/// The unit in which the control plane's ConfigMap is merged into a cluster's own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Entries {
     Lines,
-    /// PEM blocks.
+    /// The certificates (PEM blocks) within a value are merged one by one.
     Certificates,
-    /// Whole values, of which the control plane's replaces the cluster's.
+    /// Whole values are merged by key: the control plane's value replaces the cluster's.
     Keys,
 }
 
-/// Effect of Argo CD's finalizer. Originals and copies have the same.
+/// The effect of Argo CD's finalizer on a resource of some kind. It is the same for originals and copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Finalizer {
-    /// Argo CD sets none.
+    /// Argo CD sets no finalizer on this kind.
     None,
     WaitsForApplications,
     DeletesWorkload,
 }
 
-/// Copies at the control plane of an autonomous agent's resources.
+/// Whether the control plane gets copies of an autonomous agent's resources of some kind, and whether such a copy may
+/// replace an object of the same name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Published {
     No,
-    /// An original that users created at the control plane is not replaced.
+    /// The control plane gets copies, but they never replace an original that users created there.
     KeepsOriginals,
-    /// Unless users allow it by an annotation.
+    /// The control plane gets copies, and one replaces an original there if users allow that by an annotation.
     MayReplaceOriginals,
 }
 
-/// Effect on a managed agent's copy that its original is gone. If the copy replaced an object of the cluster, it becomes
-/// that object again.
+/// How a managed agent treats its copy when the original is gone. In any case, a copy that had replaced an object of
+/// the cluster becomes that object again.
 #[derive(Clone, Copy, Debug)]
 pub enum Removal {
     Delete,
-    /// Delete the copy, unless Applications of the cluster itself use it, or Argo CD needs it.
+    /// The copy is deleted, unless the cluster's own Applications use it, or Argo CD needs it.
     KeepIfUsed,
-    /// Argo CD cannot start without the object.
+    /// The content is removed but the object stays, because Argo CD cannot start without it.
     Empty,
-    /// The cluster's object stays as it is, and agents are told nothing.
+    /// The cluster's object stays as it is, and agents are not told of the deletion.
     Keep,
 }
 
-/// Some objects of an API resource.
+/// Selects some of the objects of an API resource, such as the Secrets that are repositories.
 pub enum Selector {
     All,
-    /// Those whose label has one of these values.
+    /// Selects the objects in which this label has one of these values.
     Label(&'static str, &'static [&'static str]),
-    /// Those with this label.
+    /// Selects the objects that have this label, with any value.
     HasLabel(&'static str),
-    /// One object with this name.
+    /// Selects the one object with this name.
     Name(&'static str),
 }
 

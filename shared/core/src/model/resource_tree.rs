@@ -8,35 +8,52 @@ use serde_json::{Value, json};
 
 use super::argocd::is_application;
 
-/// Larger trees stay as they are.
+/// A compressed tree is unpacked up to this size. A larger one cannot be parsed, and so stays as it is.
 const MAX_BYTES: u64 = 64 << 20;
+/// The first bytes of all data that is compressed with gzip.
 const GZIP: [u8; 2] = [0x1f, 0x8b];
 
-/// Moves the child Applications in the namespace `from` to `to`. `None` if the tree has none.
+/// Rewrites a resource tree from Argo CD's Redis so that its child Applications in the namespace `from` appear in `to`.
+/// The result is compressed if `entry` is. Returns `None` if the tree names no Application, and so needs no change.
 pub fn move_children(entry: &[u8], from: &str, to: &str) -> io::Result<Option<Vec<u8>>> {
-    let (is_packed, mut unpacked) = (entry.starts_with(&GZIP), Vec::new());
-    if is_packed {
-        GzDecoder::new(entry).take(MAX_BYTES).read_to_end(&mut unpacked)?;
+    let is_compressed = entry.starts_with(&GZIP);
+    let mut decompressed = Vec::new();
+    if is_compressed {
+        GzDecoder::new(entry).take(MAX_BYTES).read_to_end(&mut decompressed)?;
     }
-    let text = if is_packed { &unpacked } else { entry };
-    // Most trees name no Application, and are not parsed.
+    let text = if is_compressed { &decompressed } else { entry };
+    // Most trees name no Application, and this search saves parsing them.
     if !String::from_utf8_lossy(text).contains(r#""kind":"Application""#) {
         return Ok(None);
     }
+
     let mut tree: Value = serde_json::from_slice(text)?;
-    let is_child = |it: &&mut Value| is_application(it) && it["namespace"] == from;
-    for child in tree.get_mut("nodes").and_then(Value::as_array_mut).into_iter().flatten().filter(is_child) {
-        child["namespace"] = json!(to);
-        // The UI draws no line from an ApplicationSet into another namespace, but one from the root to a node without a parent.
-        child.as_object_mut().map(|fields| fields.remove("parentRefs"));
+    if let Some(Value::Array(nodes)) = tree.get_mut("nodes") {
+        for node in nodes {
+            move_child(node, from, to);
+        }
     }
+
     let text = serde_json::to_vec(&tree)?;
-    if !is_packed {
+    if !is_compressed {
         return Ok(Some(text));
     }
-    let mut packed = GzEncoder::new(Vec::new(), flate2::Compression::default());
-    packed.write_all(&text)?;
-    packed.finish().map(Some)
+    let mut encoder = GzEncoder::new(Vec::new(), flate2::Compression::default());
+    encoder.write_all(&text)?;
+    encoder.finish().map(Some)
+}
+
+/// Moves one node of a tree to the namespace `to`, if it is an Application in `from`.
+fn move_child(node: &mut Value, from: &str, to: &str) {
+    if !is_application(node) || node["namespace"] != from {
+        return;
+    }
+    node["namespace"] = json!(to);
+    // Argo CD's UI draws no line from an ApplicationSet into another namespace. It does connect a node without parents
+    // to the root.
+    if let Value::Object(fields) = node {
+        fields.remove("parentRefs");
+    }
 }
 
 #[cfg(test)]

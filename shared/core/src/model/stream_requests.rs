@@ -6,31 +6,31 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct LogRequest {
-    /// ID of the request, and of the stream with the response.
+    /// The ID of the request. The gRPC stream with the response has the same ID.
     pub uuid: String,
     pub namespace: String,
     pub pod_name: String,
-    /// Empty if the pod has only one container.
+    /// The name of the container. It may be empty if the pod has only one.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub container: String,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub follow: bool,
-    /// Maximum number of lines, counted from the end.
+    /// If set, only this many lines from the end of the log are returned.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tail_lines: Option<i64>,
-    /// Maximum age of lines in seconds.
+    /// If set, only lines that are at most this many seconds old are returned.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub since_seconds: Option<i64>,
-    /// RFC 3339; empty for no limit.
+    /// Only lines since this time, in RFC 3339, are returned. An empty string means no limit.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub since_time: String,
-    /// Start each line with its time. An argocd-agent always does.
+    /// If true, each line starts with its time. An argocd-agent always adds the time.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub timestamps: bool,
-    /// Read the log of the previous container.
+    /// If true, the log of the container's previous run is read, as after a crash.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub previous: bool,
-    /// The API server does not verify the kubelet's certificate.
+    /// If true, the API server does not verify the kubelet's certificate.
     #[serde(rename = "insecureSkipTLSVerifyBackend", skip_serializing_if = "std::ops::Not::not")]
     pub insecure_skip_tls_verify_backend: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -40,13 +40,13 @@ pub struct LogRequest {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct TerminalRequest {
-    /// ID of the request, and of the stream with the response.
+    /// The ID of the request. The gRPC stream with the response has the same ID.
     pub uuid: String,
     pub namespace: String,
     pub pod_name: String,
-    /// Empty if the pod has only one container.
+    /// The name of the container. It may be empty if the pod has only one.
     pub container_name: String,
-    /// Program and arguments.
+    /// The command to run in the container, followed by its arguments.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub command: Vec<String>,
     pub tty: bool,

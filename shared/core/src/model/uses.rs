@@ -1,4 +1,4 @@
-//! Counts of the look-ups with which a cluster's catalog has answered from the exports of other clusters.
+//! Counts how often a cluster's catalog has answered a look-up from the exports of each other cluster.
 
 use std::collections::BTreeMap;
 
@@ -7,31 +7,37 @@ use serde::{Deserialize, Serialize};
 
 use super::AgentName;
 
-/// ConfigMap in which a cluster's catalog keeps them.
+/// The name of the ConfigMap in which a cluster's catalog keeps its [`Uses`].
 pub const USES: &str = "uses";
-/// Its only entry, which is also the content of the event `uses-set`.
+/// The key of the only entry of the ConfigMap [`USES`]. Its value is also the content of the event `uses-set`.
 pub const USES_ENTRY: &str = "uses.json";
-/// Other clusters of which the uses are kept: the most recent ones.
+/// The largest number of other clusters whose look-ups are counted. The most recently used ones are kept.
 pub const MAX_USED: usize = 1000;
-/// A cluster that was not used for this long is forgotten.
+/// The count for a cluster is forgotten if that cluster has not been looked up for this long.
 pub const MAX_AGE: SignedDuration = SignedDuration::from_hours(7 * 24);
 
-/// By the agent of the cluster that was looked up.
+/// The look-ups that one cluster has made, by the agent of the cluster that was looked up.
 pub type Uses = BTreeMap<AgentName, Use>;
 
+/// How often, and when last, one cluster has looked up the exports of another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Use {
-    /// Only grows, so a repeated report adds nothing.
+    /// The total number of look-ups. It is a total and not an increment, so a report that is repeated adds nothing.
     pub count: u64,
     pub last: Timestamp,
 }
 
-/// Applies [`MAX_AGE`] and [`MAX_USED`].
+/// Removes the entries that are older than [`MAX_AGE`], and then the oldest ones beyond [`MAX_USED`]. `last` returns the
+/// time of an entry's last use.
 pub fn trim<T>(uses: &mut BTreeMap<AgentName, T>, last: impl Fn(&T) -> Timestamp, now: Timestamp) {
-    uses.retain(|_, it| now.duration_since(last(it)) <= MAX_AGE);
-    let mut by_age: Vec<_> = uses.iter().map(|(agent, it)| (last(it), agent.clone())).collect();
-    by_age.sort_unstable();
-    by_age.iter().rev().skip(MAX_USED).for_each(|(_, agent)| _ = uses.remove(agent));
+    uses.retain(|_, entry| now.duration_since(last(entry)) <= MAX_AGE);
+
+    let mut oldest_first: Vec<_> = uses.iter().map(|(agent, entry)| (last(entry), agent.clone())).collect();
+    oldest_first.sort_unstable();
+    let excess = oldest_first.len().saturating_sub(MAX_USED);
+    for (_, agent) in &oldest_first[..excess] {
+        uses.remove(agent);
+    }
 }
 
 #[cfg(test)]

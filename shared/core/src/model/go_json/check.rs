@@ -1,21 +1,23 @@
-//! Recognises a text that has the form already, several times faster than it could be parsed and written again. API servers
-//! and agents send statuses in this form.
+//! Recognises JSON that is already in the form of Go's encoder, several times faster than it could be parsed and written
+//! again. API servers and agents send statuses in this form.
 //!
-//! Each `skip` function returns the bytes behind its part, or `None` if the part may have another form.
+//! Each `skip` function returns the bytes after the part that it skips, or `None` if that part may have another form.
 
 use super::MAY_BE_ESCAPED;
 
-/// Lower than the limit of `serde_json`, which therefore decides about deep values.
+/// Values that are nested more deeply are not recognised. This is below the limit of `serde_json`, so it is always
+/// `serde_json` that decides whether a value is too deep.
 const MAX_DEPTH: u8 = 100;
-/// Longer numbers may not fit into 64 bits, and are rounded then.
+/// Integers with more digits are not recognised. They may not fit into 64 bits, and parsing would then round them.
 const MAX_DIGITS: usize = 18;
 
-/// True only if `text` is valid JSON that [`write`](super::write) would write in the same way. False for some such texts, too:
-/// those with fractions, rare escapes or great depth.
+/// Returns true if `text` is certain to be valid JSON that [`write`](super::write) would write in the same way. To stay
+/// simple, it returns false for all texts with fractions, rare escapes or great depth, even if they have that form.
 pub(in crate::model) fn has_form(text: &str) -> bool {
     matches!(skip_value(text.as_bytes(), MAX_DEPTH), Some([]))
 }
 
+/// Skips the JSON value at the start of `bytes`, which may have up to `depth` levels of nesting.
 fn skip_value(bytes: &[u8], depth: u8) -> Option<&[u8]> {
     match bytes {
         [b'"', rest @ ..] => skip_string(rest),
@@ -28,12 +30,16 @@ fn skip_value(bytes: &[u8], depth: u8) -> Option<&[u8]> {
         [b'{', rest @ ..] => skip_fields(rest, depth.checked_sub(1)?),
         [b'[', rest @ ..] => skip_items(rest, depth.checked_sub(1)?),
         [b'-', b'1'..=b'9', rest @ ..] | [b'1'..=b'9', rest @ ..] => {
-            Some(&rest[rest.iter().take(MAX_DIGITS - 1).take_while(|byte| byte.is_ascii_digit()).count()..])
+            // If the number goes on after this, the caller finds no comma or bracket there, and gives up.
+            let more_digits =
+                rest.iter().take(MAX_DIGITS - 1).take_while(|byte| byte.is_ascii_digit()).count();
+            Some(&rest[more_digits..])
         }
         _ => None,
     }
 }
 
+/// Skips the items of an array and its closing bracket. `bytes` begins after the opening bracket.
 fn skip_items(mut bytes: &[u8], depth: u8) -> Option<&[u8]> {
     loop {
         match skip_value(bytes, depth)? {
@@ -44,14 +50,16 @@ fn skip_items(mut bytes: &[u8], depth: u8) -> Option<&[u8]> {
     }
 }
 
+/// Skips the fields of an object and its closing brace. The names must be sorted, distinct and free of escapes.
 fn skip_fields(mut bytes: &[u8], depth: u8) -> Option<&[u8]> {
     let mut previous: &[u8] = &[];
     loop {
         let [b'"', rest @ ..] = bytes else { return None };
         let (name, [b'"', b':', value @ ..]) = split_plain(rest) else { return None };
-        if name <= std::mem::replace(&mut previous, name) {
+        if name <= previous {
             return None;
         }
+        previous = name;
         match skip_value(value, depth)? {
             [b',', rest @ ..] => bytes = rest,
             [b'}', rest @ ..] => return Some(rest),
@@ -60,11 +68,13 @@ fn skip_fields(mut bytes: &[u8], depth: u8) -> Option<&[u8]> {
     }
 }
 
+/// Skips the content of a string and its closing quote. Only the escapes that are common in Go's output are accepted.
 fn skip_string(mut bytes: &[u8]) -> Option<&[u8]> {
     loop {
-        bytes = match split_plain(bytes).1 {
+        let (_plain, special) = split_plain(bytes);
+        bytes = match special {
             [b'"', rest @ ..] => return Some(rest),
-            // U+2028 and U+2029.
+            // Go would have escaped these two characters, U+2028 and U+2029.
             [0xe2, 0x80, 0xa8 | 0xa9, ..] => return None,
             [0xe2, rest @ ..]
             | [b'\\', b'"' | b'\\' | b'n' | b'r' | b't', rest @ ..]
@@ -75,7 +85,7 @@ fn skip_string(mut bytes: &[u8]) -> Option<&[u8]> {
     }
 }
 
-/// Splits before the first byte that is no plain part of a string.
+/// Splits the bytes of a JSON string before the first one that may end the string, begin an escape, or need escaping.
 fn split_plain(bytes: &[u8]) -> (&[u8], &[u8]) {
     let mut plain = 0;
     while plain < bytes.len() && !MAY_BE_ESCAPED[usize::from(bytes[plain])] {

@@ -13,31 +13,40 @@ use serde_json::{Map, Value};
 use super::{Object, STATUS};
 use crate::model::packed_json::PackedJson;
 
-/// The text before the status in a document without spaces.
+/// The text that precedes the status in the compact JSON of an object.
 const BEFORE_STATUS: &str = r#","status":"#;
-/// Bytes of an ordinary Application without its status.
+/// The size of an ordinary Application without its status, in bytes. It is used to size a buffer.
 const USUAL_REST: usize = 2048;
 
 impl Object {
-    /// The same as [`serde_json::from_str`], but an ordinary status is not parsed.
+    /// Gives the same result as [`serde_json::from_str`], but faster: a status in the usual form is stored without parsing.
     pub fn from_json(text: &str) -> serde_json::Result<Self> {
-        Self::with_unparsed_status(text).map_or_else(|| serde_json::from_str(text), Ok)
+        match Self::with_unparsed_status(text) {
+            Some(object) => Ok(object),
+            None => serde_json::from_str(text),
+        }
     }
 
-    /// API servers and Tiphys write the status last. If the text found is no top-level field, the rest is not valid.
+    /// Cuts the status off the end of `text`, where API servers and Tiphys write it, and parses only the rest. Returns
+    /// `None` if that shortcut does not apply.
     fn with_unparsed_status(text: &str) -> Option<Self> {
         let (rest, status) = text.trim_ascii_end().strip_suffix('}')?.split_once(BEFORE_STATUS)?;
-        let status = PackedJson::without_parsing(Some(status).filter(|it| *it != "null")?)?;
+        if status == "null" {
+            return None;
+        }
+        let status = PackedJson::without_parsing(status)?;
+        // If the `status` that was found is a nested field, this text is not valid JSON.
         let rest = serde_json::from_str(&[rest, BEFORE_STATUS, "null}"].concat()).ok()?;
         Some(Self { status: Some(status), ..rest })
     }
 
-    /// The same as [`serde_json::to_vec`], which would parse the status to check it.
+    /// Gives the same result as [`serde_json::to_vec`], but faster: the status is appended without being parsed.
     pub fn to_json(&self) -> serde_json::Result<Vec<u8>> {
         let status = self.status.as_ref().map(PackedJson::text);
         let mut json = Vec::with_capacity(status.as_ref().map_or(0, String::len) + USUAL_REST);
         self.serialize_with(None, &mut serde_json::Serializer::new(&mut json))?;
         if let Some(status) = status {
+            // The closing brace is removed, and written again after the status.
             json.pop();
             for part in [BEFORE_STATUS, &status, "}"] {
                 json.extend_from_slice(part.as_bytes());
@@ -46,6 +55,7 @@ impl Object {
         Ok(json)
     }
 
+    /// Serialises this object with `status` in the place of its own, so that [`Self::to_json`] can leave the status out.
     fn serialize_with<S: Serializer>(
         &self,
         status: Option<&PackedJson>,
@@ -90,15 +100,20 @@ impl<'de> Visitor<'de> for ObjectReader {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Object, A::Error> {
-        let (mut api_version, mut kind, mut status) = (None, None, None);
-        let (mut metadata, mut data) = (ObjectMeta::default(), Map::new());
+        let mut api_version = None;
+        let mut kind = None;
+        let mut metadata = ObjectMeta::default();
+        let mut status = None;
+        let mut data = Map::new();
         while let Some(name) = fields.next_key::<String>()? {
             match name.as_str() {
                 "apiVersion" => api_version = fields.next_value()?,
                 "kind" => kind = fields.next_value()?,
                 "metadata" => metadata = fields.next_value_seed(MetadataReader)?,
                 STATUS => status = fields.next_value()?,
-                _ => _ = data.insert(name, fields.next_value()?),
+                _ => {
+                    data.insert(name, fields.next_value()?);
+                }
             }
         }
         let types = api_version.zip(kind).map(|(api_version, kind)| TypeMeta { api_version, kind });
@@ -128,8 +143,8 @@ impl<'de> Visitor<'de> for MetadataReader {
     }
 }
 
-/// `managedFields` are useless to a peer, and can be larger than the rest of the object. An API server keeps them when a write
-/// has none.
+/// Passes on the fields of the metadata, except `managedFields`. These are useless to a peer, and can be larger than the
+/// rest of the object. An API server keeps its own when a write has none.
 struct WithoutManagedFields<A>(A);
 
 impl<'de, A: MapAccess<'de>> MapAccess<'de> for WithoutManagedFields<A> {
