@@ -9,35 +9,57 @@ const BYTE_ORDER_MARK: &str = "\u{FEFF}";
 /// Converts UTF-16 to UTF-8 and removes byte-order marks, also in the middle, where files were joined. Invalid UTF-16
 /// is returned unchanged.
 pub fn to_utf8(bytes: &[u8]) -> Cow<'_, [u8]> {
-    let wide = match bytes {
-        [0xFF, 0xFE, rest @ ..] => Some((rest, u16::from_le_bytes as fn([u8; 2]) -> u16)),
-        [0xFE, 0xFF, rest @ ..] => Some((rest, u16::from_be_bytes as fn([u8; 2]) -> u16)),
-        [first, 0, second, 0, ..] if *first != 0 && *second != 0 => Some((bytes, u16::from_le_bytes as _)),
-        [0, first, 0, second, ..] if *first != 0 && *second != 0 => Some((bytes, u16::from_be_bytes as _)),
-        _ => None,
+    let Some((utf16, read_unit)) = detect_utf16(bytes) else {
+        return without_byte_order_marks(bytes).into();
     };
-    if let Some((wide, unit)) = wide {
-        let (units, []) = wide.as_chunks::<2>() else { return bytes.into() };
-        let text = char::decode_utf16(units.iter().map(|pair| unit(*pair)))
-            .filter(|letter| !matches!(letter, Ok('\u{FEFF}')))
-            .collect::<Result<String, _>>();
-        return text.map_or_else(|_| bytes.into(), |text| text.into_bytes().into());
+    let (pairs, odd_byte) = utf16.as_chunks::<2>();
+    if !odd_byte.is_empty() {
+        return bytes.into();
     }
-    let without_marks = bytes
-        .utf8_chunks()
-        .flat_map(|part| [part.valid().replace(BYTE_ORDER_MARK, "").as_bytes(), part.invalid()].concat());
-    without_marks.collect::<Vec<u8>>().into()
+    let decoded = char::decode_utf16(pairs.iter().map(|pair| read_unit(*pair)))
+        .filter(|letter| !matches!(letter, Ok('\u{FEFF}')))
+        .collect::<Result<String, _>>();
+    match decoded {
+        Ok(text) => text.into_bytes().into(),
+        Err(_) => bytes.into(),
+    }
 }
 
-/// The bytes are neither UTF-8 nor UTF-16.
+/// A function that reads one code unit of UTF-16 in a certain byte order.
+type ReadUnit = fn([u8; 2]) -> u16;
+
+/// Recognises UTF-16 by its byte-order mark, or by the zero bytes in its first two characters. Returns the text after
+/// the mark and the function for its byte order, or `None` if the bytes do not look like UTF-16.
+fn detect_utf16(bytes: &[u8]) -> Option<(&[u8], ReadUnit)> {
+    match bytes {
+        [0xFF, 0xFE, rest @ ..] => Some((rest, u16::from_le_bytes)),
+        [0xFE, 0xFF, rest @ ..] => Some((rest, u16::from_be_bytes)),
+        [first, 0, second, 0, ..] if *first != 0 && *second != 0 => Some((bytes, u16::from_le_bytes)),
+        [0, first, 0, second, ..] if *first != 0 && *second != 0 => Some((bytes, u16::from_be_bytes)),
+        _ => None,
+    }
+}
+
+/// Removes all byte-order marks from UTF-8. Invalid bytes are kept, so that the caller can report where they are.
+fn without_byte_order_marks(bytes: &[u8]) -> Vec<u8> {
+    let mut cleaned = Vec::with_capacity(bytes.len());
+    for chunk in bytes.utf8_chunks() {
+        cleaned.extend_from_slice(chunk.valid().replace(BYTE_ORDER_MARK, "").as_bytes());
+        cleaned.extend_from_slice(chunk.invalid());
+    }
+    cleaned
+}
+
+/// The error for bytes that are neither UTF-8 nor UTF-16.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line} is not UTF-8 or UTF-16 text")]
 pub struct NotText {
-    /// Starts at 1.
+    /// The number of the first invalid line, counted from 1.
     line: usize,
 }
 
-/// Converts as [`to_utf8`]. Lines that end with a carriage return alone get a line feed instead.
+/// Converts the bytes of a text file to a string, as [`to_utf8`] does. A carriage return that ends a line by itself
+/// becomes a line feed.
 pub fn decode(bytes: Vec<u8>) -> Result<String, NotText> {
     let mut bytes = to_utf8(&bytes).into_owned();
     for at in 0..bytes.len() {
@@ -51,7 +73,7 @@ pub fn decode(bytes: Vec<u8>) -> Result<String, NotText> {
     })
 }
 
-/// Fails with [`io::ErrorKind::InvalidData`] if the file is not text.
+/// Reads a text file in UTF-8 or UTF-16. Fails with [`io::ErrorKind::InvalidData`] if the file is neither.
 pub fn read(path: &Path) -> io::Result<String> {
     from_file_bytes(std::fs::read(path)?)
 }
@@ -61,23 +83,24 @@ pub fn from_file_bytes(bytes: Vec<u8>) -> io::Result<String> {
     decode(bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
-/// Joins texts with commas.
+/// Joins texts with commas, or returns `if_empty` if there are none.
 pub fn joined(texts: impl IntoIterator<Item: Into<String>>, if_empty: &str) -> String {
     let texts: Vec<String> = texts.into_iter().map(Into::into).collect();
     if texts.is_empty() { if_empty.to_owned() } else { texts.join(", ") }
 }
 
-/// `what: cause`, or only `what` if the cause is empty.
+/// Appends a cause to a message, after a colon. An empty cause leaves the message as it is.
 pub fn with_cause(what: &str, cause: &str) -> String {
     if cause.is_empty() { what.to_owned() } else { format!("{what}: {cause}") }
 }
 
-/// A number with its noun, such as `1 error` and `2 errors`.
+/// Writes a number with its noun in singular or plural, such as `1 error` and `2 errors`.
 pub fn counted(count: usize, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
-/// Control characters, line separators and bidirectional formatting characters.
+/// Returns true for characters with which untrusted text could fake or hide output: control characters, line separators
+/// and bidirectional formatting characters.
 pub fn is_treacherous(c: char) -> bool {
     c.is_control() || matches!(c, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }

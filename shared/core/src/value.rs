@@ -1,4 +1,4 @@
-//! Parsers for booleans, durations and regular expressions.
+//! Parsers for the values of options: booleans, durations, sizes and regular expressions.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ impl InvalidValue {
     }
 }
 
-/// Accepts the same texts as Go's `strconv.ParseBool`.
+/// Parses a boolean. It accepts the same texts as Go's `strconv.ParseBool`.
 pub fn boolean(text: &str) -> Result<bool, InvalidValue> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
@@ -24,63 +24,84 @@ pub fn boolean(text: &str) -> Result<bool, InvalidValue> {
     }
 }
 
-/// Accepts Go's notation (`30s`, `1h30m`, `500ms`) and a bare number of seconds.
+const NANOS_PER_SECOND: u128 = 1_000_000_000;
+/// The longest duration that Go accepts, about 292 years: it stores nanoseconds in an i64. Sums with longer durations
+/// could overflow elsewhere.
+const MAX_SECONDS: u64 = i64::MAX as u64 / 1_000_000_000;
+/// The most digits that a number in a duration may have on either side of its point. Even as hours, such numbers do not
+/// overflow the sum of nanoseconds.
+const MAX_DIGITS: usize = 18;
+
+/// Parses a duration in Go's notation (`30s`, `1h30m`, `500ms`), or a bare number of seconds.
 pub fn duration(text: &str) -> Result<Duration, InvalidValue> {
-    let invalid = || {
-        InvalidValue::new(
-            format!("{text:?} is not a duration"),
-            "write a number with a unit, such as 500ms, 30s, 5m, 1h30m or 72h; a number alone is seconds",
-        )
-    };
     if text.starts_with('-') {
         return Err(InvalidValue::new(
             format!("{text:?} is a negative duration"),
             "write a duration of 0 or more",
         ));
     }
-    let unsigned = text.strip_prefix('+').unwrap_or(text);
-    let mut rest = unsigned;
-    let mut nanos: u128 = 0;
-    if rest.is_empty() {
-        return Err(invalid());
-    }
-    while !rest.is_empty() {
-        let (whole, after) = digits(rest);
-        let (fraction, after) = after.strip_prefix('.').map_or(("", after), digits);
-        // The sum cannot overflow with 18 digits of hours.
-        if whole.len() + fraction.len() == 0 || whole.len() > 18 || fraction.len() > 18 {
-            return Err(invalid());
-        }
-        let unit_len = after.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(after.len());
-        let (unit, after) = after.split_at(unit_len);
-        let scale: u128 = match unit {
-            "ns" => 1,
-            "us" | "µs" | "μs" => 1_000,
-            "ms" => 1_000_000,
-            "s" => 1_000_000_000,
-            "m" => 60_000_000_000,
-            "h" => 3_600_000_000_000,
-            // A bare number means seconds only if it is the whole text: "1h30" is an error.
-            "" if after.is_empty() && rest == unsigned => 1_000_000_000,
-            _ => return Err(invalid()),
-        };
-        // One of both may be empty.
-        let number = |digits: &str| format!("0{digits}").parse::<u128>().map_err(|_| invalid());
-        nanos += number(whole)? * scale + number(fraction)? * scale / 10u128.pow(fraction.len() as u32);
-        rest = after;
-    }
-    let seconds = u64::try_from(nanos / 1_000_000_000).map_err(|_| invalid())?;
-    // Go's limit: it stores nanoseconds in an i64. Sums with longer durations could overflow elsewhere.
-    if seconds > i64::MAX as u64 / 1_000_000_000 {
+    let invalid = || {
+        InvalidValue::new(
+            format!("{text:?} is not a duration"),
+            "write a number with a unit, such as 500ms, 30s, 5m, 1h30m or 72h; a number alone is seconds",
+        )
+    };
+    let nanos = total_nanos(text.strip_prefix('+').unwrap_or(text)).ok_or_else(invalid)?;
+    let seconds = u64::try_from(nanos / NANOS_PER_SECOND).map_err(|_| invalid())?;
+    if seconds > MAX_SECONDS {
         return Err(InvalidValue::new(
             format!("{text:?} is longer than 292 years"),
             "write a shorter duration",
         ));
     }
-    Ok(Duration::new(seconds, (nanos % 1_000_000_000) as u32))
+    Ok(Duration::new(seconds, (nanos % NANOS_PER_SECOND) as u32))
 }
 
-fn digits(text: &str) -> (&str, &str) {
+/// Adds up the terms of a duration without a sign, such as `1h` and `30m`. Returns `None` if the text is malformed.
+fn total_nanos(text: &str) -> Option<u128> {
+    if text.is_empty() {
+        return None;
+    }
+    let mut rest = text;
+    let mut nanos = 0;
+    while !rest.is_empty() {
+        let (whole, after) = split_digits(rest);
+        let (fraction, after) = after.strip_prefix('.').map_or(("", after), split_digits);
+        if (whole.is_empty() && fraction.is_empty())
+            || whole.len() > MAX_DIGITS
+            || fraction.len() > MAX_DIGITS
+        {
+            return None;
+        }
+
+        let unit_length = after.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(after.len());
+        let (unit, after) = after.split_at(unit_length);
+        // A bare number means seconds only if it is the whole text: "1h30" is an error.
+        let is_bare_number = unit.is_empty() && after.is_empty() && rest == text;
+        let scale = if is_bare_number { NANOS_PER_SECOND } else { nanos_per_unit(unit)? };
+
+        // The leading zero lets an empty part, as in ".5s" or "1.s", count as 0.
+        let number = |digits: &str| format!("0{digits}").parse::<u128>().ok();
+        nanos += number(whole)? * scale + number(fraction)? * scale / 10u128.pow(fraction.len() as u32);
+        rest = after;
+    }
+    Some(nanos)
+}
+
+fn nanos_per_unit(unit: &str) -> Option<u128> {
+    match unit {
+        "ns" => Some(1),
+        "us" | "µs" | "μs" => Some(1_000),
+        "ms" => Some(1_000_000),
+        "s" => Some(NANOS_PER_SECOND),
+        "m" => Some(60 * NANOS_PER_SECOND),
+        "h" => Some(3600 * NANOS_PER_SECOND),
+        _ => None,
+    }
+}
+
+/// Splits a text into its leading digits and the rest.
+fn split_digits(text: &str) -> (&str, &str) {
     text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()))
 }
 
@@ -93,27 +114,29 @@ pub(crate) fn regex(text: &str) -> Result<regex::Regex, InvalidValue> {
     })
 }
 
-/// The reason from the message, which also has lines that mark the position.
+/// Returns the reason why a regular expression is invalid. The library's message also has lines that mark the position.
 pub(crate) fn regex_fault(error: &regex::Error) -> String {
     error.to_string().lines().last().unwrap_or_default().trim().trim_start_matches("error: ").to_owned()
 }
 
-/// Reads a number of bytes as Kubernetes writes it: `1000`, `500k`, `64Mi`, `2G`.
+/// Parses a positive number of bytes as Kubernetes writes it: `1000`, `500k`, `64Mi`, `2G`.
 pub fn size(text: &str) -> Result<u64, InvalidValue> {
-    let (digits, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-    let (prefix, base) = unit.strip_suffix('i').map_or((unit, 1000_u64), |prefix| (prefix, 1024));
-    let power = match prefix {
-        "" if unit.is_empty() => Some(0),
-        "k" | "K" => Some(1),
-        "M" => Some(2),
-        "G" => Some(3),
-        "T" => Some(4),
-        _ => None,
+    let invalid = || InvalidValue::new(format!("{text:?} is not a size"), "write one such as 64Mi or 2Gi");
+    let (digits, unit) = split_digits(text);
+    let (prefix, base) = match unit.strip_suffix('i') {
+        Some(prefix) => (prefix, 1024_u64),
+        None => (unit, 1000),
     };
-    let bytes = power.and_then(|power| digits.parse::<u64>().ok()?.checked_mul(base.pow(power)));
-    bytes
-        .filter(|bytes| *bytes > 0)
-        .ok_or_else(|| InvalidValue::new(format!("{text:?} is not a size"), "write one such as 64Mi or 2Gi"))
+    let power = match prefix {
+        "" if unit.is_empty() => 0,
+        "k" | "K" => 1,
+        "M" => 2,
+        "G" => 3,
+        "T" => 4,
+        _ => return Err(invalid()),
+    };
+    let number: u64 = digits.parse().map_err(|_| invalid())?;
+    number.checked_mul(base.pow(power)).filter(|bytes| *bytes > 0).ok_or_else(invalid)
 }
 
 #[cfg(test)]

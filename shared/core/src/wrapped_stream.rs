@@ -1,6 +1,7 @@
-//! For byte streams that wrap another one, and change only some of its operations.
+//! A macro for byte streams that wrap another stream, and change only some of its operations.
 
-/// Implements [`tokio::io::AsyncWrite`] by the field `stream`: completely, or `poll_write_vectored` excepted.
+/// Implements the methods of [`tokio::io::AsyncWrite`] by forwarding them to the field `stream`. With the argument
+/// `except poll_write_vectored`, the caller implements that method, and all writes go through it.
 #[macro_export]
 macro_rules! forward_writes {
     () => {
