@@ -2,23 +2,24 @@
 
 use std::time::Duration;
 
-/// Upper limit of the delay after a connection that worked.
+/// The longest delay before reconnecting after a connection that worked.
 const RECONNECT: Duration = Duration::from_millis(500);
 
+/// The limits within which the delays of a [`Backoff`] grow.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Schedule {
-    /// Upper limit of the first delay after a failure. It doubles with each further one.
+    /// The upper limit of the first delay after a failure. The limit doubles with each further failure.
     pub initial: Duration,
-    /// Upper limit of all delays.
+    /// The upper limit of all delays.
     pub max: Duration,
-    /// A connection that ends earlier counts as a failure.
+    /// How long a connection must last to count as a success. One that ends earlier counts as a failure.
     pub stable_after: Duration,
 }
 
 impl Schedule {
     pub const fn between(initial: Duration, max: Duration) -> Self {
-        // A rolling update can end several connections in a row, each after a few seconds. A principal that accepts
-        // connections but cannot serve them closes them sooner.
+        // Two seconds tell two cases apart. A rolling update can end several good connections in a row, each after a
+        // few seconds. A principal that accepts connections but cannot serve them closes them sooner.
         Self { initial, max, stable_after: Duration::from_secs(2) }
     }
 }
@@ -29,18 +30,18 @@ impl Default for Schedule {
     }
 }
 
-/// Delays before attempts to connect. They are random, so that a thousand agents that lost the same principal do not
-/// reconnect at the same moment.
+/// Computes growing delays between attempts. They are random, so that a thousand agents that lost the same principal do
+/// not reconnect at the same moment.
 #[derive(Clone, Debug)]
 pub struct Backoff {
     schedule: Schedule,
-    /// Failures in a row.
+    /// The number of failures since the last success.
     failures: u32,
     random: fastrand::Rng,
 }
 
 impl Backoff {
-    /// The same `seed` gives the same delays.
+    /// Creates a backoff whose random delays are determined by `seed`, so that they can be repeated.
     pub fn new(schedule: Schedule, seed: u64) -> Self {
         Self { schedule, failures: 0, random: fastrand::Rng::with_seed(seed) }
     }
@@ -59,8 +60,10 @@ impl Backoff {
         let Schedule { initial, max, stable_after } = self.schedule;
         if worked >= stable_after {
             self.failures = 0;
-            return RECONNECT.min(max).mul_f64(1.0 - self.random.f64()).max(Duration::from_millis(1));
+            let delay = RECONNECT.min(max).mul_f64(1.0 - self.random.f64());
+            return delay.max(Duration::from_millis(1));
         }
+
         let exponent = i32::try_from(self.failures).unwrap_or(i32::MAX);
         let longest = (initial.as_secs_f64() * 2_f64.powi(exponent)).min(max.as_secs_f64());
         self.failures = self.failures.saturating_add(1);
@@ -68,7 +71,7 @@ impl Backoff {
         Duration::try_from_secs_f64(longest * share).unwrap_or(max)
     }
 
-    /// Forgets as many failures as needed for a next delay of at most `longest`.
+    /// Lowers the count of failures as far as needed, so that the next delay is at most `longest`.
     pub fn limit(&mut self, longest: Duration) {
         let exponent = (longest.as_secs_f64() / self.schedule.initial.as_secs_f64()).log2().floor().max(0.0);
         self.failures = self.failures.min(exponent as u32);
@@ -79,7 +82,7 @@ impl Backoff {
     }
 }
 
-/// A random duration within 20 % of `mean`, so that processes that started together drift apart.
+/// Returns a random duration within 20 % of `mean`, so that processes that started together drift apart.
 pub fn jittered(mean: Duration) -> Duration {
     mean.mul_f64(0.8 + 0.4 * fastrand::f64())
 }

@@ -7,9 +7,11 @@ use jiff::Timestamp;
 use tokio::time::Instant;
 
 thread_local! {
+    /// In a simulation: the wall-clock time at which it began, and the same moment on tokio's virtual clock.
     static SIMULATED: Cell<Option<(Timestamp, Instant)>> = const { Cell::new(None) };
 }
 
+/// Returns the wall-clock time, or the simulated time if [`simulate`] was called on this thread.
 pub fn now() -> Timestamp {
     match SIMULATED.get() {
         Some((began, since)) => began.checked_add(since.elapsed()).unwrap_or(began),
@@ -17,12 +19,12 @@ pub fn now() -> Timestamp {
     }
 }
 
-/// Zero if `moment` has passed.
+/// Returns the time from now until `moment`, or zero if that has passed.
 pub fn until(moment: Timestamp) -> Duration {
     Duration::try_from(moment.duration_since(now())).unwrap_or_default()
 }
 
-/// Lets the clock of this thread follow the virtual time of its runtime. For simulations.
+/// Makes [`now`] on this thread start at `began` and follow tokio's virtual time. Simulations call this.
 pub fn simulate(began: Timestamp) {
     SIMULATED.set(Some((began, Instant::now())));
 }

@@ -19,7 +19,7 @@ pub use self::runtime::register_runtime_metrics;
 pub use self::scraped_gauges::ScrapedGauges;
 pub use self::series::remove_series;
 
-/// Content type of the text that [`render`] returns.
+/// The HTTP content type of the text that [`render`] returns.
 pub const CONTENT_TYPE: &str = prometheus::TEXT_FORMAT;
 
 /// Histogram buckets, in seconds, for the time until the peer has applied a change: milliseconds on an open stream,
@@ -48,7 +48,7 @@ impl Register for Registry {
     }
 }
 
-/// A registry with the metrics of the operating system process, such as `process_resident_memory_bytes`.
+/// Creates a registry that already has the metrics of the operating system process, such as `process_resident_memory_bytes`.
 pub fn registry() -> Result<Registry, Error> {
     let registry = Registry::new();
     #[cfg(target_os = "linux")]
@@ -56,7 +56,7 @@ pub fn registry() -> Result<Registry, Error> {
     Ok(registry)
 }
 
-/// Descriptions of the metrics that every process has, for the reference in the documentation.
+/// Describes the metrics that every process has, for the reference in the documentation.
 pub fn process_metrics() -> Result<Vec<Description>, Error> {
     let catalogue = Catalogue::default();
     register_runtime_metrics(&catalogue, None)?;

@@ -3,50 +3,68 @@
 use http::Uri;
 use hyper_util::client::proxy::matcher::Matcher;
 
-/// True for hosts in `NO_PROXY` and for this machine. `variable` reads an environment variable.
+/// Returns true if a connection to this host and port must not use a proxy: the host is this machine, or `NO_PROXY`
+/// names it. `variable` reads an environment variable.
 pub fn bypasses_proxy(variable: impl Fn(&str) -> Option<String>, host: &str, port: u16) -> bool {
     let bare = without_brackets(host);
     let list = first_set(variable, ["NO_PROXY", "no_proxy"]).map(|(_, list)| list).unwrap_or_default();
-    let is_here = bare.eq_ignore_ascii_case("localhost")
+    let is_loopback = bare.eq_ignore_ascii_case("localhost")
         || bare.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback());
+    let exempts_all_hosts = list.split(',').any(|entry| entry.trim() == "*");
+    if is_loopback || exempts_all_hosts {
+        return true;
+    }
+
+    // The matcher gets a made-up proxy, only to ask it whether that would be used for the host.
     let matcher = Matcher::builder().https("http://proxy").no(applicable_entries(&list, bare, port)).build();
-    is_here
-        || list.split(',').any(|entry| entry.trim() == "*")
-        || target_url(host, port).is_some_and(|target| matcher.intercept(&target).is_none())
+    target_url(host, port).is_some_and(|target| matcher.intercept(&target).is_none())
 }
 
-/// The first of `names` that is set and not empty, with its value.
+/// Returns the name and value of the first of these environment variables that is set and not empty.
 pub fn first_set(
     variable: impl Fn(&str) -> Option<String>,
     names: [&'static str; 2],
 ) -> Option<(&'static str, String)> {
-    names.into_iter().find_map(|name| Some((name, variable(name).filter(|value| !value.is_empty())?)))
+    for name in names {
+        if let Some(value) = variable(name).filter(|value| !value.is_empty()) {
+            return Some((name, value));
+        }
+    }
+    None
 }
 
-/// The URL of a host and port against which proxy rules are matched.
+/// Builds the URL `https://HOST:PORT/`, against which proxy rules are matched.
 pub fn target_url(host: &str, port: u16) -> Option<Uri> {
     let bare = without_brackets(host);
     let authority = if bare.contains(':') { format!("[{bare}]") } else { bare.to_owned() };
     format!("https://{authority}:{port}/").parse().ok()
 }
 
-/// The entries of `NO_PROXY` that apply to a host and port, rewritten for hyper_util's matcher: it knows neither ports
-/// nor `*.`, and matches `.example.com` against `example.com` too.
+/// Rewrites the list in `NO_PROXY` for hyper_util's matcher, and leaves out the entries that cannot apply to this host
+/// and port. The matcher knows neither ports nor `*.`, and it would match `.example.com` against `example.com`, too.
 fn applicable_entries(list: &str, host: &str, port: u16) -> String {
-    let entries = list.split(',').map(str::trim).filter_map(|entry| {
-        let entry = entry.strip_prefix('*').filter(|rest| rest.starts_with('.')).unwrap_or(entry);
-        let domain = entry.strip_prefix('.').map(|rest| rest.split(':').next().unwrap_or_default());
-        if domain.is_some_and(|domain| domain.eq_ignore_ascii_case(host)) {
+    let entries: Vec<&str> =
+        list.split(',').filter_map(|entry| applicable_entry(entry.trim(), host, port)).collect();
+    entries.join(",")
+}
+
+/// Returns one entry of `NO_PROXY` without its `*`, brackets and port, or `None` if it cannot apply to this host and port.
+fn applicable_entry<'a>(entry: &'a str, host: &str, port: u16) -> Option<&'a str> {
+    let entry = if entry.starts_with("*.") { &entry[1..] } else { entry };
+    // An entry with a leading dot stands for the subdomains only, not for the domain itself.
+    if let Some(domain_and_port) = entry.strip_prefix('.') {
+        let domain = domain_and_port.split(':').next().unwrap_or_default();
+        if domain.eq_ignore_ascii_case(host) {
             return None;
         }
-        match entry.rsplit_once(':') {
-            Some((host, of)) if !host.contains(':') || host.ends_with(']') => {
-                (of.parse() == Ok(port)).then(|| without_brackets(host))
-            }
-            _ => Some(without_brackets(entry)),
+    }
+    match entry.rsplit_once(':') {
+        // The last colon begins a port, unless it is part of an IPv6 address without brackets.
+        Some((entry_host, entry_port)) if !entry_host.contains(':') || entry_host.ends_with(']') => {
+            (entry_port.parse() == Ok(port)).then(|| without_brackets(entry_host))
         }
-    });
-    entries.collect::<Vec<_>>().join(",")
+        _ => Some(without_brackets(entry)),
+    }
 }
 
 /// Removes the brackets of an IPv6 address.

@@ -34,10 +34,11 @@ pub use selector::{check_label_selector, check_selection};
 pub use tls::{KeyPair, Roots, check_private_key, read_text, tls_policy};
 pub use traces::{TraceCollector, trace_collector};
 
+/// A mistake in the configuration or the environment, with advice on how to correct it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}\n  remedy: {remedy}")]
 pub struct Problem {
-    /// Names the faulty option, file or object.
+    /// The description of the mistake, which names the faulty option, file or object.
     pub message: String,
     pub remedy: String,
 }
@@ -48,19 +49,25 @@ impl Problem {
     }
 }
 
-/// In the order in which they were found.
+/// All problems that a check has found, in the order in which it found them.
 #[derive(Debug, Clone, PartialEq, Eq, Default, thiserror::Error)]
 pub struct Problems(pub Vec<Problem>);
 
 impl Problems {
-    /// Returns the value, or records the problem.
+    /// Returns the value of `result`, or records its problem and returns `None`.
     pub fn ok_or_record<T>(&mut self, result: Result<T, Problem>) -> Option<T> {
-        result.map_err(|problem| self.0.push(problem)).ok()
+        self.ok_or_record_all(result.map_err(Self::from))
     }
 
-    /// Returns the value, or records all its problems.
+    /// Returns the value of `result`, or records all its problems and returns `None`.
     pub fn ok_or_record_all<T>(&mut self, result: Result<T, Self>) -> Option<T> {
-        result.map_err(|more| self.0.extend(more.0)).ok()
+        match result {
+            Ok(value) => Some(value),
+            Err(Self(more)) => {
+                self.0.extend(more);
+                None
+            }
+        }
     }
 
     pub fn add(&mut self, what: impl Into<String>, remedy: impl Into<String>) {
@@ -91,16 +98,16 @@ impl fmt::Display for Problems {
     }
 }
 
-/// `None` for 0, which turns an interval off.
+/// Returns the interval, or `None` if it is 0, which is how options turn an interval off.
 pub fn non_zero(interval: Duration) -> Option<Duration> {
     (!interval.is_zero()).then_some(interval)
 }
 
-/// Default of `--grpc-max-message-size`, as in argocd-agent: values of Argo CD's Redis, and answers to principals of
-/// argocd-agent, are sent whole.
+/// The default of `--grpc-max-message-size` in bytes, the same as in argocd-agent. It is large, because values of Argo
+/// CD's Redis, and answers to principals of argocd-agent, are sent in one message.
 pub const MAX_MESSAGE_SIZE: u32 = 200 << 20;
 
-/// Checks `--grpc-max-message-size`, in bytes.
+/// Checks that `--grpc-max-message-size`, in bytes, is large enough for a resource.
 pub fn check_message_size(bytes: u32) -> Result<(), Problem> {
     if bytes < 4096 {
         return Err(Problem::new(

@@ -13,7 +13,7 @@
 //!
 //! `http::profiles` starts the second process and serves its result; [`Sampler`] runs in it.
 
-// Without a sampler, nothing builds a profile.
+// Other systems have no sampler, so the code that builds a profile is unused there.
 #![cfg_attr(not(target_os = "linux"), allow(dead_code))]
 
 mod encode;
@@ -31,14 +31,14 @@ pub use self::encode::pack;
 #[cfg(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64")))]
 pub use self::sampler::Sampler;
 
-/// Internal command that samples another process: `sample PID SECONDS`. It begins when its stdin is closed, and writes
-/// the profile to stdout.
+/// The name of the internal command that samples another process: `sample PID SECONDS`. It begins when its stdin is
+/// closed, and writes the profile to stdout.
 pub const COMMAND: &str = "sample";
-/// Interval between two samples.
+/// The interval between two samples of a process's threads.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Number of samples of each stack. A stack lists an address within each running or calling instruction, innermost
-/// first.
+/// Counts how often each stack was sampled. A stack is a list of addresses: one within the running instruction, and then
+/// one within each call that led to it.
 type Stacks = BTreeMap<Vec<u64>, u64>;
 
 #[derive(Debug, thiserror::Error)]

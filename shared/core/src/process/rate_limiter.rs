@@ -7,16 +7,17 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Actions per key and window, after which further ones must wait.
+/// How many actions one key may have within a [`WINDOW`]. Further ones must wait until the window ends.
 const MAX_ACTIONS: u32 = 10;
 const WINDOW: Duration = Duration::from_secs(5);
-/// Number of keys at which expired ones are removed.
+/// Once this many keys are stored, those whose window has ended are removed.
 const MAX_KEYS: usize = 1024;
 
-/// Counts recent actions per key.
+/// Counts recent actions per key, and says when a key has had too many.
 #[derive(Debug)]
 pub struct RateLimiter<K>(Mutex<HashMap<K, RecentActions>>);
 
+/// The actions of one key in the window that began with the `first` of them.
 #[derive(Debug)]
 struct RecentActions {
     first: Instant,
@@ -36,20 +37,22 @@ impl<K> Default for RateLimiter<K> {
 }
 
 impl<K: Eq + Hash> RateLimiter<K> {
+    /// Counts one action for `key`.
     pub fn record(&self, key: K, now: Instant) {
-        let mut all = self.0.lock();
-        if all.len() >= MAX_KEYS {
-            all.retain(|_, since| !since.is_past(now));
+        let mut by_key = self.0.lock();
+        if by_key.len() >= MAX_KEYS {
+            by_key.retain(|_, actions| !actions.is_past(now));
         }
-        let since = all.entry(key).or_insert(RecentActions { first: now, times: 0 });
-        if since.is_past(now) {
-            *since = RecentActions { first: now, times: 0 };
+        let actions = by_key.entry(key).or_insert(RecentActions { first: now, times: 0 });
+        if actions.is_past(now) {
+            *actions = RecentActions { first: now, times: 0 };
         }
-        since.times += 1;
+        actions.times += 1;
     }
 
+    /// Returns true if `key` has used up the actions of its current window.
     pub fn is_limited(&self, key: &K, now: Instant) -> bool {
-        self.0.lock().get(key).is_some_and(|since| since.times >= MAX_ACTIONS && !since.is_past(now))
+        self.0.lock().get(key).is_some_and(|actions| actions.times >= MAX_ACTIONS && !actions.is_past(now))
     }
 }
 

@@ -5,26 +5,27 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// Clones share their state.
+/// Tracks whether the process is ready, which it is when all its named parts are. Clones share the parts.
 #[derive(Clone, Debug, Default)]
 pub struct Readiness {
-    /// Parts are never removed, so the position identifies a part.
+    /// The parts in the order in which they were added. None is ever removed, so its position identifies a part.
     parts: Arc<Mutex<Vec<Part>>>,
+    /// Further sets of parts that must be ready, too. See [`Self::and`].
     also: Vec<Self>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Part {
     pub name: String,
-    /// `None` if the part is ready.
+    /// Why the part is not ready, or `None` if it is ready.
     pub not_ready_reason: Option<String>,
 }
 
-/// A part that is not ready.
+/// A part that keeps the process from being ready.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reason {
     pub name: String,
-    /// Why it is not ready.
+    /// Why the part is not ready.
     pub detail: String,
 }
 
@@ -35,7 +36,7 @@ impl fmt::Display for Reason {
 }
 
 impl Readiness {
-    /// Ready until a part is added.
+    /// Creates a readiness without parts, which is ready until one is added.
     pub fn new() -> Self {
         Self::default()
     }
@@ -53,28 +54,28 @@ impl Readiness {
         Condition { readiness: self.clone(), position: parts.len() - 1 }
     }
 
-    /// Ready if both are.
+    /// Returns a readiness that has the parts of both, and so is only ready if both are.
     #[must_use]
     pub fn and(mut self, other: &Self) -> Self {
         self.also.push(other.clone());
         self
     }
 
-    /// In the order in which they were added.
+    /// Returns the current state of all parts, in the order in which they were added.
     pub fn parts(&self) -> Vec<Part> {
         let mut parts = self.parts.lock().clone();
         parts.extend(self.also.iter().flat_map(Self::parts));
         parts
     }
 
-    /// The parts that are not ready, oldest first.
+    /// Returns the parts that are not ready, in the order in which they were added.
     pub fn reasons(&self) -> Vec<Reason> {
         let reason = |part: Part| Some(Reason { name: part.name, detail: part.not_ready_reason? });
         self.parts().into_iter().filter_map(reason).collect()
     }
 }
 
-/// Keeps the process unready until [`Guard::ready`].
+/// Keeps the process unready until [`Guard::ready`] is called.
 #[derive(Debug)]
 pub struct Guard {
     condition: Condition,
@@ -101,7 +102,7 @@ impl Drop for Guard {
     }
 }
 
-/// A part whose readiness can change.
+/// The handle with which the owner of a part marks it as ready or not ready, any number of times.
 #[derive(Debug)]
 pub struct Condition {
     readiness: Readiness,

@@ -6,13 +6,13 @@ use tokio::time::Instant;
 
 use super::backoff::{Backoff, Schedule};
 
-/// A limit that is never reached.
+/// The time limit for an operation that is retried without end.
 pub const FOREVER: Duration = Duration::MAX;
-/// For requests to an API server, whose failures are mostly short.
+/// Delays that start short. They suit requests to an API server, whose failures are mostly brief.
 pub const QUICK: Schedule = Schedule::between(Duration::from_millis(75), Duration::from_secs(7));
 
-/// Repeats `attempt`, with growing pauses, while it fails with a transient error. After `limit` in all, the last error
-/// is returned.
+/// Repeats `attempt`, with growing delays, while it fails with a transient error. If the next attempt would begin after
+/// the time `limit`, the last error is returned.
 pub async fn retry<T, E, F: Future<Output = Result<T, E>>>(
     limit: Duration,
     is_transient: impl Fn(&E) -> bool,
@@ -21,24 +21,25 @@ pub async fn retry<T, E, F: Future<Output = Result<T, E>>>(
     retry_with(QUICK, limit, is_transient, |_, _| {}, attempt).await
 }
 
-/// Like [`retry`], with the pauses of `schedule`. `on_pause` gets the error and the length of each pause, for a warning.
+/// Like [`retry`], with the delays of `schedule`. Before each delay, `on_delay` gets the error and the length of the
+/// delay, so that it can log a warning.
 pub async fn retry_with<T, E, F: Future<Output = Result<T, E>>>(
     schedule: Schedule,
     limit: Duration,
     is_transient: impl Fn(&E) -> bool,
-    on_pause: impl Fn(&E, Duration),
+    on_delay: impl Fn(&E, Duration),
     mut attempt: impl FnMut() -> F,
 ) -> Result<T, E> {
     let began = Instant::now();
     let mut backoff = Backoff::random(schedule);
     loop {
         let outcome = attempt().await;
-        let pause = backoff.next_delay(Duration::ZERO);
+        let delay = backoff.next_delay(Duration::ZERO);
         match outcome {
-            Err(error) if is_transient(&error) && began.elapsed() + pause < limit => on_pause(&error, pause),
+            Err(error) if is_transient(&error) && began.elapsed() + delay < limit => on_delay(&error, delay),
             outcome => return outcome,
         }
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(delay).await;
     }
 }
 

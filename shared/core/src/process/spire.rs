@@ -1,7 +1,8 @@
-//! Follows the SVID and the trust bundles of a Workload API. While it is down, the last ones stay in use.
+//! Follows the SVID and the trust bundles that a SPIFFE Workload API streams. While it is down, the last ones stay in use.
 
 use std::time::Duration;
 
+use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _};
 use spiffe::transport::Endpoint;
 use spiffe::{SpiffeId, WorkloadApiClient, WorkloadApiError, X509Context};
@@ -16,22 +17,23 @@ use crate::security::pem::{self, TlsCredentials};
 use crate::security::spire::{Method, REMEDY, Spire, TokenVerifier};
 use crate::security::tls;
 
-/// SPIRE needs some seconds to attest a new pod.
+/// How long a starting process waits for its first SVID or bundle. SPIRE needs some seconds to attest a new pod.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const BACKOFF: Schedule = Schedule::between(Duration::from_millis(500), Duration::from_secs(10));
 
-/// The trust domains whose CAs verify peers.
+/// The trust domains whose CAs are used to verify peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Trust {
+    /// Only the trust domain of this process is trusted.
     Own,
-    /// That of this ID.
+    /// Only the trust domain of this SPIFFE ID is trusted.
     Of(SpiffeId),
-    /// The own one and all federated ones.
+    /// The trust domain of this process and all federated ones are trusted.
     All,
 }
 
 impl Spire {
-    /// Checks `--spire-agent-socket` and `--spire-auth-method`.
+    /// Checks `--spire-agent-socket` and `--spire-auth-method`, which must be set together. Returns `None` if neither is set.
     pub fn from_options(socket: Option<&str>, method: Option<Method>) -> Result<Option<Self>, Problem> {
         const EXAMPLE: &str =
             "give the socket's URI, such as --spire-agent-socket unix:///run/spire/sockets/agent.sock";
@@ -55,7 +57,8 @@ impl Spire {
         self.follow("JWT bundles", open, cancel).await.map(TokenVerifier)
     }
 
-    /// Waits for the X.509-SVID, and makes a TLS configuration of it with `build`. `replace` gets each later one, until `cancel`.
+    /// Waits for this process's X.509-SVID, and returns the TLS configuration that `build` makes of it. Until `cancel`, a
+    /// background task passes each later SVID or trust bundle to `replace`.
     pub async fn tls<T: Clone + Send + 'static>(
         &self,
         trust: Trust,
@@ -67,6 +70,7 @@ impl Spire {
         let mut contexts = self.follow("X.509-SVID", open, cancel).await?;
         let unusable = |error| Problem::new(format!("the X.509-SVID cannot be used: {error}"), REMEDY);
         let tls = build(&credentials(&contexts.borrow_and_update(), &trust)?).map_err(unusable)?;
+
         let replaced = tls.clone();
         tasks::spawn(async move {
             while contexts.changed().await.is_ok() {
@@ -84,10 +88,11 @@ impl Spire {
         Ok(tls)
     }
 
-    /// The newest message of a streaming call, which is opened again with backoff.
+    /// Follows the streaming call that `open` starts, and publishes its newest message in a watch channel until `cancel`.
+    /// Fails if the first message does not arrive in time. `subject` names the messages in errors.
     async fn follow<T, S, F>(
         &self,
-        what: &'static str,
+        subject: &'static str,
         open: impl Fn(WorkloadApiClient) -> F + Send + Sync + 'static,
         cancel: &CancellationToken,
     ) -> Result<watch::Receiver<T>, Problem>
@@ -96,51 +101,84 @@ impl Spire {
         S: Stream<Item = Result<T, WorkloadApiError>> + Send + 'static,
         F: Future<Output = Result<S, WorkloadApiError>> + Send,
     {
-        let state = (self.socket.clone(), open, None, Backoff::random(BACKOFF));
-        let messages =
-            futures::stream::unfold(state, move |(socket, open, mut call, mut backoff)| async move {
-                loop {
-                    let next = async {
-                        if call.is_none() {
-                            call = Some(open(WorkloadApiClient::connect_to(&socket).await?).await?.boxed());
-                        }
-                        let message = futures::stream::iter(&mut call).flatten().next().await;
-                        message.unwrap_or(Err(WorkloadApiError::EmptyResponse))
-                    };
-                    let began = Instant::now();
-                    match next.await {
-                        Ok(message) => return Some((message, (socket, open, call, backoff))),
-                        Err(error) => {
-                            tracing::warn!(
-                                socket,
-                                error = &error as &dyn std::error::Error,
-                                remedy = REMEDY,
-                                "no {what} from SPIRE; retrying"
-                            )
-                        }
-                    }
-                    call = None;
-                    sleep(backoff.next_delay(began.elapsed())).await;
-                }
-            });
-        let mut messages = messages.boxed();
-        let Ok(Some(first)) = timeout(START_TIMEOUT, messages.next()).await else {
+        let mut subscription = Subscription {
+            subject,
+            socket: self.socket.clone(),
+            open,
+            call: None,
+            backoff: Backoff::random(BACKOFF),
+        };
+        let Ok(first) = timeout(START_TIMEOUT, subscription.next_message()).await else {
             return Err(Problem::new(
-                format!("no {what} from {} within {START_TIMEOUT:?}", self.socket),
+                format!("no {subject} from {} within {START_TIMEOUT:?}", self.socket),
                 REMEDY,
             ));
         };
+
         let (sender, receiver) = watch::channel(first);
-        let forward = messages.for_each(move |message| {
-            sender.send_replace(message);
-            std::future::ready(())
-        });
-        tasks::spawn(cancel.clone().run_until_cancelled_owned(forward));
+        tasks::spawn(cancel.clone().run_until_cancelled_owned(async move {
+            loop {
+                sender.send_replace(subscription.next_message().await);
+            }
+        }));
         Ok(receiver)
     }
 }
 
-/// The default SVID, with the CAs of the trusted domains.
+/// A streaming call to the Workload API that is opened again whenever it fails or ends.
+struct Subscription<T, Open> {
+    /// The name of the messages in the log.
+    subject: &'static str,
+    socket: String,
+    /// The function that starts the call with a connected client.
+    open: Open,
+    /// The running call, if any.
+    call: Option<BoxStream<'static, Result<T, WorkloadApiError>>>,
+    backoff: Backoff,
+}
+
+impl<T, S, F, Open> Subscription<T, Open>
+where
+    Open: Fn(WorkloadApiClient) -> F,
+    F: Future<Output = Result<S, WorkloadApiError>>,
+    S: Stream<Item = Result<T, WorkloadApiError>> + Send + 'static,
+{
+    /// Waits for the next message. Failures are logged, and retried with backoff for as long as it takes.
+    async fn next_message(&mut self) -> T {
+        loop {
+            let began = Instant::now();
+            // The future of a gRPC connection is large. Boxing it keeps the futures of all callers small.
+            match Box::pin(self.try_next_message()).await {
+                Ok(message) => return message,
+                Err(error) => tracing::warn!(
+                    socket = self.socket,
+                    error = &error as &dyn std::error::Error,
+                    remedy = REMEDY,
+                    "no {} from SPIRE; retrying",
+                    self.subject
+                ),
+            }
+            self.call = None;
+            sleep(self.backoff.next_delay(began.elapsed())).await;
+        }
+    }
+
+    /// Opens the call if none is running, and waits for its next message. The end of the call is an error.
+    async fn try_next_message(&mut self) -> Result<T, WorkloadApiError> {
+        let call = match &mut self.call {
+            Some(call) => call,
+            None => {
+                let client = WorkloadApiClient::connect_to(&self.socket).await?;
+                let call = (self.open)(client).await?;
+                self.call.insert(call.boxed())
+            }
+        };
+        call.next().await.unwrap_or(Err(WorkloadApiError::EmptyResponse))
+    }
+}
+
+/// Converts the default SVID of this process, and the CAs of the trusted domains, to PEM. Fails if SPIRE has sent no
+/// SVID, or no CA of those domains.
 fn credentials(context: &X509Context, trust: &Trust) -> Result<TlsCredentials, Problem> {
     let svid = context.default_svid().ok_or_else(|| Problem::new("SPIRE sent no X.509-SVID", REMEDY))?;
     let domain = match trust {
@@ -148,6 +186,7 @@ fn credentials(context: &X509Context, trust: &Trust) -> Result<TlsCredentials, P
         Trust::Of(id) => Some(id.trust_domain()),
         Trust::All => None,
     };
+
     let bundles = context.bundle_set().iter().filter(|(of, _)| domain.is_none_or(|domain| domain == *of));
     let encode = |certificate: &spiffe::Certificate| pem::encode("CERTIFICATE", certificate.as_bytes());
     let ca: String = bundles.flat_map(|(_, bundle)| bundle.authorities()).map(encode).collect();
@@ -158,6 +197,7 @@ fn credentials(context: &X509Context, trust: &Trust) -> Result<TlsCredentials, P
             format!("add -federatesWith spiffe://{domain} to the registration entry of {}", svid.spiffe_id()),
         ));
     }
+
     let chain: String = svid.cert_chain().iter().map(encode).collect();
     Ok(TlsCredentials::new(chain, pem::encode("PRIVATE KEY", svid.private_key().as_bytes()), ca))
 }

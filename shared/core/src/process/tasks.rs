@@ -1,16 +1,16 @@
-//! Starts tasks with their futures boxed. Tokio would otherwise add some kilobytes of its own code to the program for each type
-//! of future, and copy large ones over the stack.
+//! Starts tasks with their futures boxed. Tokio would otherwise add some kilobytes of its own code to the binary for each
+//! type of future, and copy large futures over the stack.
 
 use futures::future::BoxFuture;
 use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
-/// As [`tokio::spawn`].
+/// Starts a task as [`tokio::spawn`] does, but boxes its future first.
 pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     tokio::spawn(Box::pin(task) as BoxFuture<'static, T>)
 }
 
-/// Tasks whose end can be waited for. Clones share them.
+/// A group of tasks whose end can be waited for. Clones share the group.
 #[derive(Clone, Debug, Default)]
 pub struct Tasks(TaskTracker);
 
@@ -23,7 +23,7 @@ impl Tasks {
         self.0.len()
     }
 
-    /// Waits until none runs, including those that are started meanwhile.
+    /// Waits until no task of the group is running, including those that are started meanwhile.
     pub async fn finish(&self) {
         self.0.close();
         self.0.wait().await;

@@ -26,11 +26,12 @@ pub enum Error {
     AlreadySetUp(String),
 }
 
+/// The standard streams to which log lines are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Destination {
-    /// Warnings and errors to stderr, the rest to stdout, as argocd-agent does. For servers.
+    /// Warnings and errors go to stderr, and the rest to stdout, as in argocd-agent. Servers use this.
     Split,
-    /// Everything to stderr. For commands whose stdout is data.
+    /// All lines go to stderr. Commands use this, because their stdout is data.
     Stderr,
 }
 
@@ -61,7 +62,7 @@ pub struct LevelControl {
 }
 
 impl LevelControl {
-    /// In the format of `--log-level`.
+    /// Returns the current levels, in the format of `--log-level`.
     pub fn current(&self) -> String {
         self.current.lock().to_string()
     }
@@ -82,10 +83,11 @@ impl LevelControl {
     }
 }
 
+/// The place to which log lines are written. Tests replace the standard streams by a buffer.
 trait Output: Send + Sync + 'static {
-    /// True if lines of this level go to a terminal that shows colours.
+    /// Returns true if lines of this level go to a terminal that shows colours.
     fn is_terminal(&self, level: &Level) -> bool;
-    /// `line` ends with a line break.
+    /// Writes one line of this level. `line` already ends with a line break.
     fn write(&self, level: &Level, line: &str);
 }
 
@@ -146,6 +148,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>, O: Output> Layer<S> for LogLayer<O>
         }
     }
 
+    /// Formats an event, together with the fields of all spans that enclose it, and writes it as one line.
     fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
         let mut fields = Fields::default();
         event.record(&mut fields);

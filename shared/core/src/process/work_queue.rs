@@ -1,4 +1,4 @@
-//! A queue of work by key: keys are processed concurrently, and again after a pause if they fail.
+//! A queue of work by key: keys are processed concurrently, and again after a delay if they fail.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,16 +9,16 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Longest pause between two attempts.
+/// The delay before a failed key is retried stops doubling at this length.
 const MAX_DELAY: Duration = Duration::from_secs(300);
 
-/// Result of processing a key.
+/// The result of processing a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
     Done,
-    /// It is too early. The key is processed again after a pause that is always the same.
+    /// The key cannot be processed yet. It is tried again after the base delay, which does not grow.
     Early,
-    /// The key is processed again after a pause that doubles with each failure in a row.
+    /// The key is processed again after a delay that doubles with each failure in a row.
     Failed,
 }
 
@@ -28,7 +28,8 @@ impl From<bool> for Progress {
     }
 }
 
-/// A key that is queued again while it is processed is processed once more.
+/// A set of keys that wait to be processed, each with a value. A key that is queued again while it is being processed is
+/// processed once more.
 #[derive(Debug)]
 pub struct WorkQueue<K, V> {
     queued: Mutex<BTreeMap<K, Queued<V>>>,
@@ -38,20 +39,21 @@ pub struct WorkQueue<K, V> {
 #[derive(Debug)]
 struct Queued<V> {
     value: V,
-    /// It replaces the value of a failed key that waits to be retried.
+    /// True if `value` replaces the value that the key already has while it waits for a retry.
     replaces: bool,
-    /// Failures in a row.
+    /// How often the key has failed in a row.
     failures: u32,
     start: Start,
 }
 
+/// When a queued key may be processed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Start {
-    /// At once, unless the key waits after a failure.
+    /// The key is processed at once, unless it is waiting for a retry.
     Normal,
-    /// At once, also if the key waits after a failure.
+    /// The key is processed at once, even if it is waiting for a retry.
     Now,
-    /// After a pause.
+    /// The key is processed after a delay, as if it had just failed.
     Later,
 }
 
@@ -62,22 +64,23 @@ impl<K, V> Default for WorkQueue<K, V> {
 }
 
 impl<K: Ord + Clone, V: Clone> WorkQueue<K, V> {
-    /// Queues a key. `value` replaces an earlier one.
+    /// Queues a key. If it is queued already, `value` replaces its earlier value.
     pub fn enqueue(&self, key: K, value: V) {
         self.add(key, Queued { value, replaces: true, failures: 0, start: Start::Normal });
     }
 
-    /// Queues a key that the caller has processed without success.
+    /// Queues a key that the caller has just processed without success, so that it is retried after a delay.
     pub fn enqueue_failed(&self, key: K, value: V) {
         self.add(key, Queued { value, replaces: true, failures: 1, start: Start::Later });
     }
 
-    /// Queues a key whose failures have probably ended.
+    /// Queues a key to be processed at once, even if it is waiting for a retry. Use it when the cause of its failures has
+    /// probably gone.
     pub fn enqueue_now(&self, key: K, value: V) {
         self.add(key, Queued { value, replaces: true, failures: 0, start: Start::Now });
     }
 
-    /// Queues a key. An earlier value is kept, because it may be more precise.
+    /// Queues a key. If it is queued already, its earlier value is kept, because that may be more precise.
     pub fn enqueue_if_absent(&self, key: K, value: V) {
         let queued = Queued { value, replaces: false, failures: 0, start: Start::Normal };
         self.queued.lock().entry(key).or_insert(queued);
@@ -89,85 +92,104 @@ impl<K: Ord + Clone, V: Clone> WorkQueue<K, V> {
         self.added.notify_one();
     }
 
-    /// Processes up to `at_once` keys at a time until cancelled. A key that is not done is processed again after `pause`
-    /// or more, and not earlier even if it is queued again.
+    /// Calls `work` for the queued keys, up to `at_once` at a time, until cancelled. A key that is not done is processed
+    /// again after `base_delay` or more. Only [`Self::enqueue_now`] cuts that delay short.
     pub async fn run<F: Future<Output: Into<Progress>>>(
         &self,
         at_once: usize,
-        pause: Duration,
+        base_delay: Duration,
         cancel: CancellationToken,
         work: impl Fn(K, V) -> F,
     ) {
         let mut running = FuturesUnordered::new();
-        let mut waiting = Waiting { values: BTreeMap::new(), due: BTreeSet::new(), pause };
+        let mut retries = Retries { by_key: BTreeMap::new(), by_time: BTreeSet::new(), base_delay };
         loop {
             while running.len() < at_once {
-                let Some((key, mut queued)) = self.queued.lock().pop_first() else { break };
-                if queued.start == Start::Now {
-                    queued.failures = waiting.remove(&key).map_or(0, |known| known.failures);
-                } else if let Some((_, known)) = waiting.values.get_mut(&key) {
-                    if queued.replaces {
-                        known.value = queued.value;
-                    }
-                    continue;
-                }
-                if queued.start == Start::Later {
-                    waiting.add(key, queued);
-                    continue;
-                }
+                let Some((key, queued)) = self.take_next(&mut retries) else { break };
                 let work = work(key.clone(), queued.value.clone());
                 running.push(async move { (work.await.into(), key, queued) });
             }
-            let again = waiting.due.first().map(|(due, _)| *due);
+
+            let next_retry = retries.by_time.first().map(|(due, _)| *due);
             tokio::select! {
                 biased;
                 () = cancel.cancelled() => return,
-                // This branch comes first, because the ones below may always be ready.
-                () = async { tokio::time::sleep_until(again.unwrap_or_else(Instant::now)).await },
-                    if again.is_some() =>
-                {
-                    let mut queued = self.queued.lock();
-                    while let Some((key, due)) = waiting.take_due(Instant::now()) {
-                        queued.entry(key).or_insert(due);
-                    }
-                }
+                // This branch comes early, because the ones below may always be ready.
+                () = sleep_until_or_forever(next_retry) => self.requeue_due(&mut retries),
                 Some((progress, key, queued)) = running.next(), if !running.is_empty() => match progress {
                     Progress::Done => {}
-                    Progress::Early => waiting.add(key, Queued { failures: 0, ..queued }),
+                    Progress::Early => retries.add(key, Queued { failures: 0, ..queued }),
                     Progress::Failed => {
-                        waiting.add(key, Queued { failures: queued.failures.saturating_add(1), ..queued });
+                        retries.add(key, Queued { failures: queued.failures.saturating_add(1), ..queued });
                     }
                 },
                 () = self.added.notified(), if running.len() < at_once => {}
             }
         }
     }
+
+    /// Takes the next key that may be processed now out of the queue. Keys that must wait are moved to `retries` on the way.
+    fn take_next(&self, retries: &mut Retries<K, V>) -> Option<(K, Queued<V>)> {
+        loop {
+            let (key, mut queued) = self.queued.lock().pop_first()?;
+            if queued.start == Start::Now {
+                // The count is kept, so that the delay goes on growing if this attempt fails, too.
+                queued.failures = retries.remove(&key).map_or(0, |waiting| waiting.failures);
+                return Some((key, queued));
+            }
+            match retries.by_key.get_mut(&key) {
+                Some((_, waiting)) if queued.replaces => waiting.value = queued.value,
+                Some(_) => {}
+                None if queued.start == Start::Later => retries.add(key, queued),
+                None => return Some((key, queued)),
+            }
+        }
+    }
+
+    /// Moves the keys whose delay has passed back into the queue. A key that was queued again meanwhile keeps its new value.
+    fn requeue_due(&self, retries: &mut Retries<K, V>) {
+        let mut queued = self.queued.lock();
+        while let Some((key, due)) = retries.take_due(Instant::now()) {
+            queued.entry(key).or_insert(due);
+        }
+    }
 }
 
-/// Keys that are processed again after a pause.
-struct Waiting<K, V> {
-    values: BTreeMap<K, (Instant, Queued<V>)>,
-    due: BTreeSet<(Instant, K)>,
-    pause: Duration,
+async fn sleep_until_or_forever(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => tokio::time::sleep_until(deadline).await,
+        None => std::future::pending().await,
+    }
 }
 
-impl<K: Ord + Clone, V> Waiting<K, V> {
+/// The keys that wait to be processed again, each with the time at which it is due.
+struct Retries<K, V> {
+    by_key: BTreeMap<K, (Instant, Queued<V>)>,
+    by_time: BTreeSet<(Instant, K)>,
+    base_delay: Duration,
+}
+
+impl<K: Ord + Clone, V> Retries<K, V> {
+    /// Schedules a key. The base delay is doubled for each of its failures after the first.
     fn add(&mut self, key: K, queued: Queued<V>) {
         self.remove(&key);
         let doublings = queued.failures.saturating_sub(1).min(16);
-        let due = Instant::now() + (self.pause * (1 << doublings)).min(MAX_DELAY.max(self.pause));
-        self.due.insert((due, key.clone()));
-        self.values.insert(key, (due, queued));
+        let longest = MAX_DELAY.max(self.base_delay);
+        let delay = (self.base_delay * (1 << doublings)).min(longest);
+        let due = Instant::now() + delay;
+        self.by_time.insert((due, key.clone()));
+        self.by_key.insert(key, (due, queued));
     }
 
     fn remove(&mut self, key: &K) -> Option<Queued<V>> {
-        let (due, queued) = self.values.remove(key)?;
-        self.due.remove(&(due, key.clone()));
+        let (due, queued) = self.by_key.remove(key)?;
+        self.by_time.remove(&(due, key.clone()));
         Some(queued)
     }
 
+    /// Removes and returns the key that is due first, if its time has come.
     fn take_due(&mut self, now: Instant) -> Option<(K, Queued<V>)> {
-        let (_, key) = self.due.first().filter(|(due, _)| *due <= now)?.clone();
+        let (_, key) = self.by_time.first().filter(|(due, _)| *due <= now)?.clone();
         let queued = self.remove(&key)?;
         Some((key, Queued { replaces: false, start: Start::Normal, ..queued }))
     }

@@ -8,19 +8,20 @@ use super::{Error, Register};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Description {
     pub name: String,
-    /// `counter`, `gauge` or `histogram`.
+    /// The type of the metric: `counter`, `gauge` or `histogram`.
     pub metric_type: String,
     pub labels: Vec<String>,
     pub help: String,
 }
 
+/// A stand-in for a registry that only collects the descriptions of the metrics that are registered with it.
 #[derive(Debug, Default)]
 pub struct Catalogue {
     descriptions: Mutex<Vec<Description>>,
 }
 
 impl Catalogue {
-    /// Sorted by name.
+    /// Returns the descriptions of all registered metrics, sorted by name.
     pub fn into_descriptions(self) -> Vec<Description> {
         let mut descriptions = self.descriptions.into_inner();
         descriptions.sort_by(|a, b| a.name.cmp(&b.name));
@@ -30,7 +31,7 @@ impl Catalogue {
 
 impl Register for Catalogue {
     fn add_collector(&self, collector: Box<dyn Collector>) -> Result<(), Error> {
-        // Both lists have the same order.
+        // A collector returns its descriptions and its metric families in the same order.
         let metrics = collector.desc().into_iter().zip(collector.collect());
         let described = metrics.map(|(desc, family)| Description {
             name: desc.fq_name.clone(),

@@ -3,10 +3,11 @@ use prometheus::{GaugeVec, Opts};
 use super::{Error, Register, ScrapedGauges};
 use crate::security::tls::Validity;
 
-/// The name of a use, and a function that returns the validity of its certificates. It is called on each scrape,
-/// because certificates can be replaced at run time.
+/// Certificates whose expiry is exported: the label that says where they are used, and a function that returns their
+/// validity. The function is called on each scrape, because certificates can be replaced at run time.
 pub type CertificateInUse = (&'static str, Box<dyn Fn() -> Validity + Send + Sync>);
 
+/// Registers the gauges that say when each certificate in use expires, and when it should have been replaced.
 pub fn register_certificate_expiry(
     registry: &impl Register,
     in_use: Vec<CertificateInUse>,
@@ -24,9 +25,11 @@ pub fn register_certificate_expiry(
     ];
     ScrapedGauges::register(registry, gauges, move |gauges| {
         let [expiries, due_times] = gauges else { return };
-        for (name, expiry, due) in in_use.iter().flat_map(|(name, validity)| validity().named(name)) {
-            expiries.with_label_values(&[&name]).set(expiry.as_second() as f64);
-            due_times.with_label_values(&[&name]).set(due.as_second() as f64);
+        for (purpose, validity) in &in_use {
+            for (name, expiry, due) in validity().named(purpose) {
+                expiries.with_label_values(&[&name]).set(expiry.as_second() as f64);
+                due_times.with_label_values(&[&name]).set(due.as_second() as f64);
+            }
         }
     })
 }

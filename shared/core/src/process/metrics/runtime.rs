@@ -2,7 +2,8 @@ use tokio::runtime::{Handle, RuntimeMetrics};
 
 use super::{Error, Register, register_gauge};
 
-/// Registers metrics of the runtime behind `handle`. Without a handle they are only described.
+/// Registers the metrics of the tokio runtime behind `handle`. Without a handle they are always 0, which is enough to
+/// describe them in the documentation.
 pub fn register_runtime_metrics(registry: &impl Register, handle: Option<Handle>) -> Result<(), Error> {
     let gauge = |name, help, read: fn(&RuntimeMetrics) -> usize| {
         let metrics = handle.as_ref().map(Handle::metrics);

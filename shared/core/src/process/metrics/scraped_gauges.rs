@@ -7,18 +7,18 @@ use prometheus::proto::MetricFamily;
 
 use super::{Error, Register};
 
-/// Sets the gauges after they were reset.
-type Set = dyn Fn(&[GaugeVec]) + Send + Sync;
+/// A function that sets the gauges to their current values, after they were reset.
+type SetGauges = dyn Fn(&[GaugeVec]) + Send + Sync;
 
 pub struct ScrapedGauges {
     gauges: Vec<GaugeVec>,
-    set: Box<Set>,
+    set: Box<SetGauges>,
     /// Serialises scrapes: a second one must not read gauges that the first one has just reset.
     scrape_lock: Mutex<()>,
 }
 
 impl ScrapedGauges {
-    /// Registers `gauges`. `set` receives them, in the same order, on each scrape.
+    /// Registers `gauges`. On each scrape they are reset and passed to `set`, in the same order, to get their values.
     pub fn register(
         registry: &impl Register,
         gauges: impl Into<Vec<GaugeVec>>,
@@ -35,8 +35,10 @@ impl Collector for ScrapedGauges {
     }
 
     fn collect(&self) -> Vec<MetricFamily> {
-        let _alone = self.scrape_lock.lock();
-        self.gauges.iter().for_each(GaugeVec::reset);
+        let _scraping = self.scrape_lock.lock();
+        for gauge in &self.gauges {
+            gauge.reset();
+        }
         (self.set)(&self.gauges);
         self.gauges.iter().flat_map(Collector::collect).collect()
     }

@@ -1,6 +1,6 @@
 use prometheus::core::{Collector as _, MetricVec, MetricVecBuilder};
 
-/// Removes the series of `metrics` whose `label` is `value`.
+/// Removes all time series of `metrics` in which `label` has this `value`, whatever their other labels are.
 pub fn remove_series<T: MetricVecBuilder>(metrics: &MetricVec<T>, label: &str, value: &str) {
     let families = metrics.collect();
     let descriptions = metrics.desc();
@@ -12,8 +12,8 @@ pub fn remove_series<T: MetricVecBuilder>(metrics: &MetricVec<T>, label: &str, v
         };
         if value_of(label) == value {
             let values: Vec<&str> = names.iter().map(|name| value_of(name)).collect();
-            // A concurrent call may have removed it already.
-            _ = metrics.remove_label_values(&values);
+            // This only fails if a concurrent call has removed the series already.
+            let _ = metrics.remove_label_values(&values);
         }
     }
 }

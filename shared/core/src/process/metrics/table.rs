@@ -1,7 +1,7 @@
-/// Declares a struct of metrics. Its function `register` makes and registers them.
+/// Declares a struct of metrics, with a function `register` that creates and registers them all.
 ///
-/// The comment of a field is the help text of the metric, as for options. Labels follow the name in brackets, and the
-/// buckets of a histogram follow `in`. Fields after `..` are no metrics: `register` takes their values.
+/// The doc comment of a field is the help text of its metric. Labels follow the metric's name in brackets, and the
+/// buckets of a histogram follow `in`. A field after `..` is not a metric: `register` takes its value as an argument.
 #[macro_export]
 macro_rules! metrics_table {
     (

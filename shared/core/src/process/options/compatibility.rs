@@ -10,22 +10,23 @@ use super::value;
 
 const HEADING: &str = "Flags of argocd-agent without effect";
 
+/// An option of argocd-agent that is accepted, but has no effect.
 #[derive(Debug, Clone, Copy)]
 pub struct CompatibilityOption {
-    /// Long name of the flag.
+    /// The long name of the flag, without the dashes.
     pub name: &'static str,
     pub variable: &'static str,
-    /// Default of argocd-agent.
+    /// The default that the option has in argocd-agent.
     pub default: &'static str,
     pub kind: Kind,
-    /// Help text.
+    /// The text that `--help` shows for the option.
     pub help: &'static str,
-    /// Consequence of another value than the default.
+    /// Says whether a value other than the default is ignored silently or with a log message.
     pub effect: Effect,
 }
 
 impl CompatibilityOption {
-    /// A row of a table.
+    /// Creates one row of a [`CompatibilityTable`].
     pub const fn new(
         name: &'static str,
         variable: &'static str,
@@ -38,12 +39,12 @@ impl CompatibilityOption {
     }
 }
 
-/// Type of an option's values.
+/// The type of an option's values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// A Go boolean.
+    /// A boolean, in any form that Go accepts.
     Switch,
-    /// Separated by commas.
+    /// A list of texts, separated by commas.
     List,
     Text,
     Port,
@@ -51,11 +52,12 @@ pub enum Kind {
     Duration,
 }
 
+/// The reaction to a [`CompatibilityOption`] whose value is not the default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
-    /// None: the value only matters to a feature that another option turns on.
+    /// The value is ignored silently, because it only matters to a feature that another option turns on.
     Ignored,
-    /// This text in the log.
+    /// The value is ignored, and this text is logged.
     Logged(&'static str),
 }
 
@@ -64,10 +66,10 @@ pub trait CompatibilityTable {
     const OPTIONS: &'static [CompatibilityOption];
 }
 
-/// Adds the options of a table to a command.
+/// Flatten this into the arguments of a clap command to accept the options of the table `T`.
 #[derive(Debug, Clone)]
 pub struct Compatibility<T> {
-    /// Warnings about options without effect.
+    /// The warnings to log about options that were set but have no effect.
     pub notices: Vec<String>,
     table: PhantomData<T>,
 }
@@ -94,38 +96,42 @@ impl<T: CompatibilityTable> Args for Compatibility<T> {
 }
 
 fn add_options(command: Command, table: &'static [CompatibilityOption]) -> Command {
-    table.iter().fold(command, |command, accepted| {
-        let mut arg = Arg::new(accepted.name)
-            .long(accepted.name)
-            .env(accepted.variable)
-            .help(accepted.help)
-            .help_heading(HEADING)
-            .hide_short_help(true)
-            .action(if accepted.kind == Kind::List { ArgAction::Append } else { ArgAction::Set });
-        if !accepted.default.is_empty() {
-            arg = arg.default_value(accepted.default);
-        }
-        command.arg(match accepted.kind {
-            Kind::Switch => arg.value_parser(clap::value_parser!(bool)),
-            Kind::List => arg.value_delimiter(',').value_name("LIST"),
-            Kind::Text => arg.value_name("TEXT"),
-            Kind::Port => arg.value_parser(clap::value_parser!(u16)).value_name("PORT"),
-            Kind::Number => arg.value_parser(clap::value_parser!(u32)).value_name("N"),
-            Kind::Duration => arg.value_parser(ValueParser::from(value::duration)).value_name("DURATION"),
-        })
-    })
+    command.args(table.iter().map(argument))
 }
 
-/// Returns the log messages that result from the options in `matches`.
+/// Declares one option for clap. Its value is checked by type, and only the long help lists it.
+fn argument(option: &CompatibilityOption) -> Arg {
+    let mut arg = Arg::new(option.name)
+        .long(option.name)
+        .env(option.variable)
+        .help(option.help)
+        .help_heading(HEADING)
+        .hide_short_help(true)
+        .action(if option.kind == Kind::List { ArgAction::Append } else { ArgAction::Set });
+    if !option.default.is_empty() {
+        arg = arg.default_value(option.default);
+    }
+    match option.kind {
+        Kind::Switch => arg.value_parser(clap::value_parser!(bool)),
+        Kind::List => arg.value_delimiter(',').value_name("LIST"),
+        Kind::Text => arg.value_name("TEXT"),
+        Kind::Port => arg.value_parser(clap::value_parser!(u16)).value_name("PORT"),
+        Kind::Number => arg.value_parser(clap::value_parser!(u32)).value_name("N"),
+        Kind::Duration => arg.value_parser(ValueParser::from(value::duration)).value_name("DURATION"),
+    }
+}
+
+/// Returns the log messages for the options of `table` that have another value than their default.
 fn notices(matches: &ArgMatches, table: &'static [CompatibilityOption]) -> Vec<String> {
-    let is_set = |accepted: &CompatibilityOption| {
-        matches.get_raw(accepted.name).into_iter().flatten().any(|value| value != accepted.default)
-    };
-    let texts = table.iter().filter_map(|accepted| match accepted.effect {
-        Effect::Logged(text) if is_set(accepted) => Some(text.to_owned()),
-        _ => None,
-    });
-    texts.collect()
+    let mut notices = Vec::new();
+    for option in table {
+        let Effect::Logged(text) = option.effect else { continue };
+        let mut values = matches.get_raw(option.name).into_iter().flatten();
+        if values.any(|value| value != option.default) {
+            notices.push(text.to_owned());
+        }
+    }
+    notices
 }
 
 #[cfg(test)]

@@ -12,9 +12,9 @@ use super::value::InvalidValue;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListenAddress {
-    /// Name or address of an interface; `None` means all interfaces.
+    /// The name or address of the interface to listen on, or `None` for all interfaces.
     pub host: Option<String>,
-    /// 0 lets the kernel choose.
+    /// The port to listen on. With 0, the kernel chooses a free one.
     pub port: u16,
 }
 
@@ -23,22 +23,23 @@ impl ListenAddress {
         Self { host: None, port }
     }
 
-    /// `None` if `port` is 0.
+    /// Returns the address for `port` on all interfaces, or `None` if `port` is 0, which turns a listener off.
     pub fn all_interfaces_unless_zero(port: u16) -> Option<Self> {
         (port != 0).then(|| Self::all_interfaces(port))
     }
 
-    /// A port that the kernel chooses.
+    /// Returns the address of the loopback interface, with a port that the kernel chooses.
     pub fn loopback() -> Self {
         Self { host: Some(Ipv4Addr::LOCALHOST.to_string()), port: 0 }
     }
 
-    /// `None` if `port` is 0.
+    /// Returns the address for `port` on the loopback interface, or `None` if `port` is 0, which turns a listener off.
     pub fn loopback_unless_zero(port: u16) -> Option<Self> {
         (port != 0).then(|| Self { port, ..Self::loopback() })
     }
 
-    /// The address to bind. All interfaces are one dual-stack address where the machine has IPv6, as in Go.
+    /// Resolves this to the socket address to bind. As in Go, all interfaces are one dual-stack address if the machine
+    /// has IPv6.
     pub fn address(&self) -> io::Result<SocketAddr> {
         match &self.host {
             Some(host) => (host.as_str(), self.port)
@@ -59,9 +60,11 @@ impl ListenAddress {
 pub fn check_ports(ports: &[(&str, u16)]) -> Vec<Problem> {
     let mut problems = Vec::new();
     for (index, (name, port)) in ports.iter().enumerate() {
-        for (other, _) in ports[..index].iter().filter(|(_, other)| other == port && *port != 0) {
-            problems
-                .push(Problem::new(format!("{other} and {name} are both {port}"), "give each its own port"));
+        for (earlier_name, earlier_port) in &ports[..index] {
+            if earlier_port == port && *port != 0 {
+                let message = format!("{earlier_name} and {name} are both {port}");
+                problems.push(Problem::new(message, "give each its own port"));
+            }
         }
     }
     problems
@@ -77,16 +80,17 @@ impl fmt::Display for ListenAddress {
     }
 }
 
+/// The host and port of a server to connect to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostPort {
-    /// DNS name or address; IPv6 without brackets.
+    /// A DNS name or an IP address. An IPv6 address has no brackets here.
     pub host: String,
-    /// Never 0.
+    /// The TCP port, which is never 0.
     pub port: u16,
 }
 
 impl HostPort {
-    /// Accepts IPv6 addresses with or without brackets.
+    /// Checks a host and a port. An IPv6 address is accepted with or without brackets.
     pub fn new(host: &str, port: u16) -> Result<Self, InvalidValue> {
         let bare = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host);
         let is_v6 = bare.parse::<Ipv6Addr>().is_ok();

@@ -29,11 +29,12 @@ pub struct ConfigFile {
 
 const CONFIG: &str = "config";
 
+/// The layer from which an option has its value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Origin {
     Default,
     File(PathBuf),
-    /// Name of the variable.
+    /// The value comes from the environment variable with this name.
     Environment(String),
     Flag,
 }
@@ -52,9 +53,9 @@ impl fmt::Display for Origin {
 /// The effective value of one option.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Setting {
-    /// Long name of the flag.
+    /// The long name of the flag, without the dashes.
     pub key: String,
-    /// `***` for a secret.
+    /// The value as text. That of a secret option is replaced by `***`.
     pub value: String,
     pub origin: Origin,
 }
@@ -67,56 +68,68 @@ impl fmt::Display for Setting {
 
 #[derive(Debug, Clone)]
 pub struct Loaded<S> {
-    /// Result of the `check` that was passed to [`load`].
+    /// The result of the function `check` that was passed to [`load`].
     pub value: S,
+    /// The effective value and origin of every option.
     pub settings: Vec<Setting>,
 }
 
-/// Looks up an environment variable.
+/// A function that looks up an environment variable.
 type Environment<'a> = &'a dyn Fn(&str) -> Option<OsString>;
 
-/// Of a file.
+/// The keys and values of a configuration file.
 type Entries = Map<String, Value>;
 
-/// The values of an option in one layer.
-type LayerValues = (Origin, Vec<OsString>);
+/// A configuration file that has been read.
+struct ParsedFile {
+    path: PathBuf,
+    entries: Entries,
+}
+
+/// The values that one layer gives to an option.
+struct LayerValues {
+    origin: Origin,
+    values: Vec<OsString>,
+}
 
 /// Lets boolean options be written as in Go, `--x` and `--x=false`, and lets the last of repeated flags win.
 ///
 /// Call it before a command is shown or parsed.
 pub fn prepare(command: Command) -> Command {
-    command
-        .mut_args(|arg| {
-            let is_single = matches!(arg.get_action(), ArgAction::Set | ArgAction::SetTrue);
-            let id = arg.get_id().clone();
-            let arg = if is_single && arg.get_long().is_some() { arg.overrides_with(id) } else { arg };
-            if !(matches!(arg.get_action(), ArgAction::Set) && is_boolean(&arg)) {
-                return arg;
-            }
-            arg.num_args(0..=1)
-                .require_equals(true)
-                .default_missing_value("true")
-                .value_parser(value::boolean)
-                .value_name("BOOL")
-                .hide_possible_values(true)
-        })
-        .mut_subcommands(prepare)
+    command.mut_args(prepare_argument).mut_subcommands(prepare)
 }
 
-/// Joins `--x false` to `--x=false` where `x` is a boolean option of the command or of a subcommand.
-pub fn join_booleans(command: &Command, arguments: &[OsString]) -> Vec<OsString> {
-    fn is_boolean(command: &Command, long: &str) -> bool {
-        command.get_arguments().any(|arg| arg.is_require_equals_set() && arg.get_long() == Some(long))
-            || command.get_subcommands().any(|command| is_boolean(command, long))
+fn prepare_argument(mut arg: Arg) -> Arg {
+    let takes_one_value = matches!(arg.get_action(), ArgAction::Set | ArgAction::SetTrue);
+    if takes_one_value && arg.get_long().is_some() {
+        // A flag that overrides itself may be repeated.
+        let id = arg.get_id().clone();
+        arg = arg.overrides_with(id);
     }
+
+    let is_boolean_option = matches!(arg.get_action(), ArgAction::Set) && is_boolean(&arg);
+    if !is_boolean_option {
+        return arg;
+    }
+    arg.num_args(0..=1)
+        .require_equals(true)
+        .default_missing_value("true")
+        .value_parser(value::boolean)
+        .value_name("BOOL")
+        .hide_possible_values(true)
+}
+
+/// Rewrites a command line so that `--x false` becomes `--x=false`, and likewise for `true`, wherever `x` is a boolean
+/// option of the command or of a subcommand.
+pub fn join_booleans(command: &Command, arguments: &[OsString]) -> Vec<OsString> {
     let mut joined: Vec<OsString> = Vec::with_capacity(arguments.len());
     for argument in arguments {
-        let long = joined.last().and_then(|last| last.to_str()?.strip_prefix("--"));
-        match (long, argument.to_str()) {
-            (Some(long), Some(value @ ("true" | "false"))) if is_boolean(command, long) => {
-                let last = format!("--{long}={value}");
+        let previous_flag = joined.last().and_then(|last| last.to_str()?.strip_prefix("--"));
+        match (previous_flag, argument.to_str()) {
+            (Some(long), Some(value @ ("true" | "false"))) if has_boolean_option(command, long) => {
+                let flag_with_value = format!("--{long}={value}");
                 joined.pop();
-                joined.push(last.into());
+                joined.push(flag_with_value.into());
             }
             _ => joined.push(argument.clone()),
         }
@@ -124,8 +137,15 @@ pub fn join_booleans(command: &Command, arguments: &[OsString]) -> Vec<OsString>
     joined
 }
 
-/// Accepts any text as a value and requires no option. Parsing then fails only on unknown flags; [`load`] reports all
-/// other mistakes together.
+/// Returns true if the command or a subcommand has a boolean option `--long`. After [`prepare`], boolean options are
+/// those that require an equals sign.
+fn has_boolean_option(command: &Command, long: &str) -> bool {
+    command.get_arguments().any(|arg| arg.is_require_equals_set() && arg.get_long() == Some(long))
+        || command.get_subcommands().any(|subcommand| has_boolean_option(subcommand, long))
+}
+
+/// Changes a command so that it accepts any text as a value, and requires no option. Parsing then fails only on unknown
+/// flags, and [`load`] can report all other mistakes together.
 pub fn lenient(command: Command) -> Command {
     command
         .mut_args(|arg| {
@@ -138,11 +158,11 @@ pub fn lenient(command: Command) -> Command {
 /// Reads the options `T` of `command` from all layers and passes them to `check`.
 ///
 /// `command` is the (sub)command that takes `T`, after [`prepare`]. `given` are its flags, parsed with [`lenient`].
-/// `environment` looks up a variable. An empty variable counts as not set, because manifests set variables from config
-/// maps with empty entries. An empty flag or file entry selects the default.
+/// `environment` looks up a variable. An empty variable counts as not set, because manifests set variables from
+/// ConfigMaps with empty entries. An empty flag or file entry selects the default.
 ///
 /// # Errors
-/// The mistakes in all layers, together with those that `check` reports.
+/// Returns the mistakes in all layers, together with those that `check` reports.
 pub fn load<T: Args, S>(
     command: &Command,
     given: &ArgMatches,
@@ -152,10 +172,11 @@ pub fn load<T: Args, S>(
     load_translated(command, given, environment, &Ok, check)
 }
 
-/// As [`load`], for a command whose file may have another form. `translate` gives its entries the names of flags.
+/// Like [`load`], for a command whose configuration file may have other keys than the names of its flags. `translate`
+/// converts the entries of the file to those names.
 ///
 /// # Errors
-/// Also those of `translate`.
+/// Returns the same mistakes as [`load`], and those that `translate` reports.
 pub fn load_translated<T: Args, S>(
     command: &Command,
     given: &ArgMatches,
@@ -165,66 +186,39 @@ pub fn load_translated<T: Args, S>(
 ) -> Result<Loaded<S>, Problems> {
     let options: Vec<(&str, &Arg)> =
         command.get_arguments().filter_map(|arg| Some((arg.get_long()?, arg))).collect();
-    // The only copy of the descriptions: pages that the allocator has used once stay with the process.
-    let mut strict = Command::new(command.get_name().to_owned())
-        .no_binary_name(true)
-        .groups(command.get_groups().cloned())
-        .args(command.get_arguments().map(|arg| without_switch(arg).env(None)));
     let mut problems = Problems::default();
 
-    let file = match config_path(given, environment, &options) {
-        Some(path) => {
-            problems.ok_or_record(read_file(&path).and_then(translate)).map(|entries| (path, entries))
-        }
-        None => None,
-    };
-    let is_complete = problems.is_empty();
-    if let Some((path, entries)) = &file {
-        let keys: Vec<&str> = options.iter().map(|(long, _)| *long).filter(|key| *key != CONFIG).collect();
-        for key in entries.keys().filter(|key| !keys.contains(&key.as_str())) {
-            problems.0.push(unknown_key(path, key, &keys));
-        }
+    let file = config_path(given, environment, &options).and_then(|path| {
+        let entries = problems.ok_or_record(read_file(&path).and_then(translate))?;
+        Some(ParsedFile { path, entries })
+    });
+    let is_file_unreadable = !problems.is_empty();
+    if let Some(file) = &file {
+        report_unknown_keys(file, &options, &mut problems);
     }
 
-    let mut arguments: Vec<OsString> = Vec::new();
-    let mut settings = Vec::new();
-    let mut rejected = Vec::new();
+    // Each option gets its values from the highest layer that sets it.
+    let mut merged = MergedOptions::new(command);
     for (long, arg) in options {
         let arg = &without_switch(arg);
-        let chosen =
-            from_command_line(arg, given).or_else(|| from_environment(arg, environment)).or_else(|| {
-                let (path, entries) = file.as_ref()?;
-                from_file(arg, long, path, entries.get(long)?, &mut problems)
-            });
-        let (origin, values) = chosen.unwrap_or((Origin::Default, Vec::new()));
-        let mut good = Vec::new();
-        for value in values {
-            match check_value(&mut strict, arg, long, &value) {
-                Ok(()) => good.push(value),
-                Err(problem) => {
-                    problems.0.push(with_location(problem, long, &origin));
-                    rejected.push(format!("--{long}"));
-                }
-            }
-        }
-        settings.push(setting(arg, long, &good, origin));
-        arguments.extend(good.iter().map(|value| join(long, value)));
+        let layer = from_command_line(arg, given)
+            .or_else(|| from_environment(arg, environment))
+            .or_else(|| from_file(arg, long, file.as_ref()?, &mut problems))
+            .unwrap_or(LayerValues { origin: Origin::Default, values: Vec::new() });
+        merged.add(arg, long, layer, &mut problems);
     }
     // Arguments without a flag come from the command line only.
-    let positional = command.get_positionals().filter_map(|arg| from_command_line(arg, given));
-    arguments.extend(positional.flat_map(|(_, values)| values));
+    for positional in command.get_positionals().filter_map(|arg| from_command_line(arg, given)) {
+        merged.arguments.extend(positional.values);
+    }
 
-    // Parse the valid values of all layers as one command line: this finds missing required options.
-    let loaded = strict
-        .try_get_matches_from(arguments)
-        .and_then(|matches| T::from_arg_matches(&matches))
-        .map_err(|error| Problems(from_clap(&error, &rejected).into_iter().collect()))
-        .and_then(check);
-    match loaded {
+    let settings = std::mem::take(&mut merged.settings);
+    match merged.parse::<T>().and_then(check) {
         Ok(value) if problems.is_empty() => return Ok(Loaded { value, settings }),
-        Err(more) if is_complete => problems.0.extend(more.0),
-        // A file that cannot be read may set the options that are missing.
-        Ok(_) | Err(_) => {}
+        Ok(_) => {}
+        // The unreadable file may set the options that seem to be missing, so those problems would mislead.
+        Err(_) if is_file_unreadable => {}
+        Err(Problems(more)) => problems.0.extend(more),
     }
     for problem in &mut problems.0 {
         problem.message = without_credentials(&problem.message);
@@ -232,7 +226,66 @@ pub fn load_translated<T: Args, S>(
     Err(problems)
 }
 
-/// Here, a switch is a boolean like any other.
+/// Collects the valid values of all layers as one command line, which clap parses in the end.
+struct MergedOptions {
+    /// The command with its real value parsers, but without environment variables.
+    strict: Command,
+    /// The valid values so far, each as `--name=value`.
+    arguments: Vec<OsString>,
+    settings: Vec<Setting>,
+    /// The flags whose values were invalid, so that they are not reported as missing, too.
+    rejected: Vec<String>,
+}
+
+impl MergedOptions {
+    fn new(command: &Command) -> Self {
+        // The descriptions of the options are copied only this once, because memory that the allocator has used stays
+        // with the process.
+        let strict = Command::new(command.get_name().to_owned())
+            .no_binary_name(true)
+            .groups(command.get_groups().cloned())
+            .args(command.get_arguments().map(|arg| without_switch(arg).env(None)));
+        Self { strict, arguments: Vec::new(), settings: Vec::new(), rejected: Vec::new() }
+    }
+
+    /// Checks the values of the option `--long`. The valid ones are added, and the others are reported in `problems`.
+    fn add(&mut self, arg: &Arg, long: &str, layer: LayerValues, problems: &mut Problems) {
+        let mut valid = Vec::new();
+        for value in layer.values {
+            match check_value(&mut self.strict, arg, long, &value) {
+                Ok(()) => valid.push(value),
+                Err(invalid) => {
+                    problems.0.push(with_location(invalid, long, &layer.origin));
+                    self.rejected.push(format!("--{long}"));
+                }
+            }
+        }
+        self.settings.push(setting(arg, long, &valid, layer.origin));
+        self.arguments.extend(valid.iter().map(|value| join(long, value)));
+    }
+
+    /// Parses the collected command line as `T`. This is where missing and conflicting options are found.
+    fn parse<T: Args>(self) -> Result<T, Problems> {
+        let parsed = self
+            .strict
+            .try_get_matches_from(self.arguments)
+            .and_then(|matches| T::from_arg_matches(&matches));
+        parsed.map_err(|error| Problems(from_clap(&error, &self.rejected).into_iter().collect()))
+    }
+}
+
+/// Adds a problem for each key of the file that is not the name of an option. The file cannot name another file.
+fn report_unknown_keys(file: &ParsedFile, options: &[(&str, &Arg)], problems: &mut Problems) {
+    let known: Vec<&str> = options.iter().map(|(long, _)| *long).filter(|key| *key != CONFIG).collect();
+    for key in file.entries.keys() {
+        if !known.contains(&key.as_str()) {
+            problems.0.push(unknown_key(&file.path, key, &known));
+        }
+    }
+}
+
+/// Turns a switch, which is a flag without a value, into an option that takes a boolean, so that each layer can set it
+/// to true or false. Other arguments are returned unchanged.
 fn without_switch(arg: &Arg) -> Arg {
     match arg.get_action() {
         ArgAction::SetTrue => {
@@ -251,17 +304,19 @@ fn is_boolean(arg: &Arg) -> bool {
     arg.get_value_parser().type_id() == TypeId::of::<bool>()
 }
 
+/// Returns the path of the configuration file, if `--config` or its environment variable names one.
 fn config_path(
     given: &ArgMatches,
     environment: Environment<'_>,
     options: &[(&str, &Arg)],
 ) -> Option<PathBuf> {
     let (_, arg) = options.iter().find(|(long, _)| *long == CONFIG)?;
-    let (_, values) = from_command_line(arg, given).or_else(|| from_environment(arg, environment))?;
-    values.into_iter().next().map(PathBuf::from)
+    let layer = from_command_line(arg, given).or_else(|| from_environment(arg, environment))?;
+    layer.values.into_iter().next().map(PathBuf::from)
 }
 
-/// Values from the command line. The list is empty for `--x=`, which selects the default.
+/// Returns the values that the command line gives to an option, or `None` if its flag is not there. The list is empty
+/// for `--x=`, which selects the default.
 fn from_command_line(arg: &Arg, given: &ArgMatches) -> Option<LayerValues> {
     let id = arg.get_id().as_str();
     if !given.try_contains_id(id).unwrap_or(false) || given.value_source(id) != Some(ValueSource::CommandLine)
@@ -269,39 +324,40 @@ fn from_command_line(arg: &Arg, given: &ArgMatches) -> Option<LayerValues> {
         return None;
     }
     let values = given.get_raw(id)?.filter(|value| !value.is_empty()).map(OsStr::to_owned).collect();
-    Some((Origin::Flag, values))
+    Some(LayerValues { origin: Origin::Flag, values })
 }
 
+/// Returns the values in an option's environment variable, or `None` if that is unset or empty.
 fn from_environment(arg: &Arg, environment: Environment<'_>) -> Option<LayerValues> {
     let name = arg.get_env()?.to_str()?;
     let value = environment(name)?;
     let values = match value.to_str() {
-        // Files with variables may have Windows' line ends.
+        // A variable ends with a carriage return if it comes from a file with Windows line endings.
         Some(text) => split(arg, text.strip_suffix('\r').unwrap_or(text)),
         None => vec![value],
     };
-    (!values.is_empty()).then(|| (Origin::Environment(name.to_owned()), values))
+    if values.is_empty() {
+        return None;
+    }
+    Some(LayerValues { origin: Origin::Environment(name.to_owned()), values })
 }
 
-/// Values from the file. A value of the wrong type is added to `problems`, and the option keeps its default.
-fn from_file(
-    arg: &Arg,
-    long: &str,
-    path: &Path,
-    value: &Value,
-    problems: &mut Problems,
-) -> Option<LayerValues> {
-    let origin = Origin::File(path.to_owned());
-    let many = matches!(arg.get_action(), ArgAction::Append);
+/// Returns the values that the configuration file gives to an option, or `None` if it has no such key. A value of the
+/// wrong type is added to `problems`, and the option keeps its default.
+fn from_file(arg: &Arg, long: &str, file: &ParsedFile, problems: &mut Problems) -> Option<LayerValues> {
+    let value = file.entries.get(long)?;
+    let origin = Origin::File(file.path.clone());
+    let takes_list = matches!(arg.get_action(), ArgAction::Append);
     let values = match value {
-        Value::Array(items) if many => items.iter().map(|item| scalar(arg, item)).collect(),
+        Value::Array(items) if takes_list => items.iter().map(|item| scalar(arg, item)).collect(),
         Value::Array(_) => Err(InvalidValue::new("expected one value, found a list", "write one value")),
-        Value::String(text) if many => Ok(split(arg, text)),
+        Value::String(text) if takes_list => Ok(split(arg, text)),
         single => scalar(arg, single).map(|value| vec![value]),
     };
     let values = values.map_err(|invalid| with_location(hide_secret(arg, invalid), long, &origin));
-    let values: Option<Vec<OsString>> = problems.ok_or_record(values);
-    Some((origin, values?.into_iter().filter(|value| !value.is_empty()).collect()))
+    let mut values: Vec<OsString> = problems.ok_or_record(values)?;
+    values.retain(|value| !value.is_empty());
+    Some(LayerValues { origin, values })
 }
 
 /// Splits a text if the option takes a list. Leaves out empty values.
@@ -313,6 +369,8 @@ fn split(arg: &Arg, text: &str) -> Vec<OsString> {
     parts.into_iter().filter(|part| !part.is_empty()).map(OsString::from).collect()
 }
 
+/// Converts a single value of the configuration file to the text that its flag would take. A boolean or a number is
+/// refused where the option expects a text, because YAML may have changed its spelling.
 fn scalar(arg: &Arg, value: &Value) -> Result<OsString, InvalidValue> {
     match value {
         Value::String(text) => Ok(text.into()),
@@ -321,7 +379,7 @@ fn scalar(arg: &Arg, value: &Value) -> Result<OsString, InvalidValue> {
             format!("expected a text or a number, found {value}"),
             "put a text in quotes",
         )),
-        // A whole number with leading zeros is read as a fraction.
+        // The YAML parser reads a whole number with leading zeros as a float, so ".0" is removed again.
         Value::Number(number) if !is_text(arg) => Ok(number.to_string().trim_end_matches(".0").into()),
         Value::Number(number) => {
             Err(InvalidValue::new(format!("expected a text, found the number {number}"), "put it in quotes"))
@@ -334,6 +392,7 @@ fn scalar(arg: &Arg, value: &Value) -> Result<OsString, InvalidValue> {
     }
 }
 
+/// Reads a configuration file in YAML or JSON, which must be a mapping. An empty file has no entries.
 fn read_file(path: &Path) -> Result<Entries, Problem> {
     let problem =
         |what: String, remedy| Problem::new(format!("configuration file {} {what}", path.display()), remedy);
@@ -359,41 +418,42 @@ fn read_file(path: &Path) -> Result<Entries, Problem> {
     }
 }
 
-/// Rewrites two parser messages for users: the original ones speak of parser options and of YAML anchors. The result
-/// quotes no values, because they can be secret.
-fn describe_yaml_error<'a>(text: &'a str, error: &str) -> (String, &'static str) {
+/// Turns an error of the YAML parser into a description and a remedy for users. Some of the parser's messages speak of
+/// its own options or of YAML anchors, and are replaced. The result quotes no values, because they can be secret.
+fn describe_yaml_error(text: &str, error: &str) -> (String, &'static str) {
     if let Some((before, _)) = error.split_once(", set DuplicateKeyPolicy") {
         return (before.to_owned(), "write each key once");
     }
     if error.contains("from_str_multiple") {
         return ("it has several documents".to_owned(), "write one document, without lines of ---");
     }
-    let star = |line: &'a str| line.split_once(':').filter(|(_, value)| value.trim_start().starts_with('*'));
-    match text.lines().find_map(star) {
-        Some((key, _)) => {
-            (format!("{}: a text cannot begin with an asterisk", key.trim()), "put it in quotes: '*'")
+    // YAML takes a value that begins with an asterisk for a reference to an anchor.
+    for (key, value) in text.lines().filter_map(|line| line.split_once(':')) {
+        if value.trim_start().starts_with('*') {
+            return (
+                format!("{}: a text cannot begin with an asterisk", key.trim()),
+                "put it in quotes: '*'",
+            );
         }
-        None => (error.to_owned(), "correct the file at this position"),
     }
+    (error.to_owned(), "correct the file at this position")
 }
 
+/// Describes an unknown key of the configuration file, and suggests the most similar of the `known` keys if one is close.
 fn unknown_key(path: &Path, key: &str, known: &[&str]) -> Problem {
-    // Without a space after the colon, the value is part of the key.
+    // If the space after the colon is missing, YAML takes the value as part of the key. It is cut off here.
     let key = key.split([':', '=']).next().unwrap_or_default();
-    // Snake case and camel case are common mistakes: ignore the difference.
-    let plain = |text: &str| text.to_ascii_lowercase().replace(['-', '_'], "");
+    // Snake case and camel case are common mistakes, so the comparison ignores case, dashes and underscores.
+    let normalised = |text: &str| text.to_ascii_lowercase().replace(['-', '_'], "");
     let nearest = known
         .iter()
-        .map(|candidate| (strsim::jaro_winkler(&plain(candidate), &plain(key)), candidate))
-        .max_by(|left, right| left.0.total_cmp(&right.0))
-        .filter(|(likeness, _)| *likeness > 0.8);
-    Problem::new(
-        format!("{}: unknown key {key:?}", path.display()),
-        match nearest {
-            Some((_, candidate)) => format!("did you mean {candidate:?}?"),
-            None => "use the long name of a flag without its dashes; --help lists them".to_owned(),
-        },
-    )
+        .map(|candidate| (strsim::jaro_winkler(&normalised(candidate), &normalised(key)), candidate))
+        .max_by(|(left, _), (right, _)| left.total_cmp(right));
+    let remedy = match nearest {
+        Some((similarity, candidate)) if similarity > 0.8 => format!("did you mean {candidate:?}?"),
+        _ => "use the long name of a flag without its dashes; --help lists them".to_owned(),
+    };
+    Problem::new(format!("{}: unknown key {key:?}", path.display()), remedy)
 }
 
 /// Checks one value with the parser of its option.
@@ -409,28 +469,36 @@ fn check_value(command: &mut Command, arg: &Arg, long: &str, value: &OsStr) -> R
     }
 }
 
-/// Replaces a message that may quote the value of a secret option.
+/// Replaces the message about an invalid value if the option is secret, because the message may quote the value.
 fn hide_secret(arg: &Arg, invalid: InvalidValue) -> InvalidValue {
     let message = if is_secret(arg) { "the value has the wrong form".to_owned() } else { invalid.message };
     InvalidValue { message, ..invalid }
 }
 
-/// Replaces what stands between `//` and `@` in quoted addresses.
+/// Hides the user name and password of each URL in a message: the text between `//` and `@` becomes `***`.
 pub fn without_credentials(text: &str) -> String {
     let mut parts = text.split("//");
-    let first = parts.next().unwrap_or_default().to_owned();
-    parts.fold(first, |before, part| {
-        let end = part.find(|c: char| c.is_whitespace() || c == '"').unwrap_or(part.len());
-        let (hidden, at) = part[..end].rfind('@').map_or(("", 0), |at| ("***", at));
-        before + "//" + hidden + &part[at..]
-    })
+    let mut cleaned = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        cleaned.push_str("//");
+        let end_of_url = part.find(|c: char| c.is_whitespace() || c == '"').unwrap_or(part.len());
+        match part[..end_of_url].rfind('@') {
+            Some(at_sign) => {
+                cleaned.push_str("***");
+                cleaned.push_str(&part[at_sign..]);
+            }
+            None => cleaned.push_str(part),
+        }
+    }
+    cleaned
 }
 
+/// Returns true if the value of an option must not be shown. Such options are declared with `hide_env_values`.
 fn is_secret(arg: &Arg) -> bool {
     arg.is_hide_env_values_set()
 }
 
-/// Converts an error of one of clap's own value parsers.
+/// Turns an error of one of clap's built-in value parsers into a message and a remedy.
 fn from_value_parser(arg: &Arg, error: &clap::Error, value: &OsStr) -> InvalidValue {
     let value = value.to_string_lossy();
     let kind = arg.get_value_parser().type_id();
@@ -460,20 +528,28 @@ fn with_location(invalid: InvalidValue, long: &str, origin: &Origin) -> Problem 
     Problem::new(format!("{place}: {}", invalid.message), invalid.remedy)
 }
 
-/// Converts an error of clap. Options whose value was `rejected` are not reported as missing too.
+/// Turns an error of clap into a problem. Options in `rejected` have been reported as invalid already, so they are not
+/// reported as missing, too. Returns `None` if nothing is left to report.
 fn from_clap(error: &clap::Error, rejected: &[String]) -> Option<Problem> {
     const REMEDY: &str = "see --help for the options and their values";
     if error.kind() == ErrorKind::MissingRequiredArgument
         && let Some(ContextValue::Strings(missing)) = error.get(ContextKind::InvalidArg)
     {
-        // clap lists them as `--name <TEXT>`.
-        let is_rejected = |arg: &&String| {
-            arg.split([' ', '=']).next().is_some_and(|it| rejected.iter().any(|name| name == it))
+        // clap lists each missing option as `--name <TEXT>`.
+        let is_rejected = |usage: &str| {
+            let flag = usage.split([' ', '=']).next().unwrap_or_default();
+            rejected.iter().any(|name| name == flag)
         };
-        let missing: Vec<&str> = missing.iter().filter(|arg| !is_rejected(arg)).map(String::as_str).collect();
-        let what = format!("the following required arguments were not provided: {}", missing.join(", "));
-        return (!missing.is_empty()).then(|| Problem::new(what, REMEDY));
+        let missing: Vec<&str> =
+            missing.iter().map(String::as_str).filter(|usage| !is_rejected(usage)).collect();
+        if missing.is_empty() {
+            return None;
+        }
+        let message = format!("the following required arguments were not provided: {}", missing.join(", "));
+        return Some(Problem::new(message, REMEDY));
     }
+
+    // Any other error is shown with clap's own text, up to the usage.
     let text = error.to_string();
     let what: Vec<&str> = text
         .lines()
@@ -484,6 +560,7 @@ fn from_clap(error: &clap::Error, rejected: &[String]) -> Option<Problem> {
     Some(Problem::new(what.join(" ").trim_start_matches("error: "), REMEDY))
 }
 
+/// Describes the effective value of an option: `values`, or its default if there are none. A secret is masked.
 fn setting(arg: &Arg, long: &str, values: &[OsString], origin: Origin) -> Setting {
     let (shown, origin): (Vec<&OsStr>, Origin) = if values.is_empty() {
         (arg.get_default_values().iter().map(AsRef::as_ref).collect(), Origin::Default)
@@ -498,6 +575,7 @@ fn setting(arg: &Arg, long: &str, values: &[OsString], origin: Origin) -> Settin
     Setting { key: long.to_owned(), value, origin }
 }
 
+/// Builds the argument `--long=value`.
 fn join(long: &str, value: &OsStr) -> OsString {
     let mut argument = OsString::from(format!("--{long}="));
     argument.push(value);

@@ -15,6 +15,7 @@ pub enum LogFormat {
     Json,
 }
 
+/// The parsed `--log-level`: a default level, and other levels for single components.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogLevels {
     pub default: LevelFilter,
@@ -28,10 +29,10 @@ pub struct Logging {
 }
 
 impl Logging {
-    /// `levels` are the values of `--log-level`.
+    /// Checks the logging options. `levels` are the values of `--log-level`.
     pub fn new(levels: &[String], format: LogFormat) -> Result<Self, Problems> {
-        let levels = LogLevels::new(levels.iter().map(String::as_str)).map_err(|invalid| {
-            Problems(invalid.into_iter().map(|invalid| ("--log-level", invalid).into()).collect())
+        let levels = LogLevels::new(levels.iter().map(String::as_str)).map_err(|mistakes| {
+            Problems(mistakes.into_iter().map(|invalid| ("--log-level", invalid).into()).collect())
         })?;
         Ok(Self { format, levels })
     }
@@ -58,14 +59,15 @@ const COMPONENTS: [(&str, &str); 16] = [
 ];
 
 impl LogLevels {
-    /// Parses `level` and `component=level`. The last level without a component is the default.
+    /// Parses entries of the forms `level` and `component=level`. The last level without a component is the default.
     pub fn new<'a>(entries: impl IntoIterator<Item = &'a str>) -> Result<Self, Vec<InvalidValue>> {
         let mut levels = Self { default: LevelFilter::INFO, components: BTreeMap::new() };
         let mut invalid = Vec::new();
         for entry in entries.into_iter().map(str::trim).filter(|entry| !entry.is_empty()) {
-            let (component, text) = entry
-                .split_once('=')
-                .map_or((None, entry), |(component, text)| (Some(component.trim()), text.trim()));
+            let (component, text) = match entry.split_once('=') {
+                Some((component, text)) => (Some(component.trim()), text.trim()),
+                None => (None, entry),
+            };
             match (level(text), component) {
                 (Some(level), None) => levels.default = level,
                 (Some(level), Some(component)) => {
@@ -80,26 +82,32 @@ impl LogLevels {
         if invalid.is_empty() { Ok(levels) } else { Err(invalid) }
     }
 
-    /// Components that were named but do not exist.
+    /// Returns the components that were given a level but do not exist.
     pub fn unknown_components(&self) -> impl Iterator<Item = &str> {
         let unknown = |name: &&str| COMPONENTS.iter().all(|(known, _)| known != name);
         self.components.keys().map(String::as_str).filter(unknown)
     }
 
-    /// Directives for `tracing_subscriber::filter::Targets`.
+    /// Translates the levels into directives for `tracing_subscriber::filter::Targets`, with a level for each module.
     pub fn directives(&self) -> String {
         // Libraries log too much at debug and trace, including messages and headers with secrets: they stay at info.
         let libraries = self.default.min(LevelFilter::INFO);
-        // At info and above, only this module logs objects: those that it cannot parse.
+
+        // kube's client module would log the whole content of objects that it cannot parse, so it is turned off, except
+        // for two submodules.
         let mut directives = format!("{libraries},kube_client::client=off");
         for module in ["kube_client::client::builder", "kube_client::client::tls"] {
             directives.push_str(&format!(",{module}={libraries}"));
         }
-        // They log each attempt and each connection. Our own lines have their errors, with a remedy.
-        let brokers = if self.default > libraries { libraries } else { LevelFilter::OFF };
+
+        // The clients of NATS and Kafka log each attempt and each connection. Our own lines report their errors with a
+        // remedy, so theirs are only shown at debug and trace.
+        let is_verbose = self.default > libraries;
+        let brokers = if is_verbose { libraries } else { LevelFilter::OFF };
         directives.push_str(&format!(",async_nats={brokers},krafka={brokers}"));
-        if self.default > libraries {
-            // A prefix of all our crates.
+
+        if is_verbose {
+            // `tiphys` is a prefix of the names of all our crates.
             directives.push_str(&format!(",tiphys={}", self.default));
         }
         for (name, module) in COMPONENTS {
@@ -114,7 +122,10 @@ impl LogLevels {
 impl std::fmt::Display for LogLevels {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}", self.default)?;
-        self.components.iter().try_for_each(|(name, level)| write!(f, ",{name}={level}"))
+        for (name, level) in &self.components {
+            write!(f, ",{name}={level}")?;
+        }
+        Ok(())
     }
 }
 

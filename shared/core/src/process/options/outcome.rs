@@ -1,10 +1,13 @@
 use super::Problems;
 
 impl Problems {
-    /// Ends a check. Returns what `build` makes of the checked values, or all problems. `build` returns `None` if a value
-    /// is missing, whose problem must have been recorded.
+    /// Ends a check of options: returns the recorded problems if there are any, and otherwise the result of `build`.
+    /// `build` may return `None` only if a value is missing because of a recorded problem.
     pub fn finish<T>(self, build: impl FnOnce() -> Option<T>) -> Result<T, Self> {
-        if self.is_empty() { build().ok_or(self) } else { Err(self) }
+        if !self.is_empty() {
+            return Err(self);
+        }
+        build().ok_or(self)
     }
 }
 

@@ -1,6 +1,8 @@
 //! Name patterns, in the notations that Argo CD uses for namespaces.
 
 use std::fmt;
+use std::iter::Peekable;
+use std::str::Chars;
 
 use regex::Regex;
 
@@ -15,11 +17,12 @@ const ANY: &str = "*";
 #[derive(Debug, Clone)]
 pub struct NamePattern {
     text: String,
-    /// `None` for a plain name, and for `*`, which Argo CD's AppProjects have most often.
+    /// The compiled pattern. A plain name needs none, and neither does `*`, the most common pattern in AppProjects.
     regex: Option<Regex>,
 }
 
 impl NamePattern {
+    /// Parses a name, a glob, or a regular expression between slashes, and compiles it if it needs that.
     pub fn new(text: &str) -> Result<Self, InvalidValue> {
         let regex = if let Some(inner) = text.strip_prefix('/').and_then(|rest| rest.strip_suffix('/')) {
             Some(value::regex(inner)?)
@@ -32,7 +35,7 @@ impl NamePattern {
                     "close every [ and {; * is any text, ? one character, [a-z] a range",
                 )
             };
-            Some(glob_to_regex(text, false).ok_or_else(invalid)?)
+            Some(glob_to_regex(text, Wildcards::MatchSlashes).ok_or_else(invalid)?)
         } else if is_name(text) {
             None
         } else {
@@ -45,23 +48,33 @@ impl NamePattern {
     }
 
     pub fn matches(&self, name: &str) -> bool {
-        self.regex.as_ref().map_or(self.text == name || self.text == ANY, |regex| regex.is_match(name))
+        match &self.regex {
+            Some(regex) => regex.is_match(name),
+            None => self.text == name || self.text == ANY,
+        }
     }
 }
 
-/// Matches as Argo CD's globs do. An invalid pattern matches nothing.
+/// Returns true if `text` matches a glob, by the rules of Argo CD. An invalid pattern matches nothing.
 pub fn glob_matches(pattern: &str, text: &str) -> bool {
-    match pattern {
-        ANY => true,
-        _ if !has_glob(pattern) => pattern == text,
-        _ => glob_to_regex(pattern, false).is_some_and(|regex| regex.is_match(text)),
+    if pattern == ANY {
+        return true;
     }
+    if !has_glob(pattern) {
+        return pattern == text;
+    }
+    glob_to_regex(pattern, Wildcards::MatchSlashes).is_some_and(|regex| regex.is_match(text))
 }
 
-/// Returns a test for URLs, by a glob of an AppProject's `sourceRepos`: only `**`, and `*` alone, match a slash.
+/// Compiles a glob of an AppProject's `sourceRepos` into a function that tests URLs. In these globs `*` does not match a
+/// slash, unless it is the whole pattern, and `**` does.
 pub fn url_glob(pattern: String) -> impl Fn(&str) -> bool {
-    let regex = (pattern != ANY && has_glob(&pattern)).then(|| glob_to_regex(&pattern, true)).flatten();
-    move |url| regex.as_ref().map_or(pattern == ANY || pattern == url, |regex| regex.is_match(url))
+    let needs_regex = pattern != ANY && has_glob(&pattern);
+    let regex = if needs_regex { glob_to_regex(&pattern, Wildcards::StopAtSlashes) } else { None };
+    move |url| match &regex {
+        Some(regex) => regex.is_match(url),
+        None => pattern == ANY || pattern == url,
+    }
 }
 
 fn has_glob(text: &str) -> bool {
@@ -100,14 +113,23 @@ fn is_name(text: &str) -> bool {
         && !text.ends_with('-')
 }
 
-/// Converts a glob to an anchored regular expression. `None` if a bracket is not closed.
-fn glob_to_regex(text: &str, stops_at_slash: bool) -> Option<Regex> {
-    let literal = |c: char| regex::escape(c.encode_utf8(&mut [0; 4]));
+/// Whether `*` and `?` in a glob can match a slash. `**` always can.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Wildcards {
+    MatchSlashes,
+    StopAtSlashes,
+}
+
+/// Converts a glob to a regular expression that must match a whole text. Returns `None` if the glob is invalid, for
+/// example because a bracket is not closed.
+fn glob_to_regex(text: &str, wildcards: Wildcards) -> Option<Regex> {
+    let stops_at_slash = wildcards == Wildcards::StopAtSlashes;
     let mut pattern = String::from("^(?s:");
     let mut chars = text.chars().peekable();
     let mut braces = 0usize;
     while let Some(c) = chars.next() {
         match c {
+            // The guard consumes the second star of `**`, which then takes the arm for any text below.
             '*' if stops_at_slash && chars.next_if_eq(&'*').is_none() => pattern.push_str("[^/]*"),
             '?' if stops_at_slash => pattern.push_str("[^/]"),
             '*' => pattern.push_str(".*"),
@@ -121,28 +143,39 @@ fn glob_to_regex(text: &str, stops_at_slash: bool) -> Option<Regex> {
                 pattern.push(')');
             }
             ',' if braces > 0 => pattern.push('|'),
-            '[' => {
-                pattern.push('[');
-                if chars.next_if(|c| matches!(c, '!' | '^')).is_some() {
-                    pattern.push('^');
-                }
-                let mut members = 0;
-                loop {
-                    match chars.next()? {
-                        ']' if members > 0 => break,
-                        '-' => pattern.push('-'),
-                        other => pattern.push_str(&literal(other)),
-                    }
-                    members += 1;
-                }
-                pattern.push(']');
-            }
+            '[' => pattern.push_str(&character_class(&mut chars)?),
             '\\' => pattern.push_str(&literal(chars.next()?)),
             other => pattern.push_str(&literal(other)),
         }
     }
     pattern.push_str(")$");
     if braces == 0 { Regex::new(&pattern).ok() } else { None }
+}
+
+/// Converts a class such as `[a-z]` or `[!0-9]` to that of a regular expression. `chars` begins after the opening bracket,
+/// and is consumed up to the closing one. Returns `None` if that is missing.
+fn character_class(chars: &mut Peekable<Chars<'_>>) -> Option<String> {
+    let mut class = String::from("[");
+    if chars.next_if(|c| matches!(c, '!' | '^')).is_some() {
+        class.push('^');
+    }
+    let mut is_first = true;
+    loop {
+        match chars.next()? {
+            // As the first member, a closing bracket stands for itself.
+            ']' if !is_first => break,
+            '-' => class.push('-'),
+            other => class.push_str(&literal(other)),
+        }
+        is_first = false;
+    }
+    class.push(']');
+    Some(class)
+}
+
+/// Returns the regular expression that matches exactly this character.
+fn literal(c: char) -> String {
+    regex::escape(c.encode_utf8(&mut [0; 4]))
 }
 
 #[cfg(test)]

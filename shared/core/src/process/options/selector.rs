@@ -2,7 +2,8 @@ use super::value::InvalidValue;
 use super::{NamePattern, Problems};
 use crate::model::selector::Selector;
 
-/// Checks the syntax at start. Otherwise a typing error would appear only at the first watch.
+/// Checks the syntax of a label selector when the process starts. Otherwise a typing error would appear only at the first
+/// watch.
 pub fn check_label_selector(text: &str) -> Result<(), InvalidValue> {
     Selector::parse(text).map(drop).map_err(|reason| {
         InvalidValue::new(

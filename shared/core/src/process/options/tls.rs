@@ -6,60 +6,66 @@ use crate::security::pem;
 use crate::security::tls::{self, Policy, Version};
 use crate::text;
 
-/// Location of a certificate chain and its private key.
+/// Where a certificate chain and its private key are stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KeyPair {
-    /// PEM files.
+    /// The chain and the key are in two PEM files.
     Files {
-        /// Leaf certificate first.
+        /// The file with the chain, which begins with the leaf certificate.
         certificate: PathBuf,
         key: PathBuf,
     },
-    /// A Secret of type `kubernetes.io/tls` in the process's own namespace.
+    /// Both are in the Secret with this name, of type `kubernetes.io/tls`, in the process's own namespace.
     Secret(String),
 }
 
 impl KeyPair {
-    /// Checks the options for the files of a certificate and its key, each with its name. Without files, the pair is in
-    /// `secret`.
+    /// Checks the two options that name the files of a certificate and its key. Each argument is the name of an option
+    /// and its value. If neither is set, the pair is in the Secret `secret`. Setting only one is an error.
     pub fn from_options(
-        certificate: (&str, Option<&Path>),
-        key: (&str, Option<&Path>),
+        (certificate_option, certificate_path): (&str, Option<&Path>),
+        (key_option, key_path): (&str, Option<&Path>),
         secret: &str,
     ) -> Result<Self, Problems> {
-        let (given, missing) = match (certificate, key) {
-            ((_, None), (_, None)) => return Ok(Self::Secret(secret.to_owned())),
-            ((certificate, Some(chain)), (key, Some(private))) => {
-                check_key_pair((certificate, chain), (key, private))?;
-                return Ok(Self::Files { certificate: chain.to_owned(), key: private.to_owned() });
-            }
-            ((certificate, Some(_)), (key, None)) => (certificate, key),
-            ((certificate, None), (key, Some(_))) => (key, certificate),
+        let only_one_is_set = |given: &str, missing: &str| {
+            let message = format!("{given} is set, but {missing} is not");
+            Problems::from(Problem::new(message, format!("set both, or neither to use the Secret {secret}")))
         };
-        let what = format!("{given} is set, but {missing} is not");
-        Err(Problem::new(what, format!("set both, or neither to use the Secret {secret}")).into())
+        match (certificate_path, key_path) {
+            (None, None) => Ok(Self::Secret(secret.to_owned())),
+            (Some(_), None) => Err(only_one_is_set(certificate_option, key_option)),
+            (None, Some(_)) => Err(only_one_is_set(key_option, certificate_option)),
+            (Some(certificate), Some(key)) => {
+                let mut problems = Problems::default();
+                problems.ok_or_record(check_certificates(certificate_option, certificate));
+                problems.ok_or_record(check_private_key(key_option, key));
+                problems
+                    .finish(|| Some(Self::Files { certificate: certificate.to_owned(), key: key.to_owned() }))
+            }
+        }
     }
 }
 
-/// Location of CA certificates.
+/// Where the CA certificates that verify peers are stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Roots {
-    /// A PEM file.
+    /// The certificates are in this PEM file.
     File(PathBuf),
-    /// A Secret in the process's own namespace.
+    /// The certificates are in the Secret with this name, in the process's own namespace.
     Secret(String),
 }
 
 impl Roots {
-    /// Checks the option for a file, with its name. Without a file, the certificates are in `secret`.
+    /// Checks the option that names a file of CA certificates, given as the option's name and its value. If it is not set,
+    /// the certificates are in the Secret `secret`.
     pub fn from_options((option, path): (&str, Option<&Path>), secret: &str) -> Result<Self, Problem> {
         let Some(path) = path else { return Ok(Self::Secret(secret.to_owned())) };
         check_certificates(option, path).map(|()| Self::File(path.to_owned()))
     }
 }
 
-/// Converts `--tls-min-version`, `--tls-max-version` and `--tls-ciphersuites`. Empty values select the defaults:
-/// `default_minimum`, the newest version, all suites.
+/// Builds a TLS policy from `--tls-min-version`, `--tls-max-version` and `--tls-ciphersuites`. Empty values select the
+/// defaults: `default_minimum`, the newest version, and all suites.
 ///
 /// argocd-agent also accepts `tls1.1`, which is not supported here. As a minimum it means 1.2; as a maximum it is
 /// refused.
@@ -70,19 +76,8 @@ pub fn tls_policy(
     default_minimum: Version,
 ) -> Result<Policy, Problems> {
     let mut problems = Problems::default();
-    let version = |option: &str, text: Option<&str>, default: Version| match text {
-        None | Some("") => Ok(default),
-        Some("tls1.1") if option == "--tls-min-version" => Ok(Version::Tls12),
-        Some(text) => text.parse().map_err(|error: tls::Error| {
-            let reason = match error {
-                tls::Error::ObsoleteVersion(_) => "is obsolete",
-                _ => "does not exist",
-            };
-            Problem::new(format!("{option}: TLS version {text:?} {reason}"), "use tls1.2 or tls1.3")
-        }),
-    };
-    let max_version = problems.ok_or_record(version("--tls-max-version", maximum, Version::Tls13));
-    let min_version = problems.ok_or_record(version("--tls-min-version", minimum, default_minimum));
+    let max_version = problems.ok_or_record(parse_version("--tls-max-version", maximum, Version::Tls13));
+    let min_version = problems.ok_or_record(parse_version("--tls-min-version", minimum, default_minimum));
     let mut cipher_suites = Vec::new();
     for name in suites {
         let suite = tls::cipher_suite(name).map_err(|_| {
@@ -93,6 +88,7 @@ pub fn tls_policy(
         });
         cipher_suites.extend(problems.ok_or_record(suite));
     }
+
     let (Some(min_version), Some(max_version)) = (min_version, max_version) else { return Err(problems) };
     if min_version > max_version {
         problems.add(
@@ -110,14 +106,25 @@ pub fn tls_policy(
             );
         }
     }
-    if problems.is_empty() {
-        Ok(Policy { min_version, max_version, cipher_suites, ..Policy::default() })
-    } else {
-        Err(problems)
+    problems.finish(|| Some(Policy { min_version, max_version, cipher_suites, ..Policy::default() }))
+}
+
+/// Parses the value of the option for a TLS version. An absent or empty value gives `default`.
+fn parse_version(option: &str, text: Option<&str>, default: Version) -> Result<Version, Problem> {
+    match text {
+        None | Some("") => Ok(default),
+        Some("tls1.1") if option == "--tls-min-version" => Ok(Version::Tls12),
+        Some(text) => text.parse().map_err(|error: tls::Error| {
+            let reason = match error {
+                tls::Error::ObsoleteVersion(_) => "is obsolete",
+                _ => "does not exist",
+            };
+            Problem::new(format!("{option}: TLS version {text:?} {reason}"), "use tls1.2 or tls1.3")
+        }),
     }
 }
 
-/// The file must hold at least one certificate in PEM.
+/// Checks that the file which `option` names holds at least one certificate in PEM.
 fn check_certificates(option: &str, path: &Path) -> Result<(), Problem> {
     let problem = |what: String| {
         let remedy = "give a file of certificates in PEM (-----BEGIN CERTIFICATE-----)";
@@ -130,17 +137,11 @@ fn check_certificates(option: &str, path: &Path) -> Result<(), Problem> {
     }
 }
 
-fn check_key_pair(certificate: (&str, &Path), key: (&str, &Path)) -> Result<(), Problems> {
-    let mut problems = Problems::default();
-    problems.ok_or_record(check_certificates(certificate.0, certificate.1));
-    problems.ok_or_record(check_private_key(key.0, key.1));
-    if problems.is_empty() { Ok(()) } else { Err(problems) }
-}
-
+/// Checks that the file which `option` names holds an unencrypted private key in PEM.
 pub fn check_private_key(option: &str, path: &Path) -> Result<(), Problem> {
     let pem = read(option, path)?;
     pem::private_key(&pem).map(drop).map_err(|_| {
-        // The parser's message could quote the key.
+        // The parser's message is not shown, because it could quote the key.
         Problem::new(
             format!("{option}: {} holds no private key", path.display()),
             "give an unencrypted private key in PEM (PKCS#8, PKCS#1 or SEC1)",
@@ -148,6 +149,7 @@ pub fn check_private_key(option: &str, path: &Path) -> Result<(), Problem> {
     })
 }
 
+/// Reads the text file that `option` names. An error names the option.
 pub fn read_text(option: &str, path: &Path) -> Result<String, Problem> {
     text::decode(read(option, path)?).map_err(|error| {
         Problem::new(format!("{option}: {}: {error}", path.display()), "save the file as UTF-8")
@@ -204,7 +206,9 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("empty.pem");
         std::fs::write(&path, "nothing").unwrap();
-        let problems = check_key_pair(("--tls-cert", &path), ("--tls-key", &path)).unwrap_err().0;
+        let problems = KeyPair::from_options(("--tls-cert", Some(&path)), ("--tls-key", Some(&path)), "tls")
+            .unwrap_err()
+            .0;
         assert!(problems[0].message.ends_with("empty.pem holds no certificate"), "{}", problems[0]);
         assert!(problems[1].message.ends_with("empty.pem holds no private key"), "{}", problems[1]);
         let missing = check_certificates("--root-ca-path", Path::new("/no/such")).unwrap_err();

@@ -5,15 +5,16 @@ use super::{HostPort, Problem};
 /// A collector of OpenTelemetry traces.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TraceCollector {
-    /// Endpoint for OTLP over gRPC.
+    /// The collector's endpoint for OTLP over gRPC.
     pub address: HostPort,
-    /// Connect without TLS.
+    /// If true, the connection to the collector does not use TLS.
     pub insecure: bool,
-    /// File with the CA of the collector's certificate. `None`: the system's trust store.
+    /// The file with the CA of the collector's certificate. Without it, the system's trust store is used.
     pub ca: Option<PathBuf>,
 }
 
-/// `None` if no address is given.
+/// Checks the options for the trace collector. `address` is `--otlp-address`, whose port defaults to 4317. Returns `None`
+/// if no address is given.
 pub fn trace_collector(
     address: Option<&str>,
     insecure: bool,
@@ -25,11 +26,14 @@ pub fn trace_collector(
     if text.contains("://") {
         return Err(invalid(format!("--otlp-address {text} is a URL")));
     }
-    // An IPv6 address without brackets has no port.
-    let bare = text.parse::<std::net::Ipv6Addr>().is_ok();
+
+    // The colons of an IPv6 address, with or without brackets, do not begin a port.
+    let is_bare_ipv6 = text.parse::<std::net::Ipv6Addr>().is_ok();
     let (host, port) = match text.rsplit_once(':') {
-        Some((host, port)) if !bare && !port.ends_with(']') => {
-            (host, port.parse().map_err(|_| invalid(format!("--otlp-address {text} has an invalid port")))?)
+        Some((host, port)) if !is_bare_ipv6 && !port.ends_with(']') => {
+            let port =
+                port.parse().map_err(|_| invalid(format!("--otlp-address {text} has an invalid port")))?;
+            (host, port)
         }
         _ => (text, PORT),
     };

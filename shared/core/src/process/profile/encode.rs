@@ -11,53 +11,88 @@ use tiphys_proto::profile::{Location, Mapping, Profile, Sample, ValueType};
 use super::mappings;
 use super::{Error, Stacks};
 
-/// The pair is the start, since the Unix epoch, and the duration.
+/// Builds a profile in pprof's format from the sampled stacks and the code mappings of a process. Sampling `began` at
+/// this time since the Unix epoch, `took` this long, and visited the threads `rounds` times.
 pub(super) fn profile(
     stacks: &Stacks,
     code: &[mappings::Mapping],
-    (began, took): (Duration, Duration),
+    began: Duration,
+    took: Duration,
     rounds: u64,
 ) -> Profile {
-    // pprof requires the first entry to be empty.
-    let mut texts = IndexSet::from([String::new()]);
-    let mut index = |text: &str| saturating_i64(texts.insert_full(text.to_owned()).0 as u128);
-    let count = ValueType { r#type: index("samples"), unit: index("count") };
-    let time = ValueType { r#type: index("cpu"), unit: index("nanoseconds") };
-    // Samples are late on a busy machine, so each counts for the average interval.
+    let mut strings = StringTable::new();
+    let count = ValueType { r#type: strings.index("samples"), unit: strings.index("count") };
+    let time = ValueType { r#type: strings.index("cpu"), unit: strings.index("nanoseconds") };
+    // Samples are late on a busy machine, so each stands for the average interval instead of the planned one.
     let period = saturating_i64(took.as_nanos().checked_div(rounds.into()).unwrap_or_default());
-    let mapping = (1..).zip(code).map(|(id, mapping)| Mapping {
-        id,
-        memory_start: mapping.memory.start,
-        memory_limit: mapping.memory.end,
-        file_offset: mapping.offset,
-        filename: index(&mapping.file),
-        build_id: index(&mapping.build_id),
-    });
-    let mapping: Vec<_> = mapping.collect();
-    let mut locations = BTreeMap::new();
-    let sample = stacks.iter().map(|(stack, seen)| {
-        let location_id = stack.iter().map(|address| {
-            let next = locations.len() as u64 + 1;
-            *locations.entry(*address).or_insert(next)
+
+    let mut mapping = Vec::new();
+    for (id, mapped) in (1..).zip(code) {
+        mapping.push(Mapping {
+            id,
+            memory_start: mapped.memory.start,
+            memory_limit: mapped.memory.end,
+            file_offset: mapped.offset,
+            filename: strings.index(&mapped.file),
+            build_id: strings.index(&mapped.build_id),
         });
-        let seen = saturating_i64((*seen).into());
-        Sample { location_id: location_id.collect(), value: vec![seen, seen.saturating_mul(period)] }
-    });
-    let sample = sample.collect();
-    let location = locations.into_iter().map(|(address, id)| {
-        let within = code.iter().position(|mapping| mapping.memory.contains(&address));
-        Location { id, mapping_id: within.map_or(0, |index| index as u64 + 1), address }
-    });
+    }
+    let (sample, location) = samples_and_locations(stacks, code, period);
+
     Profile {
         sample_type: vec![count, time],
         sample,
         mapping,
-        location: location.collect(),
-        string_table: texts.into_iter().collect(),
+        location,
+        string_table: strings.0.into_iter().collect(),
         time_nanos: saturating_i64(began.as_nanos()),
         duration_nanos: saturating_i64(took.as_nanos()),
         period_type: Some(time),
         period,
+    }
+}
+
+/// Converts each stack to a sample, which stands for `period` nanoseconds each time it was seen. Samples refer to their
+/// addresses by the IDs of locations, of which each distinct address gets one. All IDs count from 1.
+fn samples_and_locations(
+    stacks: &Stacks,
+    code: &[mappings::Mapping],
+    period: i64,
+) -> (Vec<Sample>, Vec<Location>) {
+    let mut location_ids = BTreeMap::new();
+    let mut samples = Vec::new();
+    for (stack, times_seen) in stacks {
+        let mut location_id = Vec::new();
+        for address in stack {
+            let next_id = location_ids.len() as u64 + 1;
+            location_id.push(*location_ids.entry(*address).or_insert(next_id));
+        }
+        let times_seen = saturating_i64((*times_seen).into());
+        samples.push(Sample { location_id, value: vec![times_seen, times_seen.saturating_mul(period)] });
+    }
+
+    let mut locations = Vec::new();
+    for (address, id) in location_ids {
+        let mapping_index = code.iter().position(|mapping| mapping.memory.contains(&address));
+        let mapping_id = mapping_index.map_or(0, |index| index as u64 + 1);
+        locations.push(Location { id, mapping_id, address });
+    }
+    (samples, locations)
+}
+
+/// The strings of a profile. Each is stored once, and referred to by its index.
+struct StringTable(IndexSet<String>);
+
+impl StringTable {
+    fn new() -> Self {
+        // pprof requires the first string to be empty.
+        Self(IndexSet::from([String::new()]))
+    }
+
+    /// Returns the index of `text`, which is added if it is new.
+    fn index(&mut self, text: &str) -> i64 {
+        let (index, _) = self.0.insert_full(text.to_owned());
+        saturating_i64(index as u128)
     }
 }
 
@@ -89,7 +124,7 @@ mod tests {
         let code = [mapping(0x1000, "/bin/x"), mapping(0x2000, "/lib/y")];
         let stacks = Stacks::from([(vec![0x2010, 0x1010], 3), (vec![0x1020, 0x1010], 1), (vec![0x9999], 1)]);
         let began = Duration::from_secs(1_700_000_000);
-        let written = profile(&stacks, &code, (began, Duration::from_secs(2)), 100);
+        let written = profile(&stacks, &code, began, Duration::from_secs(2), 100);
 
         let mut bytes = Vec::new();
         flate2::read::GzDecoder::new(pack(&written).unwrap().as_slice()).read_to_end(&mut bytes).unwrap();
@@ -116,7 +151,7 @@ mod tests {
 
     #[test]
     fn empty_profile_is_valid() {
-        let empty = profile(&Stacks::new(), &[], (Duration::ZERO, Duration::ZERO), 0);
+        let empty = profile(&Stacks::new(), &[], Duration::ZERO, Duration::ZERO, 0);
         assert_eq!((empty.sample.len(), empty.period), (0, 0));
     }
 }

@@ -8,16 +8,17 @@ use object::elf::PF_X;
 use object::read::elf::{ElfFile64, ProgramHeader as _};
 use object::{LittleEndian, Object as _, ObjectSection as _, ObjectSegment as _, ReadCache, ReadRef};
 
-/// Code that the kernel maps into every process.
+/// The name in `/proc/PID/maps` of the code that the kernel maps into every process.
 const VDSO: &str = "[vdso]";
 
+/// A range of a process's memory that holds executable code from a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Mapping {
     pub(super) memory: Range<u64>,
-    /// Position of the first mapped byte in the file.
+    /// The position in the file of the first mapped byte.
     pub(super) offset: u64,
     pub(super) file: String,
-    /// In hexadecimal; empty if the file has none. pprof finds the matching binary by it.
+    /// The file's build ID in hexadecimal, or an empty string if it has none. pprof finds the matching binary by it.
     pub(super) build_id: String,
 }
 
@@ -29,14 +30,19 @@ pub(super) fn mappings(maps: &str, program: &str) -> Vec<Mapping> {
     found
 }
 
+/// Parses one line of `/proc/PID/maps`: `START-END PERMISSIONS OFFSET DEVICE INODE FILE`. Returns `None` unless it maps
+/// executable code of a file or of the vDSO.
 fn mapping(line: &str) -> Option<Mapping> {
-    let mut parts = line.splitn(6, ' ');
-    let (memory, rights, offset) = (parts.next()?, parts.next()?, parts.next()?);
-    let file = parts.nth(2)?.trim_start();
+    let fields: Vec<&str> = line.splitn(6, ' ').collect();
+    let [memory, permissions, offset, _device, _inode, file] = fields[..] else { return None };
+    let file = file.trim_start();
+    let is_known = file.starts_with('/') || file == VDSO;
+    if !permissions.contains('x') || !is_known {
+        return None;
+    }
+
     let (start, end) = memory.split_once('-')?;
     let number = |text| u64::from_str_radix(text, 16).ok();
-    let is_known = file.starts_with('/') || file == VDSO;
-    (rights.contains('x') && is_known).then_some(())?;
     Some(Mapping {
         memory: number(start)?..number(end)?,
         offset: number(offset)?,
@@ -45,8 +51,9 @@ fn mapping(line: &str) -> Option<Mapping> {
     })
 }
 
-/// Reads the unwind information and the build ID. `memory` reads the process's memory. Without unwind information, for
-/// example if the file is not 64-bit ELF, stacks are unwound by frame pointers.
+/// Returns the unwind information of a mapping, and fills in its build ID. `open` opens its file, and `memory` reads the
+/// process's memory. Returns `None` if the file cannot be read or is not 64-bit ELF. Its stacks are then unwound by frame
+/// pointers.
 pub(super) fn load(
     mapping: &mut Mapping,
     open: impl FnOnce(&str) -> std::io::Result<File>,
@@ -60,21 +67,26 @@ pub(super) fn load(
     module(mapping, &file)
 }
 
+/// Parses the ELF file of a mapping, fills in the mapping's build ID, and returns the sections that the unwinder needs.
 fn module<'a>(mapping: &mut Mapping, bytes: impl ReadRef<'a>) -> Option<Module<Vec<u8>>> {
     let file = ElfFile64::<LittleEndian, _>::parse(bytes).ok()?;
     if let Ok(Some(id)) = file.build_id() {
         mapping.build_id = hex::encode(id);
     }
-    // The address that the ELF file gives to the start of the mapping. A data segment may share this page, so only code
-    // counts.
-    let stated = file.segments().find_map(|segment| {
+
+    // Find the address that the ELF file states for the start of the mapping. A data segment may share the same page,
+    // so only code segments count.
+    let stated_start = file.segments().find_map(|segment| {
         let is_code = segment.elf_program_header().p_flags(LittleEndian) & PF_X != 0;
         let (offset, length) = segment.file_range();
-        let here =
-            offset <= mapping.offset.checked_add(PAGE)? && mapping.offset < offset.checked_add(length)?;
-        (is_code && here).then(|| segment.address().wrapping_sub(offset).wrapping_add(mapping.offset))
+        let is_mapped_here = offset <= mapping.offset.checked_add(MAX_PAGE_OFFSET)?
+            && mapping.offset < offset.checked_add(length)?;
+        (is_code && is_mapped_here)
+            .then(|| segment.address().wrapping_sub(offset).wrapping_add(mapping.offset))
     })?;
-    let base = mapping.memory.start.wrapping_sub(stated);
+    // The loader has moved all addresses of the file by this much.
+    let base = mapping.memory.start.wrapping_sub(stated_start);
+
     let range = |name: &str| {
         let section = file.section_by_name(name)?;
         Some(section.address()..section.address().checked_add(section.size())?)
@@ -93,8 +105,9 @@ fn module<'a>(mapping: &mut Mapping, bytes: impl ReadRef<'a>) -> Option<Module<V
     Some(Module::new(mapping.file.clone(), mapping.memory.clone(), base, sections))
 }
 
-/// Mappings begin at page boundaries, segments up to this many bytes later (pages have at most 64 KiB).
-const PAGE: u64 = 0xffff;
+/// How many bytes after the start of its mapping an ELF segment can begin. Mappings begin at page boundaries, and a page
+/// has at most 64 KiB.
+const MAX_PAGE_OFFSET: u64 = 0xffff;
 
 #[cfg(test)]
 mod tests {

@@ -17,21 +17,31 @@ use tiphys_proto::profile::Profile;
 use super::mappings::{self, Mapping};
 use super::{Error, Stacks, encode};
 
-/// Outer frames beyond this number are cut off.
+/// The largest number of frames that is recorded of a stack. Further outer frames are cut off.
 const MAX_FRAMES: usize = 256;
-/// Bytes that are read of each stack.
+/// How many bytes of a thread's stack are copied while the thread is stopped.
 const MAX_STACK_BYTES: usize = 128 * 1024;
 
-/// The code of a process, and the stacks that were sampled.
+/// Takes samples of the stacks of another process, and counts them for a profile.
 pub struct Sampler {
     pid: i32,
     memory: File,
     code: Vec<Mapping>,
     unwinder: UnwinderNative<Vec<u8>, MayAllocateDuringUnwind>,
     cache: CacheNative<MayAllocateDuringUnwind>,
+    /// The buffer for the copy of the stack that is being unwound.
     stack: Vec<u8>,
     stacks: Stacks,
     rounds: u64,
+}
+
+/// The state of a thread at the moment at which it was stopped.
+struct ThreadSnapshot {
+    /// The address of the thread's next instruction.
+    instruction: u64,
+    registers: UnwindRegsNative,
+    /// How many bytes of the thread's stack were copied into the sampler's buffer.
+    stack_bytes: usize,
 }
 
 impl Sampler {
@@ -44,10 +54,9 @@ impl Sampler {
         let mut code = mappings::mappings(&maps, &program);
         let mut unwinder = UnwinderNative::new();
         for mapping in &mut code {
-            // The file may have been replaced since the program was started. This path still opens the old one.
-            let open = |file: &str| match file == program {
-                true => File::open(format!("/proc/{pid}/exe")),
-                false => File::open(file),
+            let open = |file: &str| {
+                // The binary may have been replaced since the process started. Its `exe` link still opens the old one.
+                if file == program { File::open(format!("/proc/{pid}/exe")) } else { File::open(file) }
             };
             let bytes = |range: std::ops::Range<u64>| {
                 let mut bytes = vec![0; usize::try_from(range.end - range.start).ok()?];
@@ -58,7 +67,8 @@ impl Sampler {
                 unwinder.add_module(module);
             }
         }
-        let (cache, stack) = (CacheNative::new(), vec![0; MAX_STACK_BYTES]);
+        let cache = CacheNative::new();
+        let stack = vec![0; MAX_STACK_BYTES];
         Ok(Self { pid, memory, code, unwinder, cache, stack, stacks: Stacks::new(), rounds: 0 })
     }
 
@@ -73,8 +83,8 @@ impl Sampler {
                 continue;
             }
             let fail = |errno: Errno| Error::Stop { thread: id, source: errno.into() };
-            if let Some((address, registers, read)) = self.stop(Pid::from_raw(id)).map_err(fail)? {
-                let stack = self.walk(address, registers, read);
+            if let Some(snapshot) = self.take_snapshot(Pid::from_raw(id)).map_err(fail)? {
+                let stack = self.unwind(snapshot);
                 *self.stacks.entry(stack).or_default() += 1;
             }
         }
@@ -82,19 +92,19 @@ impl Sampler {
         Ok(())
     }
 
-    /// `began` is the time since the Unix epoch.
+    /// Returns the samples so far as a profile. Sampling `began` at this time since the Unix epoch, and `took` this long.
     pub fn profile(&self, began: Duration, took: Duration) -> Profile {
-        encode::profile(&self.stacks, &self.code, (began, took), self.rounds)
+        encode::profile(&self.stacks, &self.code, began, took, self.rounds)
     }
 
-    /// Stops a thread while its registers and stack are read. Returns the address of its next instruction, the
-    /// registers and the number of bytes read. `None` if the thread has ended.
-    fn stop(&mut self, thread: Pid) -> Result<Option<(u64, UnwindRegsNative, usize)>, Errno> {
+    /// Stops a thread with ptrace, copies its registers and its stack, and lets it continue. Returns `None` if the thread
+    /// has ended.
+    fn take_snapshot(&mut self, thread: Pid) -> Result<Option<ThreadSnapshot>, Errno> {
         let seized = ptrace::seize(thread, ptrace::Options::empty());
         if none_if_exited(seized)?.is_none() || none_if_exited(ptrace::interrupt(thread))?.is_none() {
             return Ok(None);
         }
-        // Another signal may stop the thread first. It is delivered when the thread resumes.
+        // A signal may stop the thread before the interrupt does. That signal is passed on when the thread resumes.
         let signal = loop {
             match waitpid(thread, Some(WaitPidFlag::__WALL)) {
                 Ok(WaitStatus::Stopped(_, signal)) => break Some(signal),
@@ -106,25 +116,33 @@ impl Sampler {
                 Err(errno) => return Err(errno),
             }
         };
-        let registers = none_if_exited(ptrace::getregs(thread));
-        let seen = registers.map(|registers| {
-            let (address, registers) = unwind_registers(&registers?);
-            // Reads fewer bytes if the stack ends earlier.
-            let read = self.memory.read_at(&mut self.stack, registers.sp()).unwrap_or(0);
-            Some((address, registers, read))
-        });
+
+        // The thread is detached even if reading it fails.
+        let snapshot = self.read_stopped(thread);
         none_if_exited(ptrace::detach(thread, signal))?;
-        seen
+        snapshot
     }
 
-    fn walk(&mut self, address: u64, registers: UnwindRegsNative, read: usize) -> Vec<u64> {
-        let (top, stack) = (registers.sp(), self.stack.get(..read).unwrap_or_default());
-        let mut word = |address: u64| {
-            let at = usize::try_from(address.checked_sub(top).ok_or(())?).map_err(drop)?;
-            let bytes = stack.get(at..).and_then(|bytes| bytes.first_chunk()).ok_or(())?;
+    /// Copies the registers and the stack of a stopped thread. Returns `None` if the thread has ended.
+    fn read_stopped(&mut self, thread: Pid) -> Result<Option<ThreadSnapshot>, Errno> {
+        let Some(registers) = none_if_exited(ptrace::getregs(thread))? else { return Ok(None) };
+        let (instruction, registers) = unwind_registers(&registers);
+        // This reads less than the whole buffer if the stack ends earlier.
+        let stack_bytes = self.memory.read_at(&mut self.stack, registers.sp()).unwrap_or(0);
+        Ok(Some(ThreadSnapshot { instruction, registers, stack_bytes }))
+    }
+
+    /// Unwinds the copied stack of a thread, and returns the address of each frame, the innermost first.
+    fn unwind(&mut self, ThreadSnapshot { instruction, registers, stack_bytes }: ThreadSnapshot) -> Vec<u64> {
+        let stack_pointer = registers.sp();
+        let stack = self.stack.get(..stack_bytes).unwrap_or_default();
+        // The unwinder asks for words by their address in the process. The copy begins at the stack pointer.
+        let mut read_word = |address: u64| {
+            let offset = address.checked_sub(stack_pointer).and_then(|offset| usize::try_from(offset).ok());
+            let bytes = offset.and_then(|offset| stack.get(offset..)?.first_chunk()).ok_or(())?;
             Ok(u64::from_le_bytes(*bytes))
         };
-        let mut frames = self.unwinder.iter_frames(address, registers, &mut self.cache, &mut word);
+        let mut frames = self.unwinder.iter_frames(instruction, registers, &mut self.cache, &mut read_word);
         let mut found = Vec::new();
         while found.len() < MAX_FRAMES
             && let Ok(Some(frame)) = frames.next()
@@ -139,12 +157,13 @@ fn read<T>(path: String, read: impl FnOnce(&Path) -> io::Result<T>) -> Result<T,
     read(Path::new(&path)).map_err(|source| Error::Read { path, source })
 }
 
-/// Takes a line of `/proc/PID/stat`. The thread's name, in parentheses, may contain anything.
+/// Returns true if a line of `/proc/PID/stat` has the state "running". The state follows the last parenthesis, because
+/// the thread's name before it may contain anything.
 fn is_running(stat: &str) -> bool {
     stat.rsplit_once(") ").is_some_and(|(_, state)| state.starts_with('R'))
 }
 
-/// `None` if the thread has ended.
+/// Turns the error with which ptrace reports that a thread has ended into `Ok(None)`.
 fn none_if_exited<T>(result: Result<T, Errno>) -> Result<Option<T>, Errno> {
     match result {
         Ok(found) => Ok(Some(found)),

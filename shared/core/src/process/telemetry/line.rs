@@ -26,9 +26,13 @@ impl Fields {
         }
     }
 
+    /// Stores the value of a field, in the place of an earlier one of the same name.
     fn put(&mut self, field: &Field, value: Value) {
-        // Lines of the audit log have no text of their own.
-        if let ("stage", Some(stage), "") = (field.name(), value.as_str(), self.message.as_str()) {
+        // Lines of the audit log have no message of their own, so their field `stage` serves as one.
+        if field.name() == "stage"
+            && self.message.is_empty()
+            && let Some(stage) = value.as_str()
+        {
             stage.clone_into(&mut self.message);
         }
         match (field.name(), value) {
@@ -68,15 +72,19 @@ impl Visit for Fields {
     }
 
     fn record_error(&mut self, field: &Field, value: &(dyn std::error::Error + 'static)) {
-        let causes = std::iter::successors(value.source(), |cause| (*cause).source());
-        let text = causes.map(ToString::to_string).fold(value.to_string(), |text, cause| {
+        let mut text = value.to_string();
+        for cause in std::iter::successors(value.source(), |cause| (*cause).source()) {
+            let cause = cause.to_string();
             // Many errors repeat their cause in their own text.
-            if text.contains(&cause) { text } else { format!("{text}: {cause}") }
-        });
+            if !text.contains(&cause) {
+                text = format!("{text}: {cause}");
+            }
+        }
         self.put(field, text.into());
     }
 }
 
+/// One log line, which can be formatted as JSON, as plain text, or with colours for a terminal.
 pub(super) struct Line<'a> {
     pub(super) timestamp: Timestamp,
     pub(super) level: &'a Level,
@@ -85,34 +93,43 @@ pub(super) struct Line<'a> {
 }
 
 impl Line<'_> {
-    /// Name in logs, and colour on terminals.
-    fn level(&self) -> (&'static str, &'static str) {
+    fn level_name(&self) -> &'static str {
         match *self.level {
-            Level::ERROR => ("error", "\x1b[31m"),
-            Level::WARN => ("warning", "\x1b[33m"),
-            Level::INFO => ("info", "\x1b[32m"),
-            Level::DEBUG => ("debug", "\x1b[34m"),
-            Level::TRACE => ("trace", "\x1b[35m"),
+            Level::ERROR => "error",
+            Level::WARN => "warning",
+            Level::INFO => "info",
+            Level::DEBUG => "debug",
+            Level::TRACE => "trace",
         }
     }
 
-    fn component(&self) -> String {
-        match &self.fields.component {
-            Some(component) => component.clone(),
-            // `tiphys_net::http` becomes `http`, `tiphys_agent::sync` becomes `agent.sync`.
-            None => {
-                let path = self.target.strip_prefix("tiphys_").unwrap_or(self.target);
-                let short =
-                    ["core::", "net::", "sync::"].into_iter().find_map(|name| path.strip_prefix(name));
-                short.unwrap_or(path).replace("::", ".")
-            }
+    /// Returns the ANSI escape sequence for the colour of the level.
+    fn level_colour(&self) -> &'static str {
+        match *self.level {
+            Level::ERROR => "\x1b[31m",
+            Level::WARN => "\x1b[33m",
+            Level::INFO => "\x1b[32m",
+            Level::DEBUG => "\x1b[34m",
+            Level::TRACE => "\x1b[35m",
         }
+    }
+
+    /// Returns the field `component`, or else a short form of the module that logs: `tiphys_net::http` becomes `http`,
+    /// and `tiphys_agent::sync` becomes `agent.sync`.
+    fn component(&self) -> String {
+        if let Some(component) = &self.fields.component {
+            return component.clone();
+        }
+        let path = self.target.strip_prefix("tiphys_").unwrap_or(self.target);
+        let short = ["core::", "net::", "sync::"].into_iter().find_map(|name| path.strip_prefix(name));
+        short.unwrap_or(path).replace("::", ".")
     }
 
     fn timestamp(&self) -> String {
         format!("{:.3}", self.timestamp)
     }
 
+    /// Formats the line as one JSON object: the four standard fields first, and then those of the event and its spans.
     pub(super) fn json(&self) -> String {
         let mut line = String::with_capacity(256);
         let mut put = |name: &str, value: Value| {
@@ -121,7 +138,7 @@ impl Line<'_> {
             let _ = write!(line, "{}:{}", Value::from(name), escape(&value.to_string()));
         };
         put("timestamp", self.timestamp().into());
-        put("level", self.level().0.into());
+        put("level", self.level_name().into());
         put("component", self.component().into());
         put("message", self.fields.message.as_str().into());
         for (name, value) in &self.fields.rest {
@@ -139,7 +156,7 @@ impl Line<'_> {
         let mut line = format!(
             "time={} level={} component={} msg={}",
             quote(&self.timestamp()),
-            self.level().0,
+            self.level_name(),
             quote(&self.component()),
             quote_always(&self.fields.message),
         );
@@ -149,7 +166,7 @@ impl Line<'_> {
     }
 
     pub(super) fn coloured(&self) -> String {
-        let (_, colour) = self.level();
+        let colour = self.level_colour();
         let mut line = format!(
             "\x1b[2m{}\x1b[0m {colour}{:5}\x1b[0m \x1b[2m{}\x1b[0m {}",
             self.timestamp.strftime("%H:%M:%S%.3f"),
@@ -162,6 +179,7 @@ impl Line<'_> {
         line
     }
 
+    /// Appends each field as `name=value`. `before` and `after` enclose the name, to give it a colour.
     fn push_fields(&self, line: &mut String, before: &str, after: &str) {
         for (name, value) in &self.fields.rest {
             let text = match value {
@@ -193,17 +211,21 @@ fn without_control_characters(text: &str) -> String {
     text.chars().map(|c| if is_control(c) { ' ' } else { c }).collect()
 }
 
-/// Escapes the control characters that JSON allows in strings.
+/// Escapes those control characters in a JSON text that JSON itself allows in strings.
 fn escape(json: &str) -> String {
     let mut escaped = String::with_capacity(json.len());
     for c in json.chars() {
-        // Writing to a String cannot fail.
-        _ = if is_control(c) { write!(escaped, "\\u{:04x}", u32::from(c)) } else { escaped.write_char(c) };
+        if is_control(c) {
+            // Writing to a String cannot fail.
+            let _ = write!(escaped, "\\u{:04x}", u32::from(c));
+        } else {
+            escaped.push(c);
+        }
     }
     escaped
 }
 
-/// True for characters that control a terminal, and for invisible ones that change the order of those around them.
+/// Returns true for characters that control a terminal, and for invisible ones that change the order of those around them.
 fn is_control(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')

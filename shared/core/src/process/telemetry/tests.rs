@@ -76,7 +76,7 @@ fn escape_sequences_are_removed() {
 fn invisible_characters_are_escaped() {
     for format in [LogFormat::Json, LogFormat::Text] {
         let lines = capture(format, "info", false, || {
-            tracing::info!(name = "a\u{9b}2J\u{202e}b\u{7f}", "c\u{2066}d")
+            tracing::info!(name = "a\u{9b}2J\u{202e}b\u{7f}", "c\u{2066}d");
         });
         let shown = |text: &str| lines[0].contains(text);
         assert!(shown(r#""a\u009b2J\u202eb\u007f""#) && shown(r#""c\u2066d""#), "{lines:?}");
