@@ -10,25 +10,25 @@ use super::spire;
 use crate::model::agent::{AgentName, InvalidName};
 use crate::value::regex_fault;
 
-/// Certificate field that contains the name of the agent.
+/// The field of a client certificate that contains the name of the agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CertificateField {
-    /// The subject, as Go prints it.
+    /// The name is in the subject, in the form in which Go prints that.
     Subject,
-    /// URI subject alternative names.
+    /// The name is in one of the URIs among the subject alternative names.
     Uri,
 }
 
-/// Authentication method for agents.
+/// The method by which a principal authenticates agents and learns their names.
 #[derive(Clone, Debug)]
 pub enum AuthRule {
-    /// Client certificate. The first group of `pattern` is the name of the agent.
+    /// Agents present a client certificate. The first group of `pattern`, matched against `source`, is the agent's name.
     Mtls { source: CertificateField, pattern: Regex },
-    /// User name and password, checked against a file of bcrypt hashes.
+    /// Agents send a user name and a password, which are checked against a file of bcrypt hashes.
     UserPass { path: PathBuf },
-    /// Header that a service mesh sets. The first group of `pattern` is the name of the agent.
+    /// A service mesh sets a header. The first group of `pattern`, matched against its value, is the agent's name.
     Header { name: http::HeaderName, pattern: Regex },
-    /// JWT-SVID. The first group of `pattern` on its SPIFFE ID is the name of the agent.
+    /// Agents send a JWT-SVID. The first group of `pattern`, matched against its SPIFFE ID, is the agent's name.
     SpiffeJwt { pattern: Regex },
 }
 
@@ -94,13 +94,14 @@ impl AuthRule {
             "userpass" if rest.is_empty() => Err(incomplete("the path of a file with user:bcrypt lines")),
             "userpass" => Ok(Self::UserPass { path: PathBuf::from(rest) }),
             "header" => {
-                let (name, text) = rest
-                    .split_once(':')
-                    .map(|(name, text)| (name.trim(), text.trim()))
-                    .filter(|(name, text)| !name.is_empty() && !text.is_empty())
-                    .ok_or_else(|| {
-                        incomplete("a header and a regular expression, as in header:x-client-id:^(.+)$")
-                    })?;
+                let (name, text) = rest.split_once(':').unwrap_or_default();
+                let name = name.trim();
+                let text = text.trim();
+                if name.is_empty() || text.is_empty() {
+                    return Err(incomplete(
+                        "a header and a regular expression, as in header:x-client-id:^(.+)$",
+                    ));
+                }
                 let name = name
                     .to_ascii_lowercase()
                     .parse::<http::HeaderName>()
@@ -111,7 +112,7 @@ impl AuthRule {
         }
     }
 
-    /// Name of the method in an `Authenticate` call.
+    /// Returns the name that this method has in an `Authenticate` call.
     pub fn method(&self) -> &'static str {
         match self {
             Self::Mtls { .. } => "mtls",
@@ -121,6 +122,8 @@ impl AuthRule {
         }
     }
 
+    /// Returns the name of the agent in a client certificate. Fails unless this is an `mtls` rule, the certificate may be
+    /// used by an agent, and the pattern matches.
     pub fn name_in_certificate(&self, certificate: Option<&Certificate>) -> Result<AgentName, Error> {
         let Self::Mtls { source, pattern } = self else {
             return Err(Error::WrongMethod(self.method()));
@@ -133,9 +136,12 @@ impl AuthRule {
             CertificateField::Uri if uris.is_empty() => return Err(Error::NoUri(subject.clone())),
             CertificateField::Uri => uris.iter().find_map(|uri| first_group(pattern, uri)),
         };
-        // All SVIDs may have the same subject.
-        let named = || if certificate.has_spiffe_id() { uris.join(" ") } else { subject.clone() };
-        Ok(AgentName::new(found.ok_or_else(|| Error::NoMatch(named()))?)?)
+        let Some(name) = found else {
+            // An SVID is named by its URIs in the error, because all SVIDs may have the same subject.
+            let shown = if certificate.has_spiffe_id() { uris.join(" ") } else { subject.clone() };
+            return Err(Error::NoMatch(shown));
+        };
+        Ok(AgentName::new(name)?)
     }
 
     pub fn name_in_spiffe_id(&self, id: &spire::SpiffeId) -> Result<AgentName, Error> {
@@ -143,10 +149,12 @@ impl AuthRule {
             return Err(Error::WrongMethod(self.method()));
         };
         let id = id.to_string();
-        Ok(AgentName::new(first_group(pattern, &id).ok_or_else(|| Error::IdNoMatch(id.clone()))?)?)
+        let name = first_group(pattern, &id).ok_or_else(|| Error::IdNoMatch(id.clone()))?;
+        Ok(AgentName::new(name)?)
     }
 
-    /// Refuses a repeated header: a client may have sent its own before the service mesh added one.
+    /// Returns the name of the agent in the header of this rule. A repeated header is refused, because a client may have
+    /// sent its own before the service mesh added one.
     pub fn name_in_headers(&self, headers: &HeaderMap) -> Result<AgentName, Error> {
         let Self::Header { name, pattern } = self else {
             return Err(Error::WrongMethod(self.method()));
@@ -157,10 +165,12 @@ impl AuthRule {
             return Err(Error::RepeatedHeader(name.to_string()));
         }
         let found = value.to_str().ok().and_then(|text| first_group(pattern, text));
-        Ok(AgentName::new(found.ok_or_else(|| Error::HeaderNoMatch(name.to_string()))?)?)
+        let agent = found.ok_or_else(|| Error::HeaderNoMatch(name.to_string()))?;
+        Ok(AgentName::new(agent)?)
     }
 }
 
+/// Compiles the regular expression of a rule, which must have a group for the agent's name.
 fn pattern(text: &str) -> Result<Regex, Error> {
     let regex = Regex::new(text)
         .map_err(|error| Error::BadPattern { pattern: text.into(), reason: regex_fault(&error) })?;

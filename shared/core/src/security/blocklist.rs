@@ -15,37 +15,42 @@ use super::auth_rule::AuthRule;
 use super::pki::{Certificate, Purpose};
 use crate::model::AgentName;
 
-/// Certificates that one entry revokes.
+/// The certificates that one entry of the blocklist revokes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Revoked {
-    /// The certificate with this fingerprint, in the format of [`parse_fingerprint`].
+    /// Only the certificate with this fingerprint, which has the format of [`parse_fingerprint`], is revoked.
     Certificate(String),
-    /// The certificates with which the agent connects, if the first of them was issued until then. This includes renewed
-    /// ones, whenever they were issued.
+    /// All certificates of this agent that were issued up to this time, and all renewals of those, even later ones.
     Agent(AgentName, Timestamp),
 }
 
 impl Revoked {
-    /// Reads the key of an entry: a fingerprint, or `AGENT.TIME` with dots instead of colons, which keys cannot have.
+    /// Parses the key of an entry in the blocklist's ConfigMap: a fingerprint, or `AGENT.TIME`. The time has dots instead
+    /// of colons, which such keys cannot contain.
     pub fn parse(key: &str) -> Option<Self> {
-        let of_agent = || {
-            let (agent, time) = key.trim().split_once('.')?;
-            Some(Self::Agent(AgentName::new(agent).ok()?, time.replacen('.', ":", 2).parse().ok()?))
-        };
-        parse_fingerprint(key).map(Self::Certificate).or_else(of_agent)
+        if let Some(fingerprint) = parse_fingerprint(key) {
+            return Some(Self::Certificate(fingerprint));
+        }
+        let (agent, time) = key.trim().split_once('.')?;
+        let agent = AgentName::new(agent).ok()?;
+        let until = time.replacen('.', ":", 2).parse().ok()?;
+        Some(Self::Agent(agent, until))
     }
 
-    /// All certificates that an agent has had until `now`.
+    /// Returns the entry that revokes all certificates that an agent has had until `now`.
     pub fn agent_until(agent: AgentName, now: Timestamp) -> Self {
         Self::Agent(agent, Timestamp::from_millisecond(now.as_millisecond()).unwrap_or(now))
     }
 
-    /// A certificate, and if it says that it is an agent's, also those renewed from the same one.
+    /// Returns the entries that revoke a certificate. If it is marked as an agent's, they also revoke all certificates
+    /// that were renewed from the same first one.
     pub fn family_of(certificate: &Certificate) -> Vec<Self> {
-        let certificate_alone = Self::Certificate(certificate.fingerprint.clone());
-        let Revocable { agents, since, .. } = certificate.into();
-        let agents = agents.into_iter().filter(|_| certificate.has_purpose());
-        [certificate_alone].into_iter().chain(agents.map(|agent| Self::Agent(agent, since))).collect()
+        let mut entries = vec![Self::Certificate(certificate.fingerprint.clone())];
+        if certificate.has_purpose() {
+            let Revocable { agents, since, .. } = certificate.into();
+            entries.extend(agents.into_iter().map(|agent| Self::Agent(agent, since)));
+        }
+        entries
     }
 
     pub fn includes(&self, certificate: &Revocable) -> bool {
@@ -56,7 +61,7 @@ impl Revoked {
     }
 }
 
-/// The key of the entry.
+/// Writes the key of the entry, in the form that [`Revoked::parse`] reads.
 impl fmt::Display for Revoked {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -70,68 +75,87 @@ impl fmt::Display for Revoked {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Revocable {
     fingerprint: String,
-    /// The agent that `--auth` finds in it, and that of its common name. Empty if no agent can connect with it.
+    /// The agents that the certificate stands for: the one that `--auth` finds in it, and the one of its common name. The
+    /// list is empty if no agent can connect with it.
     agents: Vec<AgentName>,
-    /// When the first of the agent's certificates was issued.
+    /// When the certificate was issued or, if it is a renewal, when the first one in its line was.
     since: Timestamp,
 }
 
 impl Revocable {
     fn new(certificate: &Certificate, rule: Option<&AuthRule>) -> Self {
-        let by_rule = rule.and_then(|rule| rule.name_in_certificate(Some(certificate)).ok());
-        let common_name = certificate.common_name.as_deref().and_then(|name| AgentName::new(name).ok());
-        let common_name = common_name.filter(|_| certificate.check_purpose(Purpose::Agent).is_ok());
-        let mut agents: Vec<AgentName> = by_rule.into_iter().chain(common_name).collect();
+        let mut agents = Vec::new();
+        if let Some(rule) = rule
+            && let Ok(agent) = rule.name_in_certificate(Some(certificate))
+        {
+            agents.push(agent);
+        }
+        if certificate.check_purpose(Purpose::Agent).is_ok()
+            && let Some(common_name) = &certificate.common_name
+            && let Ok(agent) = AgentName::new(common_name)
+        {
+            agents.push(agent);
+        }
         agents.dedup();
         Self { fingerprint: certificate.fingerprint.clone(), agents, since: certificate.since() }
     }
 }
 
-/// For programs that do not know the principal's `--auth`.
+/// Takes the agent's name from the common name alone, for callers that do not know the principal's `--auth`.
 impl From<&Certificate> for Revocable {
     fn from(certificate: &Certificate) -> Self {
         Self::new(certificate, None)
     }
 }
 
-/// Reasons by what they revoke.
+/// The entries of a blocklist, each with the reason that was given for the revocation.
 pub type Entries = BTreeMap<Revoked, String>;
 
-/// The reason why a certificate is revoked.
+/// Returns the reason of an entry that revokes this certificate, or `None` if it is not revoked.
 fn reason<'a>(entries: &'a Entries, certificate: &Revocable) -> Option<&'a String> {
     let Revocable { fingerprint, agents, since } = certificate;
-    let of_agent = |agent: &AgentName| {
-        let entry = |time| Revoked::Agent(agent.clone(), time);
-        entries.range(entry(*since)..=entry(Timestamp::MAX)).next().map(|(_, reason)| reason)
-    };
-    entries.get(&Revoked::Certificate(fingerprint.clone())).or_else(|| agents.iter().find_map(of_agent))
+    if let Some(reason) = entries.get(&Revoked::Certificate(fingerprint.clone())) {
+        return Some(reason);
+    }
+    agents.iter().find_map(|agent| {
+        // Entries are sorted by agent and time. Any with a time from `since` on revokes the certificate.
+        let revoking = Revoked::Agent(agent.clone(), *since)..=Revoked::Agent(agent.clone(), Timestamp::MAX);
+        entries.range(revoking).next().map(|(_, reason)| reason)
+    })
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("client certificate {fingerprint} has been revoked{}", .reason.as_deref().map(|r| format!(" ({r})")).unwrap_or_default())]
 pub struct RevokedCertificate {
-    /// In the format of [`parse_fingerprint`].
+    /// The fingerprint of the certificate, in the format of [`parse_fingerprint`].
     pub fingerprint: String,
     pub reason: Option<String>,
 }
 
-/// Revoked client certificates. Clones share the list.
+/// The list of revoked client certificates, which also ends the open connections that use one. Clones share the list.
 #[derive(Clone, Debug, Default)]
 pub struct Blocklist {
-    state: Arc<Mutex<State>>,
-    /// Finds the agent of a certificate.
+    state: Arc<Mutex<BlocklistState>>,
+    /// The principal's `--auth`, by which the agent of a certificate is found.
     rule: Option<Arc<AuthRule>>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct BlocklistState {
     blocked: Entries,
-    /// Certificates and cancellation tokens of open connections, by connection number.
-    connections: HashMap<u64, (Revocable, CancellationToken)>,
-    next: u64,
+    /// The open connections, by their IDs.
+    connections: HashMap<u64, OpenConnection>,
+    last_id: u64,
 }
 
-impl State {
+#[derive(Debug)]
+struct OpenConnection {
+    certificate: Revocable,
+    /// Cancelling this token tells the owner of the connection to end it.
+    revoked: CancellationToken,
+}
+
+impl BlocklistState {
     fn check(&self, certificate: &Revocable) -> Result<(), RevokedCertificate> {
         let Some(reason) = reason(&self.blocked, certificate) else { return Ok(()) };
         let reason = Some(reason.clone()).filter(|reason| !reason.is_empty());
@@ -149,7 +173,7 @@ pub fn parse_fingerprint(text: &str) -> Option<String> {
 }
 
 impl Blocklist {
-    /// An empty list. `rule` is the principal's `--auth`.
+    /// Creates an empty blocklist. `rule` is the principal's `--auth`, by which the agent of a certificate is found.
     pub fn new(rule: AuthRule) -> Self {
         Self { rule: Some(Arc::new(rule)), ..Self::default() }
     }
@@ -159,19 +183,20 @@ impl Blocklist {
         self.state.lock().check(&certificate)
     }
 
-    /// The time until which the certificates of an agent are revoked.
+    /// Returns the latest time up to which all certificates of an agent are revoked, or `None` if it has no such entry.
     pub fn revoked_until(&self, agent: &AgentName) -> Option<Timestamp> {
-        let range = |time| Revoked::Agent(agent.clone(), time);
+        let of_agent =
+            Revoked::Agent(agent.clone(), Timestamp::MIN)..=Revoked::Agent(agent.clone(), Timestamp::MAX);
         let state = self.state.lock();
-        let (last, _) = state.blocked.range(range(Timestamp::MIN)..=range(Timestamp::MAX)).next_back()?;
-        if let Revoked::Agent(_, until) = last { Some(*until) } else { None }
+        let (latest, _) = state.blocked.range(of_agent).next_back()?;
+        if let Revoked::Agent(_, until) = latest { Some(*until) } else { None }
     }
 
     /// Registers a connection that was opened with a certificate. The caller must end it when [`ConnectionGuard::revoked`] is
     /// cancelled.
     ///
     /// # Errors
-    /// [`RevokedCertificate`] if the certificate is revoked.
+    /// Fails with [`RevokedCertificate`] if the certificate is revoked already.
     pub fn register_connection(
         &self,
         certificate: &Certificate,
@@ -179,26 +204,29 @@ impl Blocklist {
         let certificate = Revocable::new(certificate, self.rule.as_deref());
         let mut state = self.state.lock();
         state.check(&certificate)?;
-        state.next += 1;
-        let (id, revoked) = (state.next, CancellationToken::new());
-        state.connections.insert(id, (certificate, revoked.clone()));
+        state.last_id += 1;
+        let id = state.last_id;
+        let revoked = CancellationToken::new();
+        state.connections.insert(id, OpenConnection { certificate, revoked: revoked.clone() });
         Ok(ConnectionGuard { state: Arc::clone(&self.state), id, revoked })
     }
 
-    /// Replaces the whole list. Returns the number of connections that this ends.
+    /// Replaces all entries, and ends the open connections whose certificates are revoked now. Returns their number.
     pub fn replace(&self, blocked: Entries) -> usize {
         let mut state = self.state.lock();
-        let open = state.connections.values();
-        let ended: Vec<CancellationToken> = open
-            .filter(|(certificate, revoked)| {
-                reason(&blocked, certificate).is_some() && !revoked.is_cancelled()
-            })
-            .map(|(_, revoked)| revoked.clone())
-            .collect();
+        let mut ended = Vec::new();
+        for OpenConnection { certificate, revoked } in state.connections.values() {
+            if reason(&blocked, certificate).is_some() && !revoked.is_cancelled() {
+                ended.push(revoked.clone());
+            }
+        }
         state.blocked = blocked;
-        drop(state);
+
         // The lock is released first, because a woken task may drop its registration at once, which takes the lock.
-        ended.iter().for_each(CancellationToken::cancel);
+        drop(state);
+        for revoked in &ended {
+            revoked.cancel();
+        }
         ended.len()
     }
 
@@ -211,16 +239,16 @@ impl Blocklist {
     }
 }
 
-/// Registration of an open connection; removed when dropped.
+/// Keeps an open connection registered with a [`Blocklist`] until this guard is dropped.
 #[derive(Debug)]
 pub struct ConnectionGuard {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<BlocklistState>>,
     id: u64,
     revoked: CancellationToken,
 }
 
 impl ConnectionGuard {
-    /// Cancelled when the certificate is revoked.
+    /// Returns the token that is cancelled when the connection's certificate is revoked.
     pub fn revoked(&self) -> &CancellationToken {
         &self.revoked
     }

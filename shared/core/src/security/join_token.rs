@@ -17,7 +17,7 @@ use super::secret::Secret;
 use crate::model::agent::{AgentName, InvalidName};
 
 const PREFIX: &str = "tiphys1";
-/// Bytes of a secret, and of a SHA-256 hash.
+/// The length of a token's secret in bytes. A SHA-256 hash has the same length.
 const SECRET_BYTES: usize = 32;
 
 #[derive(Debug, thiserror::Error)]
@@ -34,7 +34,7 @@ pub enum Error {
     NoRandom,
 }
 
-/// `Display` writes the complete token including its secret; `Debug` hides the secret.
+/// A one-time token with which one agent joins. `Display` writes all of it, including the secret, which `Debug` hides.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinToken {
     /// Only an agent with this name can join with the token.
@@ -42,7 +42,7 @@ pub struct JoinToken {
     /// Identifies the token at the control plane.
     pub id: String,
     pub secret: Secret,
-    /// Hash of the CA certificates of the control plane, see [`ca_hash`].
+    /// The hash of the control plane's CA certificates, as [`ca_hash`] computes it.
     pub ca_hash: String,
 }
 
@@ -50,19 +50,21 @@ impl JoinToken {
     /// Creates a token for a control plane with these CA certificates (PEM).
     pub fn generate(agent: AgentName, authorities: &[u8]) -> Result<Self, Error> {
         let ca_hash = ca_hash(authorities)?;
-        let (mut id, mut secret) = ([0; 5], [0; SECRET_BYTES]);
         let random = aws_lc_rs::default_provider().secure_random;
-        random.fill(&mut id).and_then(|()| random.fill(&mut secret)).map_err(|_| Error::NoRandom)?;
+        let mut id = [0; 5];
+        random.fill(&mut id).map_err(|_| Error::NoRandom)?;
+        let mut secret = [0; SECRET_BYTES];
+        random.fill(&mut secret).map_err(|_| Error::NoRandom)?;
         Ok(Self { agent, id: hex::encode(id), secret: BASE64.encode(secret).into(), ca_hash })
     }
 
-    /// The hash of the secret, which the control plane stores.
+    /// Returns the hash of the token's secret, which is all that the control plane stores of it.
     pub fn secret_hash(&self) -> String {
         hash_secret(self.secret.expose())
     }
 }
 
-/// SHA-256 in lower-case hex. A secret is random and long, so it needs no salt.
+/// Returns the SHA-256 of a token's secret in lower-case hex. The secret is random and long, so it needs no salt.
 pub fn hash_secret(secret: &[u8]) -> String {
     hex::encode(Sha256::digest(secret))
 }
@@ -77,7 +79,7 @@ pub fn is_token_id(text: &str) -> bool {
     text.len() == 10 && text.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b))
 }
 
-/// Hash of a set of CA certificates (PEM). Order and duplicates make no difference.
+/// Computes a hash of the CA certificates in a PEM text. Their order and duplicates make no difference.
 ///
 /// # Errors
 /// Fails if the text has no certificate, or one that cannot be read.
@@ -109,8 +111,12 @@ impl FromStr for JoinToken {
         if !is_token_id(id) || !is_hash(secret) || !is_hash(authorities) {
             return Err(Error::Malformed);
         }
-        let (id, ca_hash) = (id.to_owned(), authorities.to_owned());
-        Ok(Self { agent: AgentName::new(agent)?, id, secret: Secret::from(secret), ca_hash })
+        Ok(Self {
+            agent: AgentName::new(agent)?,
+            id: id.to_owned(),
+            secret: Secret::from(secret),
+            ca_hash: authorities.to_owned(),
+        })
     }
 }
 

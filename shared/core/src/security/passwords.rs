@@ -14,12 +14,12 @@ use super::secret::Secret;
 use crate::model::agent::AgentName;
 use crate::text;
 
-/// bcrypt cost of new hashes, and of the hash for unknown users if the file has no users.
+/// The bcrypt cost of new hashes. It is also the cost of checking an unknown user if the file has no users.
 const DEFAULT_COST: u32 = 10;
 /// Hashes with a higher cost are ignored: checking one takes many seconds, which blocks other logins.
 const MAX_COST: u32 = 16;
 
-/// Characters after the cost in a bcrypt hash.
+/// The number of characters that salt and digest take up at the end of a bcrypt hash.
 const SALT_AND_DIGEST: usize = 53;
 
 #[derive(Debug, thiserror::Error)]
@@ -28,14 +28,14 @@ pub enum Error {
     Read { path: PathBuf, source: std::io::Error },
     #[error("{}: {source}; save it as UTF-8", path.display())]
     NotUtf8 { path: PathBuf, source: text::NotText },
-    /// Only returned by a reload: a file that is being rewritten can be empty for a moment.
+    /// A reload found the file empty. That is refused, because a file that is being rewritten can be empty for a moment.
     #[error("{} is empty: to remove all users, leave a comment line that starts with #", path.display())]
     EmptyFile { path: PathBuf },
-    /// Only returned by a reload, and only for lines that were not already ignored before.
+    /// A reload found an invalid line that the previous content did not have.
     #[error("line {line} of {} is not user:hash with a bcrypt hash, as htpasswd -B writes it", path.display())]
     InvalidLine {
         path: PathBuf,
-        /// Starts at 1.
+        /// The number of the line, counted from 1.
         line: usize,
     },
     #[error("{} has no line of the form user:password", path.display())]
@@ -46,14 +46,14 @@ pub enum Error {
     Spire(#[from] super::spire::Error),
     #[error("no file in credentials {0:?}: expected userpass:FILE")]
     NoFile(String),
-    /// Does not reveal which of the two is wrong.
+    /// The user name or the password is wrong. The error does not reveal which of them.
     #[error("unknown user or wrong password")]
     InvalidLogin,
     #[error("cannot hash: {0}")]
     Hash(String),
 }
 
-/// Users from a file with `user:bcrypt-hash` lines. Clones share them.
+/// Checks logins against a file with `user:bcrypt-hash` lines. Clones share the users.
 #[derive(Clone)]
 pub struct Passwords {
     inner: Arc<Inner>,
@@ -68,19 +68,19 @@ struct Inner {
 
 struct Users {
     hashes: HashMap<String, String>,
-    /// Checked for unknown users, so that the response time does not reveal which users exist.
+    /// The hash against which unknown users are checked, so that the response time does not reveal which users exist.
     dummy_hash: String,
-    /// Invalid lines with their line numbers, which start at 1.
+    /// The lines that were ignored as invalid, each after its line number, which counts from 1.
     invalid_lines: Vec<(usize, String)>,
-    /// Number of reloads.
+    /// How often the file has been reloaded.
     generation: u64,
 }
 
 impl Passwords {
-    /// `content` is the content of the file at `path`. Invalid lines are skipped with a warning.
+    /// Reads the users from `content`, which is that of the file at `path`. Invalid lines are skipped with a warning.
     ///
     /// # Errors
-    /// [`Error::NotUtf8`]
+    /// Fails with [`Error::NotUtf8`] if the content is not text.
     pub fn new(path: impl Into<PathBuf>, content: &Secret) -> Result<Self, Error> {
         let path = path.into();
         let users = Users::parse(&decode(content.expose().to_vec(), &path)?, 0);
@@ -102,7 +102,7 @@ impl Passwords {
     /// line usually means that the file is only half written.
     ///
     /// # Errors
-    /// [`Error::NotUtf8`], [`Error::EmptyFile`] or [`Error::InvalidLine`]
+    /// Fails with [`Error::NotUtf8`], [`Error::EmptyFile`] or [`Error::InvalidLine`].
     pub fn replace(&self, content: &Secret) -> Result<(), Error> {
         let path = self.inner.path.clone();
         let text = decode(content.expose().to_vec(), &path)?;
@@ -120,27 +120,30 @@ impl Passwords {
         Ok(())
     }
 
-    /// Changes with every reload. Cached results of [`Self::verify`] are then outdated.
+    /// Returns a number that changes with every reload. Cached results of [`Self::verify`] are then outdated.
     pub fn generation(&self) -> u64 {
         self.inner.users.read().generation
     }
 
-    /// Takes equally long for unknown users.
+    /// Checks a user's password, and returns the user as the name of an agent. It takes equally long for unknown users.
     pub async fn verify(&self, user: &str, password: &str) -> Result<AgentName, Error> {
-        let (known, hash) = {
+        let (is_known, hash) = {
             let users = self.inner.users.read();
             match users.hashes.get(user) {
                 Some(hash) => (true, hash.clone()),
                 None => (false, users.dummy_hash.clone()),
             }
         };
+
         let password = password.to_owned();
-        let _slot = self.inner.parallel_checks.acquire().await.map_err(|e| Error::Hash(e.to_string()))?;
+        let _permit = self.inner.parallel_checks.acquire().await.map_err(|e| Error::Hash(e.to_string()))?;
         let matches = tokio::task::spawn_blocking(move || bcrypt::verify(password, &hash).unwrap_or(false))
             .await
             .map_err(|e| Error::Hash(e.to_string()))?;
-        let name = AgentName::new(user).ok().filter(|_| known && matches);
-        name.ok_or(Error::InvalidLogin)
+        if !is_known || !matches {
+            return Err(Error::InvalidLogin);
+        }
+        AgentName::new(user).map_err(|_| Error::InvalidLogin)
     }
 }
 
@@ -149,12 +152,14 @@ pub fn hash(password: &Secret) -> Result<String, Error> {
     bcrypt::hash(password.expose(), DEFAULT_COST).map_err(|e| Error::Hash(e.to_string()))
 }
 
-/// `path` is for the error.
+/// Converts the content of a file to text. `path` is only used in the error.
 fn decode(content: Vec<u8>, path: &Path) -> Result<String, Error> {
     text::decode(content).map_err(|source| Error::NotUtf8 { path: path.into(), source })
 }
 
 impl Users {
+    /// Parses a password file. Blank lines and comments are skipped. A line is invalid unless its user is a valid agent
+    /// name, and its hash is a bcrypt hash of at most [`MAX_COST`].
     fn parse(text: &str, generation: u64) -> Self {
         let mut hashes = HashMap::new();
         let mut ignored = Vec::new();
@@ -175,17 +180,18 @@ impl Users {
                 None => ignored.push((index + 1, line.to_owned())),
             }
         }
-        let usual = hashes.values().filter_map(|hash| cost(hash)).max().unwrap_or(DEFAULT_COST);
-        Self { hashes, dummy_hash: dummy_hash(usual), invalid_lines: ignored, generation }
+        // An unknown user takes as long to check as the slowest known one.
+        let highest_cost = hashes.values().filter_map(|hash| cost(hash)).max().unwrap_or(DEFAULT_COST);
+        Self { hashes, dummy_hash: dummy_hash(highest_cost), invalid_lines: ignored, generation }
     }
 }
 
-/// A valid hash that no known password matches: all bits of salt and digest are zero.
+/// Returns a valid bcrypt hash that no known password matches: all bits of salt and digest are zero.
 fn dummy_hash(cost: u32) -> String {
     format!("$2b${cost:02}${}", ".".repeat(SALT_AND_DIGEST))
 }
 
-/// The cost in a bcrypt hash such as `$2y$10$…`; `None` if the text is not one.
+/// Returns the cost in a bcrypt hash such as `$2y$10$…`, or `None` if the text is not such a hash.
 fn cost(hash: &str) -> Option<u32> {
     hash.parse::<bcrypt::HashParts>().ok().map(|parts| parts.get_cost())
 }

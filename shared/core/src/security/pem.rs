@@ -8,14 +8,14 @@ use crate::text;
 
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 
-/// Own certificate, private key and CA bundle, all in PEM.
+/// The certificate, private key and CA bundle that one end of a TLS connection uses, all in PEM.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsCredentials {
-    /// Own certificate, followed by intermediate certificates. May be empty on a client.
+    /// This end's certificate, followed by intermediate certificates. It is empty for a client without a certificate.
     pub chain: Vec<u8>,
-    /// May be empty on a client.
+    /// The private key of the certificate. It is empty for a client without a certificate.
     pub key: Secret,
-    /// CA certificates that the peer's certificate is verified with.
+    /// The CA certificates with which the peer's certificate is verified.
     pub ca: Vec<u8>,
 }
 
@@ -24,7 +24,7 @@ impl TlsCredentials {
         Self { chain: chain.into(), key: key.into(), ca: ca.into() }
     }
 
-    /// For a client without its own certificate.
+    /// Creates the credentials of a client that verifies servers with `ca`, and has no certificate of its own.
     pub fn ca_only(ca: impl Into<Vec<u8>>) -> Self {
         Self { ca: ca.into(), ..Self::default() }
     }
@@ -47,14 +47,15 @@ impl From<pem::Error> for Error {
     }
 }
 
-/// Reads all certificates, possibly none.
+/// Reads all certificates in a PEM text. The result is empty if it has none.
 ///
 /// # Errors
 /// Fails if any certificate cannot be read. If a CA were dropped silently, all peers that it signed would be refused.
 pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, Error> {
     let text = normalise(pem);
     let found = CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>()?;
-    let (read, all) = (found.len(), text.matches(BEGIN).count());
+    let read = found.len();
+    let all = text.matches(BEGIN).count();
     if read < all {
         return Err(Error(format!(
             "only {read} of {all} certificates can be read: each needs a BEGIN and an END line"
@@ -63,7 +64,7 @@ pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, Error> {
     Ok(found)
 }
 
-/// Reads the first private key.
+/// Reads the first private key in a PEM text.
 ///
 /// # Errors
 /// Fails if the text has no private key, or only an encrypted one.
@@ -71,6 +72,7 @@ pub fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, Error> {
     Ok(PrivateKeyDer::from_pem_slice(normalise(pem).as_bytes())?)
 }
 
+/// Encodes DER bytes as a PEM block with this label, such as `CERTIFICATE`.
 pub(crate) fn encode(label: &str, der: &[u8]) -> String {
     use base64::Engine as _;
     let body = base64::engine::general_purpose::STANDARD.encode(der);

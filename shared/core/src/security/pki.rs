@@ -55,27 +55,27 @@ pub enum Error {
 /// New certificates are valid from this long before now, for peers whose clocks are behind.
 const BACKDATE: Duration = Duration::from_secs(3600);
 
-/// Extended key usage of a certificate.
+/// Whether a certificate is for a server or a client, which is written as its extended key usage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Usage {
     Server,
     Client,
 }
 
-/// Contents of a certificate to issue.
+/// Describes a certificate that [`Ca::issue`] should issue.
 #[derive(Clone, Debug)]
 pub struct CertificateSpec<'a> {
-    /// `CN` of the subject.
+    /// The common name (`CN`) of the subject.
     pub common_name: &'a str,
-    /// DNS names and IP addresses.
+    /// The DNS names and IP addresses for which the certificate is valid.
     pub hosts: &'a [String],
     pub usage: Usage,
-    /// Purpose of a client certificate. `None`: everything.
+    /// The purpose to which a client certificate is restricted. With `None`, it may be used for everything.
     pub mark: Option<Mark>,
     pub key: KeyAlgorithm,
 }
 
-/// Certificate authority with its private key.
+/// A certificate authority with its private key, which can issue certificates.
 #[derive(Debug)]
 pub struct Ca {
     certificate: Certificate,
@@ -99,16 +99,20 @@ impl Ca {
         Self::self_signed(&algorithm.generate()?, common_name, now, lifetime)
     }
 
-    /// The same CA with another period of validity. Name and key stay, so peers with the old certificate trust it, too.
+    /// Returns this CA with a new certificate that is valid for `lifetime` from `now`. Name and key stay the same, so peers
+    /// that have the old certificate trust it, too.
     ///
     /// # Errors
-    /// [`Error::UnusableName`] unless it has signed itself, and its subject is only a common name.
+    /// Fails with [`Error::UnusableName`] unless the CA is self-signed and its subject is only a common name.
     pub fn with_validity(&self, now: Timestamp, lifetime: Duration) -> Result<Self, Error> {
-        let own = &self.certificate;
-        let name = own.common_name.as_deref().unwrap_or_default();
+        let old = &self.certificate;
+        let name = old.common_name.as_deref().unwrap_or_default();
         let renewed = Self::self_signed(self.issuer.key(), name, now, lifetime)?;
-        let is_same = own.issued_by(own) && own.issued_by(&renewed.certificate);
-        if is_same { Ok(renewed) } else { Err(Error::UnusableName { subject: own.subject.clone() }) }
+        let is_self_signed = old.issued_by(old);
+        if !is_self_signed || !old.issued_by(&renewed.certificate) {
+            return Err(Error::UnusableName { subject: old.subject.clone() });
+        }
+        Ok(renewed)
     }
 
     fn self_signed(
@@ -145,8 +149,8 @@ impl Ca {
         Ok(ca)
     }
 
-    /// TLS libraries compare issuer and subject byte by byte. If rcgen encodes the name of this CA differently, peers
-    /// would refuse every certificate that it issues. A test certificate finds this at once.
+    /// Issues a test certificate, to check that rcgen encodes the name of this CA exactly as the CA's certificate does. TLS
+    /// libraries compare issuer and subject byte by byte, so peers would otherwise refuse every certificate of this CA.
     fn check_name_encoding(&self) -> Result<(), Error> {
         let probe =
             self.issue_client::<&str>("probe", &[], Timestamp::UNIX_EPOCH, Duration::from_secs(7200))?;
@@ -160,7 +164,7 @@ impl Ca {
         &self.certificate
     }
 
-    /// The CA certificate, which peers get as `ca.crt`.
+    /// Returns the CA's certificate, which peers get as `ca.crt`.
     pub fn certificate_pem(&self) -> &str {
         &self.certificate_pem
     }
@@ -169,7 +173,7 @@ impl Ca {
         &self.key_pem
     }
 
-    /// Compares only names, not the signature.
+    /// Returns true if a certificate names this CA as its issuer. The signature is not checked.
     pub fn has_issued(&self, certificate: &Certificate) -> bool {
         certificate.issued_by(&self.certificate)
     }
@@ -199,6 +203,7 @@ impl Ca {
         self.sign(client_parameters(name, uris, now, lifetime)?, &KeyAlgorithm::default().generate()?)
     }
 
+    /// Generates a key, and issues the certificate that `leaf` describes for it.
     pub fn issue(
         &self,
         leaf: &CertificateSpec<'_>,
@@ -224,7 +229,7 @@ impl Ca {
         Ok(TlsCredentials::new(certificate, key.serialize_pem(), self.certificate_pem.as_str()))
     }
 
-    /// Returns a certificate in PEM that is not a CA.
+    /// Signs a certificate for a public key, and returns it in PEM. The certificate cannot sign others.
     fn sign_public_key(
         &self,
         mut params: CertificateParams,
@@ -244,7 +249,7 @@ fn malformed(error: impl std::fmt::Display) -> Error {
     Error::Malformed(error.to_string())
 }
 
-/// The default parameters with the subject `CN=common_name`.
+/// Returns rcgen's default parameters with the subject `CN=common_name`.
 fn named_parameters(common_name: &str) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
@@ -252,15 +257,16 @@ fn named_parameters(common_name: &str) -> CertificateParams {
     params
 }
 
+/// Returns the parameters of a certificate for `CN=common_name` that is valid from shortly before `now` for `lifetime`.
 fn parameters(common_name: &str, now: Timestamp, lifetime: Duration) -> Result<CertificateParams, Error> {
     let mut params = named_parameters(common_name);
     let start = now.saturating_sub(BACKDATE).map_err(|_| Error::InvalidValidity)?.max(Timestamp::UNIX_EPOCH);
     let end = now.checked_add(lifetime).map_err(|_| Error::InvalidValidity)?;
     // rcgen expects times of the `time` crate. Adding to its epoch avoids a dependency on that crate.
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
-    let at = |t: Timestamp| Duration::from_secs(u64::try_from(t.as_second()).unwrap_or(0));
-    params.not_before = epoch + at(start);
-    params.not_after = epoch + at(end);
+    let since_epoch = |time: Timestamp| Duration::from_secs(u64::try_from(time.as_second()).unwrap_or(0));
+    params.not_before = epoch + since_epoch(start);
+    params.not_after = epoch + since_epoch(end);
     Ok(params)
 }
 
@@ -278,10 +284,12 @@ fn client_parameters<S: AsRef<str>>(
     Ok(params)
 }
 
+/// Converts a name to the ASCII string type of X.509, in which subject alternative names are stored.
 fn ia5(name: &str) -> Result<rcgen::string::Ia5String, Error> {
     name.try_into().map_err(|e: rcgen::Error| Error::BadName { name: name.into(), reason: e.to_string() })
 }
 
+/// Converts an IP address or a DNS name, which may begin with `*.`, to a subject alternative name.
 fn host_name(name: &str) -> Result<SanType, Error> {
     if let Ok(address) = name.parse::<IpAddr>() {
         return Ok(SanType::IpAddress(address));

@@ -15,7 +15,7 @@ impl Secret {
         &self.0
     }
 
-    /// `None` if the secret is not UTF-8.
+    /// Returns the secret as text, or `None` if it is not UTF-8.
     pub fn expose_str(&self) -> Option<&str> {
         std::str::from_utf8(&self.0).ok()
     }

@@ -7,9 +7,9 @@ use spiffe::{JwtBundleSet, JwtSvid, WorkloadApiClient, WorkloadApiError};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// Name of the method in an `Authenticate` call, and in `--auth` and `--creds`.
+/// The name of the login with a JWT-SVID in an `Authenticate` call, and in `--auth` and `--creds`.
 pub const JWT_METHOD: &str = "spiffe-jwt";
-/// Key of the JWT-SVID in the credentials of an `Authenticate` call.
+/// The key of the JWT-SVID in the credentials of an `Authenticate` call.
 pub const TOKEN: &str = "token";
 const AUDIENCE: &str = "argocd-agent-principal";
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,7 +35,7 @@ pub enum Method {
     Mtls,
 }
 
-/// A Workload API, and the method with which agents log in.
+/// The socket of a SPIFFE Workload API, and the method with which agents log in.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Spire {
     pub(crate) socket: String,
@@ -43,7 +43,7 @@ pub struct Spire {
 }
 
 impl Spire {
-    /// A JWT-SVID for the principal.
+    /// Asks the Workload API for a JWT-SVID with which this agent can log in at the principal.
     pub async fn fetch_token(&self) -> Result<String, Error> {
         let fetch = async {
             WorkloadApiClient::connect_to(&self.socket).await?.fetch_jwt_token([AUDIENCE], None).await
@@ -52,7 +52,7 @@ impl Spire {
     }
 }
 
-/// Verifies JWT-SVIDs with the keys of the own and the federated trust domains.
+/// Verifies JWT-SVIDs with the current keys of this process's trust domain and of the federated ones.
 #[derive(Clone, Debug)]
 pub struct TokenVerifier(pub(crate) watch::Receiver<JwtBundleSet>);
 

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use parking_lot::RwLock;
 use rustls::client::Resumption;
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{NoServerSessionStorage, WantsServerCert, WebPkiClientVerifier};
 use rustls::{ClientConfig, ConfigBuilder, ServerConfig};
@@ -38,7 +39,7 @@ use self::client_verifier::ClientVerifier;
 use self::svid::SvidVerifier;
 use self::without_ca::AcceptAnyServer;
 
-/// Names of the own chain and of the CA bundle in error messages.
+/// The words for this end's certificate chain in error messages.
 const CHAIN: &str = "the certificate chain";
 const CA_BUNDLE: &str = "the ca bundle";
 
@@ -85,26 +86,27 @@ impl From<rustls::Error> for Error {
     }
 }
 
-/// Converts errors of certificates in `what`.
+/// Returns a function that turns any error into [`Error::BadCertificate`]. `what` names the source of the certificates.
 pub fn bad_certificate<E: ToString>(what: &'static str) -> impl Fn(E) -> Error {
     move |error| Error::BadCertificate { what, reason: error.to_string() }
 }
 
-/// Expiry times of certificates in use.
+/// When the certificate and the CAs of some [`TlsCredentials`] expire, and when they should have been replaced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Validity {
-    /// `None` if the chain is empty.
+    /// When this end's certificate expires, or `None` if it has none.
     pub certificate: Option<Timestamp>,
-    /// Expiry of the CA certificate that expires first.
+    /// When the first of the CA certificates expires.
     pub first_ca: Option<Timestamp>,
-    /// When the certificate is [due](pki::Certificate::due).
+    /// When this end's certificate is [due](pki::Certificate::due) for replacement.
     pub due: Option<Timestamp>,
-    /// When the first CA certificate is due.
+    /// When the first of the CA certificates is due for replacement.
     pub ca_due: Option<Timestamp>,
 }
 
 impl Validity {
-    /// Name, expiry and due time of the certificate of this use, and of its CAs.
+    /// Returns a name, the expiry and the due time for the certificate (as `name`) and for its CAs (as `name-ca`). A part
+    /// that is absent is left out.
     pub fn named(self, name: &str) -> impl Iterator<Item = (String, Timestamp, Timestamp)> + use<> {
         let parts = [
             (name.to_owned(), self.certificate, self.due),
@@ -115,7 +117,7 @@ impl Validity {
 }
 
 impl TlsCredentials {
-    /// `None` if the chain is empty.
+    /// Parses the first certificate of the chain, or returns `None` if the chain is empty.
     pub fn leaf(&self) -> Result<Option<pki::Certificate>, Error> {
         if self.chain.is_empty() {
             return Ok(None);
@@ -131,17 +133,21 @@ impl TlsCredentials {
             check_certificate_validity(&certificate, now)?;
         }
         let roots = pki::Certificate::all_from_pem(&self.ca).map_err(bad_certificate(CA_BUNDLE))?;
-        let outcomes = roots.iter().map(|root| check_certificate_validity(root, now));
-        outcomes.reduce(Result::or).unwrap_or(Ok(()))
+        if roots.iter().any(|root| root.is_valid_at(now)) {
+            return Ok(());
+        }
+        // No CA is valid, so the problem of the last one is reported. An empty bundle has none.
+        roots.last().map_or(Ok(()), |root| check_certificate_validity(root, now))
     }
 
-    /// A chain or CA bundle that cannot be read is treated as absent.
+    /// Returns when the certificate and the CAs expire. A chain or CA bundle that cannot be read is treated as absent.
     pub fn validity(&self) -> Validity {
-        let authorities = self.ca_certificates().unwrap_or_default().into_iter();
-        let (rotated, mut authorities): (Vec<_>, Vec<_>) =
-            authorities.partition(pki::Certificate::has_spiffe_id);
-        // SPIRE keeps retired CAs in its bundles.
-        authorities.extend(rotated.into_iter().max_by_key(|authority| authority.not_after));
+        let all_authorities = self.ca_certificates().unwrap_or_default();
+        let (of_spire, mut authorities): (Vec<_>, Vec<_>) =
+            all_authorities.into_iter().partition(pki::Certificate::has_spiffe_id);
+        // SPIRE keeps retired CAs in its bundles, so of its CAs only the one that expires last counts.
+        authorities.extend(of_spire.into_iter().max_by_key(|authority| authority.not_after));
+
         let leaf = self.leaf().ok().flatten();
         Validity {
             certificate: leaf.as_ref().map(|leaf| leaf.not_after),
@@ -183,13 +189,13 @@ fn check_certificate_validity(certificate: &pki::Certificate, now: Timestamp) ->
 
 type CertificateAndKey = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
-/// Reads at least one certificate. `what` names the source in errors.
+/// Reads the certificates in a PEM text, and fails if it has none. `what` names the source in errors.
 pub fn certificates(pem: &[u8], what: &'static str) -> Result<Vec<CertificateDer<'static>>, Error> {
     let found = pem::certificates(pem).map_err(bad_certificate(what))?;
     if found.is_empty() { Err(Error::NoCertificate { what }) } else { Ok(found) }
 }
 
-/// TLS configuration of a server. Clones share it.
+/// The TLS configuration of a server, which can be replaced while it runs. Clones share it.
 #[derive(Clone, Debug)]
 pub struct ServerTls {
     inner: Arc<ServerInner>,
@@ -205,7 +211,7 @@ struct ServerInner {
 #[derive(Debug)]
 struct ServerConfigs {
     regular: Arc<ServerConfig>,
-    /// For clients that have no certificate yet.
+    /// The configuration for clients that have no certificate yet and come to request one.
     enrolment: Option<Arc<ServerConfig>>,
     validity: Validity,
 }
@@ -215,7 +221,7 @@ impl ServerTls {
         Self::with_blocklist(material, policy, Blocklist::default())
     }
 
-    /// Also refuses the client certificates on `blocklist`, including those that are added later.
+    /// Like [`Self::new`], but refuses the client certificates on `blocklist`, including those that are added later.
     pub fn with_blocklist(
         material: &TlsCredentials,
         policy: Policy,
@@ -236,17 +242,17 @@ impl ServerTls {
         self.inner.config.read().validity
     }
 
-    /// Call this for each handshake: the configuration can change in between.
+    /// Returns the configuration in use. Call this for each handshake, because it can be replaced in between.
     pub fn current(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.inner.config.read().regular)
     }
 
-    /// Configuration for clients that have no certificate yet; `None` if [`Policy::enrolment`] is off.
+    /// Returns the configuration for clients that have no certificate yet, or `None` if [`Policy::enrolment`] is off.
     pub fn enrolment(&self) -> Option<Arc<ServerConfig>> {
         self.inner.config.read().enrolment.clone()
     }
 
-    /// Clients without a certificate identify themselves by the ALPN protocol of [`Alpn::Join`].
+    /// Returns true if a client comes to request a certificate, which it shows by offering the protocol of [`Alpn::Join`].
     pub fn wants_enrolment(hello: &rustls::server::ClientHello<'_>) -> bool {
         hello.alpn().is_some_and(|mut offered| offered.any(|protocol| protocol == policy::JOIN_PROTOCOL))
     }
@@ -256,40 +262,58 @@ impl ServerTls {
     }
 }
 
+/// Builds a server's rustls configurations: the regular one, which asks for client certificates as `policy` says, and if
+/// the policy allows enrolment, a second one that asks for none.
 fn server_configs(
     material: &TlsCredentials,
     policy: &Policy,
     blocklist: &Blocklist,
 ) -> Result<ServerConfigs, Error> {
-    let (provider, versions) = (policy.provider()?, policy.versions()?);
+    let provider = policy.provider()?;
+    let versions = policy.versions()?;
     let (chain, key) = material.certificate_and_key()?.ok_or(Error::NoCertificate { what: CHAIN })?;
     let builder =
         ServerConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(&versions)?;
-    let open = builder.clone().with_no_client_auth();
+
+    let without_client_auth = builder.clone().with_no_client_auth();
     let builder = match policy.client_certificate {
         ClientCertificate::None => builder.with_no_client_auth(),
-        wanted => {
-            if material.ca.is_empty() {
-                return Err(Error::NoCa);
-            }
-            let bundle = CaBundle(certificates(&material.ca, CA_BUNDLE)?);
-            let mut verifier =
-                WebPkiClientVerifier::builder_with_provider(Arc::new(bundle.roots()?), Arc::clone(&provider));
-            if wanted == ClientCertificate::Requested {
-                verifier = verifier.allow_unauthenticated();
-            }
-            let ca_verifier = verifier.build().map_err(|e| Error::Refused(e.to_string()))?;
-            let blocklist = blocklist.clone();
-            let verifier = ClientVerifier { ca_verifier, bundle, blocklist, provider };
+        ClientCertificate::Required | ClientCertificate::Requested => {
+            let verifier = client_verifier(&material.ca, policy.client_certificate, blocklist, provider)?;
             builder.with_client_cert_verifier(Arc::new(verifier))
         }
     };
-    let for_enrolment = || with_certificate(open, chain.clone(), key.clone_key(), Alpn::Join);
-    let enrolment = policy.enrolment.then(for_enrolment).transpose()?;
+
+    let enrolment = if policy.enrolment {
+        Some(with_certificate(without_client_auth, chain.clone(), key.clone_key(), Alpn::Join)?)
+    } else {
+        None
+    };
     let regular = with_certificate(builder, chain, key, policy.alpn)?;
     Ok(ServerConfigs { regular, enrolment, validity: material.validity() })
 }
 
+/// Builds the verifier that checks client certificates against the CA bundle `ca` and the blocklist.
+fn client_verifier(
+    ca: &[u8],
+    wanted: ClientCertificate,
+    blocklist: &Blocklist,
+    provider: Arc<CryptoProvider>,
+) -> Result<ClientVerifier, Error> {
+    if ca.is_empty() {
+        return Err(Error::NoCa);
+    }
+    let bundle = CaBundle(certificates(ca, CA_BUNDLE)?);
+    let mut builder =
+        WebPkiClientVerifier::builder_with_provider(Arc::new(bundle.roots()?), Arc::clone(&provider));
+    if wanted == ClientCertificate::Requested {
+        builder = builder.allow_unauthenticated();
+    }
+    let ca_verifier = builder.build().map_err(|e| Error::Refused(e.to_string()))?;
+    Ok(ClientVerifier { ca_verifier, bundle, blocklist: blocklist.clone(), provider })
+}
+
+/// Completes a server's configuration with its certificate and protocols, and turns session resumption off.
 fn with_certificate(
     builder: ConfigBuilder<ServerConfig, WantsServerCert>,
     chain: Vec<CertificateDer<'static>>,
@@ -303,7 +327,7 @@ fn with_certificate(
     Ok(Arc::new(config))
 }
 
-/// TLS configuration of a client. Clones share it.
+/// The TLS configuration of a client, which can be replaced while it runs. Clones share it.
 #[derive(Clone, Debug)]
 pub struct ClientTls {
     inner: Arc<ClientInner>,
@@ -313,51 +337,63 @@ pub struct ClientTls {
 struct ClientInner {
     policy: Policy,
     insecure: bool,
-    /// With the validity of its certificates.
-    config: RwLock<(Arc<ClientConfig>, Validity)>,
+    current: RwLock<CurrentClientConfig>,
     certificate: watch::Sender<Option<Arc<pki::Certificate>>>,
 }
 
+#[derive(Debug)]
+struct CurrentClientConfig {
+    config: Arc<ClientConfig>,
+    /// When the certificates in `config` expire.
+    validity: Validity,
+}
+
 impl ClientTls {
-    /// Without a CA bundle the system's trust store is used. With `insecure` any server certificate is accepted.
+    /// Creates the configuration of a client. If `material` has no CA bundle, the system's trust store is used. With
+    /// `insecure`, any server certificate is accepted.
     pub fn new(material: &TlsCredentials, policy: Policy, insecure: bool) -> Result<Self, Error> {
-        let config = RwLock::new((client_config(material, &policy, insecure)?, material.validity()));
+        let config = client_config(material, &policy, insecure)?;
+        let current = RwLock::new(CurrentClientConfig { config, validity: material.validity() });
         let certificate = watch::Sender::new(material.leaf()?.map(Arc::new));
-        Ok(Self { inner: Arc::new(ClientInner { policy, insecure, config, certificate }) })
+        Ok(Self { inner: Arc::new(ClientInner { policy, insecure, current, certificate }) })
     }
 
     /// Uses `material` from the next handshake on. On error the old configuration stays in use.
     pub fn replace(&self, material: &TlsCredentials) -> Result<(), Error> {
         let config = client_config(material, &self.inner.policy, self.inner.insecure)?;
         let certificate = material.leaf()?.map(Arc::new);
-        *self.inner.config.write() = (config, material.validity());
+        *self.inner.current.write() = CurrentClientConfig { config, validity: material.validity() };
         self.inner.certificate.send_replace(certificate);
         Ok(())
     }
 
-    /// The current certificate of this client. Changes with [`Self::replace`].
+    /// Returns a receiver of this client's certificate, if it has one. It is updated by each [`Self::replace`].
     pub fn certificate(&self) -> watch::Receiver<Option<Arc<pki::Certificate>>> {
         self.inner.certificate.subscribe()
     }
 
     pub fn validity(&self) -> Validity {
-        self.inner.config.read().1
+        self.inner.current.read().validity
     }
 
-    /// Call this for each handshake: the configuration can change in between.
+    /// Returns the configuration in use. Call this for each handshake, because it can be replaced in between.
     pub fn current(&self) -> Arc<ClientConfig> {
-        Arc::clone(&self.inner.config.read().0)
+        Arc::clone(&self.inner.current.read().config)
     }
 }
 
+/// Builds a client's rustls configuration. The first of these that applies decides how servers are verified: not at all
+/// if `insecure`, by SPIFFE ID if the policy says so, by the system's CAs if `material` has none, or else by its CAs.
 fn client_config(
     material: &TlsCredentials,
     policy: &Policy,
     insecure: bool,
 ) -> Result<Arc<ClientConfig>, Error> {
-    let (provider, versions) = (policy.provider()?, policy.versions()?);
+    let provider = policy.provider()?;
+    let versions = policy.versions()?;
     let builder =
         ClientConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(&versions)?;
+
     let builder = if insecure {
         builder.dangerous().with_custom_certificate_verifier(Arc::new(AcceptAnyServer { provider }))
     } else if let ServerIdentity::Spiffe(expected) = policy.server.clone() {
@@ -373,6 +409,7 @@ fn client_config(
         let servers = ServerVerifier::new(certificates(&material.ca, CA_BUNDLE)?, &provider)?;
         builder.dangerous().with_custom_certificate_verifier(Arc::new(servers))
     };
+
     let mut config = match material.certificate_and_key()? {
         Some((chain, key)) => builder.with_client_auth_cert(chain, key)?,
         None => builder.with_no_client_auth(),

@@ -1,7 +1,7 @@
 //! JWTs that identify an agent after it has authenticated.
 //!
 //! They are signed with RS512, as in argocd-agent. Only principals verify them, so Tiphys' own agents get tokens with
-//! HS512, whose signatures take microseconds: with a 4096-bit RSA key, a processor core signs 130 tokens in a second.
+//! HS512, whose signatures take microseconds. With a 4096-bit RSA key, one CPU core signs only 130 tokens in a second.
 //!
 //! An access token authorises RPCs for five minutes. A refresh token gets new access tokens for a day. The claims are
 //! the same as in `argocd-agent`, because its agents and principals use the same tokens. `now` is an argument, so that
@@ -25,7 +25,7 @@ use self::key_set::KeySet;
 use super::secret::Secret;
 use crate::model::agent::{AgentName, Mode};
 
-/// Issuer that the principals of argocd-agent write and expect.
+/// The `iss` claim of all tokens. The principals of argocd-agent write and expect the same.
 pub const ISSUER: &str = "argocd-agent-server";
 pub const ACCESS_LIFETIME: Duration = Duration::from_secs(5 * 60);
 pub const REFRESH_LIFETIME: Duration = Duration::from_secs(24 * 3600);
@@ -33,9 +33,9 @@ pub const REFRESH_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 pub const REFRESH_RENEWAL: Duration = Duration::from_secs(10 * 60);
 
 const RESOURCE_PROXY: &str = "resource-proxy";
-/// Another replica's clock may be this far ahead.
+/// A token is accepted this long before its `nbf` claim, because the clock of the replica that issued it may be ahead.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(30);
-/// In bytes. Tokens have about a kilobyte; longer ones than this are refused without parsing.
+/// Tokens with more bytes than this are refused without parsing. Real ones have about a kilobyte.
 const MAX_LENGTH: usize = 16 * 1024;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -64,40 +64,40 @@ pub enum Error {
     Sign(String),
 }
 
-/// Agent that a token identifies. Written as JSON into the `sub` claim.
+/// The agent that a token identifies. It is written as JSON into the `sub` claim.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subject {
     #[serde(rename = "clientID")]
     pub agent: AgentName,
-    /// Mode that the agent declared when it authenticated.
+    /// The mode that the agent declared when it authenticated.
     pub mode: Mode,
 }
 
-/// Claims of a valid token.
+/// The agent and the expiry of a token that has been verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VerifiedToken {
     pub subject: Subject,
     pub expires: Timestamp,
 }
 
-/// Tokens that an agent receives.
+/// The tokens that an agent receives when it logs in or refreshes its access token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TokenPair {
     pub access: String,
-    /// `None` if the agent's current refresh token can still be used for a while.
+    /// A new refresh token, or `None` if the agent's current one can still be used for a while.
     pub refresh: Option<String>,
 }
 
-/// Purpose of a token that one principal issues for the others of the same control plane.
+/// The purpose of a token that one principal issues for the other principals of the same control plane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PrincipalToken {
-    /// Publishes the address and the certificate of its issuer. Does not expire.
+    /// The token vouches for the address and the certificate that its issuer publishes. It does not expire.
     Identity,
-    /// Lets its issuer connect to another principal.
+    /// The token lets its issuer connect to another principal.
     Access,
-    /// The term of a site. Does not expire.
+    /// The token vouches for the term of a site, a number that grows with each failover. It does not expire.
     Term,
-    /// The digest of a run's record. Does not expire.
+    /// The token vouches for the digest of the record of a remote command's run. It does not expire.
     Run,
 }
 
@@ -116,7 +116,7 @@ impl PrincipalToken {
 #[derive(Clone)]
 pub struct Issuer {
     keys: Arc<RwLock<KeySet>>,
-    /// Incremented when the signing key changes.
+    /// Counts how often the signing key has changed.
     rotations: Arc<watch::Sender<u64>>,
 }
 
@@ -200,7 +200,7 @@ impl Issuer {
         Ok(())
     }
 
-    /// Changes when the signing key changes. Tokens that do not expire must then be issued again.
+    /// Returns a receiver that is notified when the signing key changes. Tokens that do not expire must then be issued again.
     pub fn rotations(&self) -> watch::Receiver<u64> {
         self.rotations.subscribe()
     }
@@ -208,19 +208,24 @@ impl Issuer {
     /// Issues an access token and a refresh token. Signing both takes about 15 ms of CPU time with a 4096-bit key, and
     /// 2 ms with a 2048-bit key: if many agents can connect at once, do not call it on an async thread.
     pub fn issue(&self, subject: &Subject, now: Timestamp) -> Result<TokenPair, Error> {
-        self.issue_pair(Algorithm::RS512, subject, now, true)
+        self.issue_pair(Algorithm::RS512, subject, now)
     }
 
     /// Like [`Self::issue`], with signatures that only Tiphys' principals accept. Takes microseconds.
     pub fn issue_hmac(&self, subject: &Subject, now: Timestamp) -> Result<TokenPair, Error> {
-        self.issue_pair(Algorithm::HS512, subject, now, true)
+        self.issue_pair(Algorithm::HS512, subject, now)
     }
 
     /// Issues a new access token for a refresh token. If the refresh token expires soon, it is renewed too.
     pub fn refresh(&self, refresh_token: &str, now: Timestamp) -> Result<(Subject, TokenPair), Error> {
         let VerifiedToken { subject, expires } = self.verify_refresh(refresh_token, now)?;
-        let is_renewed = now.saturating_add(REFRESH_RENEWAL).is_ok_and(|soon| expires < soon);
-        let tokens = self.issue_pair(Algorithm::RS512, &subject, now, is_renewed)?;
+        let expires_soon = now.saturating_add(REFRESH_RENEWAL).is_ok_and(|soon| expires < soon);
+        let tokens = if expires_soon {
+            self.issue_pair(Algorithm::RS512, &subject, now)?
+        } else {
+            let access = self.sign_for_agent(Algorithm::RS512, "access", &subject, now, ACCESS_LIFETIME)?;
+            TokenPair { access, refresh: None }
+        };
         Ok((subject, tokens))
     }
 
@@ -237,12 +242,13 @@ impl Issuer {
         self.sign(Algorithm::RS512, RESOURCE_PROXY, agent.as_str(), now, None)
     }
 
-    /// Returns the agent that a token for the resource proxy names.
+    /// Verifies a token for the resource proxy, and returns the agent that it names.
     pub fn verify_resource_proxy(&self, token: &str, now: Timestamp) -> Result<AgentName, Error> {
         let claims = self.verify(RESOURCE_PROXY, token, now)?;
         AgentName::new(claims.sub).map_err(|e| Error::Subject(e.to_string()))
     }
 
+    /// Issues a token for the other principals of this control plane. Only one for [`PrincipalToken::Access`] expires.
     pub fn issue_for_principals(
         &self,
         purpose: PrincipalToken,
@@ -250,12 +256,12 @@ impl Issuer {
         now: Timestamp,
     ) -> Result<String, Error> {
         let lifetime = (purpose == PrincipalToken::Access).then_some(ACCESS_LIFETIME);
-        // A run is signed at each change.
+        // The record of a run is signed again at each change, so it gets the fast algorithm.
         let algorithm = if purpose == PrincipalToken::Run { Algorithm::HS512 } else { Algorithm::RS512 };
         self.sign(algorithm, purpose.audience(), subject, now, lifetime)
     }
 
-    /// Returns the subject of a token that a principal with the same key has issued.
+    /// Verifies a token that a principal with the same key has issued for `purpose`, and returns its subject.
     pub fn verify_of_principal(
         &self,
         purpose: PrincipalToken,
@@ -265,7 +271,7 @@ impl Issuer {
         Ok(self.verify(purpose.audience(), token, now)?.sub)
     }
 
-    /// Checks only the signature, and only with the current signing key.
+    /// Returns true if a token has an RS512 signature of the current signing key. Its claims are not checked.
     pub fn is_signed_by_current_key(&self, token: &str) -> bool {
         let current = self.keys.read().verification_key();
         current.is_some_and(|key| {
@@ -279,14 +285,25 @@ impl Issuer {
         algorithm: Algorithm,
         subject: &Subject,
         now: Timestamp,
-        with_refresh: bool,
     ) -> Result<TokenPair, Error> {
-        let subject = serde_json::to_string(subject).map_err(unsignable)?;
-        let sign = |audience, lifetime| self.sign(algorithm, audience, &subject, now, Some(lifetime));
-        let refresh = with_refresh.then(|| sign("refresh", REFRESH_LIFETIME)).transpose()?;
-        Ok(TokenPair { access: sign("access", ACCESS_LIFETIME)?, refresh })
+        let refresh = self.sign_for_agent(algorithm, "refresh", subject, now, REFRESH_LIFETIME)?;
+        let access = self.sign_for_agent(algorithm, "access", subject, now, ACCESS_LIFETIME)?;
+        Ok(TokenPair { access, refresh: Some(refresh) })
     }
 
+    fn sign_for_agent(
+        &self,
+        algorithm: Algorithm,
+        audience: &str,
+        subject: &Subject,
+        now: Timestamp,
+        lifetime: Duration,
+    ) -> Result<String, Error> {
+        let subject = serde_json::to_string(subject).map_err(unsignable)?;
+        self.sign(algorithm, audience, &subject, now, Some(lifetime))
+    }
+
+    /// Builds a token for `audience` and `subject`, and signs it with the current key. Without a `lifetime`, it never expires.
     fn sign(
         &self,
         algorithm: Algorithm,
@@ -311,6 +328,7 @@ impl Issuer {
         jsonwebtoken::encode(&header, &claims, &key).map_err(unsignable)
     }
 
+    /// Verifies an agent's access or refresh token, which must have an expiry, and parses its subject.
     fn verify_subject(&self, audience: &str, token: &str, now: Timestamp) -> Result<VerifiedToken, Error> {
         let claims = self.verify(audience, token, now)?;
         let expires = claims.exp.ok_or_else(|| Error::Malformed("no exp claim".into()))?;
@@ -318,7 +336,8 @@ impl Issuer {
         Ok(VerifiedToken { subject, expires: claim_time(expires)? })
     }
 
-    /// Checks the signature first. Until then no claim is trusted, or repeated in an error.
+    /// Verifies the signature, issuer, audience and validity period of a token, and returns its claims. The signature comes
+    /// first, so that no claim of a forged token is trusted, or repeated in an error.
     fn verify(&self, audience: &str, token: &str, now: Timestamp) -> Result<Claims, Error> {
         if token.len() > MAX_LENGTH {
             return Err(Error::Malformed("too long".into()));
@@ -332,25 +351,31 @@ impl Issuer {
             return Err(Error::Algorithm(format!("{:?}", header.alg)));
         }
         let claims = self.decode(token, &header, now)?;
+
         if claims.iss != ISSUER {
             return Err(Error::Issuer { expected: ISSUER.to_owned(), found: claims.iss });
         }
-        let (expected, found) = (format!("{ISSUER}-{audience}"), claims.audiences());
-        if !found.contains(&expected) {
-            return Err(Error::Audience { expected, found: found.to_vec() });
+        let expected = format!("{ISSUER}-{audience}");
+        if !claims.audiences().contains(&expected) {
+            return Err(Error::Audience { expected, found: claims.audiences().to_vec() });
         }
-        let nbf = claims.nbf.map(claim_time).transpose()?;
-        let is_early = |nbf: &Timestamp| now.saturating_add(MAX_CLOCK_SKEW).is_ok_and(|latest| latest < *nbf);
-        if let Some(nbf) = nbf.filter(is_early) {
-            return Err(Error::NotYetValid(nbf));
+
+        if let Some(seconds) = claims.nbf {
+            let not_before = claim_time(seconds)?;
+            if now.saturating_add(MAX_CLOCK_SKEW).is_ok_and(|latest| latest < not_before) {
+                return Err(Error::NotYetValid(not_before));
+            }
         }
-        let exp = claims.exp.map(claim_time).transpose()?;
-        if let Some(exp) = exp.filter(|exp| now >= *exp) {
-            return Err(Error::Expired(exp));
+        if let Some(seconds) = claims.exp {
+            let expiry = claim_time(seconds)?;
+            if now >= expiry {
+                return Err(Error::Expired(expiry));
+            }
         }
         Ok(claims)
     }
 
+    /// Returns the claims of a token if one of the accepted keys has signed it.
     fn decode(&self, token: &str, header: &Header, now: Timestamp) -> Result<Claims, Error> {
         // The algorithm decides about the kind of key, so that a public key is never used as a secret.
         let keys = self.keys.read().candidates(header.alg, header.kid.as_deref(), now);
@@ -372,8 +397,8 @@ impl std::fmt::Debug for Issuer {
     }
 }
 
-/// The library checks only the signature. For the claims it would read the system clock, and its errors have fewer
-/// details.
+/// Returns the settings with which jsonwebtoken checks only the signature. The claims are checked by this module, because
+/// the library would read the system clock, and its errors have fewer details.
 fn signature_only(algorithm: Algorithm) -> Validation {
     let mut validation = Validation::new(algorithm);
     validation.required_spec_claims.clear();
@@ -392,7 +417,8 @@ fn claim_time(seconds: f64) -> Result<Timestamp, Error> {
     Timestamp::from_second(seconds as i64).map_err(|_| Error::Malformed("a timestamp is out of range".into()))
 }
 
-/// True for a token that [`Issuer::issue_hmac`] made. Only Tiphys' principals do so.
+/// Returns true if a token has the algorithm of [`Issuer::issue_hmac`], which shows that a Tiphys principal issued it,
+/// and not one of argocd-agent. The token is not verified.
 pub fn is_of_tiphys(token: &str) -> bool {
     jsonwebtoken::decode_header(token).is_ok_and(|header| header.alg == Algorithm::HS512)
 }
@@ -402,12 +428,13 @@ pub fn unverified_subject(token: &str) -> Option<Subject> {
     serde_json::from_str(&unverified_claims(token)?.sub).ok()
 }
 
-/// The number in a [`PrincipalToken::Term`]. Does not verify the token.
+/// Reads the number of the term in a [`PrincipalToken::Term`], without verifying the token.
 pub fn unverified_term(token: &str) -> Option<u64> {
     unverified_claims(token)?.sub.parse().ok()
 }
 
-/// True for a token that [`Issuer::issue_resource_proxy`] made, also with a key that has been replaced. Does not verify it.
+/// Returns true if a token has the audience of [`Issuer::issue_resource_proxy`]. The token is not verified, so this also
+/// recognises one whose signing key has been replaced.
 pub fn is_for_resource_proxy(token: &str) -> bool {
     let expected = format!("{ISSUER}-{RESOURCE_PROXY}");
     unverified_claims(token).is_some_and(|claims| claims.audiences().contains(&expected))

@@ -7,21 +7,21 @@ use std::str::FromStr;
 use super::{Error, decode};
 use crate::security::spire::{self, Spire};
 
-/// Key of the user name in the credentials of an `Authenticate` call.
+/// The key of the user name in the credentials of an `Authenticate` call.
 pub const CLIENT_ID: &str = "clientid";
-/// Key of the password in the credentials of an `Authenticate` call.
+/// The key of the password in the credentials of an `Authenticate` call.
 pub const CLIENT_SECRET: &str = "clientsecret";
 
-/// Value of the agent's option `--creds`.
+/// The way in which an agent authenticates to the principal, as its option `--creds` selects it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Credentials {
-    /// User name and password, from the first line of a file (`user:password`).
+    /// The agent sends the user name and password in the first line of this file, which is `user:password`.
     UserPass { path: PathBuf },
     /// The client certificate identifies the agent.
     Mtls,
     /// A header that the service mesh sets identifies the agent.
     Header,
-    /// A JWT-SVID from this Workload API.
+    /// The agent sends a JWT-SVID that it gets from this Workload API.
     SpiffeJwt(Spire),
 }
 
@@ -41,7 +41,7 @@ impl FromStr for Credentials {
 }
 
 impl Credentials {
-    /// Name of the method in an `Authenticate` call.
+    /// Returns the name that this method has in an `Authenticate` call.
     pub fn method(&self) -> &'static str {
         match self {
             Self::UserPass { .. } => "userpass",
@@ -51,13 +51,15 @@ impl Credentials {
         }
     }
 
-    /// Credentials for an `Authenticate` call. Reads the file each time, so that a new password is used at once.
+    /// Returns the credentials to send in an `Authenticate` call. A password file is read each time, so that a new password
+    /// is used at once.
     pub async fn load(&self) -> Result<BTreeMap<String, String>, Error> {
         let path = match self {
             Self::UserPass { path } => path,
             Self::SpiffeJwt(api) => return Ok([(spire::TOKEN.to_owned(), api.fetch_token().await?)].into()),
             Self::Mtls | Self::Header => return Ok(BTreeMap::new()),
         };
+
         let read = tokio::fs::read(path).await;
         let content = decode(read.map_err(|source| Error::Read { path: path.clone(), source })?, path)?;
         let line = content.lines().next().unwrap_or_default().trim_end_matches('\r');

@@ -22,21 +22,21 @@ use crate::security::pem;
 pub struct Certificate {
     /// The subject as Go prints it (`CN=agent,O=org`). The regular expressions of `--auth` match this text.
     pub subject: String,
-    /// The last `CN` of the subject.
+    /// The common name (`CN`) of the subject. If there are several, it is the last one.
     pub common_name: Option<String>,
-    /// Organisations (`O`) of the subject. Kubernetes uses them as the groups of the user.
+    /// The organisations (`O`) of the subject. Kubernetes uses them as the groups of the user.
     pub organizations: Vec<String>,
-    /// URI subject alternative names, such as SPIFFE IDs.
+    /// The URIs among the subject alternative names, such as SPIFFE IDs. The URI that states the purpose is not included.
     pub uris: Vec<String>,
-    /// Its purpose. `None`: everything.
+    /// The purpose to which Tiphys has restricted the certificate. With `None`, it may be used for everything.
     pub(super) mark: Option<Mark>,
     pub dns_names: Vec<String>,
     pub addresses: Vec<IpAddr>,
     pub not_before: Timestamp,
     pub not_after: Timestamp,
-    /// SHA-256 of the DER form, in upper-case hex without separators.
+    /// The SHA-256 of the DER form, in upper-case hex without separators.
     pub fingerprint: String,
-    /// Set if it may sign other certificates.
+    /// True if this certificate may sign other certificates.
     pub is_ca: bool,
     pub public_key: PublicKey,
     pub der: Arc<[u8]>,
@@ -45,9 +45,9 @@ pub struct Certificate {
 /// Type and size of a public key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PublicKey {
-    /// `RSA`, `ECDSA`, `Ed25519` or `unknown`.
+    /// The algorithm of the key: `RSA`, `ECDSA`, `Ed25519` or `unknown`.
     pub kind: &'static str,
-    /// 0 if unknown.
+    /// The size of the key in bits, or 0 if it is unknown.
     pub bits: usize,
 }
 
@@ -66,7 +66,8 @@ impl PublicKey {
     }
 }
 
-/// Same rule as in Go. Certificates of version 1 have no extensions, so each of them counts as a CA.
+/// Returns true if a certificate counts as a CA, by the same rule as in Go. Certificates of version 1 have no extensions
+/// that could say so, and all count as CAs.
 fn can_sign_certificates(certificate: &X509Certificate<'_>) -> bool {
     let usage = certificate.key_usage().ok().flatten();
     certificate.version() == X509Version::V1
@@ -74,6 +75,7 @@ fn can_sign_certificates(certificate: &X509Certificate<'_>) -> bool {
 }
 
 impl Certificate {
+    /// Parses a certificate in DER, and sorts its subject alternative names by type. It does not verify the certificate.
     pub fn from_der(der: &[u8]) -> Result<Self, Error> {
         let (_, parsed) = X509Certificate::from_der(der).map_err(malformed)?;
         let mut certificate = Self {
@@ -91,8 +93,9 @@ impl Certificate {
             public_key: PublicKey::of(&parsed),
             der: der.into(),
         };
-        let names = parsed.subject_alternative_name().map_err(malformed)?;
-        for name in names.map(|n| n.value.general_names.as_slice()).unwrap_or_default() {
+
+        let extension = parsed.subject_alternative_name().map_err(malformed)?;
+        for name in extension.map(|names| names.value.general_names.as_slice()).unwrap_or_default() {
             match name {
                 GeneralName::URI(uri) => match Mark::parse(uri) {
                     Some(mark) => certificate.mark = Some(mark),
@@ -139,20 +142,20 @@ impl Certificate {
         (self.not_before..=self.not_after).contains(&now)
     }
 
-    /// The time at which only the last 1/`fraction` of the validity period is left.
+    /// Returns the time at which only the last 1/`fraction` of the validity period is left.
     pub fn near_expiry(&self, fraction: u32) -> Timestamp {
         let lifetime = Duration::try_from(self.not_after.duration_since(self.not_before)).unwrap_or_default();
         self.not_after.saturating_sub(lifetime / fraction.max(1)).unwrap_or(self.not_before)
     }
 
-    /// The time from which it is a problem that it has not been replaced: two weeks before its end, or when a fifth is left of a
-    /// shorter lifetime.
+    /// Returns the time by which the certificate should have been replaced: two weeks before it expires, or when a fifth of
+    /// its lifetime is left if that is later.
     pub fn due(&self) -> Timestamp {
         let two_weeks_before = self.not_after.saturating_sub(Duration::from_hours(14 * 24));
         self.near_expiry(5).max(two_weeks_before.unwrap_or(self.not_before))
     }
 
-    /// Compares the issuer with the subject of `other`, byte by byte. Does not check the signature.
+    /// Returns true if the issuer of this certificate equals the subject of `other`, byte by byte. The signature is not checked.
     pub(super) fn issued_by(&self, other: &Self) -> bool {
         match (X509Certificate::from_der(&self.der), X509Certificate::from_der(&other.der)) {
             (Ok((_, this)), Ok((_, other))) => this.issuer().as_raw() == other.subject().as_raw(),
@@ -166,7 +169,7 @@ impl Certificate {
     }
 }
 
-/// SHA-256 of a certificate in DER form, in upper-case hex without separators, as argocd-agent writes it.
+/// Returns the SHA-256 of a certificate in DER form, in upper-case hex without separators, as argocd-agent writes it.
 pub fn fingerprint(der: &[u8]) -> String {
     hex::encode_upper(Sha256::digest(der))
 }
@@ -180,17 +183,25 @@ fn address(bytes: &[u8]) -> Option<IpAddr> {
     v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
-/// Attributes that Go prints by name, in its order. The flag is set if Go prints only the last of several values.
-const GO_ATTRIBUTES: [(&str, &str, bool); 9] = [
-    ("2.5.4.5", "SERIALNUMBER", true),
-    ("2.5.4.3", "CN", true),
-    ("2.5.4.11", "OU", false),
-    ("2.5.4.10", "O", false),
-    ("2.5.4.17", "POSTALCODE", false),
-    ("2.5.4.9", "STREET", false),
-    ("2.5.4.7", "L", false),
-    ("2.5.4.8", "ST", false),
-    ("2.5.4.6", "C", false),
+/// An attribute of a subject that Go prints by its label. Go prints all others by their object identifier.
+struct GoAttribute {
+    oid: &'static str,
+    label: &'static str,
+    /// True if Go prints only the last value when the attribute occurs several times.
+    only_last: bool,
+}
+
+/// The attributes that Go prints by their labels, in the order in which it prints them.
+const GO_ATTRIBUTES: [GoAttribute; 9] = [
+    GoAttribute { oid: "2.5.4.5", label: "SERIALNUMBER", only_last: true },
+    GoAttribute { oid: "2.5.4.3", label: "CN", only_last: true },
+    GoAttribute { oid: "2.5.4.11", label: "OU", only_last: false },
+    GoAttribute { oid: "2.5.4.10", label: "O", only_last: false },
+    GoAttribute { oid: "2.5.4.17", label: "POSTALCODE", only_last: false },
+    GoAttribute { oid: "2.5.4.9", label: "STREET", only_last: false },
+    GoAttribute { oid: "2.5.4.7", label: "L", only_last: false },
+    GoAttribute { oid: "2.5.4.8", label: "ST", only_last: false },
+    GoAttribute { oid: "2.5.4.6", label: "C", only_last: false },
 ];
 
 /// Prints a name like Go's `pkix.Name`. Operators write regular expressions against this text, so it must have Go's
@@ -198,47 +209,58 @@ const GO_ATTRIBUTES: [(&str, &str, bool); 9] = [
 fn go_name(name: &X509Name<'_>) -> String {
     let attributes: Vec<(String, String)> = name
         .iter_attributes()
-        .map(|a| (a.attr_type().to_id_string(), attribute_text(a).unwrap_or_default()))
+        .map(|attribute| {
+            (attribute.attr_type().to_id_string(), attribute_text(attribute).unwrap_or_default())
+        })
         .collect();
+
     let mut parts: Vec<String> = Vec::new();
-    for (id, label, only_last) in GO_ATTRIBUTES {
+    for known in GO_ATTRIBUTES {
         let mut values: Vec<&str> =
-            attributes.iter().filter(|(oid, _)| oid == id).map(|(_, value)| value.as_str()).collect();
-        if only_last {
-            // Go omits the last value if it is empty.
-            values = values.pop().filter(|value| !value.is_empty()).into_iter().collect();
+            attributes.iter().filter(|(oid, _)| oid == known.oid).map(|(_, value)| value.as_str()).collect();
+        if known.only_last {
+            values = match values.last() {
+                Some(&last) if !last.is_empty() => vec![last],
+                // Go omits the attribute if its last value is empty.
+                _ => Vec::new(),
+            };
         }
         if !values.is_empty() {
-            let printed: Vec<String> = values.iter().map(|v| format!("{label}={}", escape(v))).collect();
+            let printed: Vec<String> =
+                values.iter().map(|value| format!("{}={}", known.label, escape(value))).collect();
             parts.push(printed.join("+"));
         }
     }
-    for (oid, value) in
-        attributes.iter().rev().filter(|(oid, _)| GO_ATTRIBUTES.iter().all(|(id, ..)| id != oid))
-    {
-        parts.push(format!("{oid}=#{}", hex::encode(der_string(value))));
+
+    // All other attributes follow in reverse order, with their values as DER in hex.
+    for (oid, value) in attributes.iter().rev() {
+        if GO_ATTRIBUTES.iter().all(|known| known.oid != oid) {
+            parts.push(format!("{oid}=#{}", hex::encode(der_string(value))));
+        }
     }
     parts.join(",")
 }
 
+/// Returns the value of a subject's attribute as text, or `None` if it is in none of the string types that Go reads.
 fn attribute_text(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
     if let Ok(text) = attribute.as_str() {
         return Some(text.to_owned());
     }
     let value = attribute.attr_value();
     match value.header.tag().0 {
-        // BMPString: UTF-16, big endian.
+        // This tag is that of BMPString, which is UTF-16 in big-endian order.
         30 => {
             let units: Vec<u16> =
                 value.data.chunks_exact(2).map(|pair| u16::from_be_bytes([pair[0], pair[1]])).collect();
             String::from_utf16(&units).ok()
         }
-        // TeletexString, read as Latin-1.
+        // This tag is that of TeletexString, which is read as Latin-1.
         20 => Some(value.data.iter().map(|byte| char::from(*byte)).collect()),
         _ => None,
     }
 }
 
+/// Puts a backslash before the characters that are special in a distinguished name (RFC 2253), as Go does.
 fn escape(value: &str) -> String {
     let last = value.chars().count().saturating_sub(1);
     let mut out = String::with_capacity(value.len());
@@ -260,9 +282,10 @@ fn escape(value: &str) -> String {
 /// Encodes a string in DER: as PrintableString if its characters allow it, otherwise as UTF8String.
 fn der_string(value: &str) -> Vec<u8> {
     let printable = value.bytes().all(|b| b.is_ascii_alphanumeric() || b" '()+,-./:=?".contains(&b));
-    let der = match printable {
-        true => PrintableString::new(value).to_der_vec(),
-        false => Utf8String::new(value).to_der_vec(),
+    let der = if printable {
+        PrintableString::new(value).to_der_vec()
+    } else {
+        Utf8String::new(value).to_der_vec()
     };
     der.unwrap_or_default()
 }

@@ -9,18 +9,18 @@ use super::{Error, generate_error};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum KeyAlgorithm {
-    /// Small, fast and supported by all TLS libraries.
+    /// ECDSA with the curve P-256. Its keys are small and fast, and all TLS libraries support them.
     #[default]
     EcdsaP256,
     EcdsaP384,
     EcdsaP521,
-    /// Not supported by all TLS libraries.
+    /// Ed25519, which not all TLS libraries support.
     Ed25519,
-    /// Takes up to a second to generate.
+    /// RSA with 2048 bits. Generating such a key takes up to a second.
     Rsa2048,
-    /// Takes seconds to generate.
+    /// RSA with 3072 bits. Generating such a key takes seconds.
     Rsa3072,
-    /// Takes seconds to generate.
+    /// RSA with 4096 bits. Generating such a key takes seconds.
     Rsa4096,
 }
 

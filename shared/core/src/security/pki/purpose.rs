@@ -1,7 +1,7 @@
 //! Purposes of client certificates.
 //!
 //! Certificates for agents, for Argo CD and for sites come from the same CA and have the same names. Each one that Tiphys
-//! issues says what it is for, in a URI among its subject alternative names: `tiphys:agent?since=2026-11-21T12:00:00Z`.
+//! issues states its purpose in a URI among its subject alternative names: `tiphys:agent?since=2026-11-21T12:00:00Z`.
 //! Certificates without such a mark, as other tools issue them, may be used for everything.
 
 use std::fmt;
@@ -14,15 +14,16 @@ const SCHEME: &str = "tiphys:";
 const SINCE: &str = "?since=";
 const RENEWED: &str = "&renewed-by=principal";
 
+/// The one use to which a client certificate is restricted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// To connect as the agent of the common name.
+    /// The holder may connect to the principal as the agent that the common name names.
     Agent,
-    /// To reach the cluster of that agent through the resource proxy.
+    /// The holder, usually Argo CD, may reach the cluster of the named agent through the resource proxy.
     Cluster,
-    /// To reach the clusters of several agents, as an operator of the resource proxy.
+    /// The holder is an operator, who may reach the clusters of several agents through the resource proxy.
     Operator,
-    /// To connect as the other site of a control plane.
+    /// The holder may connect as the other site of a control plane.
     Site,
 }
 
@@ -38,22 +39,22 @@ impl Purpose {
         }
     }
 
-    /// The mark of a certificate that is issued `now`, and is not a renewal.
+    /// Returns the mark for a certificate with this purpose that is issued `now`, and is not a renewal.
     pub fn since(self, now: Timestamp) -> Mark {
-        // The blocklist stores milliseconds.
+        // The time is cut to milliseconds, because the blocklist compares it with times of that precision.
         let since = Timestamp::from_millisecond(now.as_millisecond()).unwrap_or(now);
         Mark { purpose: Some(self), since, is_renewed: false }
     }
 }
 
-/// The purpose in a certificate.
+/// The content of the URI with which Tiphys marks a client certificate: its purpose, and when it was first issued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mark {
-    /// `None` if this release does not know it. Then the certificate may be used for nothing.
+    /// The purpose, or `None` if this release does not know it. The certificate may then be used for nothing.
     purpose: Option<Purpose>,
-    /// When the first certificate was issued. Renewed ones repeat it, so that one revocation reaches all of them.
+    /// When the first certificate was issued. Renewed ones repeat this time, so that one revocation reaches all of them.
     since: Timestamp,
-    /// The principal renews the certificate, in whatever Secret it is.
+    /// True if the principal renews the certificate, in whichever Secret it is stored.
     is_renewed: bool,
 }
 
@@ -63,18 +64,22 @@ impl Mark {
         Self { is_renewed: true, ..self }
     }
 
-    /// Returns `None` for other URIs.
+    /// Parses the URI of a mark. Returns `None` if the URI has another scheme than `tiphys:`.
     pub(super) fn parse(uri: &str) -> Option<Self> {
         let text = uri.strip_prefix(SCHEME)?;
-        let (text, is_renewed) = text.strip_suffix(RENEWED).map_or((text, false), |text| (text, true));
+        let is_renewed = text.ends_with(RENEWED);
+        let text = text.strip_suffix(RENEWED).unwrap_or(text);
         let (purpose, since) = text.split_once(SINCE).unwrap_or((text, ""));
-        let since = since.parse().ok();
-        let purpose = Purpose::ALL.into_iter().find(|known| known.as_str() == purpose && since.is_some());
-        Some(Self { purpose, since: since.unwrap_or(Timestamp::MIN), is_renewed })
+        let Ok(since) = since.parse() else {
+            // A mark without a valid time allows no use.
+            return Some(Self { purpose: None, since: Timestamp::MIN, is_renewed });
+        };
+        let purpose = Purpose::ALL.into_iter().find(|known| known.as_str() == purpose);
+        Some(Self { purpose, since, is_renewed })
     }
 }
 
-/// The URI.
+/// Writes the mark as the URI that goes into a certificate.
 impl fmt::Display for Mark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let purpose = self.purpose.map_or("unknown", Purpose::as_str);
@@ -92,7 +97,7 @@ pub struct WrongPurpose {
 }
 
 impl Certificate {
-    /// Whether somebody with this client certificate may use it for `wanted`.
+    /// Checks that this client certificate may be used for `wanted`. One without a mark may be used for everything.
     pub fn check_purpose(&self, wanted: Purpose) -> Result<(), WrongPurpose> {
         match self.mark {
             Some(Mark { purpose, .. }) if purpose != Some(wanted) => {
@@ -102,17 +107,18 @@ impl Certificate {
         }
     }
 
-    /// Whether it says what it may be used for.
+    /// Returns true if the certificate has a mark that restricts its use.
     pub fn has_purpose(&self) -> bool {
         self.mark.is_some()
     }
 
-    /// Whether it says that the principal renews it.
+    /// Returns true if the certificate's mark says that the principal renews it.
     pub fn is_renewed_by_principal(&self) -> bool {
         self.mark.is_some_and(|mark| mark.is_renewed)
     }
 
-    /// When the first certificate was issued of which this one is a renewal. Without a mark, that of this one.
+    /// Returns when the first certificate was issued from which this one descends by renewals. Without a mark, that is
+    /// taken to be the start of this one's validity.
     pub fn since(&self) -> Timestamp {
         self.mark.map_or(self.not_before, |mark| mark.since)
     }
@@ -121,13 +127,16 @@ impl Certificate {
         self.uris.iter().any(|uri| uri.starts_with("spiffe:"))
     }
 
-    /// The URIs for a renewal of this agent's certificate.
+    /// Returns the URIs to put into a renewal of this agent's certificate: its own, and a mark that keeps [`Self::since`].
     pub fn renewed_uris(&self) -> Vec<String> {
-        let mark = Mark { purpose: Some(Purpose::Agent), since: self.since(), is_renewed: false };
+        let mut uris = self.uris.clone();
         // Libraries for SPIFFE refuse a certificate that has another URI besides its SPIFFE ID.
-        let has_spiffe_id = self.has_spiffe_id();
-        // The mark comes last, because peers may take the first URI for the name.
-        self.uris.iter().cloned().chain((!has_spiffe_id).then(|| mark.to_string())).collect()
+        if !self.has_spiffe_id() {
+            let mark = Mark { purpose: Some(Purpose::Agent), since: self.since(), is_renewed: false };
+            // The mark comes last, because peers may take the first URI for the name.
+            uris.push(mark.to_string());
+        }
+        uris
     }
 }
 

@@ -16,15 +16,15 @@ use super::{
 };
 use crate::security::secret::Secret;
 
-/// In bytes. Requests have a few hundred, or a few thousand with a large RSA key.
+/// Longer requests are refused without parsing. Real ones have a few hundred bytes, or a few thousand with a large RSA key.
 const MAX_REQUEST_BYTES: usize = 16 * 1024;
 
 /// A new private key with a certificate signing request for it.
 #[derive(Debug)]
 pub struct CertificateRequest {
-    /// PEM.
+    /// The private key in PEM.
     pub key: Secret,
-    /// DER.
+    /// The certificate signing request in DER.
     pub der: Vec<u8>,
 }
 
@@ -42,7 +42,7 @@ impl Ca {
     /// It expires no later than the CA.
     ///
     /// # Errors
-    /// [`Error::BadRequest`] if the request is malformed, is not signed with its own key, or asks for another name.
+    /// Fails with [`Error::BadRequest`] if the request is malformed, is not signed with its own key, or asks for another name.
     pub fn sign_request(
         &self,
         request: &[u8],
@@ -56,14 +56,15 @@ impl Ca {
             return Err(refused("it is too long".into()));
         }
         let der = CertificateSigningRequestDer::from(request.to_vec());
-        // Also checks the signature, which proves that the sender has the private key.
+        // Parsing also checks the signature, which proves that the sender has the private key.
         let parsed = CertificateSigningRequestParams::from_der(&der).map_err(|e| refused(e.to_string()))?;
         let asked = common_name(request).ok_or_else(|| refused("it has no common name".into()))?;
         if asked != name {
             return Err(refused(format!("it asks for {asked:?}, but only {name:?} is allowed")));
         }
-        let rest = self.certificate.not_after.duration_since(now);
-        let lifetime = lifetime.min(Duration::try_from(rest).unwrap_or_default());
+
+        let left_of_ca = self.certificate.not_after.duration_since(now);
+        let lifetime = lifetime.min(Duration::try_from(left_of_ca).unwrap_or_default());
         if lifetime.is_zero() {
             return Err(Error::CaExpired { end: self.certificate.not_after });
         }
@@ -72,18 +73,19 @@ impl Ca {
 }
 
 impl Certificate {
-    /// The lifetime for which it was issued, without the hour before.
+    /// Returns the lifetime for which the certificate was issued. That excludes the hour by which its start is backdated.
     pub fn lifetime(&self) -> Duration {
         let issued_at = self.not_before.saturating_add(BACKDATE).unwrap_or(self.not_before);
         Duration::try_from(self.not_after.duration_since(issued_at)).unwrap_or_default()
     }
 
-    /// Two thirds of the lifetime after the certificate was issued.
+    /// Returns when the certificate should be renewed, which is after two thirds of its lifetime.
     pub fn renew_at(&self) -> Timestamp {
         self.not_after.saturating_sub(self.lifetime() / 3).unwrap_or(self.not_before)
     }
 }
 
+/// Returns the common name that a certificate signing request in DER asks for, if it has exactly one.
 fn common_name(request: &[u8]) -> Option<String> {
     let (_, parsed) = X509CertificationRequest::from_der(request).ok()?;
     let subject = &parsed.certification_request_info.subject;

@@ -11,10 +11,10 @@ use x509_parser::prelude::FromDer as _;
 use super::{Certificate, Error, Usage, malformed};
 use crate::security::pem;
 
-/// Reason why a certificate is not trusted.
+/// The reason why a certificate is not trusted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum VerifyError {
-    /// Also returned if a CA has the right name but another key.
+    /// No CA of the bundle has signed the certificate. A CA with the right name but another key does not count.
     #[error("none of the CA certificates signed it")]
     UnknownIssuer,
     #[error("it has expired")]
@@ -37,11 +37,13 @@ pub fn verify_chain(
     usage: Usage,
     now: Timestamp,
 ) -> Result<Result<(), VerifyError>, Error> {
-    let (chain, roots) = (read(chain)?, read(ca)?);
+    let chain = read(chain)?;
+    let roots = read(ca)?;
     let Some((leaf, intermediates)) = chain.split_first() else { return Err(Error::NoCertificate) };
     if roots.contains(leaf) {
         return Ok(verify_pinned(leaf, usage, now));
     }
+
     let leaf = EndEntityCert::try_from(leaf).map_err(malformed)?;
     let anchors = ca_certificates(&roots)
         .map(anchor_from_trusted_cert)
@@ -54,7 +56,11 @@ pub fn verify_chain(
     };
     let verdict =
         leaf.verify_for_usage(ALL_VERIFICATION_ALGS, &anchors, intermediates, time, usage, None, None);
-    Ok(verdict.map(drop).map_err(|error| match error {
+    Ok(verdict.map(drop).map_err(reason_for_distrust))
+}
+
+fn reason_for_distrust(error: webpki::Error) -> VerifyError {
+    match error {
         webpki::Error::UnknownIssuer | webpki::Error::InvalidSignatureForPublicKey => {
             VerifyError::UnknownIssuer
         }
@@ -62,7 +68,7 @@ pub fn verify_chain(
         webpki::Error::CertNotValidYet { .. } => VerifyError::NotYetValid,
         webpki::Error::RequiredEkuNotFoundContext(_) => VerifyError::WrongUsage,
         other => VerifyError::Other(other.to_string()),
-    }))
+    }
 }
 
 /// Verifies a certificate that is itself part of the trusted bundle. Like Go, checks only its validity period and its
@@ -71,20 +77,24 @@ pub fn verify_pinned(certificate: &[u8], usage: Usage, now: Timestamp) -> Result
     let (_, parsed) =
         X509Certificate::from_der(certificate).map_err(|error| VerifyError::Other(error.to_string()))?;
     let uses = parsed.extended_key_usage().map_err(|error| VerifyError::Other(error.to_string()))?;
-    let fits = uses.is_none_or(|uses| match usage {
+    let allows_usage = uses.is_none_or(|uses| match usage {
         Usage::Server => uses.value.any || uses.value.server_auth,
         Usage::Client => uses.value.any || uses.value.client_auth,
     });
-    let (begin, end) = (parsed.validity().not_before.timestamp(), parsed.validity().not_after.timestamp());
-    match now.as_second() {
-        now if now < begin => Err(VerifyError::NotYetValid),
-        now if now > end => Err(VerifyError::Expired),
-        _ if !fits => Err(VerifyError::WrongUsage),
-        _ => Ok(()),
+
+    let validity = parsed.validity();
+    if now.as_second() < validity.not_before.timestamp() {
+        Err(VerifyError::NotYetValid)
+    } else if now.as_second() > validity.not_after.timestamp() {
+        Err(VerifyError::Expired)
+    } else if !allows_usage {
+        Err(VerifyError::WrongUsage)
+    } else {
+        Ok(())
     }
 }
 
-/// The CA certificates of a bundle. It can also contain certificates that may not sign others.
+/// Returns those certificates of a bundle that are CAs. A bundle can also contain certificates that may not sign others.
 pub fn ca_certificates<'a, 'b>(
     bundle: &'a [CertificateDer<'b>],
 ) -> impl Iterator<Item = &'a CertificateDer<'b>> {

@@ -17,31 +17,31 @@ use super::signatures::check_signatures;
 use super::{CA_BUNDLE, Error, bad_certificate};
 use crate::security::pki;
 
-/// CA bundle. It can also contain certificates that may not sign others.
+/// The certificates that a peer is verified with. Besides CAs, it can contain certificates that are trusted as they are.
 #[derive(Clone, Debug)]
 pub(super) struct CaBundle(pub(super) Vec<CertificateDer<'static>>);
 
 impl CaBundle {
-    /// The CA certificates of the bundle as trust anchors.
+    /// Returns the CA certificates of the bundle as trust anchors for rustls.
     pub(super) fn roots(&self) -> Result<RootCertStore, Error> {
         let mut roots = RootCertStore::empty();
         for certificate in pki::ca_certificates(&self.0) {
             roots.add(certificate.clone()).map_err(bad_certificate(CA_BUNDLE))?;
         }
         if roots.is_empty() {
-            // rustls requires at least one CA. The private key of this one is dropped, so it never signs anything.
-            let nobody = pki::Ca::generate("nobody", Timestamp::UNIX_EPOCH, Duration::from_secs(1));
-            let nobody = nobody.map_err(bad_certificate(CA_BUNDLE))?.certificate().der.to_vec();
-            roots.add(nobody.into()).map_err(bad_certificate(CA_BUNDLE))?;
+            // rustls requires at least one CA. The private key of this placeholder is dropped, so it never signs anything.
+            let placeholder = pki::Ca::generate("nobody", Timestamp::UNIX_EPOCH, Duration::from_secs(1));
+            let placeholder = placeholder.map_err(bad_certificate(CA_BUNDLE))?.certificate().der.to_vec();
+            roots.add(placeholder.into()).map_err(bad_certificate(CA_BUNDLE))?;
         }
         Ok(roots)
     }
 
-    /// Checks a certificate that no CA of the bundle has signed.
+    /// Gives a certificate that verification by CA has refused a second chance: it is accepted if it is itself in the bundle.
     ///
     /// # Errors
-    /// `refusal` if the certificate is not in the bundle itself, otherwise the problem with its validity period or key
-    /// usage.
+    /// Returns `refusal` if the certificate is not in the bundle, and otherwise any problem with its validity period or
+    /// key usage.
     pub(super) fn check_member(
         &self,
         certificate: &CertificateDer<'_>,
@@ -73,8 +73,10 @@ pub struct ServerVerifier {
 }
 
 impl ServerVerifier {
+    /// Creates a verifier that accepts these certificates, and all that a CA among them has signed.
+    ///
     /// # Errors
-    /// [`Error::BadCertificate`] if a certificate cannot be read.
+    /// Fails with [`Error::BadCertificate`] if a certificate cannot be read.
     pub fn new(
         certificates: Vec<CertificateDer<'static>>,
         provider: &Arc<CryptoProvider>,
@@ -89,6 +91,7 @@ impl ServerVerifier {
 }
 
 impl ServerCertVerifier for ServerVerifier {
+    /// Accepts a certificate for `server_name` that a CA of the bundle has signed, or that is itself in the bundle.
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,

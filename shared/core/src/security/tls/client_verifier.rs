@@ -35,6 +35,7 @@ impl ClientCertVerifier for ClientVerifier {
         self.ca_verifier.root_hint_subjects()
     }
 
+    /// Accepts a certificate that a CA of the bundle has signed, or that is itself in the bundle, unless it is revoked.
     fn verify_client_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -48,7 +49,7 @@ impl ClientCertVerifier for ClientVerifier {
             Ok(certificate) if self.blocklist.check(&certificate).is_err() => {
                 Err(rustls::Error::InvalidCertificate(CertificateError::Revoked))
             }
-            // The listener refuses certificates that it cannot read.
+            // A certificate that cannot be parsed passes here. The listener refuses it after the handshake.
             _ => Ok(ClientCertVerified::assertion()),
         }
     }

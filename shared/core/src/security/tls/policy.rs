@@ -38,7 +38,7 @@ impl fmt::Display for Version {
     }
 }
 
-/// Client certificates that a server asks for. If a client sends one, it is always verified.
+/// Whether a server asks its clients for a certificate. One that a client sends is always verified.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ClientCertificate {
     /// Clients without a certificate are refused.
@@ -54,25 +54,25 @@ pub enum ClientCertificate {
 pub enum ServerIdentity {
     #[default]
     HostName,
-    /// This SPIFFE ID, or any.
+    /// The server must have this SPIFFE ID. With `None`, any ID that a trusted CA has signed is accepted.
     Spiffe(Option<spiffe::SpiffeId>),
 }
 
-/// ALPN protocol that clients without a certificate offer, instead of HTTP/2.
+/// The ALPN protocol that a client offers instead of HTTP/2 if it has no certificate yet, and comes to request one.
 pub(super) const JOIN_PROTOCOL: &[u8] = b"tiphys-join";
 
-/// Application protocols offered in the TLS handshake (ALPN).
+/// The application protocols that are offered in the TLS handshake (ALPN).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Alpn {
-    /// HTTP/2 only, for gRPC.
+    /// Only HTTP/2 is offered, as gRPC needs it.
     #[default]
     H2,
-    /// HTTP/2 is preferred.
+    /// HTTP/2 and HTTP/1.1 are offered, and HTTP/2 is preferred.
     H2OrHttp1,
     Http1,
-    /// For clients that have no certificate yet and request one.
+    /// The protocol of clients that have no certificate yet, and come to request one.
     Join,
-    /// No ALPN, for protocols other than HTTP (Redis).
+    /// ALPN is not used. This is for protocols other than HTTP, such as that of Redis.
     None,
 }
 
@@ -94,46 +94,60 @@ impl Alpn {
 pub struct Policy {
     pub min_version: Version,
     pub max_version: Version,
-    /// Allowed cipher suites; empty means all. As in Go, a list without TLS 1.3 suites does not restrict TLS 1.3.
+    /// The allowed cipher suites. An empty list allows all. As in Go, a list without TLS 1.3 suites does not restrict TLS 1.3.
     pub cipher_suites: Vec<SupportedCipherSuite>,
-    /// Ignored by clients.
+    /// Whether a server asks for client certificates. Clients ignore this setting.
     pub client_certificate: ClientCertificate,
-    /// Ignored by servers.
+    /// The identity that a client demands of the server. Servers ignore this setting.
     pub server: ServerIdentity,
     pub alpn: Alpn,
-    /// Accepts clients without a certificate if they offer [`Alpn::Join`], so that they can request one. Ignored by
-    /// clients.
+    /// If true, a server accepts clients without a certificate if they offer [`Alpn::Join`], so that they can request
+    /// one. Clients ignore this setting.
     pub enrolment: bool,
 }
 
 impl Policy {
-    /// Default settings, but every client needs a certificate.
+    /// Returns the default settings, except that every client needs a certificate.
     pub fn mutual() -> Self {
         Self { client_certificate: ClientCertificate::Required, ..Self::default() }
     }
 
+    /// Returns the allowed TLS versions for rustls, the newest first.
     pub(super) fn versions(&self) -> Result<Vec<&'static SupportedProtocolVersion>, Error> {
-        let (min, max) = (self.min_version, self.max_version);
-        if min > max {
-            return Err(Error::VersionOrder { min, max });
+        if self.min_version > self.max_version {
+            return Err(Error::VersionOrder { min: self.min_version, max: self.max_version });
         }
-        let known = [(Version::Tls13, &rustls::version::TLS13), (Version::Tls12, &rustls::version::TLS12)];
-        Ok(known.into_iter().filter(|(v, _)| (min..=max).contains(v)).map(|(_, v)| v).collect())
+        let mut versions = Vec::new();
+        if self.allows(Version::Tls13) {
+            versions.push(&rustls::version::TLS13);
+        }
+        if self.allows(Version::Tls12) {
+            versions.push(&rustls::version::TLS12);
+        }
+        Ok(versions)
     }
 
+    fn allows(&self, version: Version) -> bool {
+        (self.min_version..=self.max_version).contains(&version)
+    }
+
+    /// Returns the cryptography for rustls, restricted to the allowed cipher suites. Fails if one of them belongs to a TLS
+    /// version that is not allowed.
     pub(super) fn provider(&self) -> Result<Arc<CryptoProvider>, Error> {
         let mut provider = aws_lc_rs::default_provider();
         if self.cipher_suites.is_empty() {
             return Ok(Arc::new(provider));
         }
-        let (min, max) = (self.min_version, self.max_version);
-        if let Some(bad) = self.cipher_suites.iter().find(|suite| !(min..=max).contains(&version_of(**suite)))
-        {
-            return Err(Error::CipherSuiteOutOfRange { name: iana_name(*bad), min, max });
+        if let Some(suite) = self.cipher_suites.iter().find(|suite| !self.allows(version_of(**suite))) {
+            let name = iana_name(*suite);
+            return Err(Error::CipherSuiteOutOfRange { name, min: self.min_version, max: self.max_version });
         }
+
+        // As in Go, a list without TLS 1.3 suites leaves all of those allowed.
+        let is_tls13 = |suite: &SupportedCipherSuite| version_of(*suite) == Version::Tls13;
         let mut chosen = self.cipher_suites.clone();
-        if !chosen.iter().any(|suite| version_of(*suite) == Version::Tls13) {
-            chosen.extend(provider.cipher_suites.iter().filter(|s| version_of(**s) == Version::Tls13));
+        if !chosen.iter().any(is_tls13) {
+            chosen.extend(provider.cipher_suites.iter().copied().filter(is_tls13));
         }
         provider.cipher_suites = chosen;
         Ok(Arc::new(provider))

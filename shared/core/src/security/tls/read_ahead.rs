@@ -13,9 +13,9 @@ use tokio_util::io::poll_read_buf;
 
 use crate::forward_writes;
 
-/// Bytes to read at once while much data arrives.
+/// How many bytes are read from the stream at once while much data arrives.
 const READ_AHEAD_BYTES: usize = 64 << 10;
-/// In bytes. If a read of at least this size is filled completely, more data is probably waiting.
+/// A read of at least this many bytes is a sign of heavy traffic: if it is filled completely, more data is probably waiting.
 const BULK_READ_BYTES: usize = 4 << 10;
 
 /// Reads a stream in large pieces while much data arrives. Has no buffer otherwise, because idle connections should use
@@ -23,9 +23,9 @@ const BULK_READ_BYTES: usize = 4 << 10;
 #[derive(Debug)]
 pub struct ReadAhead<S> {
     stream: S,
-    /// Without capacity while little data arrives.
+    /// The bytes that were read ahead. While little data arrives, no memory is allocated for them.
     buffer: Vec<u8>,
-    /// Number of bytes in the buffer that the reader has taken.
+    /// How many bytes of the buffer the reader has already taken.
     taken: usize,
 }
 
@@ -36,6 +36,8 @@ impl<S> ReadAhead<S> {
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for ReadAhead<S> {
+    /// Reads directly from the stream until a large read is filled completely. From then on it serves reads from the
+    /// buffer, until the stream returns little again.
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -43,13 +45,14 @@ impl<S: AsyncRead + Unpin> AsyncRead for ReadAhead<S> {
     ) -> Poll<io::Result<()>> {
         let Self { stream, buffer, taken } = &mut *self;
         if buffer.capacity() == 0 {
-            let (room, before) = (buf.remaining(), buf.filled().len());
+            let room = buf.remaining();
             ready!(Pin::new(stream).poll_read(cx, buf))?;
-            if room >= BULK_READ_BYTES && buf.filled().len() - before == room {
+            if room >= BULK_READ_BYTES && buf.remaining() == 0 {
                 buffer.reserve_exact(READ_AHEAD_BYTES);
             }
             return Poll::Ready(Ok(()));
         }
+
         if *taken == buffer.len() {
             buffer.clear();
             *taken = 0;
@@ -58,9 +61,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for ReadAhead<S> {
         let length = (buffer.len() - *taken).min(buf.remaining());
         buf.put_slice(&buffer[*taken..][..length]);
         *taken += length;
-        // The last read from the stream returned little.
+
+        // The buffer is freed once it is used up, if the last read from the stream returned little.
         if *taken == buffer.len() && buffer.len() < BULK_READ_BYTES {
-            (*buffer, *taken) = (Vec::new(), 0);
+            *buffer = Vec::new();
+            *taken = 0;
         }
         Poll::Ready(Ok(()))
     }

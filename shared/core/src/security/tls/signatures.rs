@@ -1,4 +1,4 @@
-//! Checks of the signatures in a handshake: the peer has the private key of its certificate.
+//! Checks the signatures in a handshake, which prove that the peer has the private key of its certificate.
 
 /// Implements the methods of a certificate verifier that check signatures, with the algorithms of the field `provider`.
 macro_rules! check_signatures {

@@ -22,12 +22,13 @@ struct OtherId {
 #[derive(Debug)]
 pub(super) struct SvidVerifier {
     pub(super) roots: RootCertStore,
-    /// `None` accepts any ID.
+    /// The SPIFFE ID that the server must have. With `None`, any ID is accepted.
     pub(super) expected: Option<SpiffeId>,
     pub(super) provider: Arc<CryptoProvider>,
 }
 
 impl ServerCertVerifier for SvidVerifier {
+    /// Accepts a certificate that a trusted CA has signed, and that has the expected SPIFFE ID. The host name is ignored.
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -36,18 +37,22 @@ impl ServerCertVerifier for SvidVerifier {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let (parsed, algorithms) =
-            (ParsedCertificate::try_from(end_entity)?, self.provider.signature_verification_algorithms.all);
+        let parsed = ParsedCertificate::try_from(end_entity)?;
+        let algorithms = self.provider.signature_verification_algorithms.all;
         verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, algorithms)?;
+
         let refused = |error| rustls::Error::from(CertificateError::Other(OtherError(error)));
         let found =
             spiffe::cert::spiffe_id_from_der(end_entity).map_err(|error| refused(Arc::new(error) as _))?;
-        match self.expected.as_ref().filter(|expected| **expected != found) {
-            Some(expected) => {
-                Err(refused(Arc::new(OtherId { found: found.to_string(), expected: expected.to_string() })))
-            }
-            None => Ok(ServerCertVerified::assertion()),
+        if let Some(expected) = &self.expected
+            && *expected != found
+        {
+            return Err(refused(Arc::new(OtherId {
+                found: found.to_string(),
+                expected: expected.to_string(),
+            })));
         }
+        Ok(ServerCertVerified::assertion())
     }
 
     check_signatures!();

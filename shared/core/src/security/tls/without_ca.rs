@@ -31,7 +31,7 @@ impl ServerCertVerifier for AcceptAnyServer {
     check_signatures!();
 }
 
-/// CA certificates in the trust store of the operating system.
+/// Loads the CA certificates from the trust store of the operating system. Fails if none can be read.
 pub(super) fn system_roots() -> Result<RootCertStore, Error> {
     let found = rustls_native_certs::load_native_certs();
     let mut roots = RootCertStore::empty();

@@ -11,14 +11,14 @@ use crate::security::secret::Secret;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyInfo {
     pub bits: usize,
-    /// SHA-256 of the public key (DER of its `SubjectPublicKeyInfo`), lower-case hex.
+    /// The SHA-256 of the public key (the DER of its `SubjectPublicKeyInfo`), in lower-case hex.
     pub fingerprint: String,
 }
 
-/// Reads a signing key.
+/// Returns the size and the fingerprint of a JWT signing key in PEM.
 ///
 /// # Errors
-/// [`Error::Key`] if it cannot sign tokens.
+/// Fails with [`Error::Key`] if it is not a private RSA key.
 pub fn inspect_key(key: &Secret) -> Result<KeyInfo, Error> {
     let jwk = public_jwk(key)?;
     let bits = match &jwk.algorithm {
@@ -30,7 +30,7 @@ pub fn inspect_key(key: &Secret) -> Result<KeyInfo, Error> {
     Ok(KeyInfo { bits, fingerprint: hex::encode(Sha256::digest(pair.subject_public_key_info())) })
 }
 
-/// `modulus` is in base64url, without leading zero bytes.
+/// Returns the number of bits of an RSA modulus, which is given in base64url without leading zero bytes.
 fn modulus_bits(modulus: &str) -> Option<usize> {
     use base64::Engine as _;
     let bytes = base64::engine::general_purpose::URL_SAFE_NO_PAD.decode(modulus).ok()?;

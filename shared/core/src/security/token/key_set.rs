@@ -8,25 +8,25 @@ use sha2::{Digest as _, Sha512};
 use super::{Error, REFRESH_LIFETIME};
 use crate::security::secret::Secret;
 
-/// Maximum number of accepted keys. If keys are replaced very often, the oldest are dropped first.
+/// The largest number of keys whose signatures are accepted. If keys are replaced very often, the oldest are dropped first.
 const MAX_KEYS: usize = 8;
-/// Separates the derived keys from other uses of the private key.
+/// This label is hashed with a private key to derive its HMAC key, which separates that from other uses of the private key.
 const HMAC_LABEL: &[u8] = b"tiphys token hmac-sha-512\0";
-const BLOCK: &str = "-----BEGIN ";
+const PEM_BEGIN: &str = "-----BEGIN ";
 
-/// The first accepted key is the public half of the signing key.
+/// The key that signs tokens, and all keys whose signatures are accepted. The first of those belongs to the signing key.
 pub(super) struct KeySet {
     signing_key: EncodingKey,
     accepted: Vec<AcceptedKey>,
 }
 
 struct AcceptedKey {
-    /// Thumbprint of the public key (RFC 7638), written as `kid` into its tokens.
+    /// The thumbprint of the public key (RFC 7638), which is written into its tokens as `kid`.
     id: String,
     key: DecodingKey,
-    /// Key for HMAC, derived from the private key. `None` if only the public key is known.
+    /// The key for HS512, which is derived from the private key. It is `None` if only the public key is known.
     hmac_key: Option<[u8; 64]>,
-    /// Time at which the last refresh token signed with it expires. `None` for the keys in the current configuration.
+    /// When a replaced key stops being accepted, because its last refresh token expires. Configured keys have `None`.
     accepted_until: Option<Timestamp>,
 }
 
@@ -46,16 +46,16 @@ impl KeySet {
     /// signatures are accepted too.
     pub(super) fn load(pem: &Secret) -> Result<Self, Error> {
         let text = pem.expose_str().ok_or_else(|| Error::Key("not text".into()))?;
-        let starts: Vec<usize> = text.match_indices(BLOCK).map(|(at, _)| at).collect();
-        let ends = starts.iter().skip(1).copied().chain([text.len()]);
-        let mut blocks = starts.iter().zip(ends).map(|(start, end)| &text[*start..end]);
-        let first = blocks.next().ok_or_else(|| Error::Key("no PEM block".into()))?;
+        let blocks = pem_blocks(text);
+        let (first, others) = blocks.split_first().ok_or_else(|| Error::Key("no PEM block".into()))?;
+
         let signing_key = EncodingKey::from_rsa_pem(first.as_bytes()).map_err(unusable)?;
-        // A test signature: a key that cannot sign fails here, not when the first agent connects.
+        // A test signature makes a key that cannot sign fail here, and not when the first agent connects.
         jsonwebtoken::encode(&Header::new(Algorithm::RS512), &(), &signing_key).map_err(unusable)?;
         let public = Jwk::from_encoding_key(&signing_key, Algorithm::RS512).map_err(unusable)?;
         let mut accepted = vec![AcceptedKey::new(&public, Some(&signing_key))?];
-        for block in blocks.take(MAX_KEYS - 1) {
+
+        for block in others.iter().take(MAX_KEYS - 1) {
             let private = EncodingKey::from_rsa_pem(block.as_bytes()).ok();
             let jwk = match &private {
                 Some(private) => Jwk::from_encoding_key(private, Algorithm::RS512),
@@ -70,10 +70,10 @@ impl KeySet {
     /// Replaces `self` by `newer`, and accepts the old keys until their last refresh token has expired. Returns whether
     /// the signing key has changed.
     pub(super) fn replace(&mut self, mut newer: Self, now: Timestamp) -> bool {
-        let over = now.checked_add(REFRESH_LIFETIME).unwrap_or(Timestamp::MAX);
+        let last_token_expiry = now.checked_add(REFRESH_LIFETIME).unwrap_or(Timestamp::MAX);
         let changed = self.id() != newer.id();
         for mut old in self.accepted.drain(..) {
-            let until = *old.accepted_until.get_or_insert(over);
+            let until = *old.accepted_until.get_or_insert(last_token_expiry);
             if until > now && newer.accepted.iter().all(|known| known.id != old.id) {
                 newer.accepted.push(old);
             }
@@ -97,31 +97,40 @@ impl KeySet {
         self.accepted.first().map_or("", |key| key.id.as_str())
     }
 
-    /// Verifies the signatures of the current signing key.
+    /// Returns the public key that verifies the signatures of the current signing key.
     pub(super) fn verification_key(&self) -> Option<DecodingKey> {
         self.accepted.first().map(|key| key.key.clone())
     }
 
-    /// Keys that may have made a signature: the one with this ID, or all of them if the token has no `kid`, as tokens
-    /// of argocd-agent.
+    /// Returns the keys that may have signed a token: the one with the token's `kid`, or all accepted keys if it has none,
+    /// like the tokens of argocd-agent. Replaced keys whose time has run out are left out.
     pub(super) fn candidates(
         &self,
         algorithm: Algorithm,
         id: Option<&str>,
         now: Timestamp,
     ) -> Vec<DecodingKey> {
-        let lives = |key: &&AcceptedKey| key.accepted_until.is_none_or(|until| until > now);
-        let named = |key: &&AcceptedKey| id.is_none_or(|id| key.id == id);
-        let key = |key: &AcceptedKey| match algorithm {
-            Algorithm::HS512 => key.hmac_key.as_ref().map(|secret| DecodingKey::from_secret(secret)),
-            _ => Some(key.key.clone()),
-        };
-        self.accepted.iter().filter(lives).filter(named).filter_map(key).collect()
+        self.accepted
+            .iter()
+            .filter(|key| key.accepted_until.is_none_or(|until| until > now))
+            .filter(|key| id.is_none_or(|id| key.id == id))
+            .filter_map(|key| match algorithm {
+                Algorithm::HS512 => key.hmac_key.as_ref().map(|secret| DecodingKey::from_secret(secret)),
+                _ => Some(key.key.clone()),
+            })
+            .collect()
     }
 
     pub(super) fn len(&self) -> usize {
         self.accepted.len()
     }
+}
+
+/// Splits a PEM text into its blocks. Each reaches from its BEGIN line to that of the next one.
+fn pem_blocks(text: &str) -> Vec<&str> {
+    let mut bounds: Vec<usize> = text.match_indices(PEM_BEGIN).map(|(start, _)| start).collect();
+    bounds.push(text.len());
+    bounds.windows(2).map(|pair| &text[pair[0]..pair[1]]).collect()
 }
 
 pub(super) fn public_jwk(pem: &Secret) -> Result<Jwk, Error> {
