@@ -14,6 +14,7 @@ pub(super) mod token_file;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use http::StatusCode;
 use kube::client::retry::RetryPolicy;
 use kube::core::Status;
 use kube::{Client, Config};
@@ -34,24 +35,24 @@ use self::renewal::renewing;
 use self::request_metrics::Counting;
 pub use self::request_metrics::RequestMetrics;
 
-/// Longest message of an API server, in bytes.
+/// Messages of an API server are cut to this many bytes, so that they fit into a Kubernetes Event.
 const MAX_MESSAGE: usize = 1024;
 
-/// The remedy for a 401.
+/// The remedy to show if an API server answers 401 Unauthorized.
 pub const CHECK_CREDENTIALS: &str = "check the credentials in the kubeconfig, or the pod's service account";
-/// The remedy for [`Error::Plugin`].
+/// The remedy to show if a credential plugin fails with [`Error::Plugin`].
 pub const MEND_PLUGIN: &str = "install it or log in, until kubectl works with this context";
 
 /// Selects the API server and the credentials for it.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
-    /// Default: `$KUBECONFIG`, `~/.kube/config`, or the pod's service account.
+    /// The path of the kubeconfig. Without it, `$KUBECONFIG`, `~/.kube/config` or the pod's service account is used.
     pub kubeconfig: Option<PathBuf>,
-    /// Default: the current context of the kubeconfig.
+    /// The name of a context in the kubeconfig. Without it, the current context is used.
     pub context: Option<String>,
 }
 
-/// The API server's message about a refused request, or the reason why no response came; for people.
+/// Describes a failed request to users: the API server's message if it refused, or else why no response came.
 pub fn api_message(error: &kube::Error) -> String {
     match error {
         kube::Error::Api(status) => status_message(status),
@@ -60,18 +61,20 @@ pub fn api_message(error: &kube::Error) -> String {
     }
 }
 
-/// The message of a `Status`, or else its reason or code. A message that is too long for an Event is cut.
+/// Returns the message of a `Status`, or else its reason or code. A message that is too long for an Event is cut.
 pub fn status_message(status: &Status) -> String {
-    let text = [&status.message, &status.reason].into_iter().find(|text| !text.is_empty());
-    let cut = |text: &String| text[..text.floor_char_boundary(MAX_MESSAGE)].to_owned();
-    text.map_or_else(|| format!("the API server answered {}", status.code), cut)
+    let text = if status.message.is_empty() { &status.reason } else { &status.message };
+    if text.is_empty() {
+        return format!("the API server answered {}", status.code);
+    }
+    text[..text.floor_char_boundary(MAX_MESSAGE)].to_owned()
 }
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("cannot use the kubeconfig {path}: {source}")]
     Kubeconfig {
-        /// Path of the file, or a description of the default.
+        /// The path of the kubeconfig, or the words "of the environment" if none was named.
         path: String,
         source: kube::config::KubeconfigError,
     },
@@ -109,10 +112,11 @@ impl From<Error> for Problem {
     }
 }
 
-/// Read timeout. An API server gives up a request after 60 s, and watches end earlier.
-const SILENCE: Duration = Duration::from_secs(65);
-/// Read timeout while a person waits.
-const SHORT_SILENCE: Duration = Duration::from_secs(30);
+/// The read timeout of long-running processes. It is only reached on a dead connection, because an API server gives up
+/// a request after 60 s, and watches end earlier.
+const PROCESS_READ_TIMEOUT: Duration = Duration::from_secs(65);
+/// The read timeout of CLI commands, which is shorter because a person waits for them.
+const CLI_READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Makes a client for a CLI command. No request is sent yet.
 pub async fn connect(access: &Access) -> Result<Client, Error> {
@@ -121,16 +125,18 @@ pub async fn connect(access: &Access) -> Result<Client, Error> {
 
 /// Shortens the read timeout for a command that a person waits for.
 pub fn with_short_timeout(mut config: Config) -> Config {
-    config.read_timeout = Some(SHORT_SILENCE);
+    config.read_timeout = Some(CLI_READ_TIMEOUT);
     config
 }
 
-/// Makes a client that waits while the API server is busy.
+/// Makes a client that waits and repeats a request if the API server answers that it is busy.
 pub fn client(config: &Config) -> Result<Client, Error> {
-    Ok(build(renewing(config, None)?, config, config.default_retry.then(WhileBusy::default), None))
+    let server = renewing(config, None)?;
+    let retry_while_busy = config.default_retry.then(WhileBusy::default);
+    Ok(build(server, config, retry_while_busy, None))
 }
 
-/// Makes a client for the operator API. Its callers name the server in errors.
+/// Makes a client for a principal's operator API. Its errors do not name the server, so callers should add that.
 pub fn client_of_principal(config: &Config) -> Result<Client, Error> {
     let service = ServiceBuilder::new()
         .option_layer(config.default_retry.then(|| RetryLayer::new(RetryPolicy::server_retry())))
@@ -139,9 +145,12 @@ pub fn client_of_principal(config: &Config) -> Result<Client, Error> {
     Ok(Client::new(service, ""))
 }
 
-/// Makes a client for a long-running process, whose requests are counted. Its users retry them in their own ways.
+/// Makes a client for a long-running process. It counts its requests in `metrics`, and does not retry them: each
+/// caller has its own rules for that.
 pub fn process_client(access: &Access, config: &Config, metrics: &RequestMetrics) -> Result<Client, Error> {
-    Ok(build(renewing(config, Some(access))?, config, None, Some(metrics.layer(&config.cluster_url))))
+    let server = renewing(config, Some(access))?;
+    let counting = metrics.layer(&config.cluster_url);
+    Ok(build(server, config, None, Some(counting)))
 }
 
 fn build(server: ApiServer, config: &Config, busy: Option<WhileBusy>, counting: Option<Counting>) -> Client {
@@ -162,7 +171,7 @@ fn boxed(request: http::Request<kube::client::Body>) -> http::Request<body::Body
 /// connection to the principal, and the API server is in the same cluster.
 pub async fn process_config(access: &Access) -> Result<Config, Error> {
     let mut config = read(access, EnvironmentProxy::Ignored)?;
-    config.read_timeout = Some(SILENCE);
+    config.read_timeout = Some(PROCESS_READ_TIMEOUT);
     Ok(config)
 }
 
@@ -171,6 +180,7 @@ pub async fn cli_config(access: &Access) -> Result<Config, Error> {
     read(access, EnvironmentProxy::Used).map(with_short_timeout)
 }
 
+/// Reads the configuration from the kubeconfig, or from the pod's service account if no kubeconfig exists.
 fn read(access: &Access, environment: EnvironmentProxy) -> Result<Config, Error> {
     let path = access.kubeconfig.as_deref();
     let wrap = |source| {
@@ -183,13 +193,28 @@ fn read(access: &Access, environment: EnvironmentProxy) -> Result<Config, Error>
     }
 }
 
-pub fn is_forbidden(error: &kube::Error) -> bool {
-    matches!(error, kube::Error::Api(status) if status.code == 403)
+/// Returns true if the server answered a request with this HTTP status.
+///
+/// kube's `Status::is_forbidden`, `is_not_found` and `is_conflict` are no replacement, because they only look at the
+/// `reason`. An answer in plain text has none, such as a proxy's 403, or the 404 for an API group without CRDs.
+pub(crate) fn has_status(error: &kube::Error, code: StatusCode) -> bool {
+    matches!(error, kube::Error::Api(status) if status.code == code)
 }
 
-/// False for a 4xx response other than 429, which a retry would not change.
+/// Returns true if the API server, or a proxy in front of it, answered 403 Forbidden.
+pub fn is_forbidden(error: &kube::Error) -> bool {
+    has_status(error, StatusCode::FORBIDDEN)
+}
+
+/// Returns true if a retry may succeed. That holds for all errors except 4xx responses other than 429.
 pub fn is_transient(error: &kube::Error) -> bool {
-    !matches!(error, kube::Error::Api(status) if (400..500).contains(&status.code) && status.code != 429)
+    match error {
+        kube::Error::Api(status) => {
+            let is_client_error = (400..500).contains(&status.code);
+            !is_client_error || status.code == StatusCode::TOO_MANY_REQUESTS
+        }
+        _ => true,
+    }
 }
 
 #[cfg(test)]

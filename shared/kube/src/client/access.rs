@@ -27,17 +27,18 @@ pub fn check_access(access: &Access) -> Result<Option<String>, Problem> {
     };
     let Some(named) = config.contexts.iter().find(|context| &context.name == wanted) else {
         let known: Vec<_> = config.contexts.iter().map(|context| context.name.as_str()).collect();
-        return Err(Problem::new(
-            format!("{source} has no context {wanted:?}"),
-            match known.as_slice() {
-                [] => "the file has no contexts at all: give another one with --kubeconfig".to_owned(),
-                known => format!("choose one with --kubecontext: {}", known.join(", ")),
-            },
-        ));
+        let remedy = if known.is_empty() {
+            "the file has no contexts at all: give another one with --kubeconfig".to_owned()
+        } else {
+            format!("choose one with --kubecontext: {}", known.join(", "))
+        };
+        return Err(Problem::new(format!("{source} has no context {wanted:?}"), remedy));
     };
-    Ok(named.context.as_ref().and_then(|context| context.namespace.clone()).filter(|ns| !ns.is_empty()))
+    let namespace = named.context.as_ref().and_then(|context| context.namespace.clone());
+    Ok(namespace.filter(|namespace| !namespace.is_empty()))
 }
 
+/// Checks that the process runs in a pod with a service account, and returns the namespace of the pod.
 fn in_cluster(access: &Access) -> Result<Option<String>, Problem> {
     if let Some(context) = &access.context {
         return Err(Problem::new(
@@ -45,21 +46,22 @@ fn in_cluster(access: &Access) -> Result<Option<String>, Problem> {
             "give the file with --kubeconfig, or leave --kubecontext out inside a cluster",
         ));
     }
-    let folder = Path::new(SERVICE_ACCOUNT);
-    if std::env::var_os("KUBERNETES_SERVICE_HOST").is_none() || !folder.join("token").exists() {
+    let directory = Path::new(SERVICE_ACCOUNT);
+    if std::env::var_os("KUBERNETES_SERVICE_HOST").is_none() || !directory.join("token").exists() {
         return Err(Problem::new(
             "no access to a Kubernetes API: no --kubeconfig, no $KUBECONFIG, no ~/.kube/config, and \
                  this process does not run inside a cluster",
             "give a kubeconfig file with --kubeconfig FILE",
         ));
     }
-    // Without this file, an option has to name the namespace.
-    Ok(std::fs::read_to_string(folder.join("namespace"))
+    // A missing file is no error, because the user can still name the namespace with an option.
+    Ok(std::fs::read_to_string(directory.join("namespace"))
         .ok()
         .map(|namespace| namespace.trim().to_owned())
         .filter(|namespace| !namespace.is_empty()))
 }
 
+/// Explains to the user why a kubeconfig cannot be read or parsed, with a remedy.
 fn unreadable(path: Option<&Path>, error: &KubeconfigError) -> Problem {
     let name = path.map_or_else(|| "$KUBECONFIG".to_owned(), |path| path.display().to_string());
     match error {

@@ -29,7 +29,8 @@ pub struct ApiServer {
 }
 
 impl ApiServer {
-    /// Its connections can be silent for any time.
+    /// Makes a service for the API server of `config`. It has no read timeout, because a proxied request such as `exec`
+    /// can be idle for any time.
     pub fn connect(config: &Config) -> Result<Self, Error> {
         renewing(&without_read_timeout(config), None)
     }
@@ -39,15 +40,13 @@ impl ApiServer {
         renewing(&without_read_timeout(config), Some(access))
     }
 
-    /// For a configuration without a credential plugin. Its certificate is not renewed.
+    /// Makes a service whose credentials are those in `config`. It runs no credential plugin, and does not renew its
+    /// client certificate.
     pub(super) fn direct(mut config: Config) -> Result<Self, Error> {
         let token = TokenFile::take(&mut config)?;
-        // kube would panic.
-        if config
-            .auth_info
-            .token
-            .as_ref()
-            .is_some_and(|it| HeaderValue::from_str(it.expose_secret()).is_err())
+        // kube would panic on a token that cannot be sent in a header.
+        if let Some(inline_token) = &config.auth_info.token
+            && HeaderValue::from_str(inline_token.expose_secret()).is_err()
         {
             return Err(Error::Token);
         }

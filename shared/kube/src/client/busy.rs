@@ -1,4 +1,4 @@
-//! Repeats a request for which the API server had no room, as kubectl does.
+//! Repeats a request that the API server was too busy to accept, as kubectl does.
 
 use std::time::Duration;
 
@@ -10,16 +10,17 @@ use tiphys_net::body::BoxError;
 use tokio::time::{Sleep, sleep};
 use tower::retry::Policy;
 
-/// kube's policy also repeats a request after 504, which may have been carried out.
+/// A retry policy that repeats a request after a 429 or 503 with `Retry-After`. kube's own policy would also repeat it
+/// after a 504, although such a request may have been carried out.
 #[derive(Clone, Debug)]
 pub(super) struct WhileBusy {
-    /// How long the request may still wait.
+    /// How much longer this request may wait in all. Each delay is subtracted from it.
     time_limit: Duration,
 }
 
 impl Default for WhileBusy {
     fn default() -> Self {
-        // Priority and Fairness asks for pauses of up to 32 s.
+        // API Priority and Fairness asks for delays of up to 32 s.
         Self { time_limit: Duration::from_secs(40) }
     }
 }
@@ -29,11 +30,11 @@ impl<B> Policy<Request<Body>, Response<B>, BoxError> for WhileBusy {
 
     fn retry(&mut self, _: &mut Request<Body>, result: &mut Result<Response<B>, BoxError>) -> Option<Sleep> {
         let busy = [StatusCode::TOO_MANY_REQUESTS, StatusCode::SERVICE_UNAVAILABLE];
-        let response = result.as_ref().ok().filter(|it| busy.contains(&it.status()))?;
+        let response = result.as_ref().ok().filter(|response| busy.contains(&response.status()))?;
         let seconds: u64 = response.headers().get(RETRY_AFTER)?.to_str().ok()?.parse().ok()?;
-        let pause = Duration::from_secs(seconds.max(1));
-        self.time_limit = self.time_limit.checked_sub(pause)?;
-        Some(sleep(pause))
+        let delay = Duration::from_secs(seconds.max(1));
+        self.time_limit = self.time_limit.checked_sub(delay)?;
+        Some(sleep(delay))
     }
 
     fn clone_request(&mut self, request: &Request<Body>) -> Option<Request<Body>> {

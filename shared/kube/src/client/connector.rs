@@ -25,11 +25,11 @@ use tower::{Service, ServiceExt as _};
 use super::Error;
 use super::silence::SilenceLimit;
 
-/// Idle time before the operating system sends a TCP keepalive.
+/// How long a connection may be idle before the operating system sends a TCP keepalive.
 const KEEPALIVE: Duration = Duration::from_secs(30);
 
-/// Default port of SOCKS proxies.
-const SOCKS: u16 = 1080;
+/// The port of a SOCKS proxy whose URL names none.
+const DEFAULT_SOCKS_PORT: u16 = 1080;
 
 pub(crate) type Connector = BoxCloneSyncService<Uri, Box<dyn Stream>, BoxError>;
 
@@ -44,21 +44,25 @@ impl Connection for Box<dyn Stream> {
     }
 }
 
+/// Makes the service that opens connections to the API server: directly, through a SOCKS proxy, or through an HTTP proxy.
 pub(crate) fn connector(config: &Config) -> Result<Connector, Error> {
     let mut connector = HttpConnector::new();
     connector.enforce_http(false);
     connector.set_nodelay(true);
     connector.set_keepalive(Some(KEEPALIVE));
     connector.set_connect_timeout(config.connect_timeout);
-    let limit = config.read_timeout;
-    let connector = connector
-        .map_response(move |tcp| TokioIo::new(ReadAhead::new(SilenceLimit::new(tcp.into_inner(), limit))));
+    let read_timeout = config.read_timeout;
+    let connector = connector.map_response(move |tcp| {
+        let with_timeout = SilenceLimit::new(tcp.into_inner(), read_timeout);
+        TokioIo::new(ReadAhead::new(with_timeout))
+    });
     let Some(proxy) = config.proxy_url.clone() else { return secure(config, connector) };
+
     // The matcher parses the credentials in the proxy's URL.
     let matcher = Matcher::builder().all(proxy.to_string()).build();
     let found = matcher.intercept(&config.cluster_url);
     if proxy.scheme_str() == Some("socks5") {
-        let socks = SocksV5::new(with_port(&proxy, SOCKS), connector);
+        let socks = SocksV5::new(with_port(&proxy, DEFAULT_SOCKS_PORT), connector);
         return match found.as_ref().and_then(|found| found.raw_auth()) {
             Some((user, password)) => secure(config, socks.with_auth(user.to_owned(), password.to_owned())),
             None => secure(config, socks),
@@ -72,13 +76,14 @@ pub(crate) fn connector(config: &Config) -> Result<Connector, Error> {
     }
 }
 
-/// The SOCKS proxy's URL with a port and without credentials.
+/// Returns the URL of a SOCKS proxy without its credentials, and with `port` if it names none.
 fn with_port(proxy: &Uri, port: u16) -> Uri {
     let host = proxy.host().unwrap_or_default();
     let url = format!("socks5://{host}:{}", proxy.port_u16().unwrap_or(port));
     url.parse().unwrap_or_else(|_| proxy.clone())
 }
 
+/// Adds TLS and the connect timeout of `config` to a service that opens plain connections.
 fn secure<C>(config: &Config, connector: C) -> Result<Connector, Error>
 where
     C: Service<Uri> + Clone + Send + Sync + 'static,
@@ -87,9 +92,12 @@ where
     C::Error: Into<BoxError>,
 {
     let mut settings = config.rustls_client_config()?;
-    // kube itself reloads the CA file of a pod's service account.
-    let bundle = config.root_cert.as_ref().filter(|_| config.root_cert_file.is_none());
-    if let Some(bundle) = bundle.filter(|_| !config.accept_invalid_certs) {
+    // Our verifier is only for a CA bundle in the kubeconfig. The CA file of a pod's service account is left to kube,
+    // which reloads it.
+    if let Some(bundle) = &config.root_cert
+        && config.root_cert_file.is_none()
+        && !config.accept_invalid_certs
+    {
         let bundle = bundle.iter().map(|der| CertificateDer::from(der.clone())).collect();
         let servers =
             tls::ServerVerifier::new(bundle, settings.crypto_provider()).map_err(Error::Authority)?;
@@ -101,7 +109,8 @@ where
         builder = builder.with_server_name_resolver(FixedServerNameResolver::new(name));
     }
     let connector: HttpsConnector<C> = builder.enable_http1().wrap_connector(connector);
-    // For the handshakes of proxy and TLS, too.
+
+    // The TCP connector has the same timeout, but this one also covers the handshakes with the proxy and of TLS.
     let limit = config.connect_timeout.unwrap_or(Duration::MAX);
     let connector = connector.map_future(move |connecting| async move {
         let stream = timeout(limit, connecting).await.map_err(io::Error::from)??;
@@ -110,8 +119,8 @@ where
     Ok(BoxCloneSyncService::new(connector))
 }
 
-/// A request without a response. It shows only the innermost cause, because the errors around it say no more than
-/// "connect".
+/// The error of a request that got no response. It shows only the innermost cause, because the errors around that say
+/// no more than "connect".
 #[derive(Debug, thiserror::Error)]
 #[error("no answer from the API server {server}: {cause}")]
 pub(crate) struct NoAnswer {
@@ -120,15 +129,17 @@ pub(crate) struct NoAnswer {
 }
 
 impl NoAnswer {
-    /// Returns a function that converts the errors of a client of `server`. Errors of credentials stay as they are.
+    /// Returns a function that turns the connection errors of a client of `server` into a [`NoAnswer`]. Other errors,
+    /// such as those about credentials, pass unchanged.
     pub(crate) fn of(server: &Uri) -> impl Fn(BoxError) -> BoxError + Clone + use<> {
         let server: Arc<str> = server.to_string().trim_end_matches('/').into();
         move |error| {
             if !error.is::<legacy::Error>() {
                 return error;
             }
-            let innermost = std::iter::successors(Some(&*error as &dyn std::error::Error), |it| it.source());
-            let cause = innermost.last().map(ToString::to_string).unwrap_or_default();
+            let outermost = &*error as &dyn std::error::Error;
+            let chain = std::iter::successors(Some(outermost), |error| error.source());
+            let cause = chain.last().map(ToString::to_string).unwrap_or_default();
             Box::new(Self { server: Arc::clone(&server), cause })
         }
     }

@@ -15,29 +15,38 @@ use tiphys_core::security::tls;
 use super::Error;
 
 /// Reads the kubeconfig at `path`. Without a path, merges the existing files of `$KUBECONFIG`, or else reads
-/// `~/.kube/config`. `None` if no file is named and the default does not exist.
+/// `~/.kube/config`. Returns `None` if no file is named and the default does not exist.
 pub fn find(path: Option<&Path>) -> Result<Option<Kubeconfig>, KubeconfigError> {
     if let Some(path) = path {
         return Kubeconfig::read_from(path).map(Some);
     }
-    let named = std::env::var_os("KUBECONFIG").filter(|list| !list.is_empty());
-    let files: Vec<PathBuf> = match &named {
-        Some(list) => std::env::split_paths(list).filter(|path| !path.as_os_str().is_empty()).collect(),
-        None => std::env::home_dir().map(|home| home.join(".kube").join("config")).into_iter().collect(),
-    };
-    let there: Vec<&PathBuf> = files.iter().filter(|path| path.exists()).collect();
-    if there.is_empty() {
-        // It is an error if `$KUBECONFIG` names only missing files.
-        return match files.first().filter(|_| named.is_some()) {
-            Some(missing) => Kubeconfig::read_from(missing).map(Some),
-            None => Ok(None),
+    let Some(list) = std::env::var_os("KUBECONFIG").filter(|list| !list.is_empty()) else {
+        return match std::env::home_dir().map(|home| home.join(".kube").join("config")) {
+            Some(default) if default.exists() => merge(&[&default]).map(Some),
+            _ => Ok(None),
         };
+    };
+
+    let named: Vec<PathBuf> =
+        std::env::split_paths(&list).filter(|path| !path.as_os_str().is_empty()).collect();
+    let existing: Vec<&PathBuf> = named.iter().filter(|path| path.exists()).collect();
+    if existing.is_empty() {
+        // It is an error if `$KUBECONFIG` names only missing files. Reading the first one produces that error.
+        return named.first().map(Kubeconfig::read_from).transpose();
     }
-    let merge = |merged: Kubeconfig, path: &PathBuf| merged.merge(Kubeconfig::read_from(path)?);
-    there.into_iter().try_fold(Kubeconfig::default(), merge).map(Some)
+    merge(&existing).map(Some)
 }
 
-/// Use of the proxy in environment variables, if the kubeconfig has none.
+/// Reads and merges kubeconfigs. If several have an entry of the same name, the first one wins.
+fn merge(paths: &[&PathBuf]) -> Result<Kubeconfig, KubeconfigError> {
+    let mut merged = Kubeconfig::default();
+    for path in paths {
+        merged = merged.merge(Kubeconfig::read_from(path)?)?;
+    }
+    Ok(merged)
+}
+
+/// Whether a proxy that environment variables name is used if the kubeconfig names none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum EnvironmentProxy {
     /// `HTTPS_PROXY` or `HTTP_PROXY` is used, as by kubectl.
@@ -45,7 +54,8 @@ pub(super) enum EnvironmentProxy {
     Ignored,
 }
 
-/// Makes the client configuration for `context`, or for the file's current context.
+/// Makes the client configuration for `context`, or for the file's current context. `wrap` adds the name of the file to
+/// an error.
 pub(super) fn configuration(
     file: &Kubeconfig,
     context: Option<&str>,
@@ -61,12 +71,14 @@ pub(super) fn configuration(
     let cluster = cluster
         .and_then(|named| named.cluster.as_ref())
         .ok_or_else(|| wrap(KubeconfigError::LoadClusterOfContext(context.cluster.clone())))?;
+
     let user = file.auth_infos.iter().find(|named| context.user.as_ref() == Some(&named.name));
     let mut user = user.and_then(|named| named.auth_info.clone()).unwrap_or_default();
     remove_empty_fields(&mut user);
     if let Some(plugin) = user.exec.as_mut().filter(|plugin| plugin.provide_cluster_info) {
         plugin.cluster = Some(cluster.try_into().map_err(&wrap)?);
     }
+
     let authorities = authorities(cluster, &wrap)?;
     let is_insecure = cluster.insecure_skip_tls_verify.unwrap_or(false);
     let server = filled(&cluster.server).ok_or_else(|| wrap(KubeconfigError::MissingClusterUrl))?;
@@ -74,9 +86,11 @@ pub(super) fn configuration(
         || is_insecure
         || user.client_certificate.is_some()
         || user.client_certificate_data.is_some();
-    let server = match server.contains("://") {
-        true => server.to_owned(),
-        false => format!("{}://{server}", if has_tls { "https" } else { "http" }),
+    let server = if server.contains("://") {
+        server.to_owned()
+    } else {
+        let scheme = if has_tls { "https" } else { "http" };
+        format!("{scheme}://{server}")
     };
     let server: Uri = server.parse().map_err(|error| wrap(KubeconfigError::ParseClusterUrl(error)))?;
     let proxy = match (filled(&cluster.proxy_url), environment) {
@@ -98,7 +112,8 @@ pub(super) fn configuration(
     Ok(config)
 }
 
-/// Templates leave them, and they would count instead of a plugin.
+/// Removes the empty credentials of a kubeconfig's user. Templates often leave such fields, and they would be used
+/// instead of the user's credential plugin.
 fn remove_empty_fields(user: &mut AuthInfo) {
     for secret in [&mut user.token, &mut user.client_key_data] {
         secret.take_if(|secret| secret.expose_secret().is_empty());
@@ -106,7 +121,7 @@ fn remove_empty_fields(user: &mut AuthInfo) {
     for text in [&mut user.username, &mut user.client_certificate_data] {
         text.take_if(|text| text.is_empty());
     }
-    // kube has put the folder of the kubeconfig before these.
+    // kube has prefixed these paths with the directory of the kubeconfig, so an empty one now ends with a slash.
     for path in [&mut user.token_file, &mut user.client_certificate, &mut user.client_key] {
         path.take_if(|path| path.is_empty() || path.ends_with('/'));
     }
@@ -116,6 +131,8 @@ fn filled(text: &Option<String>) -> Option<&str> {
     text.as_deref().filter(|text| !text.is_empty())
 }
 
+/// Reads the CA certificates of a kubeconfig's cluster, inline or from a file, and returns them in DER. Returns `None`
+/// if the cluster names no CA.
 fn authorities(
     cluster: &Cluster,
     wrap: &impl Fn(KubeconfigError) -> Error,
@@ -134,6 +151,7 @@ fn authorities(
     Ok(Some(certificates.into_iter().map(|certificate| certificate.to_vec()).collect()))
 }
 
+/// Returns the URL of the proxy that the environment names for `server`, unless `NO_PROXY` exempts that server.
 fn proxy_of_environment(server: &Uri) -> Option<String> {
     let variable = |name: &str| std::env::var(name).ok();
     let is_tls = server.scheme_str() == Some("https");

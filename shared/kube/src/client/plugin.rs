@@ -4,7 +4,7 @@
 //! plugin's variables and output in its errors.
 
 use std::io::{self, IsTerminal as _, Read as _};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
@@ -16,14 +16,44 @@ use jiff::Timestamp;
 use kube::config::{AuthInfo, ExecConfig, ExecInteractiveMode};
 use secrecy::ExposeSecret as _;
 use serde_json::{Value, json};
-use tiphys_core::security::pki::Certificate;
+use tiphys_core::security::pki::{self, Certificate};
 
 use super::Error;
 
-/// Time for a plugin without a terminal. It may wait for a login in a browser.
+/// How long a plugin may run if it has no terminal. This is generous, because it may wait for a login in a browser.
 const TIMEOUT: Duration = Duration::from_secs(300);
+/// A token is no longer used when it expires within this many seconds, so that it does not expire on its way.
+const EXPIRY_MARGIN_SECONDS: i64 = 10;
 
-/// As in client-go, a plugin counts only if the user has no other credentials.
+/// Why a plugin gave no credentials. Each message continues a sentence that begins with the name of the plugin.
+#[derive(Debug, thiserror::Error)]
+enum PluginFailure {
+    #[error("has no command")]
+    NoCommand,
+    #[error("cannot be started: {0}")]
+    Start(io::Error),
+    #[error("cannot be started: {error}; {hint}")]
+    StartWithHint { error: io::Error, hint: String },
+    #[error("has no output")]
+    NoOutput,
+    #[error("cannot be read: {0}")]
+    Read(#[from] io::Error),
+    #[error("did not answer within {} s", .0.as_secs())]
+    Timeout(Duration),
+    #[error("failed ({0})")]
+    Exit(ExitStatus),
+    #[error("printed no ExecCredential")]
+    NoExecCredential,
+    #[error("gave a wrong expirationTimestamp: {0}")]
+    Expiry(jiff::Error),
+    #[error("gave no usable certificate: {0}")]
+    Certificate(pki::Error),
+    #[error("gave neither a token nor a certificate with its key")]
+    NoCredentials,
+}
+
+/// Returns true if the credentials of a kubeconfig's user come from a plugin. As in client-go, a plugin is used only if
+/// the user has no other credentials.
 pub(super) fn is_used(user: &AuthInfo) -> bool {
     let has_password = user.username.is_some() && user.password.is_some();
     let has_token = user.token.is_some() || user.token_file.is_some();
@@ -32,123 +62,167 @@ pub(super) fn is_used(user: &AuthInfo) -> bool {
     user.exec.is_some() && user.auth_provider.is_none() && !has_token && !has_password && !has_certificate
 }
 
-/// Puts what the user's plugin gives in the plugin's place, and returns when that expires. Blocks while the plugin runs.
+/// Runs the plugin of `user`, and replaces it in `user` by the token or certificate that it prints. Returns when these
+/// credentials expire, if that is known. Blocks the thread while the plugin runs.
 pub(super) fn take_credentials(user: &mut AuthInfo) -> Result<Option<Timestamp>, Error> {
     let is_used = is_used(user);
-    let Some(plugin) = user.exec.take().filter(|_| is_used) else { return Ok(None) };
-    run(&plugin).and_then(|answer| take(&answer["status"], user)).map_err(|why| {
+    // An unused plugin is removed, too, so that kube does not run it.
+    let Some(plugin) = user.exec.take() else { return Ok(None) };
+    if !is_used {
+        return Ok(None);
+    }
+    run(&plugin).and_then(|credential| store_credentials(&credential, user)).map_err(|failure| {
         let command = plugin.command.unwrap_or_default();
-        Error::Plugin(format!("the credential plugin {command:?} {why}"))
+        Error::Plugin(format!("the credential plugin {command:?} {failure}"))
     })
 }
 
-/// The token of a user's plugin, for other servers than the API server.
+/// Gets and caches the token of a credential plugin, for requests to servers other than the API server.
 pub struct PluginToken {
     user: AuthInfo,
-    /// The `Authorization` header, and when it expires. A plugin that gives a certificate has no header.
-    last: tokio::sync::Mutex<Option<(Option<HeaderValue>, Option<Timestamp>)>>,
+    /// The result of the plugin's last successful run. It is locked while the plugin runs, so only one runs at a time.
+    cached: tokio::sync::Mutex<Option<CachedToken>>,
+}
+
+struct CachedToken {
+    /// The `Authorization` header, or `None` if the plugin gave a certificate instead of a token.
+    header: Option<HeaderValue>,
+    expires_at: Option<Timestamp>,
+}
+
+impl CachedToken {
+    fn is_usable(&self) -> bool {
+        self.expires_at
+            .is_none_or(|expiry| expiry.duration_since(Timestamp::now()).as_secs() > EXPIRY_MARGIN_SECONDS)
+    }
 }
 
 impl PluginToken {
-    /// `None` unless the user's credentials come from a plugin.
+    /// Returns a source of tokens for `user`, or `None` if the user's credentials do not come from a plugin.
     pub fn of(user: &AuthInfo) -> Option<Self> {
-        is_used(user).then(|| Self { user: user.clone(), last: tokio::sync::Mutex::default() })
+        is_used(user).then(|| Self { user: user.clone(), cached: tokio::sync::Mutex::default() })
     }
 
-    /// Runs the plugin at first, and when its token is about to expire.
+    /// Returns the `Authorization` header with the plugin's token, or `None` if the plugin gives a certificate instead.
+    /// The plugin runs at the first call, and again when its token is about to expire.
     ///
     /// # Errors
-    /// The plugin fails.
+    /// Fails if the plugin fails, or if its token cannot be sent in a header.
     pub async fn header(&self) -> Result<Option<HeaderValue>, Error> {
-        let mut last = self.last.lock().await;
-        let is_valid = |until: &Timestamp| until.duration_since(Timestamp::now()).as_secs() > 10;
-        if let Some((header, _)) = last.as_ref().filter(|(_, until)| until.as_ref().is_none_or(is_valid)) {
-            return Ok(header.clone());
+        let mut cached = self.cached.lock().await;
+        if let Some(token) = cached.as_ref().filter(|token| token.is_usable()) {
+            return Ok(token.header.clone());
         }
+
         let mut user = self.user.clone();
-        let taken =
-            tokio::task::spawn_blocking(move || take_credentials(&mut user).map(|until| (user.token, until)));
-        let (token, until) = taken.await.map_err(|error| Error::Plugin(error.to_string()))??;
-        let header = token.map(|token| HeaderValue::try_from(format!("Bearer {}", token.expose_secret())));
-        let mut header = header.transpose().map_err(|_| Error::Token)?;
-        header.iter_mut().for_each(|header| header.set_sensitive(true));
-        *last = Some((header.clone(), until));
+        let running = tokio::task::spawn_blocking(move || {
+            let expires_at = take_credentials(&mut user)?;
+            let header = user.token.map(|token| bearer_header(token.expose_secret())).transpose()?;
+            Ok::<_, Error>(CachedToken { header, expires_at })
+        });
+        let token = running.await.map_err(|error| Error::Plugin(error.to_string()))??;
+        let header = token.header.clone();
+        *cached = Some(token);
         Ok(header)
     }
 }
 
-fn take(status: &Value, user: &mut AuthInfo) -> Result<Option<Timestamp>, String> {
-    let field = |name: &str| status[name].as_str().filter(|text| !text.is_empty());
-    // Some plugins name the last day of the year 9999, which a `Timestamp` cannot hold.
-    let named = field("expirationTimestamp")
-        .filter(|time| !time.starts_with("9999-"))
-        .map(str::parse::<Timestamp>)
-        .transpose();
-    let named = named.map_err(|error| format!("gave a wrong expirationTimestamp: {error}"))?;
+fn bearer_header(token: &str) -> Result<HeaderValue, Error> {
+    let mut header = HeaderValue::try_from(format!("Bearer {token}")).map_err(|_| Error::Token)?;
+    header.set_sensitive(true);
+    Ok(header)
+}
+
+/// Copies the token or the certificate of an `ExecCredential` into `user`. Returns when the credentials expire: at the
+/// time that the plugin states, or with the certificate if that is earlier.
+fn store_credentials(credential: &Value, user: &mut AuthInfo) -> Result<Option<Timestamp>, PluginFailure> {
+    let field = |name: &str| credential["status"][name].as_str().filter(|text| !text.is_empty());
+    let stated_expiry = match field("expirationTimestamp") {
+        None => None,
+        // Some plugins name the last day of the year 9999 for "never", which a `Timestamp` cannot hold.
+        Some(time) if time.starts_with("9999-") => None,
+        Some(time) => Some(time.parse::<Timestamp>().map_err(PluginFailure::Expiry)?),
+    };
+
     user.token = field("token").map(Into::into);
     match (field("clientCertificateData"), field("clientKeyData")) {
         (Some(chain), Some(key)) => {
-            let certificate = Certificate::from_pem(chain.as_bytes());
-            let end = certificate.map_err(|error| format!("gave no usable certificate: {error}"))?.not_after;
+            let certificate = Certificate::from_pem(chain.as_bytes()).map_err(PluginFailure::Certificate)?;
             user.client_certificate_data = Some(BASE64.encode(chain));
             user.client_key_data = Some(BASE64.encode(key).into());
-            Ok(Some(named.map_or(end, |named| named.min(end))))
+            let expiry = stated_expiry.unwrap_or(Timestamp::MAX).min(certificate.not_after);
+            Ok(Some(expiry))
         }
-        _ if user.token.is_some() => Ok(named),
-        _ => Err("gave neither a token nor a certificate with its key".to_owned()),
+        _ if user.token.is_some() => Ok(stated_expiry),
+        _ => Err(PluginFailure::NoCredentials),
     }
 }
 
-/// Returns the plugin's `ExecCredential`.
-fn run(plugin: &ExecConfig) -> Result<Value, String> {
+/// Runs a plugin, and returns the `ExecCredential` that it prints.
+fn run(plugin: &ExecConfig) -> Result<Value, PluginFailure> {
     let is_interactive =
         plugin.interactive_mode != Some(ExecInteractiveMode::Never) && io::stdin().is_terminal();
-    let mut spec = json!({"interactive": is_interactive});
-    if plugin.provide_cluster_info {
-        spec["cluster"] = json!(plugin.cluster);
-    }
-    let request = json!({"apiVersion": plugin.api_version, "kind": "ExecCredential", "spec": spec});
-    let mut command = Command::new(plugin.command.as_ref().ok_or("has no command")?);
-    command
-        .args(plugin.args.iter().flatten())
-        .envs(
-            plugin
-                .env
-                .iter()
-                .flatten()
-                .filter_map(|variable| variable.get("name").zip(variable.get("value"))),
-        )
-        .env("KUBERNETES_EXEC_INFO", request.to_string());
-    // Even without input, a plugin may show a URL to log in.
-    command.stdin(if is_interactive { Stdio::inherit() } else { Stdio::null() }).stderr(Stdio::inherit());
-    let child = command.stdout(Stdio::piped()).spawn().map_err(|error| match &plugin.install_hint {
-        Some(hint) => format!("cannot be started: {error}; {}", hint.trim()),
-        None => format!("cannot be started: {error}"),
+    let child = command(plugin, is_interactive)?.spawn().map_err(|error| match &plugin.install_hint {
+        Some(hint) => PluginFailure::StartWithHint { error, hint: hint.trim().to_owned() },
+        None => PluginFailure::Start(error),
     })?;
-    let output = output(child, if is_interactive { Duration::MAX } else { TIMEOUT })?;
-    // client-go reads YAML, too. The parser's error would quote the credentials.
+    let time_limit = if is_interactive { Duration::MAX } else { TIMEOUT };
+    let output = output(child, time_limit)?;
+
+    // client-go accepts YAML as well as JSON. The parser's error is dropped, because it would quote the credentials.
     let text = String::from_utf8_lossy(&output);
     let answer = serde_json::from_str(&text).or_else(|_| serde_saphyr::from_str(&text)).ok();
-    answer.filter(Value::is_object).ok_or_else(|| "printed no ExecCredential".to_owned())
+    answer.filter(Value::is_object).ok_or(PluginFailure::NoExecCredential)
 }
 
-/// The output of a plugin that succeeds. One that hangs is ended, so that the next run can succeed.
-fn output(mut child: Child, time_limit: Duration) -> Result<Vec<u8>, String> {
-    let (mut stdout, (sender, printed)) = (child.stdout.take().ok_or("has no output")?, mpsc::channel());
-    let read = move || {
-        let mut bytes = Vec::new();
-        _ = sender.send(stdout.read_to_end(&mut bytes).map(|_| bytes));
+/// Builds the command line and environment of a plugin. It gets its request in the variable `KUBERNETES_EXEC_INFO`.
+fn command(plugin: &ExecConfig, is_interactive: bool) -> Result<Command, PluginFailure> {
+    let spec = if plugin.provide_cluster_info {
+        json!({"interactive": is_interactive, "cluster": plugin.cluster})
+    } else {
+        json!({"interactive": is_interactive})
     };
-    let broken = |error: io::Error| format!("cannot be read: {error}");
-    thread::Builder::new().spawn(read).map_err(broken)?;
-    let Ok(bytes) = printed.recv_timeout(time_limit) else {
-        child.kill().and_then(|()| child.wait()).map_err(broken)?;
-        return Err(format!("did not answer within {} s", time_limit.as_secs()));
-    };
-    match child.wait().map_err(broken)? {
-        status if status.success() => bytes.map_err(broken),
-        status => Err(format!("failed ({status})")),
+    let request = json!({"apiVersion": plugin.api_version, "kind": "ExecCredential", "spec": spec});
+
+    let mut command = Command::new(plugin.command.as_ref().ok_or(PluginFailure::NoCommand)?);
+    command.args(plugin.args.iter().flatten());
+    for variable in plugin.env.iter().flatten() {
+        if let (Some(name), Some(value)) = (variable.get("name"), variable.get("value")) {
+            command.env(name, value);
+        }
     }
+    command.env("KUBERNETES_EXEC_INFO", request.to_string());
+
+    command.stdin(if is_interactive { Stdio::inherit() } else { Stdio::null() });
+    command.stdout(Stdio::piped());
+    // Even a plugin that reads no input may show a URL at which the user must log in.
+    command.stderr(Stdio::inherit());
+    Ok(command)
+}
+
+/// Waits until a plugin has exited successfully, and returns its output. A plugin that exceeds `time_limit` is killed,
+/// so that the next run can succeed.
+fn output(mut child: Child, time_limit: Duration) -> Result<Vec<u8>, PluginFailure> {
+    let mut stdout = child.stdout.take().ok_or(PluginFailure::NoOutput)?;
+    // Another thread reads, because a read from a pipe has no timeout.
+    let (sender, receiver) = mpsc::channel();
+    thread::Builder::new().spawn(move || {
+        let mut bytes = Vec::new();
+        let read = stdout.read_to_end(&mut bytes);
+        // The receiver is only gone after the time limit, and then the output is not needed.
+        let _ = sender.send(read.map(|_| bytes));
+    })?;
+
+    let Ok(read) = receiver.recv_timeout(time_limit) else {
+        child.kill()?;
+        child.wait()?;
+        return Err(PluginFailure::Timeout(time_limit));
+    };
+    let status = child.wait()?;
+    if !status.success() {
+        return Err(PluginFailure::Exit(status));
+    }
+    Ok(read?)
 }
 
 #[cfg(test)]
@@ -158,6 +232,6 @@ mod tests {
     #[test]
     fn plugin_that_hangs_is_ended() {
         let child = Command::new("sleep").arg("600").stdout(Stdio::piped()).spawn().unwrap();
-        assert_eq!(output(child, Duration::ZERO).unwrap_err(), "did not answer within 0 s");
+        assert_eq!(output(child, Duration::ZERO).unwrap_err().to_string(), "did not answer within 0 s");
     }
 }

@@ -36,11 +36,12 @@ impl RequestMetrics {
     }
 }
 
-/// Limits the number of time series: a proxied request can have any method.
+/// Returns the metric label for an HTTP method. Rare methods become `other`, which bounds the number of time series.
 fn label(method: &Method) -> &'static str {
     ["GET", "POST", "PUT", "PATCH", "DELETE"].into_iter().find(|known| method == known).unwrap_or("other")
 }
 
+/// A tower layer that records the status and duration of each request in [`RequestMetrics`].
 #[derive(Clone, Debug)]
 pub(super) struct Counting {
     metrics: RequestMetrics,
@@ -75,7 +76,9 @@ where
     }
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
-        let (counting, method, began) = (self.counting.clone(), request.method().clone(), Instant::now());
+        let counting = self.counting.clone();
+        let method = request.method().clone();
+        let began = Instant::now();
         let answer = self.inner.call(request);
         async move {
             let answer = answer.await;

@@ -12,13 +12,13 @@ use tiphys_core::forward_writes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
-/// A read fails when it has waited for the limit, and nothing was written meanwhile. hyper reads while it writes, so this also
-/// ends a write that makes no progress.
+/// A stream with a read timeout: a read fails when it has waited for the limit, and nothing was written meanwhile.
+/// hyper reads while it writes, so this also ends a write that makes no progress.
 pub(super) struct SilenceLimit<S> {
     stream: S,
-    /// The timer is moved only when it expires.
+    /// The timeout and its timer, if any. To save wake-ups, the timer is only set again when it has expired.
     limit: Option<(Duration, Pin<Box<Sleep>>)>,
-    /// `None` while no read waits.
+    /// Since when a read has been waiting without a write in between, or `None` while no read waits.
     silent_since: Option<Instant>,
 }
 
@@ -41,6 +41,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for SilenceLimit<S> {
         }
         let Some((limit, timer)) = limit else { return Poll::Pending };
         let end = *silent_since.get_or_insert_with(Instant::now) + *limit;
+        // The timer may still be set for an earlier wait. In that case it is moved to the end of this one.
         loop {
             ready!(timer.as_mut().poll(cx));
             if timer.deadline() >= end {
@@ -58,7 +59,10 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for SilenceLimit<S> {
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, bufs));
-        self.silent_since = self.silent_since.map(|_| Instant::now());
+        // A write restarts the timeout of a waiting read.
+        if let Some(silent_since) = &mut self.silent_since {
+            *silent_since = Instant::now();
+        }
         Poll::Ready(written)
     }
 

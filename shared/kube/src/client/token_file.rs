@@ -14,9 +14,10 @@ use tower::util::MapRequestLayer;
 
 use super::Error;
 
-/// Interval between reads of the file.
+/// How often the token file is read again, because Kubernetes rotates the tokens of service accounts.
 const READ_INTERVAL: Duration = Duration::from_secs(60);
 
+/// A file with a bearer token, and the token that was last read from it. Clones share that token.
 #[derive(Clone)]
 pub(crate) struct TokenFile(Arc<Mutex<Token>>);
 
@@ -27,7 +28,8 @@ struct Token {
 }
 
 impl TokenFile {
-    /// Removes the token file from a configuration, because kube would send the line break at the end of the token.
+    /// Takes the token file out of a configuration, and reads it. It is not left to kube, which would send the line break
+    /// at the end of the file. Returns `None` if there is no file, or if it is unusable and an inline token exists.
     pub(crate) fn take(config: &mut Config) -> Result<Option<Self>, Error> {
         let Some(path) = config.auth_info.token_file.take().map(PathBuf::from) else { return Ok(None) };
         let header = match header(&path) {
@@ -36,7 +38,7 @@ impl TokenFile {
             Err(_) if config.auth_info.token.is_some() => return Ok(None),
             Err(source) => return Err(Error::TokenFile { path, source }),
         };
-        // kube would use it instead.
+        // The file takes precedence, but kube would use an inline token instead.
         config.auth_info.token = None;
         Ok(Some(Self(Arc::new(Mutex::new(Token { path, header, read: Instant::now() })))))
     }
@@ -62,6 +64,7 @@ impl TokenFile {
     }
 }
 
+/// Reads a token file, and returns the value of the `Authorization` header.
 fn header(path: &std::path::Path) -> std::io::Result<HeaderValue> {
     let token = text::read(path)?;
     let token = token.trim();

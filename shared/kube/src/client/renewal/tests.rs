@@ -97,7 +97,7 @@ async fn only_a_token_that_expires_soon_is_renewed() {
         let server = plugin.gives_token("old", life).connect();
         plugin.gives_token("new", HOUR);
         assert_eq!(token_after(URGENT.initial, &server).await, "old");
-        assert_eq!(token_after(LOOK, &server).await, expected);
+        assert_eq!(token_after(CHECK_INTERVAL, &server).await, expected);
         assert_eq!(plugin.runs(), runs);
     }
 }
@@ -132,10 +132,10 @@ async fn failure_counts_only_after_expiry_and_shows_no_secret() {
         let plugin = Plugin::new().await;
         let server = plugin.gives_token("old", life).connect();
         plugin.does("echo $PASSWORD; exit 3");
-        assert_eq!(token_after(LOOK, &server).await, expected);
+        assert_eq!(token_after(CHECK_INTERVAL, &server).await, expected);
         assert_eq!(renewing(&plugin.config, None).err().unwrap().to_string(), failure);
         plugin.gives_token("new", HOUR);
-        assert_eq!(token_after(LOOK, &server).await, "new");
+        assert_eq!(token_after(CHECK_INTERVAL, &server).await, "new");
     }
 }
 
@@ -146,7 +146,7 @@ async fn slow_plugin_delays_no_request_while_the_token_is_valid() {
     plugin
         .gives_token("new", HOUR)
         .does("until [ -e go ] || [ ! -e script ]; do sleep 0.01; done; cat answer");
-    tokio::time::advance(LOOK).await;
+    tokio::time::advance(CHECK_INTERVAL).await;
     assert_eq!([token(&server).await, token(&server).await], ["old"; 2]);
     std::fs::write(plugin.file("go"), "").unwrap();
     assert_eq!(token_after(Duration::ZERO, &server).await, "new");
@@ -205,7 +205,7 @@ async fn token_file_makes_the_plugin_unused() {
     let mut plugin = Plugin::new().await;
     std::fs::write(plugin.file("token"), "of-file").unwrap();
     plugin.config.auth_info.token_file = plugin.file("token").to_str().map(str::to_owned);
-    assert_eq!(token_after(LOOK, &plugin.connect()).await, "of-file");
+    assert_eq!(token_after(CHECK_INTERVAL, &plugin.connect()).await, "of-file");
     assert_eq!(plugin.runs(), 0);
 }
 
@@ -230,7 +230,8 @@ async fn process_follows_its_own_context_on_its_own_server() {
     let access = Access { kubeconfig: Some(path.clone()), context: None };
     let config = super::super::process_config(&access).await.unwrap();
     let current = Mutex::new(Arc::new(Current::new(&config).unwrap()));
-    let renewal = Renewal { access: with_context(&access), current, look: Arc::new(Look::new().into()) };
+    let renewal =
+        Renewal { access: with_context(&access), current, last_check: Arc::new(LastCheck::new().into()) };
     let renewed = || {
         renewal.renew().unwrap();
         renewal.current().config.auth_info.exec.clone().unwrap().args.unwrap().concat()
