@@ -1,6 +1,7 @@
 //! Certificates and keys in files or Secrets, reloaded when they change.
 
 mod reload_reporter;
+mod reload_state;
 mod secret_watches;
 
 use std::collections::BTreeMap;
@@ -26,31 +27,32 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
 use self::reload_reporter::ReloadReporter;
+use self::reload_state::{ReloadOutcome, ReloadState, Replace};
 use self::secret_watches::{SecretReceiver, SecretWatches};
 use super::client;
 use super::event_recorder::EventRecorder;
 
-/// Interval between reads of files. Kubernetes updates mounted files by replacing a link above them, which file
-/// watchers miss.
-const LOOK: Duration = Duration::from_secs(10);
+/// How often files are read again. They are polled, because Kubernetes updates mounted files by replacing a symlink
+/// above them, which file watchers miss.
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Time limit for retries of a failed read from the API server.
+/// How long a failed read of a Secret from the API server is retried.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Location of one piece of PEM text.
+/// Where one piece of PEM text, such as a certificate or a key, is stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FileOrSecret {
     File(PathBuf),
-    /// In a Secret, under these keys; see [`pem_bundle`].
+    /// The text is in a Secret. [`pem_bundle`] describes how it is put together from the entries under `keys`.
     Secret {
         name: String,
-        /// In order of preference.
+        /// The keys of the Secret's data that may have the text, in order of preference.
         keys: &'static [&'static str],
     },
 }
 
 impl FileOrSecret {
-    /// `keys` are those of a Secret, in order of preference.
+    /// Returns the location of CA certificates. If they are in a Secret, `keys` are its keys in order of preference.
     pub fn of_roots(roots: &Roots, keys: &'static [&'static str]) -> Self {
         match roots {
             Roots::File(path) => Self::File(path.clone()),
@@ -71,15 +73,15 @@ impl fmt::Display for FileOrSecret {
 /// Locations of the parts of a [`TlsCredentials`]. A part without a location is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CredentialSources {
-    /// The own certificate and its intermediates.
+    /// The location of this process's certificate and its intermediates.
     pub chain: Option<FileOrSecret>,
-    /// The own private key.
+    /// The location of this process's private key.
     pub key: Option<FileOrSecret>,
     pub ca: Option<FileOrSecret>,
 }
 
 impl CredentialSources {
-    /// Locations of the certificate chain and of the key, together with `ca`.
+    /// Combines the locations of a certificate and its key with that of the CA certificates.
     pub fn of(pair: &KeyPair, ca: Option<FileOrSecret>) -> Self {
         let (chain, key) = match pair {
             KeyPair::Files { certificate, key } => {
@@ -97,7 +99,7 @@ impl CredentialSources {
         [&self.chain, &self.key, &self.ca].into_iter().flatten()
     }
 
-    /// Names of the Secrets, possibly repeated.
+    /// Returns the names of the Secrets among the locations. A name can occur more than once.
     fn secrets(&self) -> impl Iterator<Item = &str> {
         self.all().filter_map(|place| match place {
             FileOrSecret::Secret { name, .. } => Some(name.as_str()),
@@ -106,8 +108,8 @@ impl CredentialSources {
     }
 }
 
-/// The commands that create a Secret with one of the default names.
-fn maker(secret: &str) -> Option<&'static str> {
+/// Returns the commands that create a Secret with one of the default names, to suggest them if it is missing.
+fn creating_command(secret: &str) -> Option<&'static str> {
     Some(match secret {
         "argocd-agent-client-tls" => "`tiphys join` or `tiphys pki issue agent NAME`",
         "argocd-agent-ca" => {
@@ -121,7 +123,7 @@ fn maker(secret: &str) -> Option<&'static str> {
     })
 }
 
-/// Registers the metrics of a [`Reader`] without one, to document them.
+/// Registers the metrics of a [`Reader`] without creating a reader, so that the documentation can list them.
 pub fn describe(registry: &impl metrics::Register) -> Result<(), metrics::Error> {
     reload_reporter::reloads(registry).map(drop)
 }
@@ -148,11 +150,12 @@ impl Reader {
         Ok(Self { client, namespace, watched: Arc::default(), reporter })
     }
 
-    /// The Secrets in its namespace.
+    /// Returns the API for the Secrets in this reader's namespace.
     pub fn secrets(&self) -> Api<KubeSecret> {
         Api::namespaced(self.client.clone(), &self.namespace)
     }
 
+    /// Reads the text at one location. Transient errors of the API server are retried for up to 30 seconds.
     pub async fn read(&self, place: &FileOrSecret) -> Result<Vec<u8>, Problem> {
         match place {
             FileOrSecret::File(path) => {
@@ -171,8 +174,10 @@ impl Reader {
         }
     }
 
+    /// Returns the data of a Secret, and retries transient errors. `keys` are only named in the remedy for a missing Secret.
     async fn read_secret(&self, name: &str, keys: &[&str]) -> Result<BTreeMap<String, ByteString>, Problem> {
-        let (namespace, secrets) = (&self.namespace, self.secrets());
+        let namespace = &self.namespace;
+        let secrets = self.secrets();
         let found = retry(TIMEOUT, client::is_transient, || async {
             let found = secrets.get_opt(name).await;
             if let Err(error) = &found {
@@ -191,22 +196,22 @@ impl Reader {
                 "check that the API server is reachable and that this process may get Secrets there",
             )
         })?;
-        let secret = found.ok_or_else(|| {
-            Problem::new(
+        let Some(secret) = found else {
+            let remedy = match creating_command(name) {
+                Some(command) => {
+                    format!("create it with {command}; or check the kubeconfig's context and --namespace")
+                }
+                None => format!("create it with {}, or set the option to another Secret", keys.join(" or ")),
+            };
+            return Err(Problem::new(
                 format!("there is no Secret {name:?} in namespace {namespace:?}"),
-                match maker(name) {
-                    Some(command) => {
-                        format!("create it with {command}; or check the kubeconfig's context and --namespace")
-                    }
-                    None => {
-                        format!("create it with {}, or set the option to another Secret", keys.join(" or "))
-                    }
-                },
-            )
-        })?;
+                remedy,
+            ));
+        };
         Ok(secret.data.unwrap_or_default())
     }
 
+    /// Returns the PEM text under `keys` in the data of the Secret `name`, or a problem that lists the keys that it has.
     fn pick(
         &self,
         name: &str,
@@ -229,26 +234,33 @@ impl Reader {
     async fn read_watched(
         &self,
         places: &CredentialSources,
-        followers: &BTreeMap<&str, SecretReceiver>,
+        watches: &BTreeMap<&str, SecretReceiver>,
     ) -> Result<TlsCredentials, Problem> {
-        let part = async |place: &Option<FileOrSecret>| {
-            let Some(place) = place else { return Ok(Vec::new()) };
-            if let FileOrSecret::Secret { name, keys } = place
-                && let Some(content) =
-                    followers.get(name.as_str()).and_then(|follower| follower.borrow().clone())
-            {
-                return self.pick(name, keys, &content);
-            }
-            self.read(place).await
-        };
-        let (chain, key) = (part(&places.chain).await?, Secret::new(part(&places.key).await?));
-        match (&places.ca, part(&places.ca).await?) {
-            // Without a CA, a client would trust all public ones.
-            (Some(place), ca) if ca.is_empty() => {
-                Err(Problem::new(format!("{place} is empty"), "put the CA's certificate there, in PEM"))
-            }
-            (_, ca) => Ok(TlsCredentials { chain, key, ca }),
+        let chain = self.read_part(places.chain.as_ref(), watches).await?;
+        let key = Secret::new(self.read_part(places.key.as_ref(), watches).await?);
+        let ca = self.read_part(places.ca.as_ref(), watches).await?;
+        // An empty CA is refused, because a client without a CA would trust all public ones.
+        if let Some(place) = &places.ca
+            && ca.is_empty()
+        {
+            return Err(Problem::new(format!("{place} is empty"), "put the CA's certificate there, in PEM"));
         }
+        Ok(TlsCredentials { chain, key, ca })
+    }
+
+    /// Reads the text at one location, from the watch of its Secret if that has delivered it. No location gives no text.
+    async fn read_part(
+        &self,
+        place: Option<&FileOrSecret>,
+        watches: &BTreeMap<&str, SecretReceiver>,
+    ) -> Result<Vec<u8>, Problem> {
+        let Some(place) = place else { return Ok(Vec::new()) };
+        if let FileOrSecret::Secret { name, keys } = place
+            && let Some(content) = watches.get(name.as_str()).and_then(|watch| watch.borrow().clone())
+        {
+            return self.pick(name, keys, &content);
+        }
+        self.read(place).await
     }
 
     /// Passes changed credentials to `replace`, in a background task until `cancel`: Secrets as soon as they change,
@@ -263,101 +275,80 @@ impl Reader {
         cancel: &CancellationToken,
         replace: impl Fn(&TlsCredentials) -> Result<(), E> + Send + Sync + 'static,
     ) {
-        let (reader, cancel) = (self.clone(), cancel.clone());
+        let reader = self.clone();
+        let cancel = cancel.clone();
         let replace = move |new: &TlsCredentials| replace(new).map_err(|error| error.to_string());
-        tasks::spawn(async move { reader.keep(kind, &places, known, &cancel, &replace).await });
+        tasks::spawn(async move { reader.keep_reloading(kind, &places, known, &cancel, &replace).await });
     }
 
-    /// Not generic, so that the program has this code once.
-    async fn keep(
+    /// Runs the task of [`Self::reload_on_change`], and also warns when the credentials in use are about to expire. It is
+    /// not generic, so that the binary contains its code only once.
+    async fn keep_reloading(
         &self,
         kind: &'static str,
         places: &CredentialSources,
-        mut known: TlsCredentials,
+        known: TlsCredentials,
         cancel: &CancellationToken,
-        replace: &(dyn Fn(&TlsCredentials) -> Result<(), String> + Send + Sync),
+        replace: &Replace<'_>,
     ) {
-        let mut followers: BTreeMap<&str, SecretReceiver> = places
-            .secrets()
-            .map(|name| (name, self.watched.subscribe(&self.client, &self.namespace, name, cancel)))
-            .collect();
-        // A watch may be shared, and its content newer than `known`.
-        for follower in followers.values_mut().filter(|follower| follower.borrow().is_some()) {
-            follower.mark_changed();
-        }
+        let mut watches = self.watch_secrets(places, cancel);
         let has_files = places.all().any(|place| matches!(place, FileOrSecret::File(_)));
-        let mut look = tokio::time::interval(LOOK);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut validity = reload_reporter::in_use(&known);
-        let mut warned = false;
-        let mut failure = String::new();
-        // The last rejected credentials: `early` if they are not valid now, `unusable` if `replace` failed.
-        let (mut early, mut unusable) = (false, None);
+        let mut poll = tokio::time::interval(POLL_INTERVAL);
+        poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut state = ReloadState::new(known);
         loop {
-            let warning = async {
-                match validity {
-                    Some(validity) => tokio::time::sleep(validity.until_warning(warned, clock::now())).await,
-                    None => std::future::pending().await,
-                }
-            };
             let mut changes: FuturesUnordered<_> =
-                followers.values_mut().map(|follower| follower.changed()).collect();
+                watches.values_mut().map(|watch| watch.changed()).collect();
             tokio::select! {
                 biased;
                 () = cancel.cancelled() => return,
-                // The watch ends with the process.
+                // A watch only ends when the process shuts down.
                 Some(change) = changes.next() => if change.is_err() { return },
-                // Credentials that are not valid yet are checked again.
-                _ = look.tick(), if has_files || early => {}
-                () = warning => {
+                // Secrets are polled, too, while they have credentials that may become valid later.
+                _ = poll.tick(), if has_files || state.awaits_validity() => {}
+                () = state.expiry_check_due() => {
                     let now = clock::now();
-                    if let Some(late) = validity.filter(|validity| validity.is_late(now)) {
-                        warned = true;
-                        self.reporter.warn_expiry(kind, places, late, now);
+                    if let Some(validity) = state.take_expiry_warning(now) {
+                        self.reporter.warn_expiry(kind, places, validity, now);
                     }
                     continue;
                 }
             }
             drop(changes);
-            let outcome = match self.read_watched(places, &followers).await {
-                Ok(material) if material == known => {
-                    failure.clear();
-                    early = false;
-                    continue;
-                }
-                Ok(material) if unusable.as_ref() == Some(&material) => continue,
-                Ok(material) => {
-                    let in_time = material.check_validity(clock::now()).map_err(|error| error.to_string());
-                    early = in_time.is_err();
-                    let used = in_time.and_then(|()| replace(&material));
-                    if used.is_ok() {
-                        known = material;
-                    } else if !early {
-                        unusable = Some(material);
-                    }
-                    used
-                }
-                Err(problem) => Err(problem.message),
-            };
-            match outcome {
-                Ok(()) => {
-                    failure.clear();
-                    (validity, warned) = (reload_reporter::in_use(&known), false);
-                    self.reporter.replaced(kind);
-                }
-                Err(found) if found != failure => {
-                    self.reporter.refused(kind, places, &found);
-                    failure = found;
-                }
-                Err(_) => {}
+
+            let read = self.read_watched(places, &watches).await;
+            match state.reload(read, replace) {
+                ReloadOutcome::NothingNew => {}
+                ReloadOutcome::Replaced => self.reporter.replaced(kind),
+                ReloadOutcome::Refused(reason) => self.reporter.refused(kind, places, &reason),
             }
         }
     }
+
+    /// Subscribes to the watches of all Secrets among `places`, and returns them by the names of the Secrets.
+    fn watch_secrets<'a>(
+        &self,
+        places: &'a CredentialSources,
+        cancel: &CancellationToken,
+    ) -> BTreeMap<&'a str, SecretReceiver> {
+        let mut watches = BTreeMap::new();
+        for name in places.secrets() {
+            let mut watch = self.watched.subscribe(&self.client, &self.namespace, name, cancel);
+            // A shared watch may already have content that is newer than the credentials in use.
+            if watch.borrow().is_some() {
+                watch.mark_changed();
+            }
+            watches.insert(name, watch);
+        }
+        watches
+    }
 }
 
-/// The value of the first of `keys` that is not blank, and the CA certificates under the others. An issuer without a CA
-/// writes an empty `ca.crt`. For an intermediate CA, cert-manager writes the CA to `tls.crt` and its issuer to
-/// `ca.crt`.
+/// Puts PEM text together from the data of a Secret: the value of the first of `keys` that is not blank, followed by
+/// any further CA certificates under the other keys. Returns `None` if all are blank or missing.
+///
+/// Blank values are skipped, because an issuer without a CA writes an empty `ca.crt`. The other keys are read, because
+/// for an intermediate CA, cert-manager writes the CA to `tls.crt` and its issuer to `ca.crt`.
 pub fn pem_bundle(content: &BTreeMap<String, ByteString>, keys: &[&str]) -> Option<Vec<u8>> {
     let mut values = keys.iter().filter_map(|key| content.get(*key)).filter(|value| is_filled(value));
     let mut text = text::to_utf8(&values.next()?.0).into_owned();
@@ -371,7 +362,7 @@ pub fn pem_bundle(content: &BTreeMap<String, ByteString>, keys: &[&str]) -> Opti
     Some(text)
 }
 
-/// The value of the first of `keys` that is not blank.
+/// Returns the value of the first of `keys` that is not blank in the data of a Secret.
 pub fn first_filled<'a>(content: &'a BTreeMap<String, ByteString>, keys: &[&str]) -> Option<&'a [u8]> {
     keys.iter().filter_map(|key| content.get(*key)).find(|value| is_filled(value)).map(|value| &*value.0)
 }
@@ -380,12 +371,12 @@ fn is_filled(value: &ByteString) -> bool {
     !value.0.trim_ascii().is_empty()
 }
 
+/// Lists the keys in the data of a Secret for an error message, and marks those with blank values.
 fn listed(content: &BTreeMap<String, ByteString>) -> String {
-    let name = |(key, value): (&String, &ByteString)| match is_filled(value) {
-        true => key.clone(),
-        false => format!("{key} (empty)"),
-    };
-    text::joined(content.iter().map(name), "nothing")
+    let keys = content
+        .iter()
+        .map(|(key, value)| if is_filled(value) { key.clone() } else { format!("{key} (empty)") });
+    text::joined(keys, "nothing")
 }
 
 #[cfg(test)]

@@ -11,9 +11,9 @@ use tiphys_core::security::tls::TlsCredentials;
 use super::CredentialSources;
 use crate::event_recorder::{Event, EventRecorder, Regarding};
 
-/// Warnings begin when a fifth of the validity period is left.
+/// Warnings about an expiring certificate begin when one part in this many of its validity period is left.
 const LATE: u32 = 5;
-/// Interval between warnings about an expiring certificate.
+/// How often the warning about an expiring certificate is repeated.
 const REMIND: Duration = Duration::from_secs(12 * 3600);
 
 pub(super) fn reloads(registry: &impl Register) -> Result<IntCounterVec, metrics::Error> {
@@ -24,8 +24,8 @@ pub(super) fn reloads(registry: &impl Register) -> Result<IntCounterVec, metrics
     register(registry, IntCounterVec::new(reloads, &["kind", "outcome"])?)
 }
 
-/// Validity of the own certificate chain or of the CA bundle, whichever expires first. A bundle expires with its last
-/// CA.
+/// Returns the validity period of the certificate that makes these credentials unusable first. A chain expires with its
+/// first certificate, and a CA bundle with its last.
 pub(super) fn in_use(material: &TlsCredentials) -> Option<Validity> {
     let own = validity(&material.chain, Timestamp::min);
     let roots = validity(&material.ca, Timestamp::max);
@@ -64,6 +64,7 @@ impl ReloadReporter {
         self.record_event(places, "CertificateRefused", &note);
     }
 
+    /// Logs a warning, and records an Event, that a certificate in use expires soon or has expired.
     pub(super) fn warn_expiry(
         &self,
         kind: &str,
@@ -88,6 +89,7 @@ impl ReloadReporter {
     }
 }
 
+/// The validity period of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Validity {
     begin: Timestamp,
@@ -95,7 +97,8 @@ pub(super) struct Validity {
 }
 
 impl Validity {
-    /// Time until the next warning, but at most the interval between warnings: the caller then asks again.
+    /// Returns how long to sleep before checking whether a warning about the expiry is due. After a first warning
+    /// (`warned`), that is the interval between reminders. It is never longer than that interval.
     pub(super) fn until_warning(self, warned: bool, now: Timestamp) -> Duration {
         if warned {
             return REMIND;
@@ -105,11 +108,13 @@ impl Validity {
         left.saturating_sub(life / LATE).min(REMIND)
     }
 
+    /// Returns true if so little of the period is left that warnings are due.
     pub(super) fn is_late(self, now: Timestamp) -> bool {
         self.until_warning(false, now).is_zero()
     }
 }
 
+/// Returns the validity period of one certificate in `pem`. `which` chooses it by its expiry: the earliest or the latest.
 fn validity(pem: &[u8], which: fn(Timestamp, Timestamp) -> Timestamp) -> Option<Validity> {
     let certificates = Certificate::all_from_pem(pem).ok()?;
     let end = certificates.iter().map(|certificate| certificate.not_after).reduce(which)?;

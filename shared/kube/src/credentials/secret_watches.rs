@@ -13,12 +13,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::reflector::Reflector;
 
-/// The data of a Secret; empty if the Secret does not exist.
+/// The data of a watched Secret. It is empty if the Secret does not exist.
 pub(super) type Content = Arc<BTreeMap<String, ByteString>>;
-/// The current data; `None` until the first list.
+/// Receives the current data of a watched Secret, which is `None` until the first list.
 pub(super) type SecretReceiver = watch::Receiver<Option<Content>>;
 
-/// Watches by the names of their Secrets.
+/// The running watches, by the names of their Secrets.
 #[derive(Default)]
 pub(super) struct SecretWatches(Mutex<BTreeMap<String, SecretReceiver>>);
 
@@ -32,6 +32,7 @@ impl SecretWatches {
         cancel: &CancellationToken,
     ) -> SecretReceiver {
         let mut followed = self.0.lock();
+        // `has_changed` fails if the watch has ended. A new one is started then.
         if let Some(follower) = followed.get(name).filter(|follower| follower.has_changed().is_ok()) {
             return follower.clone();
         }
@@ -43,12 +44,17 @@ impl SecretWatches {
     }
 }
 
+/// Watches one Secret for ever, and sends its data whenever that changes.
 async fn run(api: Api<Secret>, name: String, sender: watch::Sender<Option<Content>>) {
     let mut states = Reflector::one(api, &name);
     loop {
         if let Ok(secret) = states.next_state().await {
-            let now = Content::new(secret.and_then(|secret| secret.data).unwrap_or_default());
-            sender.send_if_modified(|known| known.replace(Arc::clone(&now)).as_ref() != Some(&now));
+            let content = Content::new(secret.and_then(|secret| secret.data).unwrap_or_default());
+            sender.send_if_modified(|known| {
+                let is_changed = known.as_ref() != Some(&content);
+                *known = Some(content);
+                is_changed
+            });
         }
     }
 }
