@@ -10,8 +10,8 @@ use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use http::StatusCode;
 use kube::Api;
-use kube::core::Status;
 use kube::runtime::watcher::{self, Event};
 use parking_lot::RwLock;
 use tiphys_core::model::object::ObjectExt as _;
@@ -29,19 +29,23 @@ use super::kinds;
 use super::lists::Unreadable;
 use super::write_result::WriteResult;
 
+/// A change to one watched object.
 #[derive(Clone, Debug)]
 pub enum Change {
+    /// The object was created or updated.
     Applied {
-        /// The previous state, if it was known.
+        /// The state before the change, or `None` if the object was not in the cache.
         old: Option<Arc<Object>>,
         new: Arc<Object>,
     },
-    /// The last known state.
+    /// The object was deleted. This is its last known state.
     Deleted(Arc<Object>),
 }
 
 impl Change {
-    /// The object if it is gone, or went back with a restored API server, which gives the same resource versions to other states.
+    /// Returns the former state of the object if resource versions that were remembered for it are no longer meaningful.
+    /// That is so if it was deleted, or if its version did not grow: the API server was then restored, and will give the
+    /// same versions to other states.
     pub fn with_void_versions(&self) -> Option<&Arc<Object>> {
         match self {
             Self::Applied { old, new } => old.as_ref().filter(|old| version(new) <= version(old)),
@@ -49,7 +53,7 @@ impl Change {
         }
     }
 
-    /// The current or last known state.
+    /// Returns the current state of the object, or its last known state if it was deleted.
     pub fn object(&self) -> &Arc<Object> {
         match self {
             Self::Applied { new, .. } => new,
@@ -58,7 +62,7 @@ impl Change {
     }
 }
 
-/// A copy of all resources that an informer watches. Cheap to clone.
+/// The in-memory cache of all resources that an informer watches. Clones share it.
 #[derive(Clone, Debug)]
 pub struct Store<K = Kind> {
     kind: K,
@@ -71,6 +75,7 @@ pub struct Store<K = Kind> {
     own_writes: Arc<OnceLock<Observer>>,
 }
 
+/// A function that is told about the writes of this process. See [`Store::observe_own_writes`].
 struct Observer(Box<dyn Fn(&Change) + Send + Sync>);
 
 impl fmt::Debug for Observer {
@@ -81,17 +86,17 @@ impl fmt::Debug for Observer {
 
 #[derive(Debug)]
 struct Content<K> {
-    /// Sorted by key, so that each namespace is one range.
+    /// The cached objects. They are sorted by key, so that each namespace is one range.
     objects: BTreeMap<ResourceKey<K>, Arc<Object>>,
-    /// Those whose present state cannot be read, with the reason. `objects` has their last readable state, if any.
+    /// The objects whose current state cannot be parsed, with the reason. `objects` keeps their last readable state, if any.
     unreadable: BTreeMap<ResourceKey<K>, Unreadable>,
     /// The resource whose change is being delivered, with its former state.
     reporting: Option<(ResourceKey<K>, Option<Arc<Object>>)>,
-    /// Newest resource version that the watch has reported, or that of the last list.
+    /// The newest resource version that the watch has reported, or that of the last list.
     watched: u64,
-    /// Resource version of the newest object or deletion.
+    /// The resource version of the newest object or deletion.
     changed: u64,
-    /// Odd while a list is being read, and higher after each list.
+    /// A counter that grows when a list begins and when it ends, so it is odd while a list is being read.
     lists: u64,
 }
 
@@ -109,6 +114,7 @@ impl<K> Default for Content<K> {
 }
 
 impl<K> Content<K> {
+    /// Advances the newest known resource versions to that of `object`.
     fn note_change(&mut self, object: &Object) {
         self.changed = self.changed.max(version(object));
         self.watched = self.watched.max(self.changed);
@@ -124,7 +130,7 @@ impl<K: Watched> Store<K> {
         self.content.read().objects.get(key).cloned()
     }
 
-    /// Like [`Self::get`], but without a change whose delivery has not returned yet.
+    /// Like [`Self::get`], but while a change to the object is still being delivered, returns the state before that change.
     pub fn reported(&self, key: &ResourceKey<K>) -> Option<Arc<Object>> {
         let content = self.content.read();
         match &content.reporting {
@@ -133,12 +139,12 @@ impl<K: Watched> Store<K> {
         }
     }
 
-    /// Sorted by namespace and name.
+    /// Returns all cached objects, sorted by namespace and name.
     pub fn all(&self) -> Vec<Arc<Object>> {
         self.content.read().objects.values().cloned().collect()
     }
 
-    /// Sorted by name.
+    /// Returns the cached objects of one namespace, sorted by name.
     pub fn in_namespace(&self, namespace: &str) -> Vec<Arc<Object>> {
         let first = ResourceKey::new(self.kind, namespace, "");
         let content = self.content.read();
@@ -149,14 +155,14 @@ impl<K: Watched> Store<K> {
             .collect()
     }
 
-    /// True if the API server has this object or copy, but its present state cannot be read. It was not deleted, even if
-    /// the other functions do not return it.
+    /// Returns true if the API server has the object with this UID, or a copy of it, but its current state cannot be parsed.
+    /// Such an object was not deleted, even if the other methods of the store do not return it.
     pub fn has_unreadable(&self, uid: &SourceUid) -> bool {
         let content = self.content.read();
         content.unreadable.values().any(|item| item.object.origin_uid() == *uid)
     }
 
-    /// True if the API server has this object, but its present state cannot be read.
+    /// Returns true if the API server has this object, but its current state cannot be parsed.
     pub fn is_unreadable(&self, key: &ResourceKey<K>) -> bool {
         self.content.read().unreadable.contains_key(key)
     }
@@ -173,77 +179,83 @@ impl<K: Watched> Store<K> {
         self.kind
     }
 
-    /// The first list has been read.
+    /// Returns true once the first list has been read.
     pub fn is_synced(&self) -> bool {
         self.is_synced.load(Ordering::Acquire)
     }
 
-    /// Reads the resources again, because another process has seen newer changes. The watch reports the resource version
-    /// only with the next change, or after up to half a minute.
+    /// Asks the informer to list the resources again, because another process has seen newer changes. Waiting for the
+    /// watch would be slower: it reports a resource version only with the next change, or after up to half a minute.
     pub fn request_list(&self) {
         self.status.outdated.notify_one();
     }
 
-    /// All changes up to this resource version are in the copy.
+    /// Returns the resource version up to which all changes are in the cache.
     pub fn reached(&self) -> u64 {
         self.status.reached.load(Ordering::Acquire)
     }
 
-    /// False while the API server may have been restored from an older state. It can then count to the same resource
-    /// versions again, so a write that is based on this copy could replace a newer state.
+    /// Returns false after the watch was interrupted, until it is certain that the API server was not restored meanwhile.
+    /// A restored one reuses resource versions, so a write that is based on this cache could replace a newer state.
     pub fn is_current(&self) -> bool {
         self.status.is_current.load(Ordering::Acquire)
     }
 
-    /// The API server was restored from an older state since this informer began.
+    /// Returns true if the API server was restored from an older state since this informer began.
     pub fn was_restored(&self) -> bool {
         self.status.was_restored.load(Ordering::Acquire)
     }
 
-    /// A list is being read. Resources that are reported as gone meanwhile were not necessarily deleted: the API server
-    /// may have been restored from an older state.
+    /// Returns true while a list is being read. Resources that are reported as gone meanwhile were not necessarily
+    /// deleted: the API server may have been restored from an older state.
     pub fn is_listing(&self) -> bool {
         self.content.read().lists % 2 == 1
     }
 
-    /// Taken before a write, for [`Self::record_write`].
+    /// Returns the value to take before a write and to pass to [`Self::record_write`] afterwards.
     pub fn list_generation(&self) -> ListGeneration {
         ListGeneration(self.content.read().lists)
     }
 
-    /// Adds a write of this process to the copy, so that the watch does not report it as a change. If the watch was
+    /// Adds a write of this process to the cache, so that the watch does not report it as a change. If the watch was
     /// faster than the response, it has reported the write already, and the reported object is replaced.
     ///
-    /// Skipped if the copy differs by more than this write, because changes by others must be reported. Skipped, too,
-    /// if a list was read since `began`: the resource may have been deleted before that list, and no watch would report
-    /// the deletion.
+    /// Nothing is added if the cache differs by more than this write, because changes by others must be reported. Nor is
+    /// anything added if a list was read since `began`: the resource may have been deleted before that list, and no watch
+    /// would report the deletion.
     pub fn record_write(&self, done: &WriteResult, began: ListGeneration) {
         let mut content = self.content.write();
-        if content.lists != began.0 || began.0 % 2 == 1 {
+        let ListGeneration(lists_before) = began;
+        let began_during_list = lists_before % 2 == 1;
+        if began_during_list || content.lists != lists_before {
             return;
         }
         let (WriteResult::Created(written) | WriteResult::Updated { object: written, .. }) = done else {
             return;
         };
+
         let key = written.key(self.kind);
-        let is_next = match (content.objects.get(&key), done) {
+        let is_only_difference = match (content.objects.get(&key), done) {
             (Some(known), WriteResult::Updated { from, .. }) => {
                 [from, written.resource_version()].contains(&known.resource_version())
             }
+            // If the watch is already past the creation, the object is missing because it was deleted since.
             (None, WriteResult::Created(_)) => version(written) > content.watched,
             _ => false,
         };
-        if !is_next {
+        if !is_only_difference {
             return;
         }
+
         let old = content.objects.insert(key, Arc::clone(written));
         drop(content);
-        if let Some(observer) = self.own_writes.get() {
-            observer.0(&Change::Applied { old, new: Arc::clone(written) });
+        if let Some(Observer(observer)) = self.own_writes.get() {
+            observer(&Change::Applied { old, new: Arc::clone(written) });
         }
     }
 
-    /// `observer` gets the changes that [`Self::record_write`] keeps from the watch. Only the first one is kept.
+    /// Calls `observer` for each write that [`Self::record_write`] adds to the cache, since the watch does not report
+    /// those. A store has only one observer: further calls are ignored.
     pub fn observe_own_writes(&self, observer: impl Fn(&Change) + Send + Sync + 'static) {
         self.own_writes.get_or_init(|| Observer(Box::new(observer)));
     }
@@ -255,11 +267,11 @@ impl<K: Watched> Store<K> {
 }
 
 impl Store {
-    /// Resource version that another process must have reached to have all changes in this copy.
+    /// Returns the resource version that another process must have reached to have all changes that this cache has.
     ///
-    /// Applications change all the time, so it is that of the last list if no change is newer. This includes deletions
-    /// that no watch has reported. The other kinds change rarely: another process reports a later version than that of
-    /// their newest object only after another list.
+    /// For Applications, which change all the time, it is the version of the last list unless a change is newer. That
+    /// also covers deletions which no watch has reported. For the other kinds it is the version of the newest change.
+    /// They change rarely, and another process would reach a later version only with its next list.
     pub fn newest_change(&self) -> u64 {
         let content = self.content.read();
         if self.kind == Kind::Application { content.watched } else { content.changed }
@@ -268,28 +280,29 @@ impl Store {
 
 const KINDS: usize = Kind::ALL.len();
 
-/// Copies of all synchronised resources of one cluster.
+/// The caches of all synchronised kinds of one cluster.
 #[derive(Clone, Debug)]
 pub struct Stores {
-    /// As in [`Kind::ALL`].
+    /// One store for each kind, in the order of [`Kind::ALL`].
     stores: [Store; KINDS],
-    /// Notified after each list. Resources that were created and deleted while no watch ran are not reported as a
-    /// [`Change`].
+    /// Is notified after each list. A list may hide changes: resources that were created and deleted while no watch ran
+    /// are not reported as a [`Change`].
     pub relisted: Arc<Notify>,
     list_errors: watch::Receiver<ListErrors>,
     catalog: bool,
 }
 
-/// Reasons why the first list of a kind cannot be read.
+/// The reason for each kind whose first list has not succeeded yet.
 pub type ListErrors<K = Kind> = BTreeMap<K, ListError>;
 
+/// Why the first list of a kind has failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListError {
-    /// For administrators.
+    /// The message for administrators, with a remedy if one is known.
     pub reason: String,
-    /// This process may not read the kind.
+    /// True if this process lacks the permission to list or watch the kind.
     pub is_forbidden: bool,
-    /// The API server does not know the kind.
+    /// True if the API server does not know the kind, because its CRD is not installed.
     pub is_undefined: bool,
 }
 
@@ -311,16 +324,17 @@ impl Stores {
                 if kind.info().is_in_all_namespaces { applications } else { Some(kind.namespace(namespace)) };
             let (labels, fields) = kinds::selectors(kind, labels);
             let scope = Scope { kind, namespace: namespace.map(str::to_owned), labels, fields };
+            // No one waits for an optional kind, so its errors go to a channel without receivers.
             let list_errors = if kind.is_optional() { watch::Sender::default() } else { list_errors.clone() };
             Informer { relisted: Arc::clone(&relisted), list_errors, ..Informer::new(client, scope) }
         });
         let stores = informers.each_ref().map(Informer::store);
         let stores = Self { stores, relisted, list_errors: seen, catalog };
-        let informers = informers.into_iter().filter(|it| stores.is_on(it.scope.kind)).collect();
+        let informers = informers.into_iter().filter(|informer| stores.is_on(informer.scope.kind)).collect();
         (stores, informers)
     }
 
-    /// False for a kind whose option is not set.
+    /// Returns false for a kind that is not watched, because the option that it needs (`--catalog`) is not set.
     pub fn is_on(&self, kind: Kind) -> bool {
         match kind.info().part {
             Part::ArgoCd | Part::Configuration => true,
@@ -332,7 +346,8 @@ impl Stores {
         &self.stores[kind as usize]
     }
 
-    /// False for an optional kind that is off, or has not been read: a resource that its store lacks may exist.
+    /// Returns false for an optional kind that is off or has not been listed yet. A resource that is missing from the
+    /// store of such a kind may still exist.
     pub fn is_known(&self, kind: Kind) -> bool {
         !kind.is_optional() || self.of(kind).is_synced()
     }
@@ -341,68 +356,79 @@ impl Stores {
         self.of(Kind::Application)
     }
 
-    /// Waits for the first list of every kind of Argo CD, or for the end of the informers. Calls `note` with the reason if a list
-    /// cannot be read. A kind that this process may not read is waited for only if it `is_needed`.
+    /// Waits until each of Argo CD's kinds has been listed once, or the informers have ended. A kind that this process
+    /// may not read is waited for only if `is_needed` says so. Meanwhile, `note` is told why a list fails.
     pub async fn synced(&self, is_needed: impl Fn(Kind) -> bool, note: impl Fn(&str)) {
-        let mut list_errors = self.list_errors.clone();
-        let is_forbidden = |kind| {
-            move |known: &ListErrors| known.get(&kind).is_some_and(|list_error| list_error.is_forbidden)
-        };
-        let all = async {
-            for kind in Kind::of_argocd() {
-                let mut known = self.list_errors.clone();
-                tokio::select! {
-                    biased;
-                    () = self.of(kind).synced() => {}
-                    Ok(_) = known.wait_for(is_forbidden(kind)), if !is_needed(kind) => {}
-                }
-            }
-        };
-        let told = async {
-            while list_errors.changed().await.is_ok() {
-                let list_error = list_errors.borrow_and_update().values().next().cloned();
-                if let Some(list_error) = list_error {
-                    note(&list_error.reason);
-                }
-            }
-            std::future::pending().await
-        };
         tokio::select! {
             biased;
-            () = all => {}
-            () = told => {}
+            () = self.wait_for_first_lists(is_needed) => {}
+            () = self.report_list_errors(note) => {}
         }
+    }
+
+    async fn wait_for_first_lists(&self, is_needed: impl Fn(Kind) -> bool) {
+        for kind in Kind::of_argocd() {
+            let mut list_errors = self.list_errors.clone();
+            let is_forbidden =
+                |errors: &ListErrors| errors.get(&kind).is_some_and(|error| error.is_forbidden);
+            tokio::select! {
+                biased;
+                () = self.of(kind).synced() => {}
+                Ok(_) = list_errors.wait_for(is_forbidden), if !is_needed(kind) => {}
+            }
+        }
+    }
+
+    /// Passes the reason of the first failing kind to `note` whenever the errors change. It never returns.
+    async fn report_list_errors(&self, note: impl Fn(&str)) {
+        let mut list_errors = self.list_errors.clone();
+        while list_errors.changed().await.is_ok() {
+            let first = list_errors.borrow_and_update().values().next().cloned();
+            if let Some(list_error) = first {
+                note(&list_error.reason);
+            }
+        }
+        std::future::pending().await
     }
 }
 
+/// The resources that one informer watches.
 #[derive(Clone, Debug)]
 pub struct Scope<K = Kind> {
     pub kind: K,
-    /// `None` for all namespaces.
+    /// The namespace to watch, or `None` for all namespaces.
     pub namespace: Option<String>,
-    /// Label selector in Kubernetes' syntax.
+    /// A label selector in Kubernetes' syntax, which limits the watched objects.
     pub labels: Option<String>,
-    /// Field selector in Kubernetes' syntax.
+    /// A field selector in Kubernetes' syntax, which limits the watched objects.
     pub fields: Option<String>,
 }
 
+/// Lists and watches one kind of resource, and keeps its [`Store`] up to date.
 #[derive(Debug)]
 pub struct Informer<K = Kind> {
     api: Api<Object>,
     scope: Scope<K>,
     store: Store<K>,
     _waited: DropGuard,
-    /// Notified after each list.
+    /// Is notified after each completed list.
     pub relisted: Arc<Notify>,
+    /// Publishes why the first list fails, until it succeeds.
     pub list_errors: watch::Sender<ListErrors<K>>,
-    /// Gets an Event about each object that cannot be read. The default drops them.
+    /// Records a Kubernetes Event about each object that cannot be parsed. The default recorder drops them.
     pub recorder: EventRecorder,
 }
 
 impl<K: Watched> Informer<K> {
     pub fn new(client: &kube::Client, scope: Scope<K>) -> Self {
-        let (content, is_synced, waited, status, own_writes) = Default::default();
-        let store = Store { kind: scope.kind, content, is_synced, waited, status, own_writes };
+        let store = Store {
+            kind: scope.kind,
+            content: Arc::default(),
+            is_synced: Arc::default(),
+            waited: CancellationToken::new(),
+            status: Arc::default(),
+            own_writes: Arc::default(),
+        };
         let api = super::kinds::api(client, scope.kind, scope.namespace.as_deref());
         Self {
             api,
@@ -420,11 +446,12 @@ impl<K: Watched> Informer<K> {
     }
 
     /// Watches until `cancel`, and calls `on_change` for each change in order. Failures are logged and retried after
-    /// growing pauses, also if the API server is unreachable or refuses the watch.
+    /// growing delays, also if the API server is unreachable or refuses the watch.
     pub async fn run(self, cancel: CancellationToken, mut on_change: impl FnMut(Change) + Send) {
         let Scope { kind, labels, fields, .. } = self.scope.clone();
         let mut source = ListWatch::of_objects(self.api.clone(), kind.to_string(), labels, fields);
         source.status = Arc::clone(&self.store.status);
+        // The keys of all objects that the current list has returned so far.
         let mut listed = HashSet::new();
         loop {
             let event = tokio::select! {
@@ -435,102 +462,127 @@ impl<K: Watched> Informer<K> {
             match event {
                 Ok(Event::Init) => {
                     listed.clear();
-                    let mut content = self.store.content.write();
-                    content.lists |= 1;
-                    // A restored API server counts from a lower version.
-                    (content.watched, content.changed) = (0, 0);
+                    self.begin_list();
                 }
-                Ok(Event::InitApply(Err(item))) => {
-                    listed.insert(item.object.key(kind));
-                    self.hold(item, &mut on_change);
-                }
-                Ok(Event::Apply(Err(item))) => self.hold(item, &mut on_change),
                 Ok(Event::InitApply(Ok(object))) => {
                     let key = object.key(kind);
-                    let known = self.store.get(&key).filter(|known| known.uid() == object.uid());
-                    if known.is_some_and(|known| version(&known) > version(&object)) {
+                    if self.has_newer_version(&key, &object) {
                         source.note_restored();
                     }
                     listed.insert(key);
-                    // A list is newer than the copy, to which no writes are added meanwhile. After a restore, its
-                    // versions can still be lower.
-                    let is_same = |known: &Object, new: &Object| {
-                        known.metadata == new.metadata && known.data == new.data && known.status == new.status
-                    };
-                    self.apply(object, is_same, &mut on_change);
+                    // A list is newer than the cache, to which no writes are added meanwhile. Contents are compared,
+                    // because after a restore its versions can still be lower.
+                    self.apply(object, has_same_content, &mut on_change);
+                }
+                Ok(Event::InitApply(Err(unreadable))) => {
+                    listed.insert(unreadable.object.key(kind));
+                    self.record_unreadable(unreadable, &mut on_change);
                 }
                 Ok(Event::InitDone) => {
                     self.forget_unlisted(&std::mem::take(&mut listed), &mut on_change);
-                    {
-                        let mut content = self.store.content.write();
-                        content.watched = content.watched.max(source.version());
-                    }
-                    self.store.is_synced.store(true, Ordering::Release);
-                    self.store.waited.cancel();
-                    self.list_errors.send_if_modified(|list_errors| list_errors.remove(&kind).is_some());
-                    self.relisted.notify_one();
+                    self.finish_list(source.version());
                 }
                 Ok(Event::Apply(Ok(object))) => {
-                    // The copy may already have a newer write of this process.
-                    let is_newer = |known: &Object, new: &Object| version(known) >= version(new);
-                    self.apply(object, is_newer, &mut on_change);
+                    // The cache may already have this or a later write of this process.
+                    let is_up_to_date = |cached: &Object, new: &Object| version(cached) >= version(new);
+                    self.apply(object, is_up_to_date, &mut on_change);
                 }
-                Ok(Event::Delete(item)) => {
-                    let (object, is_readable) = match item {
-                        Ok(object) => (object, true),
-                        Err(item) => (item.object, false),
-                    };
-                    let key = object.key(kind);
-                    let known = {
-                        let mut content = self.store.content.write();
-                        content.note_change(&object);
-                        content.unreadable.remove(&key);
-                        content.objects.remove(&key)
-                    };
-                    if let Some(known) = known {
-                        let last = if is_readable { Arc::new(object) } else { known };
-                        on_change(Change::Deleted(last));
-                    }
-                }
-                Err(error) => {
-                    let remedy = remedy(kind, &error);
-                    match remedy {
-                        Some(remedy) => {
-                            tracing::warn!(%kind, %error, remedy, "cannot watch these resources; trying again")
-                        }
-                        None => tracing::warn!(%kind, %error, "watch failed; trying again"),
-                    }
-                    if !self.store.is_synced() {
-                        let list_error = ListError {
-                            reason: format!(
-                                "{kind} cannot be read: {}",
-                                remedy.unwrap_or(&error.to_string())
-                            ),
-                            is_forbidden: refusal(&error).is_some_and(|status| status.code == 403),
-                            is_undefined: refusal(&error).is_some_and(|status| status.code == 404),
-                        };
-                        self.list_errors.send_if_modified(|list_errors| {
-                            list_errors.insert(kind, list_error.clone()) != Some(list_error)
-                        });
-                    }
-                }
+                Ok(Event::Apply(Err(unreadable))) => self.record_unreadable(unreadable, &mut on_change),
+                Ok(Event::Delete(item)) => self.delete(item, &mut on_change),
+                Err(error) => self.report_failure(&error),
             }
         }
     }
 
-    /// Keeps the last state of an object whose present one cannot be read, and names it.
-    fn hold(&self, item: Unreadable, on_change: &mut impl FnMut(Change)) {
-        let (kind, Unreadable { object, reason }) = (self.scope.kind, &item);
-        let key = object.key(kind);
-        let (is_new, replaced) = {
+    fn begin_list(&self) {
+        let mut content = self.store.content.write();
+        // The counter becomes odd. It is odd already if the previous list failed halfway.
+        content.lists |= 1;
+        // The versions start afresh, because a restored API server counts from a lower one.
+        content.watched = 0;
+        content.changed = 0;
+    }
+
+    /// Records the resource version of a completed list, and wakes the tasks that wait for a list.
+    fn finish_list(&self, list_version: u64) {
+        {
+            let mut content = self.store.content.write();
+            content.watched = content.watched.max(list_version);
+        }
+        self.store.is_synced.store(true, Ordering::Release);
+        self.store.waited.cancel();
+        self.list_errors.send_if_modified(|list_errors| list_errors.remove(&self.scope.kind).is_some());
+        self.relisted.notify_one();
+    }
+
+    /// Returns true if the cache has a later version of a listed object, which means that the API server was restored.
+    fn has_newer_version(&self, key: &ResourceKey<K>, listed: &Object) -> bool {
+        self.store
+            .get(key)
+            .is_some_and(|cached| cached.uid() == listed.uid() && version(&cached) > version(listed))
+    }
+
+    /// Removes an object that the watch reports as deleted, and reports the deletion if the object was cached.
+    fn delete(&self, item: Result<Object, Unreadable>, on_change: &mut impl FnMut(Change)) {
+        let object = match &item {
+            Ok(object) => object,
+            Err(unreadable) => &unreadable.object,
+        };
+        let key = object.key(self.scope.kind);
+        let cached = {
             let mut content = self.store.content.write();
             content.note_change(object);
-            let known = content.unreadable.insert(key.clone(), item.clone());
-            let is_replaced = content.objects.get(&key).is_some_and(|known| known.uid() != object.uid());
-            let replaced = if is_replaced { content.objects.remove(&key) } else { None };
-            (known.is_none_or(|known| known.object.uid() != object.uid()), replaced)
+            content.unreadable.remove(&key);
+            content.objects.remove(&key)
         };
-        if is_new {
+        let Some(cached) = cached else { return };
+        // If the final state cannot be parsed, the last readable one is reported.
+        let last = item.map_or(cached, Arc::new);
+        on_change(Change::Deleted(last));
+    }
+
+    /// Logs a failed list or watch. Until the first list has succeeded, the reason is also published in `list_errors`.
+    fn report_failure(&self, error: &watcher::Error) {
+        let kind = self.scope.kind;
+        let remedy = remedy(kind, error);
+        match remedy {
+            Some(remedy) => {
+                tracing::warn!(%kind, %error, remedy, "cannot watch these resources; trying again")
+            }
+            None => tracing::warn!(%kind, %error, "watch failed; trying again"),
+        }
+        if self.store.is_synced() {
+            return;
+        }
+
+        let code = refusal_code(error);
+        let list_error = ListError {
+            reason: format!("{kind} cannot be read: {}", remedy.unwrap_or(&error.to_string())),
+            is_forbidden: code == Some(StatusCode::FORBIDDEN),
+            is_undefined: code == Some(StatusCode::NOT_FOUND),
+        };
+        self.list_errors.send_if_modified(|list_errors| {
+            let previous = list_errors.insert(kind, list_error.clone());
+            previous != Some(list_error)
+        });
+    }
+
+    /// Records that the current state of an object cannot be parsed, and warns once about it. The cache keeps the last
+    /// readable state, unless that belongs to an earlier object of the same name, which is then reported as deleted.
+    fn record_unreadable(&self, unreadable: Unreadable, on_change: &mut impl FnMut(Change)) {
+        let kind = self.scope.kind;
+        let Unreadable { object, reason } = &unreadable;
+        let key = object.key(kind);
+
+        let mut content = self.store.content.write();
+        content.note_change(object);
+        let previous = content.unreadable.insert(key.clone(), unreadable.clone());
+        let is_replaced = content.objects.get(&key).is_some_and(|cached| cached.uid() != object.uid());
+        let replaced = if is_replaced { content.objects.remove(&key) } else { None };
+        drop(content);
+
+        let is_first_time = previous.is_none_or(|previous| previous.object.uid() != object.uid());
+        if is_first_time {
             tracing::warn!(%key, reason, "a resource cannot be read; its copies are neither updated nor deleted");
             let note =
                 format!("{reason}, so its copies are neither updated nor deleted: shorten or flatten it");
@@ -544,11 +596,12 @@ impl<K: Watched> Informer<K> {
         }
     }
 
-    /// Stores an object and reports the change, unless `is_known` returns true for the stored object with the same UID.
+    /// Caches an object and reports the change. Nothing is reported if the cache has an object with the same UID, and
+    /// `is_up_to_date(cached, new)` returns true.
     fn apply(
         &self,
         object: Object,
-        is_known: impl Fn(&Object, &Object) -> bool,
+        is_up_to_date: impl Fn(&Object, &Object) -> bool,
         on_change: &mut impl FnMut(Change),
     ) {
         let new = Arc::new(object);
@@ -557,16 +610,17 @@ impl<K: Watched> Informer<K> {
             let mut content = self.store.content.write();
             content.note_change(&new);
             content.unreadable.remove(&key);
-            let known = content.objects.get(&key).filter(|known| known.uid() == new.uid());
-            if known.is_some_and(|known| is_known(known, &new)) {
+            let cached = content.objects.get(&key).filter(|cached| cached.uid() == new.uid());
+            if cached.is_some_and(|cached| is_up_to_date(cached, &new)) {
                 return;
             }
             let old = content.objects.insert(key.clone(), Arc::clone(&new));
             content.reporting = Some((key, old.clone()));
             old
         };
-        // Another object took the name while no watch ran. Report the deletion of the old one first.
+
         match old {
+            // Another object took the name while no watch ran. The deletion of the old one is reported first.
             Some(old) if old.uid() != new.uid() => {
                 on_change(Change::Deleted(old));
                 on_change(Change::Applied { old: None, new });
@@ -576,11 +630,12 @@ impl<K: Watched> Informer<K> {
         self.store.content.write().reporting = None;
     }
 
+    /// Removes the cached objects that a completed list lacks, reports them as deleted, and marks the list as ended.
     fn forget_unlisted(&self, listed: &HashSet<ResourceKey<K>>, on_change: &mut impl FnMut(Change)) {
         let gone: Vec<Arc<Object>> = {
             let mut content = self.store.content.write();
             content.unreadable.retain(|key, _| listed.contains(key));
-            // This removes no new object of this process: writes are not added to the copy while a list is read.
+            // This removes no new object of this process: writes are not added to the cache while a list is read.
             content.objects.extract_if(.., |key, _| !listed.contains(key)).map(|(_, object)| object).collect()
         };
         for last in gone {
@@ -590,29 +645,36 @@ impl<K: Watched> Informer<K> {
     }
 }
 
-/// The API server's answer to a list or watch that it refused.
-fn refusal(error: &watcher::Error) -> Option<&Status> {
+fn has_same_content(one: &Object, other: &Object) -> bool {
+    one.metadata == other.metadata && one.data == other.data && one.status == other.status
+}
+
+/// Returns the HTTP status with which the API server refused a list or a watch, or `None` for other errors.
+fn refusal_code(error: &watcher::Error) -> Option<StatusCode> {
     match error {
         watcher::Error::InitialListFailed(kube::Error::Api(status))
-        | watcher::Error::WatchStartFailed(kube::Error::Api(status)) => Some(status),
+        | watcher::Error::WatchStartFailed(kube::Error::Api(status)) => {
+            StatusCode::from_u16(status.code).ok()
+        }
         _ => None,
     }
 }
 
-/// The remedy for errors that last until an administrator acts; `None` for others.
+/// Returns the remedy for an error that lasts until an administrator acts, or `None` for other errors.
 fn remedy(kind: impl Watched, error: &watcher::Error) -> Option<&'static str> {
-    match (refusal(error)?.code, kind.api().0) {
-        (404, GROUP) => Some(
+    let (group, ..) = kind.api();
+    match refusal_code(error)? {
+        StatusCode::NOT_FOUND if group == GROUP => Some(
             "the API server does not know argoproj.io: install Argo CD, or run kubectl apply --server-side -f manifests/crds",
         ),
-        (401 | 403, _) => Some(
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => Some(
             "give this process permission to get, list and watch them; `tiphys validate` says which are missing",
         ),
         _ => None,
     }
 }
 
-/// The object's resource version as a number.
+/// Returns the object's resource version as a number, or 0 if it is none.
 pub fn version(object: &Object) -> u64 {
     number(object.resource_version())
 }

@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{AsyncBufReadExt as _, StreamExt as _};
+use http::StatusCode;
 use http::header::{ACCEPT, HeaderValue};
 use kube::api::{ListParams, WatchParams};
 use kube::runtime::watcher::{self, Error, Event};
@@ -31,101 +32,108 @@ use tiphys_core::process::backoff::{Backoff, Schedule};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use crate::client::has_status;
 use crate::lists::{self, Item, Parse, WatchEvent};
 
-/// Timeout of a watch, in seconds. This also limits the time until a dead connection is noticed.
+/// The API server is asked to end each watch after this many seconds. This also limits the time until a dead connection
+/// is noticed.
 pub const WATCH_SECONDS: u32 = 30;
-/// The connection counts as dead if the end of a watch arrives this much later than that.
-const LATE: Duration = Duration::from_secs(5);
-/// A watch that ends this much earlier still lasted its full time, because clocks and servers round.
-const EARLY: Duration = Duration::from_secs(1);
-/// Pauses between retries.
+/// A connection counts as dead if it is silent for this much longer than [`WATCH_SECONDS`].
+const LATE_END_MARGIN: Duration = Duration::from_secs(5);
+/// A watch that ends up to this much before [`WATCH_SECONDS`] is not an interruption, because clocks and servers round.
+const EARLY_END_MARGIN: Duration = Duration::from_secs(1);
+/// The delays between retries of a failed list or watch.
 const BACKOFF: Schedule = Schedule::between(Duration::from_millis(75), Duration::from_secs(15));
-/// After a watch that lasted this long, the pauses between retries are short again.
+/// After a watch that lasted this long, the delays between retries are short again.
 const STABLE: Duration = Duration::from_secs(1);
 /// After an interruption, a new list is read if the last one is this old. A restored API server may already have passed
 /// the old version, by its own writes at the start or by `etcdctl snapshot restore --bump-revision`. Only a list shows
 /// that.
 const BETWEEN_LISTS: Duration = Duration::from_secs(60);
-/// The same for each object on the list, if that is longer. 10,000 Applications are 100 MB, which must not be read
-/// every minute if a proxy ends each watch after 20 s.
-const FOR_EACH_OBJECT: Duration = Duration::from_millis(60);
-/// Shortest time between lists that are requested because another process has seen newer changes.
+/// A large list is repeated less often than [`BETWEEN_LISTS`]: after this time for each of its objects. 10,000
+/// Applications are 100 MB, which must not be read every minute if a proxy ends each watch after 20 s.
+const BETWEEN_LISTS_PER_OBJECT: Duration = Duration::from_millis(60);
+/// The shortest time between lists that are requested because another process has seen newer changes.
 const BETWEEN_REQUESTED_LISTS: Duration = Duration::from_secs(5);
-/// An API server that is restored with `etcdctl snapshot restore --bump-revision` skips more versions than changes happen
-/// while nobody watches it.
+/// If the resource version jumps by more than this, the API server was restored with `etcdctl snapshot restore
+/// --bump-revision`. Real changes are far fewer, even during a long interruption of the watch.
 const SKIPPED_VERSIONS: u64 = 500_000_000;
-/// Higher resource versions count no changes. Those of GKE are the time in nanoseconds.
+/// Resource versions below this limit count changes. Higher ones are something else, such as the time in nanoseconds on
+/// GKE, so a jump between them means nothing.
 pub const COUNTED_VERSIONS: u64 = 1 << 42;
-/// Most objects in a page of a list.
-const PAGE: u32 = 500;
-/// A longer page is asked for again with fewer objects: it is in memory twice, and 500 ConfigMaps can have 500 MiB.
-const PAGE_BYTES: u64 = 8 << 20;
+/// The largest number of objects that is requested in one page of a list.
+const MAX_PAGE_OBJECTS: u32 = 500;
+/// A page with more bytes than this is requested again with fewer objects. A page is in memory twice while it is parsed,
+/// and 500 ConfigMaps can have 500 MiB.
+const MAX_PAGE_BYTES: u64 = 8 << 20;
 /// The number of objects in a page shrinks and grows by this factor.
 const PAGE_STEP: u32 = 4;
-/// Media type of a list as a table.
+/// The media type that asks the API server for a list in the form of a table.
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
 
-/// Resources of one kind, as [`Event`]s: a list, then changes, and another list whenever the changes may have a gap.
+/// Delivers the resources of one kind as [`Event`]s: first a list, then the changes, and another list whenever changes
+/// may have been missed.
 pub struct ListWatch<K> {
     api: Api<K>,
-    /// For the log.
+    /// The name of the kind in log lines.
     kind: String,
     labels: Option<String>,
     fields: Option<String>,
-    /// Reads the objects of a watch.
+    /// The function that parses the object in each event of a watch.
     parse: Parse<K>,
-    state: State<K>,
+    phase: Phase<K>,
     /// The newest resource version that the API server has reported.
     version: String,
-    /// Start of the last list.
-    listed: Instant,
-    /// Number of objects on it.
-    size: u32,
-    /// Number of objects in the next page.
-    page: u32,
-    /// A watch or a request has failed since the last list.
-    interrupted: bool,
-    /// `version` must be compared with the API server's before the next watch.
-    unchecked: bool,
+    /// When the last list began.
+    listed_at: Instant,
+    /// The number of objects in the last list.
+    list_size: u32,
+    /// The number of objects to request in the next page.
+    page_size: u32,
+    /// True if a watch or a request has failed since the last list.
+    was_interrupted: bool,
+    /// True if `version` must be compared with the API server's before the next watch.
+    must_check_version: bool,
     pub(super) status: Arc<WatchStatus>,
-    /// The log already reports that this list is of a restored API server.
-    restored: bool,
-    /// Pause before the next request.
-    failed: bool,
+    /// True once the log says that the current list comes from a restored API server.
+    has_logged_restore: bool,
+    /// True after a failure, so that the next request is delayed.
+    must_back_off: bool,
     backoff: Backoff,
 }
 
 /// State that a [`ListWatch`] shares with the users of its resources.
 #[derive(Debug, Default)]
 pub(super) struct WatchStatus {
-    /// False from an interruption until the API server is known to continue from the last version, or was listed.
+    /// An interruption sets this to false. It is true again once the API server is known to continue from the last
+    /// version, or has been listed.
     pub(super) is_current: AtomicBool,
-    /// The API server had an older state than before at least once.
+    /// True if the API server has been seen with an older state than before at least once.
     pub(super) was_restored: AtomicBool,
     /// All changes up to this resource version have been returned, and the caller has handled them.
     pub(super) reached: AtomicU64,
-    /// Notified to read another list.
+    /// Users notify this to request another list.
     pub(super) outdated: Notify,
 }
 
+/// The next step of a [`ListWatch`]. The documentation of this module has a diagram of the transitions.
 #[derive(Default)]
-enum State<K> {
+enum Phase<K> {
     /// Start a list.
     #[default]
     List,
-    /// Read the next page of the list; the first page has no token.
+    /// Read the page of the list that this continue token names. The first page has no token.
     Page(Option<String>),
-    /// Return the objects of a page one by one. Then read the page of the token, or start a watch.
+    /// Return the objects of a page one by one. Then read the page of the continue token, or without one, start a watch.
     Objects(VecDeque<Item<K>>, Option<String>),
-    /// All changes up to `version` were returned. Start a watch there.
+    /// Start a watch at the last resource version, up to which all changes have been returned.
     Resume,
-    /// The lines of a running watch, and its start.
+    /// Read the next line of a running watch, which began at the given time.
     Watch(BoxStream<'static, io::Result<String>>, Instant),
 }
 
 impl ListWatch<Object> {
-    /// Like [`Self::new`], but does not parse the ordinary statuses of a watch.
+    /// Like [`Self::new`], but faster for watches: an object's status is kept as text, without being parsed.
     pub fn of_objects(
         api: Api<Object>,
         kind: String,
@@ -140,7 +148,7 @@ impl<K> ListWatch<K>
 where
     K: Resource + Clone + DeserializeOwned + Debug + Send + 'static,
 {
-    /// `kind` is for the log.
+    /// Prepares to list and watch the resources that the label and field selectors select. `kind` names them in the log.
     pub fn new(api: Api<K>, kind: String, labels: Option<String>, fields: Option<String>) -> Self {
         Self {
             api,
@@ -148,24 +156,25 @@ where
             labels,
             fields,
             parse: |text| serde_json::from_str(text),
-            state: State::List,
+            phase: Phase::List,
             version: String::new(),
-            listed: Instant::now(),
-            size: 0,
-            page: PAGE,
-            interrupted: false,
-            unchecked: false,
+            listed_at: Instant::now(),
+            list_size: 0,
+            page_size: MAX_PAGE_OBJECTS,
+            was_interrupted: false,
+            must_check_version: false,
             status: Arc::default(),
-            restored: false,
-            failed: false,
+            has_logged_restore: false,
+            must_back_off: false,
             backoff: Backoff::random(BACKOFF),
         }
     }
 
-    /// Waits for the next event. After an error, call it again; it pauses first.
+    /// Waits for the next event. After an error it can be called again at once, because it backs off by itself.
     pub async fn next_event(&mut self) -> watcher::Result<Event<Item<K>>> {
         loop {
-            if std::mem::take(&mut self.failed) {
+            if self.must_back_off {
+                self.must_back_off = false;
                 sleep(self.backoff.next_delay(Duration::ZERO)).await;
             }
             match self.step().await {
@@ -179,7 +188,7 @@ where
         }
     }
 
-    /// The newest resource version that the API server has reported.
+    /// Returns the newest resource version that the API server has reported.
     pub fn version(&self) -> u64 {
         number(&self.version)
     }
@@ -187,67 +196,98 @@ where
     /// Logs, once for each list, that the API server has an older state than before.
     pub(super) fn note_restored(&mut self) {
         self.status.was_restored.store(true, Ordering::Release);
-        if !std::mem::replace(&mut self.restored, true) {
+        if !self.has_logged_restore {
+            self.has_logged_restore = true;
             let kind = &self.kind;
             tracing::warn!(%kind, "the API server was restored from an older state; listing it again");
         }
     }
 
+    /// Records that a request or a watch has failed, so that the API server may have been restored unnoticed.
     fn interrupt(&mut self) {
-        (self.failed, self.interrupted, self.unchecked) = (true, true, true);
+        self.must_back_off = true;
+        self.was_interrupted = true;
+        self.must_check_version = true;
         self.status.is_current.store(false, Ordering::Release);
     }
 
+    /// Carries out the current [`Phase`], and sets the next one. Returns an event if this step has produced one.
     async fn step(&mut self) -> watcher::Result<Option<Event<Item<K>>>> {
-        if matches!(self.state, State::Resume | State::Watch(..)) {
+        // The caller asks for another event, so it has handled all earlier ones.
+        if matches!(self.phase, Phase::Resume | Phase::Watch(..)) {
             self.status.reached.store(number(&self.version), Ordering::Release);
         }
-        match std::mem::take(&mut self.state) {
-            State::List => {
-                (self.listed, self.size) = (Instant::now(), 0);
-                (self.interrupted, self.unchecked, self.restored) = (false, false, false);
-                self.state = State::Page(None);
-                return Ok(Some(Event::Init));
+        // This leaves `Phase::List` behind, so a step that fails without setting a phase leads to a new list.
+        match std::mem::take(&mut self.phase) {
+            Phase::List => {
+                self.begin_list();
+                Ok(Some(Event::Init))
             }
-            State::Page(token) => self.read_page(token).await?,
-            State::Objects(mut objects, next) => {
-                if let Some(object) = objects.pop_front() {
-                    self.state = State::Objects(objects, next);
-                    return Ok(Some(Event::InitApply(object)));
-                }
-                if next.is_none() {
-                    self.state = State::Resume;
-                    self.status.is_current.store(true, Ordering::Release);
-                    return Ok(Some(Event::InitDone));
-                }
-                self.state = State::Page(next);
+            Phase::Page(token) => {
+                self.read_page(token).await?;
+                Ok(None)
             }
-            State::Resume => {
-                self.state = State::Resume;
+            Phase::Objects(objects, next_page) => Ok(self.next_of_page(objects, next_page)),
+            Phase::Resume => {
+                // If one of the requests fails, this phase is tried again.
+                self.phase = Phase::Resume;
                 if self.needs_list().await? {
-                    self.state = State::List;
+                    self.phase = Phase::List;
                 } else {
                     self.resume().await?;
                 }
+                Ok(None)
             }
-            State::Watch(events, began) => return self.watch(events, began).await,
+            Phase::Watch(lines, began) => self.watch(lines, began).await,
         }
-        Ok(None)
     }
 
+    fn begin_list(&mut self) {
+        self.listed_at = Instant::now();
+        self.list_size = 0;
+        self.was_interrupted = false;
+        self.must_check_version = false;
+        self.has_logged_restore = false;
+        self.phase = Phase::Page(None);
+    }
+
+    /// Returns the event for the next object of a page. After the last one, it goes on to the next page, or ends the list.
+    fn next_of_page(
+        &mut self,
+        mut objects: VecDeque<Item<K>>,
+        next_page: Option<String>,
+    ) -> Option<Event<Item<K>>> {
+        if let Some(object) = objects.pop_front() {
+            self.phase = Phase::Objects(objects, next_page);
+            return Some(Event::InitApply(object));
+        }
+        if next_page.is_some() {
+            self.phase = Phase::Page(next_page);
+            return None;
+        }
+        self.phase = Phase::Resume;
+        self.status.is_current.store(true, Ordering::Release);
+        Some(Event::InitDone)
+    }
+
+    /// Requests one page of the list. If it is too large, the same page is scheduled again with fewer objects.
     async fn read_page(&mut self, token: Option<String>) -> watcher::Result<()> {
         let is_first = token.is_none();
-        let params = ListParams { continue_token: token, ..self.list_params(self.page) };
-        let max_bytes = if self.page > 1 { PAGE_BYTES } else { u64::MAX };
+        let params = ListParams { continue_token: token, ..self.list_params(self.page_size) };
+        // A page of one object cannot be made smaller, so it may have any size.
+        let max_bytes = if self.page_size > 1 { MAX_PAGE_BYTES } else { u64::MAX };
         let read = lists::request_bounded_page(&self.api, &params, max_bytes).await;
         let Some((page, bytes)) = read.map_err(Error::InitialListFailed)? else {
-            (self.page, self.state) = (self.page.div_ceil(PAGE_STEP), State::Page(params.continue_token));
+            self.page_size = self.page_size.div_ceil(PAGE_STEP);
+            self.phase = Phase::Page(params.continue_token);
             return Ok(());
         };
-        if bytes * u64::from(PAGE_STEP) < PAGE_BYTES {
-            self.page = PAGE.min(self.page * PAGE_STEP);
+        let could_be_larger = bytes * u64::from(PAGE_STEP) < MAX_PAGE_BYTES;
+        if could_be_larger {
+            self.page_size = MAX_PAGE_OBJECTS.min(self.page_size * PAGE_STEP);
         }
-        // All pages show the state of the first one.
+
+        // All pages of a list show the state at the resource version of the first one.
         if is_first {
             let version = page.metadata.resource_version.filter(|version| !version.is_empty());
             let version = version.ok_or(Error::NoResourceVersion)?;
@@ -256,29 +296,33 @@ where
             }
             self.version = version;
         }
-        self.size = self.size.saturating_add(u32::try_from(page.items.len()).unwrap_or(u32::MAX));
-        let next = page.metadata.continue_.filter(|token| !token.is_empty());
-        self.state = State::Objects(page.items.into(), next);
+
+        self.list_size = self.list_size.saturating_add(u32::try_from(page.items.len()).unwrap_or(u32::MAX));
+        let next_page = page.metadata.continue_.filter(|token| !token.is_empty());
+        self.phase = Phase::Objects(page.items.into(), next_page);
         Ok(())
     }
 
-    /// True if the API server was restored, or if only a list can rule that out.
+    /// Returns true if a new list must be read instead of resuming the watch: because the API server was restored, or
+    /// because only a list can rule that out.
     async fn needs_list(&mut self) -> watcher::Result<bool> {
-        if self.interrupted && self.listed.elapsed() >= BETWEEN_LISTS.max(FOR_EACH_OBJECT * self.size) {
+        let between_lists = BETWEEN_LISTS.max(BETWEEN_LISTS_PER_OBJECT * self.list_size);
+        if self.was_interrupted && self.listed_at.elapsed() >= between_lists {
             return Ok(true);
         }
-        if self.unchecked {
-            let now = current_version(&self.api, &self.list_params(1)).await;
-            let now = now.map_err(Error::WatchStartFailed)?;
-            if now < number(&self.version) {
+        if self.must_check_version {
+            let current = current_version(&self.api, &self.list_params(1)).await;
+            let current = current.map_err(Error::WatchStartFailed)?;
+            if current < number(&self.version) {
                 return Ok(true);
             }
-            self.unchecked = false;
+            self.must_check_version = false;
             self.status.is_current.store(true, Ordering::Release);
         }
         Ok(false)
     }
 
+    /// Starts a watch at the last resource version. If that is too old for the API server (410), a list comes next.
     async fn resume(&mut self) -> watcher::Result<()> {
         let params = WatchParams {
             label_selector: self.labels.clone(),
@@ -290,10 +334,10 @@ where
         let request = kube::core::Request::new(self.api.resource_url()).watch(&params, &self.version);
         let request = request.map_err(|error| Error::WatchStartFailed(kube::Error::BuildRequest(error)))?;
         match self.api.clone().into_client().request_stream(request).await {
-            Ok(body) => self.state = State::Watch(body.lines().boxed(), Instant::now()),
+            Ok(body) => self.phase = Phase::Watch(body.lines().boxed(), Instant::now()),
             Err(error) => {
-                if matches!(&error, kube::Error::Api(status) if status.code == 410) {
-                    self.state = State::List;
+                if has_status(&error, StatusCode::GONE) {
+                    self.phase = Phase::List;
                 }
                 return Err(Error::WatchStartFailed(error));
             }
@@ -301,45 +345,55 @@ where
         Ok(())
     }
 
+    /// Waits for the next line of a running watch, and returns its event. The watch is given up if a user requests a new
+    /// list, and resumed if it ends, breaks or stays silent for too long.
     async fn watch(
         &mut self,
         mut lines: BoxStream<'static, io::Result<String>>,
         began: Instant,
     ) -> watcher::Result<Option<Event<Item<K>>>> {
-        let full = Duration::from_secs(WATCH_SECONDS.into());
-        let outdated = async {
-            sleep_until(self.listed + BETWEEN_REQUESTED_LISTS).await;
+        let full_duration = Duration::from_secs(WATCH_SECONDS.into());
+        let list_requested = async {
+            sleep_until(self.listed_at + BETWEEN_REQUESTED_LISTS).await;
             self.status.outdated.notified().await;
         };
         let next = tokio::select! {
             biased;
-            () = outdated => {
-                self.state = State::List;
+            () = list_requested => {
+                self.phase = Phase::List;
                 return Ok(None);
             }
-            next = timeout(full + LATE, lines.next()) => next,
+            next = timeout(full_duration + LATE_END_MARGIN, lines.next()) => next,
         };
-        let line = match next {
-            Ok(Some(Ok(line))) => line,
-            end => {
-                if let Ok(Some(Err(error))) = &end {
-                    tracing::debug!(kind = self.kind, %error, "a watch broke");
-                }
-                self.state = State::Resume;
-                if began.elapsed() >= STABLE {
-                    self.backoff.reset();
-                }
-                if end.is_err() || began.elapsed() + EARLY < full {
-                    self.interrupt();
-                }
-                return Ok(None);
+
+        let is_timed_out = next.is_err();
+        match next {
+            Ok(Some(Ok(line))) => {
+                // The watch goes on even if this line cannot be parsed, so that it does not hide the events after it.
+                self.phase = Phase::Watch(lines, began);
+                return self.handle_line(&line);
             }
-        };
-        // An event that cannot be read must not hide those after it.
-        self.state = State::Watch(lines, began);
-        let event = match lists::event(&line, self.parse) {
+            Ok(Some(Err(error))) => tracing::debug!(kind = self.kind, %error, "a watch broke"),
+            Ok(None) | Err(_) => {}
+        }
+
+        self.phase = Phase::Resume;
+        if began.elapsed() >= STABLE {
+            self.backoff.reset();
+        }
+        let has_ended_early = began.elapsed() + EARLY_END_MARGIN < full_duration;
+        if is_timed_out || has_ended_early {
+            self.interrupt();
+        }
+        Ok(None)
+    }
+
+    /// Parses one line of a watch, and remembers its resource version. Returns its event, or `None` for a bookmark or an
+    /// incomplete line. An error that the API server reports in the line ends the watch.
+    fn handle_line(&mut self, line: &str) -> watcher::Result<Option<Event<Item<K>>>> {
+        let event = match lists::event(line, self.parse) {
             Ok(event) => event,
-            // The connection broke in this line.
+            // The connection broke in the middle of this line.
             Err(error) if error.is_eof() => return Ok(None),
             Err(error) => return Err(Error::WatchFailed(kube::Error::SerdeError(error))),
         };
@@ -348,7 +402,7 @@ where
             WatchEvent::Deleted(item) => (version(&item), Some(Event::Delete(item))),
             WatchEvent::Bookmark(version) => (Some(version), None),
             WatchEvent::Error(status) => {
-                self.state = if status.code == 410 { State::List } else { State::Resume };
+                self.phase = if status.code == StatusCode::GONE { Phase::List } else { Phase::Resume };
                 return Err(Error::WatchError(status));
             }
         };
@@ -356,8 +410,8 @@ where
         Ok(event)
     }
 
-    /// As [`Self::next_event`], but starts again with a list if an object cannot be read: without that object, it would
-    /// seem to be deleted.
+    /// Like [`Self::next_event`], but an object that cannot be parsed is an error, after which a new list begins. If such
+    /// an object were just skipped, it would seem to be deleted.
     async fn next_readable(&mut self) -> watcher::Result<Event<K>> {
         let item = match self.next_event().await? {
             Event::Init => return Ok(Event::Init),
@@ -367,13 +421,13 @@ where
             Event::Delete(Ok(object)) => return Ok(Event::Delete(object)),
             Event::InitApply(Err(item)) | Event::Apply(Err(item)) | Event::Delete(Err(item)) => item,
         };
-        self.state = State::List;
+        self.phase = Phase::List;
         self.interrupt();
         let reason = format!("{}: {}", item.object.name(), item.reason);
         Err(Error::InitialListFailed(kube::Error::SerdeError(serde::de::Error::custom(reason))))
     }
 
-    /// The events of [`Self::next_event`]. An object that cannot be read is an error, after which a new list follows.
+    /// Turns this into a stream of events. An object that cannot be parsed is an error, after which a new list follows.
     pub fn into_stream(self) -> BoxStream<'static, watcher::Result<Event<K>>> {
         futures::stream::unfold(self, |mut source| async {
             let event = source.next_readable().await;
@@ -392,15 +446,16 @@ where
     }
 }
 
-/// The API server's current resource version.
+/// Asks the API server for its current resource version.
 ///
 /// # Errors
-/// If the API server is unavailable or refuses.
+/// Fails if the API server is unavailable or refuses.
 pub async fn current_resource_version<K: Resource + Clone>(api: &Api<K>) -> Result<u64, kube::Error> {
     current_version(api, &ListParams::default().limit(1)).await
 }
 
-/// The API server's current version, from the smallest response that has it: a table of one row, without the object.
+/// Asks the API server for its current resource version. To keep the response small, it requests the list `one`, which
+/// is limited to one object, as a table without the object itself.
 async fn current_version<K: Resource + Clone>(api: &Api<K>, one: &ListParams) -> Result<u64, kube::Error> {
     let request = kube::core::Request::new(api.resource_url()).list(one);
     let (mut head, body) = request.map_err(kube::Error::BuildRequest)?.into_parts();
@@ -417,14 +472,21 @@ fn version<K: Resource>(item: &Item<K>) -> Option<String> {
     metadata.resource_version.clone()
 }
 
-/// Resource versions of one kind are increasing numbers. Anything else counts as the oldest.
+/// Parses a resource version as a number, which grows with each change. Any other text gives 0, the oldest version.
 pub fn number(version: &str) -> u64 {
     version.parse().unwrap_or(0)
 }
 
-/// True if an API server whose `known` resource version was seen, or 0 for none, was restored since.
+/// Returns true if the API server was restored between the resource versions `known` and `present`: its version has
+/// fallen, or has jumped further than real changes can explain. `known` is 0 if no version was seen before.
 pub fn is_restored(known: u64, present: u64) -> bool {
-    known > 0 && (present < known || (present - known > SKIPPED_VERSIONS && present < COUNTED_VERSIONS))
+    if known == 0 {
+        return false;
+    }
+    if present < known {
+        return true;
+    }
+    present - known > SKIPPED_VERSIONS && present < COUNTED_VERSIONS
 }
 
 #[cfg(test)]
