@@ -16,32 +16,37 @@ use tiphys_core::security::pki::Certificate;
 use tiphys_core::security::tls::TlsCredentials;
 use tiphys_core::security::token;
 
-/// Value of the annotation `managed-by`.
+/// The value of the annotation `managed-by` on the cluster Secrets of agents. argocd-agent writes the same.
 const WRITER: &str = "argocd-agent";
+/// The field of Argo CD's `ClusterConfig` that has the bearer token.
 const TOKEN: &str = "bearerToken";
 
+/// Returns the usual name of an agent's cluster Secret.
 pub fn name(agent: &AgentName) -> String {
     format!("cluster-{agent}")
 }
 
-/// The URL by which Argo CD reaches an agent through the resource proxy at `address`, which is HOST:PORT.
+/// Returns the URL by which Argo CD reaches an agent through the resource proxy at `address`, which is HOST:PORT.
 pub fn server(address: &str, agent: &AgentName) -> String {
     format!("https://{address}?agentName={agent}")
 }
 
+/// Returns the name of the agent in a URL that [`server`] has made.
 pub fn agent_in_url(server: &str) -> Option<&str> {
     let (_, query) = server.split_once('?')?;
     query.split('&').find_map(|pair| pair.strip_prefix("agentName=")).filter(|name| !name.is_empty())
 }
 
-/// The agent that a cluster Secret is for. Its URL names it, too, because `argocd cluster set --label` removes all other labels.
+/// Returns the agent that a cluster Secret is for. The name is taken from its label, or else from its server URL, because
+/// `argocd cluster set --label` removes all other labels.
 pub fn agent(secret: &Secret) -> Option<AgentName> {
     let label = secret.metadata.labels.as_ref().and_then(|labels| labels.get(label::AGENT_NAME));
     AgentName::new(label.map(String::as_str).or_else(|| agent_in_server(secret))?).ok()
 }
 
 fn agent_in_server(secret: &Secret) -> Option<&str> {
-    agent_in_url(std::str::from_utf8(&secret.data.as_ref()?.get("server")?.0).ok()?)
+    let ByteString(server) = secret.data.as_ref()?.get("server")?;
+    agent_in_url(std::str::from_utf8(server).ok()?)
 }
 
 /// A registered agent as people see it: its cluster Secret without the credentials.
@@ -62,11 +67,13 @@ pub struct Summary {
 }
 
 impl Summary {
-    /// A Secret that cannot be read has a summary, too; `tiphys validate` reports its problem.
+    /// Summarises a cluster Secret. Parts that cannot be read are left empty; `tiphys validate` reports such problems.
     pub fn new(secret: &Secret) -> Self {
         let cluster = Cluster::read(secret).ok();
         let certificate = cluster.as_ref().and_then(Cluster::certificate);
-        let validity = certificate.as_ref().map(|it| (it.not_before.to_string(), it.not_after.to_string()));
+        let validity = certificate
+            .as_ref()
+            .map(|certificate| (certificate.not_before.to_string(), certificate.not_after.to_string()));
         let (not_valid_before, not_valid_after) = validity.unwrap_or_default();
         let annotation = |key| secret.metadata.annotations.as_ref().and_then(|all| all.get(key)).cloned();
         Self {
@@ -87,26 +94,26 @@ pub fn selection(selector: &str) -> ListParams {
     ListParams::default().labels(&labels.collect::<Vec<_>>().join(","))
 }
 
-/// Content of a cluster Secret.
+/// The content of Argo CD's cluster Secret: where the cluster is, and the credentials for it.
 #[derive(Clone, PartialEq)]
 pub struct Cluster {
-    /// Name in Argo CD's user interface.
+    /// The name of the cluster in Argo CD's user interface.
     pub name: String,
-    /// URL of the API server.
+    /// The URL at which Argo CD reaches the cluster's API server.
     pub server: String,
-    /// Argo CD's `ClusterConfig`. Unknown fields are kept.
+    /// The Secret's entry `config`, which is Argo CD's `ClusterConfig` with the credentials. Unknown fields are kept.
     pub config: Map<String, Value>,
 }
 
 impl Cluster {
-    /// An agent's cluster. `material` has Argo CD's client certificate and key, and the CA of the resource proxy.
+    /// Describes an agent's cluster. `material` has Argo CD's client certificate and key, and the CA of the resource proxy.
     pub fn new(agent: &AgentName, server: String, material: &TlsCredentials) -> Self {
         let mut cluster = Self { name: agent.to_string(), server, config: Map::new() };
         cluster.set_material(material);
         cluster
     }
 
-    /// The error is a phrase to follow the Secret's name, such as "has no server".
+    /// Reads the content of a cluster Secret. The error is a phrase to follow the Secret's name, such as "has no server".
     pub fn read(secret: &Secret) -> Result<Self, String> {
         let text = |key: &str| {
             let bytes = secret.data.as_ref().and_then(|data| data.get(key));
@@ -121,11 +128,12 @@ impl Cluster {
         Ok(Self { name: text("name").unwrap_or_default(), server, config })
     }
 
+    /// Sets a top-level field of Argo CD's `ClusterConfig` to a string.
     pub fn set(&mut self, field: &str, value: String) {
         self.config.insert(field.to_owned(), Value::String(value));
     }
 
-    /// Adds a bearer token that names the agent, for a client certificate that does not.
+    /// Adds a bearer token that names the agent. It is needed if the client certificate does not name the agent.
     #[must_use]
     pub fn with_token(mut self, token: String) -> Self {
         self.set(TOKEN, token);
@@ -136,6 +144,7 @@ impl Cluster {
         self.config.get(TOKEN)?.as_str()
     }
 
+    /// Replaces Argo CD's client certificate, its key, and the CA with which it verifies the server.
     pub fn set_material(&mut self, material: &TlsCredentials) {
         self.set_certificate(material);
         let tls = self.tls();
@@ -150,6 +159,7 @@ impl Cluster {
         tls["keyData"] = json!(STANDARD.encode(material.key.expose()));
     }
 
+    /// Returns the object `tlsClientConfig` for editing, and creates it if it is missing or no object.
     fn tls(&mut self) -> &mut Value {
         let tls = self.config.entry("tlsClientConfig").or_insert_with(|| json!({}));
         if !tls.is_object() {
@@ -158,13 +168,13 @@ impl Cluster {
         tls
     }
 
-    /// PEM text of `certData`, `keyData` or `caData`.
+    /// Returns the PEM text in `certData`, `keyData` or `caData`, or `None` if that field is missing, empty or not base64.
     pub fn tls_part(&self, field: &str) -> Option<Vec<u8>> {
         let text = self.config.get("tlsClientConfig")?.get(field)?.as_str()?;
         STANDARD.decode(text).ok().filter(|pem| !pem.is_empty())
     }
 
-    /// Argo CD's client certificate.
+    /// Returns Argo CD's client certificate, or `None` if there is none that can be read.
     pub fn certificate(&self) -> Option<Certificate> {
         Certificate::from_pem(&self.tls_part("certData")?).ok()
     }
@@ -173,11 +183,12 @@ impl Cluster {
         agent_in_url(&self.server)
     }
 
-    /// True if URL and credentials are those of the cluster itself, as when Argo CD has managed it without `agent`.
+    /// Returns true if Argo CD reaches the cluster directly, and not through `agent`: neither the URL, nor the token, nor
+    /// the client certificate is one for the resource proxy.
     pub fn is_direct(&self, agent: &str) -> bool {
         self.agent_in_url().is_none()
             && !self.token().is_some_and(token::is_for_resource_proxy)
-            && self.certificate().is_none_or(|it| it.common_name.as_deref() != Some(agent))
+            && self.certificate().is_none_or(|certificate| certificate.common_name.as_deref() != Some(agent))
     }
 
     pub fn host(&self) -> Option<String> {
@@ -209,8 +220,8 @@ impl Cluster {
     }
 }
 
-/// True if others made this Secret, and Argo CD reaches the cluster with it without `agent`. One that cannot be read may do so,
-/// unless its URL names an agent.
+/// Returns true if another tool made this cluster Secret, and Argo CD uses it to reach the cluster directly, not through
+/// `agent`. A Secret whose content cannot be read counts as direct, unless its URL names an agent.
 pub fn is_direct(secret: &Secret, agent: &AgentName) -> bool {
     let writer = secret.metadata.annotations.as_ref().and_then(|all| all.get(annotation::MANAGED_BY));
     writer.is_none_or(|writer| writer != WRITER)
@@ -218,7 +229,8 @@ pub fn is_direct(secret: &Secret, agent: &AgentName) -> bool {
         && Cluster::read(secret).map_or(true, |cluster| cluster.is_direct(agent.as_str()))
 }
 
-/// The principal created this Secret when the agent connected, and may update it. Without the label, its token says so.
+/// Returns true if the principal created this cluster Secret when the agent connected, and so may update it. A label says
+/// so. If the label is missing, a token for the resource proxy is taken as the sign.
 pub fn is_self_registered(secret: &Secret) -> bool {
     match secret.metadata.labels.as_ref().and_then(|labels| labels.get(label::SELF_REGISTERED)) {
         Some(value) => value == "true",

@@ -2,19 +2,24 @@
 
 use std::fmt::Debug;
 
+use http::StatusCode;
 use kube::api::PostParams;
 use kube::{Api, Resource};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Somebody wins in each round, so more than this many writers would have to meet.
+use crate::client::has_status;
+
+/// How often a write is attempted. One writer wins each round, so a write only fails if more than this many compete.
 const ATTEMPTS: usize = 20;
 
-/// Reads an object, and writes the state that `change` returns for it, unless that is `None` or the same. `change` gets `None`
-/// for a missing object, and is called again if somebody else was faster. Returns the object as the API server has it then.
+/// Reads an object, passes it to `change`, and writes the result if the object has not changed meanwhile. If it has, all
+/// this is repeated. Returns the object as the API server has it in the end.
+///
+/// `change` gets `None` for a missing object. Nothing is written if it returns `None` or an unchanged object.
 ///
 /// # Errors
-/// If the API server is unavailable or refuses; with the code 409 if others were faster in each attempt.
+/// Fails if the API server is unavailable or refuses, and with the code 409 if another writer was faster in each attempt.
 pub async fn update<K>(
     api: &Api<K>,
     name: &str,
@@ -26,7 +31,7 @@ where
     update_known(api, name, api.get_opt(name).await?, change).await
 }
 
-/// Like [`update`], but the first attempt is based on `known` instead of a read.
+/// Like [`update`], but saves the first read: the first attempt takes `known` as the current state of the object.
 ///
 /// # Errors
 /// See [`update`].
@@ -39,26 +44,34 @@ pub async fn update_known<K>(
 where
     K: Resource + Clone + PartialEq + Debug + Serialize + DeserializeOwned,
 {
-    let (params, mut attempt) = (PostParams::default(), 1);
+    let params = PostParams::default();
+    let mut attempt = 1;
     loop {
         let Some(mut next) = change(known.clone()) else { return Ok(known) };
-        let (old, new) = (known.as_ref().map(Resource::meta), next.meta_mut());
-        new.name = Some(name.to_owned());
-        new.uid = old.and_then(|old| old.uid.clone());
-        new.resource_version = old.and_then(|old| old.resource_version.clone());
+
+        // With the UID and resource version of the known state, the API server refuses the write if that is outdated.
+        let known_metadata = known.as_ref().map(Resource::meta);
+        let metadata = next.meta_mut();
+        metadata.name = Some(name.to_owned());
+        metadata.uid = known_metadata.and_then(|known| known.uid.clone());
+        metadata.resource_version = known_metadata.and_then(|known| known.resource_version.clone());
+
         let written = match &known {
             Some(known) if *known == next => Ok(next),
             Some(_) => api.replace(name, &params, &next).await,
             None => api.create(&params, &next).await,
         };
-        match written {
-            Err(kube::Error::Api(status))
-                if attempt < ATTEMPTS && (status.code == 409 || (status.code == 404 && known.is_some())) =>
-            {
-                attempt += 1;
-                known = api.get_opt(name).await?;
-            }
-            written => return written.map(Some),
+        let error = match written {
+            Ok(object) => return Ok(Some(object)),
+            Err(error) => error,
+        };
+
+        let was_changed_or_created = has_status(&error, StatusCode::CONFLICT);
+        let was_deleted = known.is_some() && has_status(&error, StatusCode::NOT_FOUND);
+        if attempt == ATTEMPTS || !(was_changed_or_created || was_deleted) {
+            return Err(error);
         }
+        attempt += 1;
+        known = api.get_opt(name).await?;
     }
 }

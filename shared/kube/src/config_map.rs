@@ -8,13 +8,13 @@ use kube::Api;
 
 use super::compare_and_swap;
 
-/// A ConfigMap that was created this much later than its content says comes from a backup.
+/// If a ConfigMap was created this much later than the time that its content states, it was restored from a backup.
 pub const RESTORED_AFTER: SignedDuration = SignedDuration::from_mins(15);
 
-/// Replaces the data of a ConfigMap, or creates it. Labels and annotations of others stay.
+/// Replaces the data of a ConfigMap, or creates the ConfigMap. Its labels and annotations are kept.
 ///
 /// # Errors
-/// If the API server is unavailable or refuses.
+/// Fails if the API server is unavailable or refuses.
 pub async fn put(
     maps: &Api<ConfigMap>,
     name: &str,

@@ -1,24 +1,26 @@
 //! The CRDs of Argo CD's kinds and of rollouts. When one is deleted, Kubernetes deletes all resources of its kind.
 
+use http::StatusCode;
 use jiff::Timestamp;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::{Api, Client};
 use tiphys_core::model::resource::{ApiNames, GROUP};
 
-use crate::client::is_forbidden;
+use crate::client::{has_status, is_forbidden};
 
-/// State of a CRD whose UID this process may not read.
+/// The result of [`present_state`] for a CRD that exists, but whose UID this process may not read.
 pub const SERVED: &str = "served";
-/// State of a CRD that is missing or is being deleted.
+/// The result of [`present_state`] for a CRD that is missing or is being deleted.
 pub const GONE: &str = "gone";
 
-/// The state of a CRD, and when it was created. The state is its UID, [`SERVED`] or [`GONE`].
+/// Looks up the CRD of `argoproj.io` with the plural name `name`. Returns its UID and its creation time. Returns [`GONE`]
+/// if it is missing or being deleted, and [`SERVED`] if it exists but this process may not read CRDs.
 ///
 /// # Errors
-/// If the API server is unavailable.
+/// Fails if the API server is unavailable.
 pub async fn present_state(client: &Client, name: &str) -> Result<(String, Option<Timestamp>), kube::Error> {
-    let definitions: Api<CustomResourceDefinition> = Api::all(client.clone());
-    match definitions.get_metadata_opt(&format!("{name}.{GROUP}")).await {
+    let crds: Api<CustomResourceDefinition> = Api::all(client.clone());
+    match crds.get_metadata_opt(&format!("{name}.{GROUP}")).await {
         Ok(Some(found)) if found.metadata.deletion_timestamp.is_none() => {
             let created = found.metadata.creation_timestamp.map(|time| time.0);
             return Ok((found.metadata.uid.unwrap_or_default(), created));
@@ -27,27 +29,30 @@ pub async fn present_state(client: &Client, name: &str) -> Result<(String, Optio
         Err(error) if is_forbidden(&error) => {}
         Err(error) => return Err(error),
     }
-    // Everybody may ask for the served resources, but that answer can lag behind the first deletions.
+
+    // API discovery needs no permission. It is only the fallback, because it can still list a CRD whose resources are
+    // already being deleted.
     let served = match client.list_api_group_resources(&format!("{GROUP}/v1alpha1")).await {
-        Err(kube::Error::Api(status)) if status.code == 404 => Vec::new(),
+        Err(error) if has_status(&error, StatusCode::NOT_FOUND) => Vec::new(),
         served => served?.resources,
     };
     let accepts_new = |verbs: &[String]| verbs.iter().any(|verb| verb == "create");
     let is_served = served.iter().any(|resource| resource.name == name && accepts_new(&resource.verbs));
-    Ok((if is_served { SERVED } else { GONE }.to_owned(), None))
+    let state = if is_served { SERVED } else { GONE };
+    Ok((state.to_owned(), None))
 }
 
-/// True if the API server serves these kinds, which have one group and version. Everybody may ask that.
+/// Returns true if the API server serves all these kinds, which must have the same group and version. It asks API
+/// discovery, which needs no permission.
 ///
 /// # Errors
-/// If the API server is unavailable.
+/// Fails if the API server is unavailable.
 pub async fn are_served(client: &Client, kinds: &[ApiNames]) -> Result<bool, kube::Error> {
     let Some((group, version, ..)) = kinds.first() else { return Ok(true) };
-    match client.list_api_group_resources(&format!("{group}/{version}")).await {
-        Ok(served) => {
-            Ok(kinds.iter().all(|(.., plural)| served.resources.iter().any(|it| it.name == *plural)))
-        }
-        Err(kube::Error::Api(status)) if [403, 404].contains(&status.code) => Ok(false),
-        Err(error) => Err(error),
-    }
+    let served = match client.list_api_group_resources(&format!("{group}/{version}")).await {
+        Ok(served) => served.resources,
+        Err(error) if is_forbidden(&error) || has_status(&error, StatusCode::NOT_FOUND) => return Ok(false),
+        Err(error) => return Err(error),
+    };
+    Ok(kinds.iter().all(|(.., plural)| served.iter().any(|resource| resource.name == *plural)))
 }

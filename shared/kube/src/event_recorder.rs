@@ -26,9 +26,9 @@ use self::queue::{Key, Queue, Step};
 use self::writer::{Outcome, Writer};
 use super::kinds::api_resource;
 
-/// Longest note that an API server accepts, in bytes.
-const NOTE: usize = 1024;
-/// Timeout of one write.
+/// The longest note of an Event that an API server accepts, in bytes.
+const MAX_NOTE_BYTES: usize = 1024;
+/// How long the write of one Event may take before it counts as failed.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The object that an Event is about.
@@ -39,14 +39,14 @@ pub enum Regarding {
     ClusterSecret(AgentName),
 }
 
-/// Reference to an object. Its Events are written to its namespace.
+/// Identifies the object that an Event is about. The Event is written to the namespace of that object.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ObjectRef {
     api_version: String,
     kind: String,
     namespace: String,
     name: String,
-    /// Empty if unknown.
+    /// The UID of the object, or an empty string if it is unknown.
     uid: String,
 }
 
@@ -75,13 +75,13 @@ impl Regarding {
     }
 
     pub fn resource<K: kube::Resource<DynamicType = ()>>(object: &K) -> Self {
-        let (metadata, text) = (object.meta(), |field: &Option<String>| field.clone().unwrap_or_default());
+        let metadata = object.meta();
         Self::Object(ObjectRef {
             api_version: K::api_version(&()).into_owned(),
             kind: K::kind(&()).into_owned(),
-            namespace: text(&metadata.namespace),
-            name: text(&metadata.name),
-            uid: text(&metadata.uid),
+            namespace: metadata.namespace.clone().unwrap_or_default(),
+            name: metadata.name.clone().unwrap_or_default(),
+            uid: metadata.uid.clone().unwrap_or_default(),
         })
     }
 
@@ -90,6 +90,7 @@ impl Regarding {
     }
 }
 
+/// The content of a Kubernetes Event, without the object that it is about.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     is_warning: bool,
@@ -100,39 +101,40 @@ pub struct Event {
 }
 
 impl Event {
-    /// An Event of type `Normal`. `reason` and `action` are in camel case. `note` is for people, and can contain text
-    /// from a peer.
+    /// Makes an Event of type `Normal`. `reason` and `action` are in camel case. `note` is the message for users. It may
+    /// contain text from a peer, because control characters are removed and it is cut to length.
     pub fn normal(reason: &'static str, action: &'static str, note: &str) -> Self {
         Self { is_warning: false, reason, action, note: clean(note), is_step: false }
     }
 
-    /// An Event of type `Warning`: somebody may have to act.
+    /// Makes an Event of type `Warning`, for something on which a user may have to act.
     pub fn warning(reason: &'static str, action: &'static str, note: &str) -> Self {
         Self { is_warning: true, ..Self::normal(reason, action, note) }
     }
 
-    /// A step of something that takes several: it is merged only with Events that have the same note.
+    /// Marks this Event as one step of a sequence, so that a later step with the same reason does not replace it in the
+    /// queue. It is merged only with Events that have the same note.
     pub fn into_step(self) -> Self {
         Self { is_step: true, ..self }
     }
 }
 
-/// Makes a single line, no longer than an API server accepts.
+/// Turns a note into a single line that is no longer than an API server accepts.
 fn clean(note: &str) -> String {
     let line: String = note.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
-    line[..line.floor_char_boundary(NOTE)].to_owned()
+    line[..line.floor_char_boundary(MAX_NOTE_BYTES)].to_owned()
 }
 
-/// Limits on the written Events.
+/// Limits on how often Events are written, and on how many may wait.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Minimum time between two writes of one reason about one object.
+    /// The minimum time between two writes of Events with the same reason about the same object.
     pub pause: Duration,
-    /// Number of writes that need no pause between them.
+    /// How many Events may be written in a row without any delay.
     pub burst: u32,
-    /// Pause between two writes after a burst.
+    /// The delay between two writes once the burst is used up.
     pub interval: Duration,
-    /// Length of the queue. Events of type `Normal` get half of it.
+    /// How many Events may wait in the queue. Those of type `Normal` are dropped once it is half full.
     pub waiting: usize,
 }
 
@@ -164,7 +166,7 @@ fn outcomes(registry: &impl Register) -> Result<IntCounterVec, metrics::Error> {
     register(registry, IntCounterVec::new(outcomes, &["outcome"])?)
 }
 
-/// Registers the metrics of a [`EventRecorder`] without one, to document them.
+/// Registers the metrics of an [`EventRecorder`] without creating a recorder, so that the documentation can list them.
 pub fn describe(registry: &impl Register) -> Result<(), metrics::Error> {
     outcomes(registry).map(drop)
 }
@@ -187,15 +189,17 @@ impl EventRecorder {
             outcomes: outcomes(registry)?,
         });
         let writer = Writer::new(client, namespace, reporter);
-        tasks::spawn(cancel.clone().run_until_cancelled_owned(Box::pin(write(Arc::clone(&shared), writer))));
+        tasks::spawn(
+            cancel.clone().run_until_cancelled_owned(Box::pin(write_queued(Arc::clone(&shared), writer))),
+        );
         Ok(Self { shared: Some(shared) })
     }
 
     /// Queues an Event. It is dropped if the queue is full.
     pub fn record(&self, regarding: Regarding, event: Event) {
         let Some(shared) = &self.shared else { return };
-        let key =
-            Key { regarding, reason: event.reason, step: event.is_step.then(|| event.note.as_str().into()) };
+        let step = event.is_step.then(|| event.note.as_str().into());
+        let key = Key { regarding, reason: event.reason, step };
         if shared.queue.lock().put(key, event) {
             shared.woken.notify_one();
         } else {
@@ -210,7 +214,8 @@ impl Shared {
     }
 }
 
-async fn write(shared: Arc<Shared>, mut writer: Writer) {
+/// Writes the queued Events one by one as they become due, and counts the outcomes. It never returns.
+async fn write_queued(shared: Arc<Shared>, mut writer: Writer) {
     loop {
         let step = shared.queue.lock().next(Instant::now());
         let (key, event) = match step {
@@ -242,8 +247,8 @@ mod tests {
 
     #[test]
     fn note_is_one_line_within_limit() {
-        let event = Event::warning("Refused", "Refuse", &format!("a\nb{}", "ä".repeat(NOTE)));
+        let event = Event::warning("Refused", "Refuse", &format!("a\nb{}", "ä".repeat(MAX_NOTE_BYTES)));
         assert!(event.note.starts_with("a bä"), "{}", event.note);
-        assert_eq!(event.note.len(), NOTE - 1, "cut within a letter");
+        assert_eq!(event.note.len(), MAX_NOTE_BYTES - 1, "cut within a letter");
     }
 }

@@ -14,7 +14,7 @@ pub fn resource((group, version, kind, plural): ApiNames) -> ApiResource {
     ApiResource::from_gvk_with_plural(&GroupVersionKind::gvk(group, version, kind), plural)
 }
 
-/// `None` selects all namespaces.
+/// Returns the API for the objects of a kind in one namespace, or with `None` in all namespaces.
 pub fn api(client: &Client, kind: impl Watched, namespace: Option<&str>) -> Api<Object> {
     let resource = api_resource(kind);
     match namespace {
@@ -23,18 +23,23 @@ pub fn api(client: &Client, kind: impl Watched, namespace: Option<&str>) -> Api<
     }
 }
 
-/// Label selector, combined with the user's, and field selector of the objects that are synchronised.
+/// Returns the label selector and the field selector for the synchronised objects of a kind. `labels` is the user's
+/// `--label-selector`, which is added for the kinds to which it applies.
 pub fn selectors(kind: Kind, labels: Option<&str>) -> (Option<String>, Option<String>) {
-    let (own, fields) = selector_texts(&kind.info().selector);
-    let labels = match kind.info().part {
-        Part::ArgoCd => labels,
+    let (kind_labels, fields) = selector_texts(&kind.info().selector);
+    let user_labels = match kind.info().part {
+        Part::ArgoCd => labels.filter(|labels| !labels.is_empty()),
         Part::Configuration | Part::Catalog => None,
     };
-    let labels = labels.filter(|labels| !labels.is_empty()).map(str::to_owned);
-    (own.into_iter().chain(labels).reduce(|own, labels| format!("{own},{labels}")), fields)
+    let labels = match (kind_labels, user_labels) {
+        (Some(kind_labels), Some(user_labels)) => Some(format!("{kind_labels},{user_labels}")),
+        (None, Some(user_labels)) => Some(user_labels.to_owned()),
+        (kind_labels, None) => kind_labels,
+    };
+    (labels, fields)
 }
 
-/// Label selector and field selector in Kubernetes' syntax.
+/// Converts a [`Selector`] to a label selector and a field selector in Kubernetes' syntax.
 pub fn selector_texts(selector: &Selector) -> (Option<String>, Option<String>) {
     match selector {
         Selector::All => (None, None),

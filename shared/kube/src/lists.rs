@@ -21,16 +21,21 @@ use tiphys_core::model::Object;
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{} cannot be read: {reason}", place(object))]
 pub struct Unreadable {
-    /// Without content, and only with name, namespace, UID, version and annotations.
+    /// A stand-in for the object, which has only its name, namespace, UID, resource version and annotations.
     pub object: Object,
     pub reason: String,
 }
 
+/// Returns `namespace/name`, or only the name for an object without a namespace.
 fn place(object: &Object) -> String {
-    let namespace = object.metadata.namespace.iter().map(|namespace| format!("{namespace}/"));
-    namespace.chain(object.metadata.name.clone()).collect()
+    let name = object.metadata.name.as_deref().unwrap_or_default();
+    match &object.metadata.namespace {
+        Some(namespace) => format!("{namespace}/{name}"),
+        None => name.to_owned(),
+    }
 }
 
+/// An object of a list or a watch, or the reason why it cannot be parsed.
 pub type Item<K> = Result<K, Unreadable>;
 
 pub(crate) struct Page<K> {
@@ -38,7 +43,7 @@ pub(crate) struct Page<K> {
     pub(crate) items: Vec<Item<K>>,
 }
 
-/// Objects per request.
+/// The number of objects that is requested in one page of a list.
 const PAGE: u32 = 500;
 
 type ListRequest = fn(&Request, &ListParams) -> Result<http::Request<Vec<u8>>, request::Error>;
@@ -46,7 +51,7 @@ type ListRequest = fn(&Request, &ListParams) -> Result<http::Request<Vec<u8>>, r
 /// Lists all objects that `selection` selects, also those that cannot be read.
 ///
 /// # Errors
-/// The API server is unavailable or refuses.
+/// Fails if the API server is unavailable or refuses.
 pub async fn list_all<K>(
     api: &Api<K>,
     selection: ListParams,
@@ -58,14 +63,17 @@ where
         let Page { metadata, items } = request_page(api, &params).await?;
         Ok((metadata, items))
     };
-    Ok(all_pages(selection, page).await?.0)
+    let (items, _version) = all_pages(selection, page).await?;
+    Ok(items)
 }
 
-/// Lists the fields of `T` of all objects that `selection` selects, and returns the version of the list, too. Other fields are
-/// skipped, whatever their depth. `request` is [`Request::list`], or [`Request::list_metadata`] if the metadata is enough.
+/// Lists all objects that `selection` selects, but parses only the fields that `T` has. Other fields are skipped, however
+/// deeply they are nested. Returns the objects and the resource version of the list.
+///
+/// `request` is [`Request::list`], or [`Request::list_metadata`] if the metadata is enough.
 ///
 /// # Errors
-/// The API server is unavailable or refuses.
+/// Fails if the API server is unavailable or refuses.
 pub async fn list_fields<K: Resource + Clone, T: DeserializeOwned>(
     api: &Api<K>,
     selection: ListParams,
@@ -97,11 +105,11 @@ async fn all_pages<T, F: Future<Output = Result<(ListMeta, Vec<T>), kube::Error>
     }
 }
 
-/// A list of whose objects only some fields are read, or only their text.
+/// The response to a list request. `T` decides how much of each object is parsed.
 #[derive(Deserialize)]
 struct Fields<T> {
     metadata: ListMeta,
-    /// `null` in an empty list of metadata.
+    /// The objects. The API server writes `null` instead of an empty list if only metadata was requested.
     items: Option<Vec<T>>,
 }
 
@@ -114,7 +122,8 @@ where
     page(&text).map_err(kube::Error::SerdeError)
 }
 
-/// As [`request_page`], but gives up a response of more than `max_bytes`. Returns the page with its bytes.
+/// Like [`request_page`], but returns `None` if the response is longer than `max_bytes`, and otherwise the page with its
+/// length in bytes.
 pub(crate) async fn request_bounded_page<K>(
     api: &Api<K>,
     params: &ListParams,
@@ -124,7 +133,8 @@ where
     K: Resource + Clone + DeserializeOwned,
 {
     let request = Request::new(api.resource_url()).list(params).map_err(kube::Error::BuildRequest)?;
-    let (client, mut bytes) = (api.clone().into_client(), Vec::new());
+    let client = api.clone().into_client();
+    let mut bytes = Vec::new();
     let mut body = Box::pin(client.request_stream(request).await?.take(max_bytes.saturating_add(1)));
     let length = body.read_to_end(&mut bytes).await.map_err(kube::Error::ReadEvents)? as u64;
     if length > max_bytes {
@@ -134,7 +144,7 @@ where
     Ok(Some((page(&text).map_err(kube::Error::SerdeError)?, length)))
 }
 
-/// Reads the response to a list request.
+/// Parses the response to a list request. If that fails as a whole, each object is parsed by itself.
 pub(crate) fn page<K: DeserializeOwned>(text: &str) -> serde_json::Result<Page<K>> {
     if let Ok(Fields { metadata, items }) = from_str(text) {
         return Ok(Page { metadata, items: items.into_iter().flatten().map(Ok).collect() });
@@ -144,7 +154,7 @@ pub(crate) fn page<K: DeserializeOwned>(text: &str) -> serde_json::Result<Page<K
     Ok(Page { metadata, items: items.collect::<Result<_, _>>()? })
 }
 
-/// A line of a watch, with the text of its object, which can have any depth.
+/// One line of a watch. Its object is kept as text, so that the line can be read however deeply the object is nested.
 #[derive(Deserialize)]
 struct Line<'a> {
     r#type: EventType,
@@ -164,7 +174,7 @@ enum EventType {
 
 #[derive(Debug)]
 pub(crate) enum WatchEvent<K> {
-    /// Added or modified.
+    /// The object was added or modified.
     Applied(Item<K>),
     Deleted(Item<K>),
     /// The resource version that the watch has reached.
@@ -172,17 +182,18 @@ pub(crate) enum WatchEvent<K> {
     Error(Box<Status>),
 }
 
-/// Reads one object.
+/// A function that parses the JSON of one object.
 pub(crate) type Parse<K> = fn(&str) -> serde_json::Result<K>;
 
-/// Reads a line of a watch.
+/// Parses one line of a watch.
 pub(crate) fn event<K>(line: &str, parse: Parse<K>) -> serde_json::Result<WatchEvent<K>> {
-    // As API servers write the usual events. This saves a pass over the object.
+    // API servers begin the usual events in exactly this way. Cutting the object out saves one pass over its text.
     let starts = [r#"{"type":"MODIFIED","object":"#, r#"{"type":"ADDED","object":"#];
     let applied = starts.iter().find_map(|start| line.strip_prefix(start)?.strip_suffix('}'));
     if let Some(Ok(object)) = applied.map(parse) {
         return Ok(WatchEvent::Applied(Ok(object)));
     }
+
     let line: Line = from_str(line)?;
     let object = line.object.get();
     Ok(match line.r#type {
@@ -193,7 +204,8 @@ pub(crate) fn event<K>(line: &str, parse: Parse<K>) -> serde_json::Result<WatchE
     })
 }
 
-/// Metadata that is readable in any object, because the rest is skipped without recursion.
+/// The metadata that identifies an object. It can be parsed from any object, however deeply that is nested, because
+/// all other fields are skipped without recursion.
 #[derive(Debug, Deserialize)]
 pub struct Identity {
     pub metadata: IdentityFields,
@@ -209,6 +221,8 @@ pub struct IdentityFields {
     pub annotations: Option<BTreeMap<String, String>>,
 }
 
+/// Parses one object. If that fails, returns it as [`Unreadable`] with the metadata that identifies it. The outer error
+/// means that not even this metadata can be parsed.
 fn item<K>(text: &str, parse: Parse<K>) -> serde_json::Result<Item<K>> {
     let error = match parse(text) {
         Ok(object) => return Ok(Ok(object)),
@@ -225,10 +239,11 @@ fn item<K>(text: &str, parse: Parse<K>) -> serde_json::Result<Item<K>> {
         ..ObjectMeta::default()
     };
     let object = Object { metadata, ..Object::default() };
-    // The message of other errors can quote the object.
-    let reason = match error.to_string().starts_with("recursion limit") {
-        true => "it is nested too deeply".to_owned(),
-        false => format!("its content is malformed in column {}", error.column()),
+    // The parser's own message is not used, because it can quote the content of the object.
+    let reason = if error.to_string().starts_with("recursion limit") {
+        "it is nested too deeply".to_owned()
+    } else {
+        format!("its content is malformed in column {}", error.column())
     };
     Ok(Err(Unreadable { object, reason }))
 }

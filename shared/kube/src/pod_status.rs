@@ -4,91 +4,89 @@ use std::fmt;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::apps::v1::Deployment;
-use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod};
+use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod, PodCondition};
 use kube::ResourceExt as _;
 use tiphys_core::process::options::Problem;
 use tiphys_core::text::with_cause;
 
-/// A pod that takes longer to start usually waits for a volume or a Secret, which only its events tell.
+/// A pod that takes longer than this to start is reported as failing. It usually waits for a volume or a Secret, which
+/// only its Events show.
 const LONGEST_START: SignedDuration = SignedDuration::from_mins(5);
 
-/// Whether waiting helps. The worst comes last.
+/// The chance that a pod will run if one just waits. The variants are ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Outlook {
     /// Nothing has failed so far.
     Starting,
     /// The scheduler or the kubelet has failed, and tries again.
     Retrying,
-    /// It cannot start without a change of its spec.
+    /// The pod cannot start without a change of its spec.
     Invalid,
-    /// It has run to its end, or was evicted.
+    /// The pod has run to its end, or was evicted.
     Ended,
 }
 
+/// The reason why a pod does not run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NotRunning {
     pub pod: String,
     namespace: String,
-    /// Kubernetes' reason and message.
+    /// The reason and the message that Kubernetes gives, joined for display.
     pub cause: String,
     pub outlook: Outlook,
-    /// The container whose log tells more.
+    /// The name of the container that has crashed, if any. Its log tells more.
     crashed: Option<String>,
 }
 
+/// The part of a [`NotRunning`] that does not name the pod.
+struct Diagnosis {
+    outlook: Outlook,
+    cause: String,
+    crashed: Option<String>,
+}
+
+impl Diagnosis {
+    fn without_crash(outlook: Outlook, cause: String) -> Self {
+        Self { outlook, cause, crashed: None }
+    }
+
+    fn of_crash(container: &ContainerStatus, ended: &ContainerStateTerminated) -> Self {
+        let cause = format!("container {} keeps ending: {}", container.name, termination(ended));
+        Self { outlook: Outlook::Retrying, cause, crashed: Some(container.name.clone()) }
+    }
+}
+
 impl NotRunning {
-    fn new(pod: &Pod, outlook: Outlook, cause: String, crashed: Option<String>) -> Self {
+    fn new(pod: &Pod, Diagnosis { outlook, cause, crashed }: Diagnosis) -> Self {
         Self { pod: pod.name_any(), namespace: pod.namespace().unwrap_or_default(), cause, outlook, crashed }
     }
 
-    /// `None` if all containers run, ready or not.
+    /// Returns why a pod does not run, or `None` if all its containers run, whether they are ready or not.
     pub fn of(pod: &Pod) -> Option<Self> {
-        let status = pod.status.clone().unwrap_or_default();
-        let found = |outlook, cause, crashed| Self::new(pod, outlook, cause, crashed);
-        let containers =
-            status.init_container_statuses.iter().flatten().chain(status.container_statuses.iter().flatten());
-        let mut conditions = status.conditions.iter().flatten();
-        let phase = status.phase.as_deref().unwrap_or("Pending");
-        if ["Failed", "Succeeded"].contains(&phase) {
-            let ended = containers.filter_map(|it| it.state.as_ref()?.terminated.as_ref()).next_back();
-            let cause = match (&status.reason, ended) {
-                (None, Some(ended)) => termination(ended),
-                (reason, _) => described(reason.as_deref().unwrap_or(phase), status.message.as_deref()),
-            };
-            return Some(found(Outlook::Ended, cause, None));
-        }
-        if let Some(unscheduled) = conditions.find(|it| it.type_ == "PodScheduled" && it.status == "False") {
-            let reason = unscheduled.reason.as_deref().unwrap_or("Unschedulable");
-            return Some(found(Outlook::Retrying, described(reason, unscheduled.message.as_deref()), None));
-        }
-        let worst = containers.filter_map(container).max_by_key(|(outlook, ..)| *outlook);
-        let pending = || (phase != "Running").then(|| (Outlook::Starting, phase.to_owned(), None));
-        worst.or_else(pending).map(|(outlook, cause, crashed)| found(outlook, cause, crashed))
+        diagnose_pod(pod).map(|diagnosis| Self::new(pod, diagnosis))
     }
 
-    /// For clients of one container: `None` if it runs, whatever its sidecars do.
+    /// Like [`Self::of`], for callers that need only the container `name`: returns `None` if that one runs, even if
+    /// its sidecars fail.
     pub fn of_container(pod: &Pod, name: &str) -> Option<Self> {
-        let mut all = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
-        let runs = all.any(|it| {
-            it.name == name
-                && it.state.as_ref().is_some_and(|it| it.running.is_some())
-                && container(it).is_none()
+        let mut containers = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
+        let runs = containers.any(|container| {
+            container.name == name
+                && container.state.as_ref().is_some_and(|state| state.running.is_some())
+                && diagnose_container(container).is_none()
         });
         Self::of(pod).filter(|found| !runs || found.outlook == Outlook::Ended)
     }
 
-    /// For diagnosis: also a pod whose node is lost, and a start that takes too long is a failure.
+    /// Like [`Self::of`], but stricter, for troubleshooting: it also reports a pod whose node is not ready, and counts
+    /// a start that takes too long as a failure.
     pub fn suspected(pod: &Pod, now: Timestamp) -> Option<Self> {
         let Some(mut found) = Self::of(pod) else {
-            let conditions = pod.status.as_ref()?.conditions.as_ref()?;
-            let is = |name: &str, status: &str| {
-                conditions.iter().any(|it| it.type_ == name && it.status == status)
-            };
-            let has_gates = pod.spec.as_ref().is_some_and(|spec| spec.readiness_gates.is_some());
-            // The node controller changes only this one condition.
-            let is_lost = is("Ready", "False") && is("ContainersReady", "True") && !has_gates;
-            return is_lost
-                .then(|| Self::new(pod, Outlook::Retrying, "its node is not ready".to_owned(), None));
+            if !has_lost_its_node(pod) {
+                return None;
+            }
+            let cause = "its node is not ready".to_owned();
+            return Some(Self::new(pod, Diagnosis::without_crash(Outlook::Retrying, cause)));
         };
         let age = pod.creation_timestamp().map(|created| now.duration_since(created.0)).unwrap_or_default();
         if found.outlook == Outlook::Starting && age > LONGEST_START {
@@ -98,7 +96,7 @@ impl NotRunning {
         Some(found)
     }
 
-    /// The command that shows more.
+    /// Returns advice with the kubectl command that shows more: the log of a crashed container, or else the pod's Events.
     pub fn remedy(&self) -> String {
         let Self { pod, namespace, .. } = self;
         match &self.crashed {
@@ -114,11 +112,14 @@ impl fmt::Display for NotRunning {
     }
 }
 
-/// Why the API server refuses the pods of a Deployment, as for a quota or Pod Security.
+/// Returns why the API server refuses to create the pods of a Deployment, for example because of a quota or Pod
+/// Security. Returns `None` if the Deployment reports no such failure.
 pub fn refusal(deployment: &Deployment) -> Option<Problem> {
     let mut conditions = deployment.status.as_ref()?.conditions.iter().flatten();
-    let failure = conditions.find(|it| it.type_ == "ReplicaFailure" && it.status == "True")?;
-    let (name, namespace) = (deployment.name_any(), deployment.namespace().unwrap_or_default());
+    let failure =
+        conditions.find(|condition| condition.type_ == "ReplicaFailure" && condition.status == "True")?;
+    let name = deployment.name_any();
+    let namespace = deployment.namespace().unwrap_or_default();
     let cause = described(failure.reason.as_deref().unwrap_or("ReplicaFailure"), failure.message.as_deref());
     Some(Problem::new(
         format!("Deployment {namespace}/{name} gets no pod: {cause}"),
@@ -128,32 +129,78 @@ pub fn refusal(deployment: &Deployment) -> Option<Problem> {
     ))
 }
 
-fn container(status: &ContainerStatus) -> Option<(Outlook, String, Option<String>)> {
-    let state = status.state.as_ref()?;
-    let crash = |ended| {
-        let cause = format!("container {} keeps ending: {}", status.name, termination(ended));
-        (Outlook::Retrying, cause, Some(status.name.clone()))
-    };
-    let last = status.last_state.as_ref().and_then(|state| state.terminated.as_ref());
-    if let Some(ended) = &state.terminated {
-        // Init containers end with 0.
-        return (ended.exit_code != 0).then(|| crash(ended));
+/// Finds out why a pod does not run: it has ended, it cannot be scheduled, or one of its containers does not run. Of
+/// several such containers, the one with the worst outlook is reported.
+fn diagnose_pod(pod: &Pod) -> Option<Diagnosis> {
+    let status = pod.status.clone().unwrap_or_default();
+    let init_containers = status.init_container_statuses.iter().flatten();
+    let containers = init_containers.chain(status.container_statuses.iter().flatten());
+    let phase = status.phase.as_deref().unwrap_or("Pending");
+
+    if ["Failed", "Succeeded"].contains(&phase) {
+        let last_ended =
+            containers.filter_map(|container| container.state.as_ref()?.terminated.as_ref()).next_back();
+        let cause = match (&status.reason, last_ended) {
+            (None, Some(ended)) => termination(ended),
+            (reason, _) => described(reason.as_deref().unwrap_or(phase), status.message.as_deref()),
+        };
+        return Some(Diagnosis::without_crash(Outlook::Ended, cause));
     }
+
+    if let Some(unscheduled) = find_condition(pod, "PodScheduled", "False") {
+        let reason = unscheduled.reason.as_deref().unwrap_or("Unschedulable");
+        let cause = described(reason, unscheduled.message.as_deref());
+        return Some(Diagnosis::without_crash(Outlook::Retrying, cause));
+    }
+
+    let worst = containers.filter_map(diagnose_container).max_by_key(|diagnosis| diagnosis.outlook);
+    if worst.is_none() && phase != "Running" {
+        return Some(Diagnosis::without_crash(Outlook::Starting, phase.to_owned()));
+    }
+    worst
+}
+
+/// Finds out why a container does not run. Returns `None` if it runs, or has ended successfully as init containers do.
+fn diagnose_container(container: &ContainerStatus) -> Option<Diagnosis> {
+    let state = container.state.as_ref()?;
+    if let Some(ended) = &state.terminated {
+        return (ended.exit_code != 0).then(|| Diagnosis::of_crash(container, ended));
+    }
+
+    let last_end = container.last_state.as_ref().and_then(|state| state.terminated.as_ref());
     let Some(waiting) = &state.waiting else {
-        // A container in a crash loop runs for moments, and does not pass its startup probe.
-        return last.filter(|_| status.started == Some(false)).map(crash);
+        // A container in a crash loop runs for moments, but does not pass its startup probe.
+        if container.started == Some(false) {
+            return last_end.map(|ended| Diagnosis::of_crash(container, ended));
+        }
+        return None;
     };
+
     let reason = waiting.reason.as_deref().unwrap_or("ContainerCreating");
-    let outlook = match (reason, last) {
-        ("CrashLoopBackOff", Some(last)) => {
-            let (outlook, cause, crashed) = crash(last);
-            return Some((outlook, with_cause(reason, &cause), crashed));
+    let outlook = match (reason, last_end) {
+        ("CrashLoopBackOff", Some(ended)) => {
+            let crash = Diagnosis::of_crash(container, ended);
+            return Some(Diagnosis { cause: with_cause(reason, &crash.cause), ..crash });
         }
         ("ContainerCreating" | "PodInitializing", _) => Outlook::Starting,
         ("InvalidImageName", _) => Outlook::Invalid,
         _ => Outlook::Retrying,
     };
-    Some((outlook, described(reason, waiting.message.as_deref()), None))
+    Some(Diagnosis::without_crash(outlook, described(reason, waiting.message.as_deref())))
+}
+
+/// Returns true if the node of a pod is not ready. The node controller then sets only the pod's condition `Ready` to
+/// false, and leaves `ContainersReady` true. Readiness gates can have the same effect, so pods with them are left out.
+fn has_lost_its_node(pod: &Pod) -> bool {
+    let has_gates = pod.spec.as_ref().is_some_and(|spec| spec.readiness_gates.is_some());
+    find_condition(pod, "Ready", "False").is_some()
+        && find_condition(pod, "ContainersReady", "True").is_some()
+        && !has_gates
+}
+
+fn find_condition<'a>(pod: &'a Pod, condition_type: &str, status: &str) -> Option<&'a PodCondition> {
+    let conditions = pod.status.as_ref()?.conditions.as_ref()?;
+    conditions.iter().find(|condition| condition.type_ == condition_type && condition.status == status)
 }
 
 fn termination(ended: &ContainerStateTerminated) -> String {
@@ -161,7 +208,7 @@ fn termination(ended: &ContainerStateTerminated) -> String {
     described(&format!("{reason}, exit code {}", ended.exit_code), ended.message.as_deref())
 }
 
-/// A termination message can be a whole log.
+/// Joins a reason with the last line of its message. The rest is left out, because a termination message can be a whole log.
 fn described(reason: &str, message: Option<&str>) -> String {
     with_cause(reason, message.and_then(|text| text.trim().lines().next_back()).unwrap_or_default())
 }

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::ByteString;
 
-/// `entry` is a key in a Secret's data.
+/// Returns true if the entry of a Secret's data with this name holds a private key, as `tls.key` does.
 pub fn is_private_key(entry: &str) -> bool {
     entry.ends_with(".key")
 }
 
-/// The first private key in `there` that is missing in its replacement.
+/// Returns the name of the first private key that would be lost if the Secret data `there` were replaced by `wanted`.
 pub fn missing_private_key<'a>(
     there: &'a BTreeMap<String, ByteString>,
     wanted: &BTreeMap<String, ByteString>,

@@ -1,6 +1,6 @@
 //! Follows objects of one namespace: Tiphys' own ConfigMaps, Leases and rollouts, and Argo CD's settings and cluster Secrets.
 //!
-//! All who follow such objects have the same rules:
+//! The same rules hold for all of these objects:
 //!
 //! - **Not read yet.** Nothing is reported before the first list is complete, so a part of it is never taken for all.
 //! - **Forbidden.** The reflector keeps trying, and [`ReadStatus::ready`] returns: a permission that is missing after an upgrade
@@ -22,20 +22,21 @@ use tokio::sync::watch;
 use super::client::{api_message, is_forbidden};
 use super::informer::ListWatch;
 
-/// The kinds that can be followed.
+/// The Kubernetes types that a [`Reflector`] can watch. It is implemented for all that qualify.
 pub trait Followed: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug + Send + 'static {}
 
 impl<K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug + Send + 'static> Followed for K {}
 
+/// The objects of a namespace that a [`Reflector`] watches.
 #[derive(Clone, Copy, Debug)]
 pub enum Select<'a> {
     All,
     Name(&'a str),
-    /// A label selector.
+    /// The objects that match this label selector.
     Labels(&'a str),
 }
 
-/// `None` stands for an object that does not exist.
+/// A change to one object. `old` is `None` if the object is new, and `new` is `None` if it is gone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change<V> {
     pub name: String,
@@ -48,64 +49,72 @@ pub struct Change<V> {
 #[error("{message}")]
 pub struct Failure {
     message: String,
-    /// The API server refuses the list, until an administrator acts.
+    /// True if the API server refuses the list for lack of permission, which lasts until an administrator acts.
     pub is_forbidden: bool,
 }
 
 #[derive(Clone, Debug, Default)]
-struct State {
+struct ReadProgress {
+    /// True once the first list has been read.
     is_read: bool,
+    /// The last failure, unless a list or a change has arrived since.
     failure: Option<Failure>,
 }
 
-/// Tells others how far a [`Reflector`] is. Clones share it.
+/// Tells other tasks whether a [`Reflector`] has read its objects, and whether it is failing. Clones share the state.
 #[derive(Clone, Debug, Default)]
-pub struct ReadStatus(watch::Sender<State>);
+pub struct ReadStatus(watch::Sender<ReadProgress>);
 
 impl ReadStatus {
-    /// True after the first list.
+    /// Returns true once the first list has been read.
     pub fn is_read(&self) -> bool {
         self.0.borrow().is_read
     }
 
-    /// True if the objects are read, and no request has failed since the last news of them.
+    /// Returns true if the objects have been read, and no request has failed since the last list or change.
     pub fn is_current(&self) -> bool {
         let state = self.0.borrow();
         state.is_read && state.failure.is_none()
     }
 
-    /// Waits until the objects are read or forbidden. `waiting_for` gets each other failure.
+    /// Waits until the objects have been read, or the API server has refused them for lack of permission. Meanwhile,
+    /// `waiting_for` gets the message of each other failure.
     pub async fn ready(&self, waiting_for: impl Fn(&str)) {
-        let is_ready = |state: &State| {
-            state.failure.iter().filter(|it| !it.is_forbidden).for_each(|it| waiting_for(&it.message));
-            state.is_read || state.failure.as_ref().is_some_and(|it| it.is_forbidden)
+        let is_ready = |progress: &ReadProgress| match &progress.failure {
+            Some(failure) if failure.is_forbidden => true,
+            Some(failure) => {
+                waiting_for(&failure.message);
+                progress.is_read
+            }
+            None => progress.is_read,
         };
-        // The sender belongs to `self`.
-        _ = self.0.subscribe().wait_for(is_ready).await;
+        // Waiting only fails if the sender is dropped, and `self` holds it.
+        let _ = self.0.subscribe().wait_for(is_ready).await;
     }
 }
 
-/// A copy of the selected objects, each reduced to a `V`.
+/// Watches objects of the type `K`, and keeps a value `V` for each: the whole object, or the part that its user needs.
 pub struct Reflector<'a, K, V = K> {
     events: BoxStream<'static, watcher::Result<Event<K>>>,
     read: Box<dyn FnMut(K) -> Option<V> + Send + 'a>,
     before_list: Box<dyn FnMut() + Send + 'a>,
     objects: BTreeMap<String, V>,
-    /// The list that is being read.
+    /// The objects of the list that is being read. They replace `objects` when the list is complete.
     listed: BTreeMap<String, V>,
     status: ReadStatus,
-    /// Names the objects in messages.
+    /// The words for the watched objects in messages, such as "the Leases".
     subject: String,
+    /// The effect that a failure has for users. See [`Self::warning`].
     consequence: Option<&'static str>,
 }
 
 impl<K: Followed> Reflector<'_, K> {
-    /// Keeps one object whole.
+    /// Makes a reflector that watches the one object with this name, and keeps all of it.
     pub fn one(api: Api<K>, name: &str) -> Self {
         Self::new(api, Select::Name(name), Some)
     }
 
-    /// Waits for the next state of the object: `None` if it does not exist. Cancel safe.
+    /// Waits for the next state of the object, and returns it, or `None` if the object does not exist. Cancel safe.
     ///
     /// # Errors
     /// See [`Self::changed`].
@@ -116,7 +125,8 @@ impl<K: Followed> Reflector<'_, K> {
 }
 
 impl<'a, K: Followed, V: Clone> Reflector<'a, K, V> {
-    /// `read` gets each state of an object as it arrives, and returns the part to keep: `None` to leave the object out.
+    /// Makes a reflector for the selected objects. `read` gets each state of an object as it arrives, and returns the
+    /// part to keep, or `None` to leave the object out.
     pub fn new(api: Api<K>, select: Select<'_>, read: impl FnMut(K) -> Option<V> + Send + 'a) -> Self {
         let kind = K::kind(&()).into_owned();
         let (subject, labels, fields) = match select {
@@ -144,24 +154,27 @@ impl<'a, K: Followed, V: Clone> Reflector<'a, K, V> {
         }
     }
 
-    /// Makes failures warnings, which say what they mean for users. Without it, they are logged for debugging.
+    /// Logs the first failure of each outage as a warning, with `consequence` as its effect for users. Without this,
+    /// failures are only logged for debugging.
     #[must_use]
     pub fn warning(self, consequence: &'static str) -> Self {
         Self { consequence: Some(consequence), ..self }
     }
 
+    /// Publishes in `status` whether the objects have been read.
     #[must_use]
     pub fn reporting_to(self, status: &ReadStatus) -> Self {
         Self { status: status.clone(), ..self }
     }
 
-    /// A list may come from a restored API server, whose resource versions are lower than those that were seen.
+    /// Runs `call` before each list, so that the user can forget resource versions: the list may come from a restored
+    /// API server, whose versions are lower than those that were seen.
     #[must_use]
     pub fn before_list(self, call: impl FnMut() + Send + 'a) -> Self {
         Self { before_list: Box::new(call), ..self }
     }
 
-    /// By name.
+    /// Returns the kept value of each object, by the name of the object.
     pub fn objects(&self) -> &BTreeMap<String, V> {
         &self.objects
     }
@@ -170,7 +183,7 @@ impl<'a, K: Followed, V: Clone> Reflector<'a, K, V> {
     /// Cancel safe.
     ///
     /// # Errors
-    /// For each failed request. Call it again: it backs off by itself.
+    /// Fails for each request that fails. It can be called again at once, because it backs off by itself.
     pub async fn changed(&mut self) -> Result<Vec<Change<V>>, Failure> {
         loop {
             let Some(event) = self.events.next().await else { return std::future::pending().await };
@@ -182,17 +195,20 @@ impl<'a, K: Followed, V: Clone> Reflector<'a, K, V> {
                 }
                 Event::InitApply(object) => {
                     let name = object.name_any();
-                    self.listed.extend((self.read)(object).map(|value| (name, value)));
+                    if let Some(value) = (self.read)(object) {
+                        self.listed.insert(name, value);
+                    }
                     continue;
                 }
                 Event::InitDone => self.finish_list(),
                 Event::Apply(object) => {
-                    let (name, new) = (object.name_any(), (self.read)(object));
+                    let name = object.name_any();
+                    let new = (self.read)(object);
                     vec![self.set(name, new)]
                 }
                 Event::Delete(object) => vec![self.set(object.name_any(), None)],
             };
-            self.status.0.send_replace(State { is_read: true, failure: None });
+            self.status.0.send_replace(ReadProgress { is_read: true, failure: None });
             return Ok(changes);
         }
     }
@@ -205,14 +221,22 @@ impl<'a, K: Followed, V: Clone> Reflector<'a, K, V> {
         Change { name, old, new }
     }
 
+    /// Replaces the kept objects by those of the completed list. Returns a change for each lost object, and then one for
+    /// each listed object.
     fn finish_list(&mut self) -> Vec<Change<V>> {
         let listed = mem::take(&mut self.listed);
         let lost: Vec<_> = self.objects.keys().filter(|name| !listed.contains_key(*name)).cloned().collect();
-        let lost = lost.into_iter().map(|name| (name, None));
-        let states = lost.chain(listed.into_iter().map(|(name, value)| (name, Some(value))));
-        states.map(|(name, new)| self.set(name, new)).collect()
+        let mut changes = Vec::with_capacity(lost.len() + listed.len());
+        for name in lost {
+            changes.push(self.set(name, None));
+        }
+        for (name, value) in listed {
+            changes.push(self.set(name, Some(value)));
+        }
+        changes
     }
 
+    /// Logs a failed request, publishes it in the [`ReadStatus`], and returns it as a [`Failure`].
     fn fail(&self, error: &watcher::Error) -> Failure {
         let subject = &self.subject;
         let failure = match error {
@@ -225,10 +249,15 @@ impl<'a, K: Followed, V: Clone> Reflector<'a, K, V> {
             },
             error => Failure { message: format!("cannot read {subject}: {error}"), is_forbidden: false },
         };
+
+        // An outage is warned about once, and again if it changes between "forbidden" and any other cause.
         let was_forbidden = self.status.0.borrow().failure.as_ref().map(|known| known.is_forbidden);
-        match self.consequence.filter(|_| was_forbidden != Some(failure.is_forbidden)) {
-            Some(consequence) => tracing::warn!(error = failure.message, "{consequence}; retrying"),
-            None => tracing::debug!(error = failure.message, "a watch failed; retrying"),
+        let is_new_outage = was_forbidden != Some(failure.is_forbidden);
+        match self.consequence {
+            Some(consequence) if is_new_outage => {
+                tracing::warn!(error = failure.message, "{consequence}; retrying")
+            }
+            _ => tracing::debug!(error = failure.message, "a watch failed; retrying"),
         }
         self.status.0.send_modify(|state| state.failure = Some(failure.clone()));
         failure

@@ -5,9 +5,11 @@ use k8s_openapi::api::authorization::v1::{SelfSubjectAccessReview, SelfSubjectAc
 use kube::api::PostParams;
 use kube::{Api, Client};
 
-/// The user's name; empty if the API server does not tell it, as older ones.
+/// Returns the name under which the API server knows the client. It is empty if the request fails, as it does on older
+/// API servers.
 pub async fn user(client: &Client) -> String {
-    user_and_groups(client).await.unwrap_or_default().0
+    let (name, _groups) = user_and_groups(client).await.unwrap_or_default();
+    name
 }
 
 pub async fn user_and_groups(client: &Client) -> Result<(String, Vec<String>), kube::Error> {
@@ -17,6 +19,7 @@ pub async fn user_and_groups(client: &Client) -> Result<(String, Vec<String>), k
     Ok((user.username.unwrap_or_default(), user.groups.unwrap_or_default()))
 }
 
+/// Returns true if the client has the permission that `spec` describes, like `kubectl auth can-i`.
 pub async fn may(client: &Client, spec: SelfSubjectAccessReviewSpec) -> Result<bool, kube::Error> {
     let review = SelfSubjectAccessReview { spec, ..SelfSubjectAccessReview::default() };
     let answer = Api::all(client.clone()).create(&PostParams::default(), &review).await?;

@@ -9,12 +9,12 @@ pub enum WriteResult {
     Unchanged,
     Created(Arc<Object>),
     Updated {
-        /// The resource version that was replaced.
+        /// The resource version that the object had before the write.
         from: String,
         object: Arc<Object>,
     },
     /// An object of the cluster itself became an agent's copy, or the reverse.
     ChangedOwner,
-    /// Finalizers may still delay the end of the resource.
+    /// The API server has accepted the deletion. Finalizers may still keep the resource for a while.
     Deleted,
 }

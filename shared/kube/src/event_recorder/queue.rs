@@ -7,14 +7,16 @@ use tokio::time::Instant;
 
 use super::{Event, Limits, Regarding};
 
-/// Key by which repeated Events are merged.
+/// Identifies repetitions of an Event: those with the same key are merged.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Key {
     pub(super) regarding: Regarding,
     pub(super) reason: &'static str,
+    /// The note of an Event that is one step of a sequence, which keeps the steps apart.
     pub(super) step: Option<Box<str>>,
 }
 
+/// The next action of the task that writes Events.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
     Write(Key, Event),
@@ -29,9 +31,9 @@ pub(super) enum Step {
 pub(super) struct Queue {
     limits: Limits,
     waiting: IndexMap<Key, Event>,
-    /// Time of the last write, for keys written within the last pause.
+    /// When each key was last written. A key is forgotten once [`Limits::pause`] has passed.
     written: BTreeMap<Key, Instant>,
-    /// Time until which the rate limit is used up. Each write moves it by one interval.
+    /// When the rate limit will allow a full burst again. Each write moves this time by one [`Limits::interval`].
     limited_until: Option<Instant>,
 }
 
@@ -40,7 +42,7 @@ impl Queue {
         Self { limits, waiting: IndexMap::new(), written: BTreeMap::new(), limited_until: None }
     }
 
-    /// Adds an Event, or replaces the one with the same key. False if the queue is full.
+    /// Adds an Event, or replaces the one with the same key. Returns false if the queue is full.
     pub(super) fn put(&mut self, key: Key, event: Event) -> bool {
         let room = if event.is_warning { self.limits.waiting } else { self.limits.waiting / 2 };
         if self.waiting.len() >= room && !self.waiting.contains_key(&key) {
@@ -50,27 +52,33 @@ impl Queue {
         true
     }
 
-    /// Returns the next step. A returned Event counts as written.
+    /// Takes the next Event out of the queue if one may be written now, and counts it as written. Otherwise says how long
+    /// to wait.
     pub(super) fn next(&mut self, now: Instant) -> Step {
         let pause = self.limits.pause;
-        self.written.retain(|_, at| now < *at + pause);
-        let ripe = |key: &Key| self.written.get(key).map_or(now, |at| *at + pause);
-        let Some((index, at)) =
-            self.waiting.keys().map(&ripe).enumerate().min_by_key(|(index, at)| (*at, *index))
-        else {
-            return Step::Idle;
-        };
-        let credit = self.limits.interval * self.limits.burst.saturating_sub(1);
-        let paced =
-            self.limited_until.and_then(|paid| paid.checked_sub(credit)).map_or(now, |from| from.max(now));
-        if at.max(paced) > now {
-            return Step::Wait(at.max(paced));
+        self.written.retain(|_, written_at| now < *written_at + pause);
+
+        // If several Events are due first, the one that was queued first is chosen.
+        let due_at = |key: &Key| self.written.get(key).map_or(now, |written_at| *written_at + pause);
+        let first = self.waiting.keys().enumerate().map(|(index, key)| (due_at(key), index)).min();
+        let Some((due, index)) = first else { return Step::Idle };
+        let earliest = due.max(self.allowed_by_rate_limit(now));
+        if earliest > now {
+            return Step::Wait(earliest);
         }
+
         let Some((key, event)) = self.waiting.shift_remove_index(index) else { return Step::Idle };
-        self.limited_until =
-            Some(self.limited_until.map_or(now, |paid| paid.max(now)) + self.limits.interval);
+        let limited_until = self.limited_until.unwrap_or(now).max(now);
+        self.limited_until = Some(limited_until + self.limits.interval);
         self.written.insert(key.clone(), now);
         Step::Write(key, event)
+    }
+
+    /// Returns the earliest time, from `now` on, at which the rate limit allows another write.
+    fn allowed_by_rate_limit(&self, now: Instant) -> Instant {
+        let burst_credit = self.limits.interval * self.limits.burst.saturating_sub(1);
+        let allowed = self.limited_until.and_then(|until| until.checked_sub(burst_credit));
+        allowed.unwrap_or(now).max(now)
     }
 }
 

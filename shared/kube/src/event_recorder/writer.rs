@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use http::StatusCode;
 use k8s_openapi::api::core::v1::{ObjectReference, Secret};
 use k8s_openapi::api::events::v1::Event as KubeEvent;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
@@ -18,12 +19,14 @@ use tiphys_core::process::clock;
 use tokio::time::Instant;
 
 use super::{Event, Key, ObjectRef, Regarding};
+use crate::client::has_status;
 use crate::cluster_secret;
 
-/// A repetition after this time creates a new Event, as with Kubernetes' own controllers.
-const SERIES: Duration = Duration::from_secs(6 * 60);
-/// Longest name of an object, in bytes.
-const NAME: usize = 253;
+/// An Event that is repeated after more than this time is created anew instead of counted, as Kubernetes' own
+/// controllers do it.
+const SERIES_TIMEOUT: Duration = Duration::from_secs(6 * 60);
+/// The longest name that Kubernetes allows for an Event, in bytes.
+const MAX_NAME_BYTES: usize = 253;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
@@ -33,7 +36,7 @@ pub(super) enum Outcome {
     Failed,
 }
 
-/// An existing Event.
+/// An Event that this process has created, and whose count it increases at each repetition.
 struct Series {
     name: String,
     note: String,
@@ -46,20 +49,21 @@ pub(super) struct Writer {
     namespace: String,
     reporter: &'static str,
     series: BTreeMap<Key, Series>,
-    /// A missing permission was logged already.
-    complained: bool,
+    /// True once the missing permission to write Events has been logged, which happens only once.
+    has_warned: bool,
 }
 
 impl Writer {
     pub(super) fn new(client: Client, namespace: &str, reporter: &'static str) -> Self {
-        Self { client, namespace: namespace.to_owned(), reporter, series: BTreeMap::new(), complained: false }
+        Self { client, namespace: namespace.to_owned(), reporter, series: BTreeMap::new(), has_warned: false }
     }
 
+    /// Writes an Event. The first refusal for lack of permission is a warning; other failures are only logged for debugging.
     pub(super) async fn write(&mut self, key: &Key, event: &Event) -> Outcome {
         match self.try_write(key, event).await {
             Ok(outcome) => outcome,
-            Err(kube::Error::Api(status)) if status.code == 403 && !self.complained => {
-                self.complained = true;
+            Err(kube::Error::Api(status)) if status.code == StatusCode::FORBIDDEN && !self.has_warned => {
+                self.has_warned = true;
                 tracing::warn!(
                     error = status.message,
                     "Kubernetes Events cannot be written: allow creating and patching events of events.k8s.io, or turn them \
@@ -74,34 +78,39 @@ impl Writer {
         }
     }
 
+    /// Increases the count of a recent Event with the same key and note, or else creates a new Event.
     async fn try_write(&mut self, key: &Key, event: &Event) -> Result<Outcome, kube::Error> {
         let now = Instant::now();
-        self.series.retain(|_, series| now < series.last + SERIES);
+        self.series.retain(|_, series| now < series.last + SERIES_TIMEOUT);
         let place = match &key.regarding {
             Regarding::Object(place) => Some(place.clone()),
             Regarding::ClusterSecret(agent) => self.cluster_of(agent).await?,
         };
         let Some(place) = place else { return Ok(Outcome::MissingObject) };
         let events: Api<KubeEvent> = Api::namespaced(self.client.clone(), &place.namespace);
+
         if let Some(series) = self.series.get_mut(key).filter(|series| series.note == event.note) {
             let count = series.count + 1;
             let again = json!({"series": {"count": count, "lastObservedTime": MicroTime(clock::now())}});
             match events.patch(&series.name, &PatchParams::default(), &Patch::Merge(again)).await {
                 Ok(_) => {
-                    (series.count, series.last) = (count, now);
+                    series.count = count;
+                    series.last = now;
                     return Ok(Outcome::Written);
                 }
-                // It has expired or was deleted.
-                Err(kube::Error::Api(status)) if status.code == 404 => {}
+                // The Event has expired or was deleted, so a new one is created below.
+                Err(error) if has_status(&error, StatusCode::NOT_FOUND) => {}
                 Err(error) => return Err(error),
             }
         }
+
         let name = self.create(&events, place, event).await?;
         let series = Series { name, note: event.note.clone(), count: 1, last: now };
         self.series.insert(key.clone(), series);
         Ok(Outcome::Written)
     }
 
+    /// Creates an Event about the object `place`, and returns its name: that of the object, followed by the time.
     async fn create(
         &self,
         events: &Api<KubeEvent>,
@@ -110,8 +119,9 @@ impl Writer {
     ) -> Result<String, kube::Error> {
         let now = clock::now();
         let suffix = format!(".{:x}", now.as_nanosecond());
-        let about = &place.name[..place.name.floor_char_boundary(NAME - suffix.len())];
+        let about = &place.name[..place.name.floor_char_boundary(MAX_NAME_BYTES - suffix.len())];
         let name = format!("{}{suffix}", about.trim_end_matches(['.', '-']));
+
         let mut made = KubeEvent {
             action: Some(event.action.to_owned()),
             reason: Some(event.reason.to_owned()),
