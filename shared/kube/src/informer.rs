@@ -4,6 +4,7 @@
 //! list, and delivered as [`Change::Deleted`].
 
 mod list_watch;
+mod stores;
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
@@ -15,7 +16,7 @@ use kube::Api;
 use kube::runtime::watcher::{self, Event};
 use parking_lot::RwLock;
 use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::resource::{GROUP, Part, Watched};
+use tiphys_core::model::resource::{GROUP, Watched};
 use tiphys_core::model::{Kind, Object, ResourceKey, SourceUid};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -24,8 +25,8 @@ use self::list_watch::WatchStatus;
 pub use self::list_watch::{
     COUNTED_VERSIONS, ListWatch, WATCH_SECONDS, current_resource_version, is_restored, number,
 };
+pub use self::stores::Stores;
 use super::event_recorder::{self, EventRecorder, Regarding};
-use super::kinds;
 use super::lists::Unreadable;
 use super::write_result::WriteResult;
 
@@ -278,20 +279,6 @@ impl Store {
     }
 }
 
-const KINDS: usize = Kind::ALL.len();
-
-/// The caches of all synchronised kinds of one cluster.
-#[derive(Clone, Debug)]
-pub struct Stores {
-    /// One store for each kind, in the order of [`Kind::ALL`].
-    stores: [Store; KINDS],
-    /// Is notified after each list. A list may hide changes: resources that were created and deleted while no watch ran
-    /// are not reported as a [`Change`].
-    pub relisted: Arc<Notify>,
-    list_errors: watch::Receiver<ListErrors>,
-    catalog: bool,
-}
-
 /// The reason for each kind whose first list has not succeeded yet.
 pub type ListErrors<K = Kind> = BTreeMap<K, ListError>;
 
@@ -304,92 +291,6 @@ pub struct ListError {
     pub is_forbidden: bool,
     /// True if the API server does not know the kind, because its CRD is not installed.
     pub is_undefined: bool,
-}
-
-impl Stores {
-    /// Makes the informers of all synchronised kinds, and their stores. `namespace` is Argo CD's; `applications` is the
-    /// namespace of Applications, or `None` for all; `labels` is the user's label selector. Without `catalog`, its kinds
-    /// have no informer, and their stores are never synced.
-    pub fn watch(
-        client: &kube::Client,
-        namespace: &str,
-        applications: Option<&str>,
-        labels: Option<&str>,
-        catalog: bool,
-    ) -> (Self, Vec<Informer>) {
-        let relisted = Arc::new(Notify::new());
-        let (list_errors, seen) = watch::channel(ListErrors::new());
-        let informers = Kind::ALL.map(|kind| {
-            let namespace =
-                if kind.info().is_in_all_namespaces { applications } else { Some(kind.namespace(namespace)) };
-            let (labels, fields) = kinds::selectors(kind, labels);
-            let scope = Scope { kind, namespace: namespace.map(str::to_owned), labels, fields };
-            // No one waits for an optional kind, so its errors go to a channel without receivers.
-            let list_errors = if kind.is_optional() { watch::Sender::default() } else { list_errors.clone() };
-            Informer { relisted: Arc::clone(&relisted), list_errors, ..Informer::new(client, scope) }
-        });
-        let stores = informers.each_ref().map(Informer::store);
-        let stores = Self { stores, relisted, list_errors: seen, catalog };
-        let informers = informers.into_iter().filter(|informer| stores.is_on(informer.scope.kind)).collect();
-        (stores, informers)
-    }
-
-    /// Returns false for a kind that is not watched, because the option that it needs (`--catalog`) is not set.
-    pub fn is_on(&self, kind: Kind) -> bool {
-        match kind.info().part {
-            Part::ArgoCd | Part::Configuration => true,
-            Part::Catalog => self.catalog,
-        }
-    }
-
-    pub fn of(&self, kind: Kind) -> &Store {
-        &self.stores[kind as usize]
-    }
-
-    /// Returns false for an optional kind that is off or has not been listed yet. A resource that is missing from the
-    /// store of such a kind may still exist.
-    pub fn is_known(&self, kind: Kind) -> bool {
-        !kind.is_optional() || self.of(kind).is_synced()
-    }
-
-    pub fn applications(&self) -> &Store {
-        self.of(Kind::Application)
-    }
-
-    /// Waits until each of Argo CD's kinds has been listed once, or the informers have ended. A kind that this process
-    /// may not read is waited for only if `is_needed` says so. Meanwhile, `note` is told why a list fails.
-    pub async fn synced(&self, is_needed: impl Fn(Kind) -> bool, note: impl Fn(&str)) {
-        tokio::select! {
-            biased;
-            () = self.wait_for_first_lists(is_needed) => {}
-            () = self.report_list_errors(note) => {}
-        }
-    }
-
-    async fn wait_for_first_lists(&self, is_needed: impl Fn(Kind) -> bool) {
-        for kind in Kind::of_argocd() {
-            let mut list_errors = self.list_errors.clone();
-            let is_forbidden =
-                |errors: &ListErrors| errors.get(&kind).is_some_and(|error| error.is_forbidden);
-            tokio::select! {
-                biased;
-                () = self.of(kind).synced() => {}
-                Ok(_) = list_errors.wait_for(is_forbidden), if !is_needed(kind) => {}
-            }
-        }
-    }
-
-    /// Passes the reason of the first failing kind to `note` whenever the errors change. It never returns.
-    async fn report_list_errors(&self, note: impl Fn(&str)) {
-        let mut list_errors = self.list_errors.clone();
-        while list_errors.changed().await.is_ok() {
-            let first = list_errors.borrow_and_update().values().next().cloned();
-            if let Some(list_error) = first {
-                note(&list_error.reason);
-            }
-        }
-        std::future::pending().await
-    }
 }
 
 /// The resources that one informer watches.
