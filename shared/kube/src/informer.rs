@@ -8,7 +8,7 @@ mod stores;
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
 use http::StatusCode;
@@ -18,8 +18,8 @@ use parking_lot::RwLock;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::resource::{GROUP, Watched};
 use tiphys_core::model::{Kind, Object, ResourceKey, SourceUid};
-use tokio::sync::{Notify, watch};
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio::sync::{Notify, SetOnce, watch};
+use tokio_util::sync::CancellationToken;
 
 use self::list_watch::WatchStatus;
 pub use self::list_watch::{
@@ -68,12 +68,37 @@ impl Change {
 pub struct Store<K = Kind> {
     kind: K,
     content: Arc<RwLock<Content<K>>>,
-    is_synced: Arc<AtomicBool>,
-    /// Ends the wait for the first list. A watch channel would wake its receivers in random order, which no seed of the
-    /// simulation repeats.
-    waited: CancellationToken,
+    /// The outcome of the first list, once it is known. This is not a watch channel, which would wake the waiting tasks in
+    /// a random order that no seed of the simulation repeats.
+    first_list: Arc<SetOnce<FirstList>>,
     status: Arc<WatchStatus>,
     own_writes: Arc<OnceLock<Observer>>,
+}
+
+/// How the wait for an informer's first list has ended.
+#[derive(Debug, PartialEq, Eq)]
+enum FirstList {
+    Read,
+    /// The informer ended before it could read a list.
+    Abandoned,
+}
+
+/// Publishes the outcome of an informer's first list. If it is dropped before that list, it reports it as abandoned, so
+/// that no task waits for ever.
+#[derive(Debug)]
+struct FirstListSender(Arc<SetOnce<FirstList>>);
+
+impl FirstListSender {
+    fn send(&self, outcome: FirstList) {
+        // Only the first outcome counts. Later lists, and the end of the informer after a list, change nothing.
+        let _ = self.0.set(outcome);
+    }
+}
+
+impl Drop for FirstListSender {
+    fn drop(&mut self) {
+        self.send(FirstList::Abandoned);
+    }
 }
 
 /// A function that is told about the writes of this process. See [`Store::observe_own_writes`].
@@ -182,7 +207,7 @@ impl<K: Watched> Store<K> {
 
     /// Returns true once the first list has been read.
     pub fn is_synced(&self) -> bool {
-        self.is_synced.load(Ordering::Acquire)
+        self.first_list.get() == Some(&FirstList::Read)
     }
 
     /// Asks the informer to list the resources again, because another process has seen newer changes. Waiting for the
@@ -263,7 +288,7 @@ impl<K: Watched> Store<K> {
 
     /// Waits for the first list, or for the end of the informer.
     pub async fn synced(&self) {
-        self.waited.cancelled().await;
+        self.first_list.wait().await;
     }
 }
 
@@ -311,7 +336,7 @@ pub struct Informer<K = Kind> {
     api: Api<Object>,
     scope: Scope<K>,
     store: Store<K>,
-    _waited: DropGuard,
+    first_list: FirstListSender,
     /// Is notified after each completed list.
     pub relisted: Arc<Notify>,
     /// Publishes why the first list fails, until it succeeds.
@@ -325,8 +350,7 @@ impl<K: Watched> Informer<K> {
         let store = Store {
             kind: scope.kind,
             content: Arc::default(),
-            is_synced: Arc::default(),
-            waited: CancellationToken::new(),
+            first_list: Arc::default(),
             status: Arc::default(),
             own_writes: Arc::default(),
         };
@@ -334,7 +358,7 @@ impl<K: Watched> Informer<K> {
         Self {
             api,
             scope,
-            _waited: store.waited.clone().drop_guard(),
+            first_list: FirstListSender(Arc::clone(&store.first_list)),
             store,
             relisted: Arc::default(),
             list_errors: watch::Sender::default(),
@@ -410,8 +434,7 @@ impl<K: Watched> Informer<K> {
             let mut content = self.store.content.write();
             content.watched = content.watched.max(list_version);
         }
-        self.store.is_synced.store(true, Ordering::Release);
-        self.store.waited.cancel();
+        self.first_list.send(FirstList::Read);
         self.list_errors.send_if_modified(|list_errors| list_errors.remove(&self.scope.kind).is_some());
         self.relisted.notify_one();
     }
