@@ -26,6 +26,7 @@ pub use self::list_watch::{
     COUNTED_VERSIONS, ListWatch, WATCH_SECONDS, current_resource_version, is_restored, number,
 };
 pub use self::stores::Stores;
+use super::client::CHECK_CREDENTIALS;
 use super::event_recorder::{self, EventRecorder, Regarding};
 use super::lists::Unreadable;
 use super::write_result::WriteResult;
@@ -591,7 +592,8 @@ fn remedy(kind: impl Watched, error: &watcher::Error) -> Option<&'static str> {
         StatusCode::NOT_FOUND if group == GROUP => Some(
             "the API server does not know argoproj.io: install Argo CD, or run kubectl apply --server-side -f manifests/crds",
         ),
-        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => Some(
+        StatusCode::UNAUTHORIZED => Some(CHECK_CREDENTIALS),
+        StatusCode::FORBIDDEN => Some(
             "give this process permission to get, list and watch them; `tiphys validate` says which are missing",
         ),
         _ => None,
@@ -608,6 +610,17 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn remedy_for_401_names_credentials_not_permissions() {
+        let remedy_for = |code| {
+            let status = kube::core::Status::failure("refused", "").with_code(code).boxed();
+            remedy(Kind::Application, &watcher::Error::InitialListFailed(kube::Error::Api(status)))
+        };
+        assert_eq!(remedy_for(401), Some(CHECK_CREDENTIALS));
+        assert!(remedy_for(403).unwrap().contains("permission to get, list and watch"));
+        assert_eq!(remedy_for(500), None);
+    }
 
     #[test]
     fn versions_are_void_unless_they_grow() {
