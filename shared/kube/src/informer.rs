@@ -472,7 +472,7 @@ impl<K: Watched> Informer<K> {
         let remedy = remedy(kind, error);
         match remedy {
             Some(remedy) => {
-                tracing::warn!(%kind, %error, remedy, "cannot watch these resources; trying again")
+                tracing::warn!(%kind, %error, remedy, "cannot watch these resources; trying again");
             }
             None => tracing::warn!(%kind, %error, "watch failed; trying again"),
         }

@@ -255,7 +255,7 @@ impl<'a, K: Followed, V: Clone> Reflector<'a, K, V> {
         let is_new_outage = was_forbidden != Some(failure.is_forbidden);
         match self.consequence {
             Some(consequence) if is_new_outage => {
-                tracing::warn!(error = failure.message, "{consequence}; retrying")
+                tracing::warn!(error = failure.message, "{consequence}; retrying");
             }
             _ => tracing::debug!(error = failure.message, "a watch failed; retrying"),
         }

@@ -105,6 +105,6 @@ impl Stores {
                 note(&list_error.reason);
             }
         }
-        std::future::pending().await
+        std::future::pending::<()>().await;
     }
 }
