@@ -44,12 +44,12 @@ pub mod field {
 }
 
 pub mod annotation {
+    pub use crate::model::object::{FIRST_UID, SOURCE_UID};
+
     /// Users set this on an AppProject at the control plane to override `--deletion-limit` for that project.
     pub const DELETION_LIMIT: &str = "tiphys.io/deletion-limit";
     /// The ID of the token with which an agent joined. It is on the Secret with the agent's certificate.
     pub const JOIN_TOKEN: &str = "tiphys.io/join-token";
-    /// The UID of the original. Every copy has this annotation.
-    pub const SOURCE_UID: &str = "argocd.argoproj.io/source-uid";
     /// The identity of the control plane that a copy came from.
     pub const PRINCIPAL_UID: &str = "argocd.argoproj.io/principal-uid";
     /// Says how to treat a copy that has another source UID than the incoming resource: `recreate` or `upsert`.
@@ -88,9 +88,6 @@ pub mod annotation {
     pub const OPERATION_REQUESTED: &str = "tiphys.io/operation-requested";
     /// The ID of the last requested operation that this side has started.
     pub const OPERATION_TAKEN: &str = "tiphys.io/operation-taken";
-    /// The namespace, name and UID, separated by slashes, that an original had before it was brought here from another
-    /// control plane. The copies on clusters still refer to that UID.
-    pub const FIRST_UID: &str = "tiphys.io/first-uid";
     /// Marks the copy of an Application whose spec a rollout controls. See `protocol::rollout_mark`.
     pub const ROLLOUT: &str = "tiphys.io/rollout";
     /// A backup, in JSON, of the cluster's own object that a copy has replaced. It is kept on the copy.

@@ -9,9 +9,14 @@ use kube::core::{ApiResource, DynamicResourceScope, ObjectMeta, TypeMeta};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::argocd::annotation;
 use super::packed_json::PackedJson;
 use super::resource::ResourceKey;
+
+/// The annotation in which every copy has the UID of its original.
+pub const SOURCE_UID: &str = "argocd.argoproj.io/source-uid";
+/// The annotation with the namespace, name and UID, separated by slashes, that an original had before it was brought here
+/// from another control plane. The copies on clusters still refer to that UID.
+pub const FIRST_UID: &str = "tiphys.io/first-uid";
 
 const STATUS: &str = "status";
 
@@ -192,9 +197,7 @@ impl ObjectExt for Object {
     }
 
     fn source_uid(&self) -> Option<SourceUid> {
-        self.annotation(annotation::SOURCE_UID)
-            .filter(|uid| !uid.is_empty())
-            .map(|uid| SourceUid(uid.to_owned()))
+        self.annotation(SOURCE_UID).filter(|uid| !uid.is_empty()).map(|uid| SourceUid(uid.to_owned()))
     }
 
     fn origin_uid(&self) -> SourceUid {
@@ -203,7 +206,7 @@ impl ObjectExt for Object {
 
     fn first_uid(&self) -> Option<SourceUid> {
         // The annotation is `NAMESPACE/NAME/UID`, and counts only if namespace and name are those of this object.
-        let annotation = self.annotation(annotation::FIRST_UID)?;
+        let annotation = self.annotation(FIRST_UID)?;
         let after_namespace = annotation.strip_prefix(self.namespace())?.strip_prefix('/')?;
         let uid = after_namespace.strip_prefix(self.name())?.strip_prefix('/')?;
         Some(SourceUid(uid.to_owned()))
@@ -212,7 +215,7 @@ impl ObjectExt for Object {
     fn remember_first_uid(&mut self) {
         if self.first_uid().is_none() && !self.uid().is_empty() {
             let first = format!("{}/{}/{}", self.namespace(), self.name(), self.uid());
-            self.annotate(annotation::FIRST_UID, first);
+            self.annotate(FIRST_UID, first);
         }
     }
 
