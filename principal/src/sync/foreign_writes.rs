@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tiphys_core::model::argocd::Application;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Mode, Object, ResourceKey};
 use tiphys_core::process::rate_limiter::RateLimiter;
@@ -23,11 +24,12 @@ use crate::component::{Component, ResourceChange};
 use crate::sync::inventory::Inventory;
 use crate::sync::resync_messages::request_state;
 
+/// How many resources are checked at the same time.
 const WORKERS: usize = 8;
-/// Pause before an agent is asked again about a resource that others keep changing.
+/// The delay before an agent is asked again about a resource that others keep changing.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Resources in a state that another process may have written, as the watch reported them.
+/// The component that asks agents for the present state of resources which another process may have written.
 #[derive(Debug)]
 pub(crate) struct ForeignWrites {
     inventory: Arc<Inventory>,
@@ -37,6 +39,7 @@ pub(crate) struct ForeignWrites {
 
 #[tonic::async_trait]
 impl Component for ForeignWrites {
+    /// Checks each change of a managed agent's Application for a status that the agent may not have sent.
     fn on_resource(&self, change: &ResourceChange<'_>) {
         let ResourceChange {
             kind: Kind::Application,
@@ -53,7 +56,7 @@ impl Component for ForeignWrites {
         };
         match mapping.owner_of_original(old) {
             Some(before) if before == agent.name => self.check_status(&agent, old, new),
-            // Its destination led nowhere, and the agent may have kept the copy.
+            // The Application's destination led nowhere until now, and the agent may have kept its copy.
             None if agent.has(Feature::Resync) => self.check(agent, Kind::Application, new),
             Some(_) | None => {}
         }
@@ -63,7 +66,7 @@ impl Component for ForeignWrites {
     async fn run(&self, cancel: CancellationToken) {
         let Self { inventory, queue, limiter } = self;
         let work = |key: ResourceKey, (agent, object): (Arc<Agent>, Arc<Object>)| async move {
-            // The status of a managed agent's Application is the only one of which the mirror has no copy.
+            // The mirror recognises foreign writes to copies. For a managed agent's status, only the reconciler can.
             if agent.mode == Mode::Managed && !inventory.reconciler.is_written_elsewhere(&key, &object).await
             {
                 return true;
@@ -96,18 +99,21 @@ impl ForeignWrites {
         }
     }
 
-    /// Checks an Application of a managed agent, which alone reports the status. Users change it when they start, withdraw
-    /// or terminate an operation. That needs no check, because the agent then reports the operation's progress.
-    /// argocd-agent cannot be asked.
+    /// Asks a managed agent about an Application whose status has changed at the control plane.
+    ///
+    /// Users change the status when they start, withdraw or terminate an operation. That needs no check, because the agent
+    /// then reports the operation's progress. argocd-agent cannot be asked.
     fn check_status(&self, agent: &Arc<Agent>, old: &Object, new: &Arc<Object>) {
         if !agent.has(Feature::Resync) {
             return;
         }
-        let has_lost_operation = old.field("operation").is_some() && new.field("operation").is_none();
+        let has_lost_operation =
+            Application::of(old).has_operation() && !Application::of(new).has_operation();
         let is_changed = has_lost_operation || old.status != new.status;
         let is_withdrawn = agent.outbox.read(|outbox| outbox.is_withdrawing(&new.key(Kind::Application)));
-        let is_users = operations::is_requested(new) || operations::is_termination(old, new) || is_withdrawn;
-        if is_changed && !is_users {
+        let is_by_user =
+            operations::is_requested(new) || operations::is_termination(old, new) || is_withdrawn;
+        if is_changed && !is_by_user {
             self.check(Arc::clone(agent), Kind::Application, new);
         }
     }

@@ -28,18 +28,19 @@ use tiphys_sync::session::topic::{Outcome, Renderer, SYNC_TARGETS, Topic};
 use crate::sync::{SyncState, SyncTopic};
 
 impl SyncTopic {
+    /// Handles the messages of a resync by hash trees, and passes all other events to the handler for the agent's mode.
     async fn dispatch(&self, event: &Event) -> Outcome {
         match (&event.target, &event.kind, &event.payload) {
             (Target::ResourceResync, EventKind::ResyncQuery, Payload::Document(document)) => {
                 Outcome::of_document(document, |query: Query| {
-                    self.sync.resync.answer_query(&self.agent, &query)
+                    self.sync.resync.answer_query(&self.agent, &query);
                 })
             }
             (Target::ResourceResync, EventKind::ResyncReport, Payload::Document(document))
                 if Kind::ALL.into_iter().any(|kind| self.agent.gets(kind)) =>
             {
                 Outcome::of_document(document, |report: Report| {
-                    self.sync.resync.handle_report(&self.agent, &report)
+                    self.sync.resync.handle_report(&self.agent, &report);
                 })
             }
             _ => match self.agent.mode {
@@ -49,8 +50,10 @@ impl SyncTopic {
         }
     }
 
-    /// Applies an event to an Application that may have requests from users. `decide` is told if the event may be older than
-    /// one of them, and must then end none.
+    /// Writes an agent's event to an Application, without losing a request that a user has made on it meanwhile.
+    ///
+    /// `decide` gets the stored Application, and whether the event may be older than one of its requests. In that case it
+    /// must not end the request. If the event lacks such a request, the agent is asked for a newer status later.
     async fn with_requests(
         &self,
         key: &ResourceKey,
@@ -59,23 +62,30 @@ impl SyncTopic {
         decide: impl Fn(Option<&Object>, bool) -> Decision + Send + Sync,
     ) -> Outcome {
         let operation_ids = &self.sync.outbound.operation_ids;
-        let (was_older, has_crossed) = (AtomicBool::new(false), AtomicBool::new(false));
-        // Asked again for each try, because another request may arrive meanwhile.
-        let decided = |existing: Option<&Object>| {
+        // These are atomic only because the closure that sets them must be `Fn` and `Sync`.
+        let was_older = AtomicBool::new(false);
+        let has_crossed = AtomicBool::new(false);
+        // This runs again for each attempt to write, because another request may arrive meanwhile.
+        let decide_attempt = |existing: Option<&Object>| {
             let is_older = self.sync.requests.may_be_older(&self.agent, key, event, existing);
             was_older.store(is_older, Ordering::Relaxed);
             has_crossed.store(is_older && status::has_open_request(existing, incoming), Ordering::Relaxed);
+
             let mut decision = decide(existing, is_older);
             if self.agent.outbox.read(|outbox| outbox.is_withdrawing(key)) {
                 decision = operations::keep_withdrawn(existing, decision);
             }
-            if let Some(existing) = existing.filter(|_| operations::removes_operation(existing, &decision)) {
+            // The watch must not mistake this write for a user's withdrawal of the operation.
+            if operations::removes_operation(existing, &decision)
+                && let Some(existing) = existing
+            {
                 operation_ids.begin_removal(existing);
             }
             decision
         };
-        let outcome = self.reconcile(key, decided).await;
+        let outcome = self.reconcile(key, decide_attempt).await;
         operation_ids.end_removal(key, self.sync.inventory.stores.applications().get(key).as_deref());
+
         if has_crossed.into_inner() {
             self.sync.requests.crossed(&self.agent, key);
         } else if outcome == Outcome::Done && !was_older.into_inner() {
@@ -84,7 +94,8 @@ impl SyncTopic {
         outcome
     }
 
-    /// The cluster's Application with what only the control plane knows about it.
+    /// Returns an Application from a cluster with the conditions that only the control plane knows: a shared hydrator
+    /// branch, a held deletion, and the mark of an outage.
     fn with_conditions<'a>(&self, key: &ResourceKey, event: &Event, incoming: &'a Object) -> Cow<'a, Object> {
         let mut incoming = Cow::Borrowed(incoming);
         self.sync.shared_branches.add_condition(&self.agent.name, &mut incoming);
@@ -98,18 +109,16 @@ impl SyncTopic {
         incoming
     }
 
+    /// Writes the result of `decide` to the API server, and returns the answer for the agent's event.
     async fn reconcile(
         &self,
         key: &ResourceKey,
         decide: impl Fn(Option<&Object>) -> Decision + Sync,
     ) -> Outcome {
-        match retry(WRITE_TIMEOUT, Error::is_unavailable, || {
-            self.sync.inventory.reconciler.apply(key, &decide)
-        })
-        .await
-        {
+        let write = || self.sync.inventory.reconciler.apply(key, &decide);
+        match retry(WRITE_TIMEOUT, Error::is_unavailable, write).await {
             Ok(_) => Outcome::Done,
-            // Comparisons repeat a refused event, but not those of argocd-agent.
+            // A resync by hash trees repeats a refused event later. argocd-agent has none, so it must retry by itself.
             Err(error)
                 if error.is_unavailable()
                     || (error.is_transient() && !self.features.has(Feature::Resync)) =>
@@ -140,8 +149,8 @@ impl Topic for SyncTopic {
 
     fn compare(&self, peer: &Features) -> Option<Duration> {
         self.sync.requests.forget_deleted(&self.agent);
-        let again = self.sync.resync.compare(&self.agent, peer);
-        self.sync.resync_interval.filter(|_| again).map(backoff::jittered)
+        let is_periodic = self.sync.resync.compare(&self.agent, peer);
+        if is_periodic { self.sync.resync_interval.map(backoff::jittered) } else { None }
     }
 
     fn renderer(&self) -> Option<&dyn Renderer> {

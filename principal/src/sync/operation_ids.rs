@@ -16,40 +16,44 @@ use tiphys_sync::protocol::ownership::Decision;
 use tiphys_sync::reconciler::Reconciler;
 use tokio_util::sync::CancellationToken;
 
+/// How many operations get their ID at the same time.
 const WORKERS: usize = 8;
-/// Pause before a retry.
+/// The delay before a failed write of an ID is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Queue of Applications whose requested operation has no ID of its own yet.
+/// Assigns IDs to requested operations, and tells this process's own removals of operations from those of users.
 #[derive(Debug, Default)]
 pub(crate) struct OperationIds {
-    /// With the ID that the operation has from an earlier one.
+    /// The Applications whose operation needs an ID, each with the ID that it has inherited from an earlier operation.
     queue: WorkQueue<ResourceKey, Option<String>>,
-    /// Applications from which this process is removing an operation that their clusters do not show, with the newest
-    /// resource version that has it. The watch may report that as a change: before the API server's answer, or because it was lost.
+    /// The Applications from which this process is removing a finished operation, each with the newest resource version
+    /// that has the operation. The watch may report that write like a user's: it can be faster than the API server's
+    /// answer, or the answer can be lost.
     removing: Mutex<BTreeMap<ResourceKey, u64>>,
 }
 
 impl OperationIds {
-    /// Queues the Application. The watch reports the change that adds the ID.
+    /// Queues an Application whose operation needs an ID. The watch then reports the write that adds it.
     pub(crate) fn assign(&self, application: &Object) {
         let used = operations::name(application).map(str::to_owned);
         self.queue.enqueue(application.key(Kind::Application), used);
     }
 
-    /// True if the operation of this state was not withdrawn by a user. Call when the watch reports that it is gone.
+    /// Returns true if this process, and not a user, has removed the operation that `old` has. Call it once, when the watch
+    /// reports that the operation is gone.
     pub(crate) fn take_removal(&self, old: &Object) -> bool {
         self.removing.lock().remove(&old.key(Kind::Application)).is_some_and(|from| from >= version(old))
     }
 
-    /// Call before a write that removes the operation of this state.
+    /// Notes that this process is about to remove the operation from this state of an Application.
     pub(crate) fn begin_removal(&self, from: &Object) {
         let mut removing = self.removing.lock();
         let newest = removing.entry(from.key(Kind::Application)).or_default();
         *newest = version(from).max(*newest);
     }
 
-    /// Call after the write, with the state in the store. Until that is newer, the watch may still report the write.
+    /// Drops the note of [`Self::begin_removal`] after the write, if `known`, the informer's state, is newer or gone. Until
+    /// then, the watch may still report the write.
     pub(crate) fn end_removal(&self, key: &ResourceKey, known: Option<&Object>) {
         let mut removing = self.removing.lock();
         if removing.get(key).copied() < known.map(version) || known.is_none() {
@@ -61,17 +65,16 @@ impl OperationIds {
     pub(crate) async fn run(&self, reconciler: &Reconciler, cancel: CancellationToken) {
         let work = |key: ResourceKey, used: Option<String>| async move {
             let unique = tiphys_core::model::event::random_uuid();
-            // Leaves the store unchanged: the operation is sent when the watch reports it with its ID.
-            let named = reconciler
-                .apply_unrecorded(&key, |existing| {
-                    existing
-                        .map_or(Decision::Nothing, |it| operations::assign_id(it, used.as_deref(), &unique))
-                })
-                .await;
-            if let Err(error) = &named {
+            let decide = |existing: Option<&Object>| match existing {
+                Some(application) => operations::assign_id(application, used.as_deref(), &unique),
+                None => Decision::Nothing,
+            };
+            // This leaves the store unchanged: the operation is sent when the watch reports it with its ID.
+            let written = reconciler.apply_unrecorded(&key, decide).await;
+            if let Err(error) = &written {
                 tracing::warn!(%key, %error, "cannot assign an ID to an operation; retrying");
             }
-            named.is_ok()
+            written.is_ok()
         };
         self.queue.run(WORKERS, RETRY_DELAY, cancel, work).await;
     }

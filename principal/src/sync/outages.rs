@@ -25,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::detector::{Cause, Detector, Outage};
 use self::mark::Mark;
+use super::inbound::status::replace_if_changed;
 use super::requests::can_be_asked;
 use crate::agents::Agent;
 use crate::component::{Component, ResourceChange};
@@ -32,26 +33,31 @@ use crate::registry::AgentRegistry;
 use crate::sync::inventory::Inventory;
 use crate::sync::resync_messages::request_state;
 
+/// How often the agents are checked for outages, and the delay before a failed write is repeated.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The grace period of an Application whose refresh waits. Agents restart within this time.
+/// The shorter grace period of an Application whose requested refresh waits. An agent can restart within this time.
 const REFRESH_GRACE: Duration = Duration::from_secs(5);
 /// An agent that owes an acknowledgement counts as unreachable after this time, for refreshes only.
 const MAX_SILENCE: Duration = Duration::from_secs(5);
 /// The Applications of an unreachable cluster are checked again this often, because a late status can replace a mark.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
-/// Delay after each write that no user waits for, so that an outage of the whole fleet causes at most 50 a second.
+/// The delay after each write that no user waits for, so that an outage of the whole fleet causes at most 50 a second.
 const PACE: Duration = Duration::from_millis(20);
+/// How many Applications with a requested refresh are written at the same time.
 const WORKERS: usize = 8;
 
+/// The component that marks the Applications of unreachable clusters, and ends those marks.
 #[derive(Debug)]
 pub(crate) struct Outages {
     inventory: Arc<Inventory>,
     registry: Arc<AgentRegistry>,
-    /// `None` marks nothing, but marks of other processes still end.
+    /// How long a cluster may be unreachable before its Applications are marked. With `None`, this process marks none,
+    /// but still ends the marks of others.
     grace_period: Option<Duration>,
     detector: Mutex<Detector>,
-    /// Applications that users wait for.
+    /// The Applications with a requested refresh, which are updated at once because a user waits.
     urgent: WorkQueue<ResourceKey, ()>,
+    /// The other Applications to update, one at a time at the [`PACE`].
     paced: WorkQueue<ResourceKey, ()>,
 }
 
@@ -62,7 +68,7 @@ impl Component for Outages {
         else {
             return;
         };
-        if new.annotation(annotation::REFRESH).is_some() {
+        if has_refresh(new) {
             self.urgent.enqueue(new.key(Kind::Application), ());
         } else if old.as_ref().is_none_or(|old| old.field("spec") != new.field("spec"))
             && self.cause_to_show(new).is_some()
@@ -73,26 +79,8 @@ impl Component for Outages {
 
     /// Marks Applications, and ends their marks, until cancelled.
     async fn run(&self, cancel: CancellationToken) {
-        let urgent = |key: ResourceKey, ()| async move {
-            let progress = self.update(&key).await.map_or(Progress::Failed, |_| Progress::Done);
-            // The agent may be gone without anybody knowing yet.
-            let waits = self.inventory.stores.applications().get(&key).is_some_and(|application| {
-                application.annotation(annotation::REFRESH).is_some()
-                    && self.inventory.agent_running(&application).is_some()
-            });
-            if waits && self.grace_period.is_some() && progress == Progress::Done {
-                Progress::Early
-            } else {
-                progress
-            }
-        };
-        let paced = |key: ResourceKey, ()| async move {
-            let done = self.update(&key).await;
-            if done != Some(WriteResult::Unchanged) {
-                sleep(PACE).await;
-            }
-            done.map_or(Progress::Failed, |_| Progress::Done)
-        };
+        let urgent = |key: ResourceKey, ()| async move { self.update_urgent(&key).await };
+        let paced = |key: ResourceKey, ()| async move { self.update_paced(&key).await };
         tokio::join!(
             cancel.run_until_cancelled(self.watch_agents()),
             self.urgent.run(WORKERS, INTERVAL, cancel.clone(), urgent),
@@ -107,12 +95,20 @@ impl Outages {
         registry: Arc<AgentRegistry>,
         grace_period: Option<Duration>,
     ) -> Self {
-        let (detector, urgent, paced) = Default::default();
-        Self { inventory, registry, grace_period, detector, urgent, paced }
+        Self {
+            inventory,
+            registry,
+            grace_period,
+            detector: Mutex::default(),
+            urgent: WorkQueue::default(),
+            paced: WorkQueue::default(),
+        }
     }
 
-    /// Keeps the mark of `shown` if the agent's status is not about now: it comes from its cache, or lacks a refresh that users
-    /// requested during the outage. A progressive sync would take the older commit for the present one.
+    /// Copies the outage mark of the stored Application `shown` to a status from its agent, if that status is outdated.
+    ///
+    /// A status is outdated if the agent has lost its API server, or if the cluster still owes a refresh from the outage.
+    /// Without the mark, a progressive sync would take an older commit for the present one.
     pub(super) fn keep_mark(
         &self,
         agent: &Agent,
@@ -121,118 +117,197 @@ impl Outages {
         may_be_older: impl FnOnce() -> bool,
     ) {
         let Some(mark) = Mark::of(shown) else { return };
-        let has_refresh = |application: &Object| application.annotation(annotation::REFRESH).is_some();
-        let awaits_refresh =
-            mark.refresh().is_some() && (!has_refresh(shown) || has_refresh(incoming) || may_be_older());
-        if awaits_refresh && !has_refresh(shown) {
+        let owes_refresh = if mark.refresh().is_none() {
+            false
+        } else if has_refresh(shown) {
+            // The refresh was requested. It is done if the cluster has seen the annotation, and has removed it.
+            has_refresh(incoming) || may_be_older()
+        } else {
+            // The refresh has yet to be requested from the cluster.
             self.urgent.enqueue(shown.key(Kind::Application), ());
-        }
-        if awaits_refresh || agent.cluster_problem().is_some() {
+            true
+        };
+        if owes_refresh || agent.cluster_problem().is_some() {
             mark.put_on(incoming.to_mut(), shown);
         }
     }
 
     /// Queues the Applications of clusters whose grace period is over, and of those that are back. Never returns.
     async fn watch_agents(&self) {
-        let (agents, applications) = (&self.inventory.agents, self.inventory.stores.applications());
-        let mut swept: BTreeMap<AgentName, Instant> = BTreeMap::new();
+        let mut swept = BTreeMap::new();
         loop {
-            if applications.is_current() {
-                let now = Instant::now();
-                let names = self.registry.listed().into_keys();
-                let causes: Vec<_> = names.filter_map(|it| Some((it.clone(), self.cause(&it)?))).collect();
-                let due: BTreeSet<AgentName> = {
-                    let mut detector = self.detector.lock();
-                    let back = detector.look(causes, now, clock::now());
-                    swept.retain(|agent, at| now - *at < SWEEP_INTERVAL && !back.contains(agent));
-                    let overdue = detector.all().filter(|(agent, outage)| {
-                        !swept.contains_key(*agent)
-                            && self.is_overdue(outage, now)
-                            && agents.sees_all_principals()
-                    });
-                    let overdue: Vec<AgentName> = overdue.map(|(agent, _)| agent.clone()).collect();
-                    swept.extend(overdue.iter().map(|agent| (agent.clone(), now)));
-                    overdue.into_iter().chain(back).collect()
-                };
-                for application in if due.is_empty() { Vec::new() } else { applications.all() } {
-                    if self.inventory.agent_running(&application).is_some_and(|agent| due.contains(&agent)) {
-                        self.paced.enqueue(application.key(Kind::Application), ());
-                    }
-                }
+            // While this principal has lost its own API server, it cannot judge the clusters.
+            if self.inventory.stores.applications().is_current() {
+                let due = self.find_due_agents(&mut swept);
+                self.queue_applications_of(&due);
             }
             sleep(INTERVAL).await;
         }
     }
 
+    /// Updates the detector, and returns the agents whose Applications have to be marked, or whose marks have to end.
+    ///
+    /// `swept` has the time at which each unreachable agent was last returned, so that this happens only once in a
+    /// [`SWEEP_INTERVAL`].
+    fn find_due_agents(&self, swept: &mut BTreeMap<AgentName, Instant>) -> BTreeSet<AgentName> {
+        let now = Instant::now();
+        let mut causes = Vec::new();
+        for agent in self.registry.listed().into_keys() {
+            if let Some(cause) = self.cause(&agent) {
+                causes.push((agent, cause));
+            }
+        }
+
+        let mut detector = self.detector.lock();
+        let mut due = BTreeSet::from_iter(detector.look(causes, now, clock::now()));
+        swept.retain(|agent, at| now - *at < SWEEP_INTERVAL && !due.contains(agent));
+        for (agent, outage) in detector.all() {
+            if !swept.contains_key(agent)
+                && self.is_overdue(outage, now)
+                && self.inventory.agents.sees_all_principals()
+            {
+                swept.insert(agent.clone(), now);
+                due.insert(agent.clone());
+            }
+        }
+        due
+    }
+
+    fn queue_applications_of(&self, agents: &BTreeSet<AgentName>) {
+        if agents.is_empty() {
+            return;
+        }
+        for application in self.inventory.stores.applications().all() {
+            if self.inventory.agent_running(&application).is_some_and(|agent| agents.contains(&agent)) {
+                self.paced.enqueue(application.key(Kind::Application), ());
+            }
+        }
+    }
+
+    /// Returns true if an outage has lasted for the grace period. An agent that is merely silent is never overdue.
     fn is_overdue(&self, outage: &Outage, now: Instant) -> bool {
         outage.cause != Cause::Silent && self.grace_period.is_some_and(|grace| outage.has_lasted(grace, now))
     }
 
+    /// Returns why no statuses come from an agent's cluster now, or `None` if it is reachable.
     fn cause(&self, name: &AgentName) -> Option<Cause> {
         let Some(agent) = self.inventory.agents.get(name) else { return Some(Cause::Disconnected(None)) };
         if agent.session_token().is_none() {
             return Some(Cause::Disconnected(agent.disconnected_since()));
         }
-        let is_silent = || agent.connected_since().is_some() && agent.outbox.silence() >= MAX_SILENCE;
-        agent.cluster_problem().map(Cause::ApiServer).or_else(|| is_silent().then_some(Cause::Silent))
+        if let Some(problem) = agent.cluster_problem() {
+            return Some(Cause::ApiServer(problem));
+        }
+        let is_silent = agent.connected_since().is_some() && agent.outbox.silence() >= MAX_SILENCE;
+        is_silent.then_some(Cause::Silent)
     }
 
-    /// The text for the condition, if the Application must be marked now.
+    /// Returns the description of the outage for which an Application must be marked now, or `None` if it must not be.
     fn cause_to_show(&self, application: &Object) -> Option<String> {
-        let (agent, now) = (self.inventory.agent_running(application)?, Instant::now());
+        let agent = self.inventory.agent_running(application)?;
+        let now = Instant::now();
         let outage = self.detector.lock().outage(&agent, now)?.clone();
-        let is_waited_for = self.grace_period.is_some()
-            && application.annotation(annotation::REFRESH).is_some()
+
+        // A user who has requested a refresh gets an answer before the grace period is over.
+        let must_answer_refresh = self.grace_period.is_some()
+            && has_refresh(application)
             && (outage.has_lasted(REFRESH_GRACE, now)
                 || outage.cause == Cause::Silent
                 || Mark::of(application).is_some());
-        // The agent may be back since the last look, or connected to a principal that this one cannot reach.
-        let is_certain = || self.cause(&agent).is_some() && self.inventory.agents.sees_all_principals();
-        ((is_waited_for || self.is_overdue(&outage, now)) && is_certain()).then(|| outage.describe(&agent))
+        if !must_answer_refresh && !self.is_overdue(&outage, now) {
+            return None;
+        }
+        // The agent may be back since the last check, or connected to a principal that this one cannot reach.
+        let is_certain = self.cause(&agent).is_some() && self.inventory.agents.sees_all_principals();
+        is_certain.then(|| outage.describe(&agent))
     }
 
-    /// The Application's agent, if it is connected here and reports.
+    /// Returns the Application's agent if that is connected to this principal, and its cluster is reachable.
     fn reporting_agent(&self, application: &Object) -> Option<Arc<Agent>> {
         let name = self.inventory.agent_running(application).filter(|name| self.cause(name).is_none())?;
         self.inventory.agents.get(&name).filter(|agent| agent.connected_since().is_some())
     }
 
-    fn decide(&self, key: &ResourceKey, existing: &Object) -> Option<Object> {
-        if let Some(cause) = self.cause_to_show(existing) {
-            let mut next = mark::mark(existing, &cause, clock::now());
-            if self.inventory.is_mirror(key.kind, existing) && next.status != existing.status {
-                // A user's edit is reverted first.
-                (self.inventory.reconciler.decide(key, Some(existing)) == Decision::Nothing).then_some(())?;
-                // With valid checksums, no principal reverts the mark. They are not the cluster's, so a comparison ends it.
-                let own = digest::digest(key.kind, Scope::Whole, &next);
-                digest::write_checksums(key.kind, Scope::Whole, &mut next, own);
+    /// Returns the Application with the mark of an outage, or `None` if it cannot be marked yet.
+    fn marked(&self, key: &ResourceKey, existing: &Object, cause: &str) -> Option<Object> {
+        let mut next = mark::mark(existing, cause, clock::now());
+        if self.inventory.is_mirror(key.kind, existing) && next.status != existing.status {
+            // If a user has edited the copy, the reconciler has to revert that first.
+            if self.inventory.reconciler.decide(key, Some(existing)) != Decision::Nothing {
+                return None;
             }
-            return Some(next);
+            // With valid checksums, no principal reverts the mark. They are not the cluster's, so a resync ends it.
+            let own = digest::digest(key.kind, Scope::Whole, &next);
+            digest::write_checksums(key.kind, Scope::Whole, &mut next, own);
         }
-        let agent =
-            self.reporting_agent(existing).filter(|_| existing.annotation(annotation::REFRESH).is_none())?;
-        let refresh = Mark::of(existing)?.refresh().or_else(|| (!can_be_asked(&agent)).then_some("normal"));
-        let Some(refresh) = refresh else {
-            request_state(&self.inventory, &agent, key.kind, existing);
+        Some(next)
+    }
+
+    /// Makes a cluster that is back send the status which ends an Application's mark.
+    ///
+    /// If that takes a refresh, returns the Application with the annotation that requests it. Otherwise asks the agent
+    /// directly and returns `None`, as it does if there is nothing to end.
+    fn request_fresh_status(&self, key: &ResourceKey, existing: &Object) -> Option<Object> {
+        let agent = self.reporting_agent(existing)?;
+        if has_refresh(existing) {
             return None;
+        }
+        let refresh = match Mark::of(existing)?.refresh() {
+            Some(owed) => owed,
+            None if !can_be_asked(&agent) => "normal",
+            None => {
+                request_state(&self.inventory, &agent, key.kind, existing);
+                return None;
+            }
         };
         let mut next = existing.clone();
         next.annotate(annotation::REFRESH, refresh);
         Some(next)
     }
 
-    /// Marks the Application, or asks its cluster for the status that ends the mark. `None` after a failure.
+    /// Marks the Application, or asks its cluster for the status that ends the mark. Returns `None` if the write fails.
     async fn update(&self, key: &ResourceKey) -> Option<WriteResult> {
         let decide = |existing: Option<&Object>| {
-            let next =
-                existing.and_then(|existing| self.decide(key, existing).filter(|next| next != existing));
-            next.map_or(Decision::Nothing, |next| Decision::Replace(Box::new(next)))
+            let Some(existing) = existing else { return Decision::Nothing };
+            let next = match self.cause_to_show(existing) {
+                Some(cause) => self.marked(key, existing, &cause),
+                None => self.request_fresh_status(key, existing),
+            };
+            next.map_or(Decision::Nothing, |next| replace_if_changed(existing, next))
         };
-        // The watch reports the write, which sends a refresh to the agent, and asks one that has just connected.
-        let done = self.inventory.reconciler.apply_unrecorded(key, decide).await;
-        done.inspect_err(
-            |error| tracing::warn!(%key, %error, "cannot show that a cluster is unreachable; retrying"),
-        )
-        .ok()
+        // The store is left unchanged, so that the watch reports the write. That sends a refresh to the agent, and asks an
+        // agent that has just connected for its status.
+        match self.inventory.reconciler.apply_unrecorded(key, decide).await {
+            Ok(written) => Some(written),
+            Err(error) => {
+                tracing::warn!(%key, %error, "cannot show that a cluster is unreachable; retrying");
+                None
+            }
+        }
     }
+
+    /// Updates an Application with a requested refresh, and has it checked again for as long as the refresh waits: its
+    /// agent may be gone without anybody knowing yet.
+    async fn update_urgent(&self, key: &ResourceKey) -> Progress {
+        if self.update(key).await.is_none() {
+            return Progress::Failed;
+        }
+        let still_waits = self.inventory.stores.applications().get(key).is_some_and(|application| {
+            has_refresh(&application) && self.inventory.agent_running(&application).is_some()
+        });
+        if still_waits && self.grace_period.is_some() { Progress::Early } else { Progress::Done }
+    }
+
+    async fn update_paced(&self, key: &ResourceKey) -> Progress {
+        let written = self.update(key).await;
+        if written != Some(WriteResult::Unchanged) {
+            sleep(PACE).await;
+        }
+        if written.is_some() { Progress::Done } else { Progress::Failed }
+    }
+}
+
+/// Returns true if an Application has the annotation that requests a refresh.
+fn has_refresh(application: &Object) -> bool {
+    application.annotation(annotation::REFRESH).is_some()
 }

@@ -21,16 +21,26 @@ use tiphys_sync::protocol::ownership::Decision;
 use tokio_util::sync::CancellationToken;
 
 use crate::component::{Component, ResourceChange};
+use crate::sync::inbound::status::replace_if_changed;
 use crate::sync::inventory::Inventory;
 
-/// Delay before a retry, and between checks of a project that is still used: the informer does not report the changes of
-/// Applications that this process writes itself.
+/// The delay before a retry, and between checks of a project that is still in use. Those checks have to be repeated,
+/// because the informer does not report the changes of Applications that this process writes itself.
 const DELAY: Duration = Duration::from_secs(5);
+
+/// Why the deletion of an AppProject could not be completed.
+#[derive(Debug, thiserror::Error)]
+enum FinishError {
+    #[error(transparent)]
+    ListApplications(#[from] kube::Error),
+    #[error(transparent)]
+    RemoveFinalizer(#[from] tiphys_sync::backend::Error),
+}
 
 pub(crate) struct ProjectFinalizer {
     client: kube::Client,
     inventory: Arc<Inventory>,
-    /// AppProjects that are being deleted.
+    /// The AppProjects that are being deleted, and have to be checked.
     checks: WorkQueue<ResourceKey, ()>,
 }
 
@@ -49,7 +59,7 @@ struct SpecWithProject {
 impl Component for ProjectFinalizer {
     fn on_resource(&self, &ResourceChange { kind, change, is_mirror }: &ResourceChange<'_>) {
         let name = match (kind, change) {
-            // It may have been the last one that used its project.
+            // This Application may have been the last one that used its project.
             (Kind::Application, Change::Applied { old: Some(before), .. } | Change::Deleted(before)) => {
                 project_of(before)
             }
@@ -63,11 +73,13 @@ impl Component for ProjectFinalizer {
 
     async fn run(&self, cancel: CancellationToken) {
         let work = |key: ResourceKey, ()| async move {
-            let finished = self.finish_project(&key).await;
-            if let Err(error) = &finished {
-                tracing::warn!(%key, %error, "cannot finish the deletion of a project; retrying");
+            match self.finish_project(&key).await {
+                Ok(is_finished) => is_finished,
+                Err(error) => {
+                    tracing::warn!(%key, %error, "cannot finish the deletion of a project; retrying");
+                    false
+                }
             }
-            finished.is_ok_and(|finished| finished)
         };
         self.checks.run(1, DELAY, cancel, work).await;
     }
@@ -78,30 +90,44 @@ impl ProjectFinalizer {
         Self { client, inventory, checks: WorkQueue::default() }
     }
 
-    /// Returns false if an Application uses the project.
-    async fn finish_project(&self, key: &ResourceKey) -> Result<bool, String> {
-        let names_it = |application: &Object| project_of(application) == key.name;
+    /// Removes Argo CD's finalizer from an AppProject that is being deleted. Returns false, and changes nothing, while an
+    /// Application still uses the project.
+    async fn finish_project(&self, key: &ResourceKey) -> Result<bool, FinishError> {
         if self.inventory.stores.of(Kind::AppProject).get(key).is_none_or(|project| !project.is_deleting()) {
             return Ok(true);
         }
-        if self.inventory.stores.applications().all().iter().any(|application| names_it(application)) {
+        if self.is_in_use(&key.name).await? {
             return Ok(false);
         }
-        // The label selector may exclude Applications from the store.
-        let applications = kinds::api(&self.client, Kind::Application, None);
-        let listed = list_fields(&applications, ListParams::default(), Request::list).await;
-        let (all, _): (Vec<ProjectReference>, _) = listed.map_err(|error| error.to_string())?;
-        if all.iter().any(|application| project_or_default(application.spec.project.as_deref()) == key.name) {
-            return Ok(false);
-        }
-        let finish = |project: Option<&Object>| {
+
+        let remove_finalizer = |project: Option<&Object>| {
             let Some(project) = project.filter(|project| project.is_deleting()) else {
                 return Decision::Nothing;
             };
             let mut next = project.clone();
             finalizers::retain(&mut next, |finalizer| !finalizers::is_argocd_finalizer(finalizer));
-            if next == *project { Decision::Nothing } else { Decision::Replace(Box::new(next)) }
+            replace_if_changed(project, next)
         };
-        self.inventory.reconciler.apply(key, finish).await.map(|_| true).map_err(|error| error.to_string())
+        self.inventory.reconciler.apply(key, remove_finalizer).await?;
+        Ok(true)
+    }
+
+    /// Returns true if any Application on the API server names this AppProject.
+    async fn is_in_use(&self, project: &str) -> Result<bool, kube::Error> {
+        if self
+            .inventory
+            .stores
+            .applications()
+            .all()
+            .iter()
+            .any(|application| project_of(application) == project)
+        {
+            return Ok(true);
+        }
+        // The label selector may exclude Applications from the store.
+        let applications = kinds::api(&self.client, Kind::Application, None);
+        let (all, _): (Vec<ProjectReference>, _) =
+            list_fields(&applications, ListParams::default(), Request::list).await?;
+        Ok(all.iter().any(|application| project_or_default(application.spec.project.as_deref()) == project))
     }
 }

@@ -25,25 +25,31 @@ use crate::component::Component;
 use crate::sync::inventory::Inventory;
 use crate::sync::resync_messages::request_state;
 
-/// Time for a newer status to arrive by itself, after one has crossed a request.
+/// How long the principal waits for a newer status to arrive by itself, before it asks the agent for one.
 const DELAY: Duration = Duration::from_secs(1);
 
+/// Tracks users' requests on their way to the clusters.
+///
+/// A status *crosses* a request if it has left the cluster before the request arrived there.
 #[derive(Debug)]
 pub(crate) struct Requests {
     inventory: Arc<Inventory>,
     outbound: Arc<Outbound>,
+    /// The Applications whose last status may have crossed a request.
     crossed: WorkQueue<ResourceKey, Arc<Agent>>,
 }
 
 /// An agent's Applications with a request that no status has answered yet.
 #[derive(Debug, Default)]
-struct Unanswered(Mutex<BTreeMap<ResourceKey, Delivery>>);
+struct Unanswered {
+    deliveries: Mutex<BTreeMap<ResourceKey, Delivery>>,
+}
 
 #[derive(Debug, Default)]
 struct Delivery {
-    /// Number of the last request's acknowledgement, as in [`Event::acks_before`].
+    /// The sequence number of the last request's acknowledgement, to compare with [`Event::acks_before`].
     ack: u64,
-    /// A status without the request was not believed. It may have been the cluster's last one.
+    /// Whether a status lacked the request, and may have been older than it. The cluster may send no further one by itself.
     is_crossed: bool,
 }
 
@@ -51,26 +57,8 @@ struct Delivery {
 impl Component for Requests {
     /// Asks for a newer status where the last one has crossed a request, until cancelled.
     async fn run(&self, cancel: CancellationToken) {
-        let work = |key: ResourceKey, agent: Arc<Agent>| async move {
-            // The next connection begins with a comparison.
-            if agent.connected_since().is_none() {
-                return true;
-            }
-            if agent.outbox.read(|outbox| outbox.is_pending(&key)) {
-                return false;
-            }
-            let unanswered = agent.state::<Unanswered>();
-            let is_crossed =
-                unanswered.0.lock().get_mut(&key).is_some_and(|it| std::mem::take(&mut it.is_crossed));
-            if let Some(application) = self.inventory.stores.applications().get(&key).filter(|_| is_crossed) {
-                if can_be_asked(&agent) {
-                    request_state(&self.inventory, &agent, key.kind, &application);
-                } else if !annotations::requests(&application).is_empty() {
-                    self.outbound.send(&agent, key.kind, &application, false);
-                }
-            }
-            true
-        };
+        let work =
+            |key: ResourceKey, agent: Arc<Agent>| async move { self.ask_for_newer_status(&agent, &key) };
         self.crossed.run(1, DELAY, cancel, work).await;
     }
 }
@@ -80,6 +68,36 @@ impl Requests {
         Self { inventory: Arc::clone(&outbound.inventory), outbound, crossed: WorkQueue::default() }
     }
 
+    /// Asks the agent for an Application's status, unless a newer one has arrived since one crossed a request. Returns
+    /// false if this has to be tried again later.
+    fn ask_for_newer_status(&self, agent: &Agent, key: &ResourceKey) -> bool {
+        // A disconnected agent need not be asked, because its next connection begins with a resync.
+        if agent.connected_since().is_none() {
+            return true;
+        }
+        // The request has to arrive first.
+        if agent.outbox.read(|outbox| outbox.is_pending(key)) {
+            return false;
+        }
+
+        let unanswered = agent.state::<Unanswered>();
+        let is_crossed = unanswered
+            .deliveries
+            .lock()
+            .get_mut(key)
+            .is_some_and(|delivery| std::mem::take(&mut delivery.is_crossed));
+        if is_crossed && let Some(application) = self.inventory.stores.applications().get(key) {
+            if can_be_asked(agent) {
+                request_state(&self.inventory, agent, key.kind, &application);
+            } else if !annotations::requests(&application).is_empty() {
+                // Repeating the refresh makes argocd-agent send a status.
+                self.outbound.send(agent, key.kind, &application, false);
+            }
+        }
+        true
+    }
+
+    /// Remembers the number of an acknowledgement if it is for a user's request on an Application.
     pub(super) fn on_acked(&self, agent: &Agent, acked: &Acked<Outgoing>) {
         let (Key::Resource(key), Outgoing::Object(sent)) = (&acked.key, acked.item.value()) else { return };
         let is_request = match acked.item {
@@ -91,11 +109,12 @@ impl Requests {
             Item::Delete(_) | Item::Request(_) => false,
         };
         if is_request && key.kind == Kind::Application {
-            agent.state::<Unanswered>().0.lock().entry(key.clone()).or_default().ack = agent.outbox.acks();
+            let ack = agent.outbox.acks();
+            agent.state::<Unanswered>().deliveries.lock().entry(key.clone()).or_default().ack = ack;
         }
     }
 
-    /// True if `status` may have left the cluster before a request in `existing` was there.
+    /// Returns true if the `status` event may have left the cluster before a request on the Application arrived there.
     pub(super) fn may_be_older(
         &self,
         agent: &Agent,
@@ -103,32 +122,34 @@ impl Requests {
         status: &Event,
         existing: Option<&Object>,
     ) -> bool {
-        // In the order in which a request moves, so that it is found in one of these places.
+        // A request moves from the API server through the watch and the outbox to the agent. The checks have the same
+        // order, so that one of them finds it even if it moves meanwhile.
         has_unreported_request(existing, self.inventory.stores.applications().reported(key).as_deref())
             || agent.outbox.read(|outbox| outbox.is_pending(key))
-            || agent.state::<Unanswered>().0.lock().get(key).is_some_and(|it| status.acks_before < it.ack)
-            // Another principal delivers the requests.
+            || agent.state::<Unanswered>().deliveries.lock().get(key).is_some_and(|delivery| status.acks_before < delivery.ack)
+            // Another principal delivers the requests, so this one cannot know.
             || agent.is_elsewhere()
     }
 
-    /// Call after a status that has seen all requests.
+    /// Forgets an Application's requests. Call it after a status that has seen all of them.
     pub(super) fn answered(&self, agent: &Agent, key: &ResourceKey) {
-        agent.state::<Unanswered>().0.lock().remove(key);
+        agent.state::<Unanswered>().deliveries.lock().remove(key);
     }
 
-    /// Call after a status that lacks a request, and may be older.
+    /// Plans to ask the agent for a newer status. Call it after a status that lacks a request, and may be older than that.
     pub(super) fn crossed(&self, agent: &Arc<Agent>, key: &ResourceKey) {
-        agent.state::<Unanswered>().0.lock().entry(key.clone()).or_default().is_crossed = true;
+        agent.state::<Unanswered>().deliveries.lock().entry(key.clone()).or_default().is_crossed = true;
         self.crossed.enqueue_failed(key.clone(), Arc::clone(agent));
     }
 
     pub(super) fn forget_deleted(&self, agent: &Agent) {
         let applications = self.inventory.stores.applications();
-        agent.state::<Unanswered>().0.lock().retain(|key, _| applications.get(key).is_some());
+        agent.state::<Unanswered>().deliveries.lock().retain(|key, _| applications.get(key).is_some());
     }
 }
 
-/// False for a managed argocd-agent, which sends a status only after a change, such as a refresh.
+/// Returns true if the agent can be asked for a status. A managed argocd-agent cannot: it sends one only after a change,
+/// such as a refresh.
 pub(super) fn can_be_asked(agent: &Agent) -> bool {
     agent.has(Feature::Resync) || agent.mode == Mode::Autonomous
 }

@@ -17,16 +17,19 @@ use tokio::time::Instant;
 use crate::registry::AgentRegistry;
 use crate::sync::inventory::Inventory;
 
+/// The type of the condition that warns of a shared branch.
 const CONDITION: &str = "SharedHydratorBranchWarning";
-/// All Applications are searched at most this often, and only while some use the hydrator.
+/// How long the result of a search through all Applications is used, before the next status starts a new search.
 const MAX_AGE: Duration = Duration::from_secs(10);
 
+/// The agents whose clusters write to each branch.
 type Writers = BTreeMap<HydratedBranch, BTreeSet<AgentName>>;
 
 #[derive(Debug)]
 pub(crate) struct SharedBranches {
     inventory: Arc<Inventory>,
     registry: Arc<AgentRegistry>,
+    /// The time and the result of the last search.
     writers: Mutex<Option<(Instant, Writers)>>,
 }
 
@@ -35,17 +38,10 @@ impl SharedBranches {
         Self { inventory, registry, writers: Mutex::default() }
     }
 
-    /// `incoming` is an Application as this agent's cluster has it.
+    /// Adds a warning to an Application from this agent if another agent's cluster hydrates to the same branch.
     pub(super) fn add_condition(&self, agent: &AgentName, incoming: &mut Cow<'_, Object>) {
         let Some(branch) = HydratedBranch::of(incoming) else { return };
-        let other = {
-            let mut known = self.writers.lock();
-            known.take_if(|(found, _)| found.elapsed() > MAX_AGE);
-            let (_, writers) = known.get_or_insert_with(|| (Instant::now(), self.find_writers()));
-            let agents = writers.entry(branch.clone()).or_default();
-            agents.insert(agent.clone());
-            agents.iter().find(|other| *other != agent).cloned()
-        };
+        let other = self.add_writer(&branch, agent);
         if let Some(other) = other {
             let message = format!(
                 "the cluster of agent {other} also hydrates to branch {}, so each commit reaches only one of the clusters: give \
@@ -54,6 +50,16 @@ impl SharedBranches {
             );
             argocd::add_condition(incoming.to_mut(), json!({"type": CONDITION, "message": message}));
         }
+    }
+
+    /// Notes that this agent's cluster writes to a branch. Returns another agent whose cluster does, if there is one.
+    fn add_writer(&self, branch: &HydratedBranch, agent: &AgentName) -> Option<AgentName> {
+        let mut cached = self.writers.lock();
+        cached.take_if(|(searched_at, _)| searched_at.elapsed() > MAX_AGE);
+        let (_, writers) = cached.get_or_insert_with(|| (Instant::now(), self.find_writers()));
+        let agents = writers.entry(branch.clone()).or_default();
+        agents.insert(agent.clone());
+        agents.iter().find(|other| *other != agent).cloned()
     }
 
     fn find_writers(&self) -> Writers {

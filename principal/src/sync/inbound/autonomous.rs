@@ -16,6 +16,14 @@ use super::status;
 use crate::routing::mapping::is_project_of;
 use crate::sync::SyncTopic;
 
+/// The refusal of an AppProject whose name at the control plane is in use.
+#[derive(Debug, thiserror::Error)]
+#[error("the project {project} exists already and does not belong to agent {agent}")]
+struct NameTaken {
+    project: String,
+    agent: String,
+}
+
 impl SyncTopic {
     pub(super) async fn autonomous(&self, event: &Event) -> Outcome {
         let kind = Kind::from_target(&event.target);
@@ -28,6 +36,7 @@ impl SyncTopic {
         }
     }
 
+    /// Handles argocd-agent's resync messages, and refuses every other event.
     fn request(&self, event: &Event) -> Outcome {
         match (&event.target, &event.kind, &event.payload) {
             (Target::ResourceResync, EventKind::RequestResourceResync, _) => {
@@ -43,32 +52,34 @@ impl SyncTopic {
         Outcome::Done
     }
 
+    /// Creates or updates the control plane's copy of a resource that the agent has reported.
     async fn update_copy(&self, kind: Kind, event: &Event, incoming: &Object) -> Outcome {
-        let place = self.sync.inventory.mirror_location(&self.agent.name);
-        let incoming = &*match place.key(kind, incoming.name()) {
+        let location = self.sync.inventory.mirror_location(&self.agent.name);
+        let with_conditions = match location.key(kind, incoming.name()) {
             Ok(key) if kind == Kind::Application => self.with_conditions(&key, event, incoming),
             Ok(_) | Err(_) => Cow::Borrowed(incoming),
         };
-        let shown = match place.build_copy(kind, incoming, &self.sync.inventory.cluster_names(&self.agent)) {
-            Ok(shown) => Arc::new(shown),
+        let incoming = &*with_conditions;
+        let copy = match location.build_copy(kind, incoming, &self.sync.inventory.cluster_names(&self.agent))
+        {
+            Ok(copy) => Arc::new(copy),
             Err(error) => return Outcome::Refused(error.to_string()),
         };
-        let key = shown.key(kind);
-        if let Err(reason) = self.check_name(&key) {
-            return Outcome::Refused(reason);
+
+        let key = copy.key(kind);
+        if let Err(error) = self.check_name(&key) {
+            return Outcome::Refused(error.to_string());
         }
         let reconciler = &self.sync.inventory.reconciler;
-        // A copy stays the agent's, even if users removed its annotations.
-        let is_new = reconciler.mirror.lock().get(&key).is_none();
-        let replaced = self.sync.inventory.stores.of(kind).get(&key);
-        let replaced = replaced.filter(|there| is_new && there.source_uid().is_none());
-        if let Some(reason) =
-            replaced.as_ref().and_then(|there| refusal(kind, there, incoming, reconciler.policy(kind)))
+        let replaced = self.original_in_the_way(&key);
+        if let Some(original) = &replaced
+            && let Some(reason) = refusal(kind, original, incoming, reconciler.policy(kind))
         {
             return Outcome::Refused(reason);
         }
+
         self.sync.removals.release_copy(&self.agent.name, &key);
-        let accept = |mirror: &mut Mirror| mirror.accept(key.clone(), Desired::Present(shown));
+        let accept = |mirror: &mut Mirror| mirror.accept(key.clone(), Desired::Present(copy));
         match reconciler.accept(&key, accept, |existing| reconciler.decide(&key, existing)).await {
             Ok(_) => {}
             Err(error) if error.is_unavailable() => return Outcome::Retry(error.to_string()),
@@ -78,14 +89,30 @@ impl SyncTopic {
         if let Some(replaced) = replaced {
             self.report_takeover(kind, &replaced);
         }
-        if kind != Kind::Application {
-            return Outcome::Done;
+
+        if kind == Kind::Application {
+            self.end_finished_requests(&key, event, incoming).await
+        } else {
+            Outcome::Done
         }
-        self.with_requests(&key, event, incoming, |existing, pending| {
-            let ended = status::end_requests(existing, incoming, incoming.uid(), pending);
+    }
+
+    /// Returns the original that users have created at the control plane under the key of a new copy, if there is one.
+    fn original_in_the_way(&self, key: &ResourceKey) -> Option<Arc<Object>> {
+        // A copy that the mirror knows stays the agent's, even if users have removed its annotations.
+        if self.sync.inventory.reconciler.mirror.lock().get(key).is_some() {
+            return None;
+        }
+        self.sync.inventory.stores.of(key.kind).get(key).filter(|stored| stored.source_uid().is_none())
+    }
+
+    /// Removes the requests from a copied Application that its cluster has carried out.
+    async fn end_finished_requests(&self, key: &ResourceKey, event: &Event, incoming: &Object) -> Outcome {
+        self.with_requests(key, event, incoming, |existing, may_be_older| {
+            let ended = status::end_requests(existing, incoming, incoming.uid(), may_be_older);
             let Decision::Replace(next) = &ended else { return ended };
-            // While an operation was requested, the copy did not show the last one.
-            match reconciler.decide(&key, Some(next)) {
+            // While an operation was requested, the copy did not show the last one. The same write catches up on that.
+            match self.sync.inventory.reconciler.decide(key, Some(next)) {
                 Decision::Replace(next) => Decision::Replace(next),
                 _ => ended,
             }
@@ -94,8 +121,10 @@ impl SyncTopic {
     }
 
     fn report_takeover(&self, kind: Kind, replaced: &Object) {
-        let (agent, agents) = (&self.agent.name, &self.sync.inventory.agents);
-        let (namespace, name) = (replaced.namespace(), replaced.name());
+        let agent = &self.agent.name;
+        let agents = &self.sync.inventory.agents;
+        let namespace = replaced.namespace();
+        let name = replaced.name();
         tracing::warn!(%agent, namespace, name, "the autonomous agent takes over a resource that was created here");
         agents.recent_errors.record(
             Some(agent),
@@ -104,39 +133,42 @@ impl SyncTopic {
         agents.event_recorder.taken_over(agent, kind, replaced);
     }
 
+    /// Requests the deletion of the control plane's copy of a resource that the agent has deleted.
     fn remove_copy(&self, kind: Kind, incoming: &Object) -> Outcome {
         let key = match self.sync.inventory.mirror_location(&self.agent.name).key(kind, incoming.name()) {
             Ok(key) => key,
             Err(error) => return Outcome::Refused(error.to_string()),
         };
-        if let Err(reason) = self.check_name(&key) {
-            return Outcome::Refused(reason);
+        if let Err(error) = self.check_name(&key) {
+            return Outcome::Refused(error.to_string());
         }
         self.sync.removals.remove_shown(&self.agent.name, key, SourceUid(incoming.uid().to_owned()));
         Outcome::Done
     }
 
-    /// Refuses an AppProject whose name is taken, because names of agents and projects are joined: `a` with `b-c` and
-    /// `a-b` with `c` give the same name. The first one keeps it. Projects of the control plane are never replaced.
-    fn check_name(&self, key: &ResourceKey) -> Result<(), String> {
+    /// Refuses an AppProject whose name is taken by another agent or by the control plane. The first owner keeps it.
+    ///
+    /// The copy is called `AGENT-PROJECT`, so agent `a` with project `b-c` collides with agent `a-b` with project `c`.
+    fn check_name(&self, key: &ResourceKey) -> Result<(), NameTaken> {
         if key.kind != Kind::AppProject {
             return Ok(());
         }
-        let there = self.sync.inventory.stores.of(Kind::AppProject).get(key);
+        let stored = self.sync.inventory.stores.of(Kind::AppProject).get(key);
         let wanted = match self.sync.inventory.reconciler.mirror.lock().get(key) {
             Some(Desired::Present(wanted)) => Some(Arc::clone(wanted)),
             _ => None,
         };
         let agent = self.agent.name.as_str();
-        // The agent's version decides, because users may have edited the copy.
-        if wanted.or(there).is_none_or(|known| is_project_of(&known, agent)) {
+        // The state that an agent has sent takes precedence, because users may have edited the stored copy.
+        if wanted.or(stored).is_none_or(|known| is_project_of(&known, agent)) {
             return Ok(());
         }
-        Err(format!("the project {} exists already and does not belong to agent {agent}", key.name))
+        Err(NameTaken { project: key.name.clone(), agent: agent.to_owned() })
     }
 }
 
-/// Reason why an autonomous agent's resource must not replace an original that users created here.
+/// Returns why an autonomous agent's resource must not replace an original that users have created at the control plane,
+/// or `None` if the original's annotation allows that.
 fn refusal(kind: Kind, original: &Object, incoming: &Object, policy: Policy) -> Option<String> {
     if incoming.source_uid().is_some_and(|uid| uid.0 == original.uid()) {
         return Some(format!(

@@ -13,6 +13,7 @@ use crate::routing::mapping::Rule;
 use crate::sync::SyncTopic;
 
 impl SyncTopic {
+    /// Handles an event from a managed agent, and refuses those that such an agent may not send.
     pub(super) async fn managed(&self, event: &Event) -> Outcome {
         match (&event.target, &event.kind, &event.payload) {
             (Target::Application, EventKind::StatusUpdate, Payload::Object(application)) => {
@@ -34,29 +35,35 @@ impl SyncTopic {
         }
     }
 
-    /// The control plane's key for the Application that an event is about.
+    /// Returns the control plane's key for the Application that an event is about.
+    ///
+    /// If the event must not be applied, the error is the answer for the agent.
     fn application_key(&self, incoming: &Object) -> Result<ResourceKey, Outcome> {
         let name = incoming.name();
         if name.is_empty() {
             return Err(Outcome::Refused("the application has no name".to_owned()));
         }
-        let (inventory, agent) = (&self.sync.inventory, &self.agent.name);
-        // Without destination-based mapping, the status also comes back of an Application that is no longer sent.
-        let is_its = |own: &Object| match inventory.mapping.by_destination {
-            true => inventory.concerns(Kind::Application, own, agent),
-            false => inventory.mapping.holds(Rule::NamesAgent, Kind::Application, own, agent, None),
+        let inventory = &self.sync.inventory;
+        let agent = &self.agent.name;
+        let key = inventory.key_of(&self.agent, Kind::Application, incoming.namespace(), name);
+
+        let by_destination = inventory.mapping.by_destination;
+        let may_write = match inventory.stores.applications().get(&key) {
+            Some(original) if by_destination => inventory.concerns(Kind::Application, &original, agent),
+            // In the agent's own namespace, an Application gets its status even if it is no longer sent.
+            Some(original) => {
+                inventory.mapping.holds(Rule::NamesAgent, Kind::Application, &original, agent, None)
+            }
+            None => !by_destination,
         };
-        let key = self.sync.inventory.key_of(&self.agent, Kind::Application, incoming.namespace(), name);
-        match self.sync.inventory.stores.applications().get(&key) {
-            None if !inventory.mapping.by_destination => Ok(key),
-            Some(own) if is_its(&own) => Ok(key),
-            // The same result as for a missing Application, so that an agent learns nothing about those of other
-            // agents.
-            _ => Err(Outcome::Done),
-        }
+        // The answer is the same as for a missing Application, so that an agent learns nothing about those of others.
+        if may_write { Ok(key) } else { Err(Outcome::Done) }
     }
 
+    /// Writes the status of the agent's copy to its original, and tells the rollouts of it. If the API server refuses the
+    /// status, the original gets an error condition instead.
     async fn status_update(&self, event: &Event, incoming: &Object) -> Outcome {
+        // The copy may be a held one, which has no original to write to.
         let held_key =
             self.sync.inventory.key_of(&self.agent, Kind::Application, incoming.namespace(), incoming.name());
         self.sync.removals.set_status(&self.agent.name, &held_key, incoming);
@@ -64,12 +71,18 @@ impl SyncTopic {
             Ok(key) => key,
             Err(outcome) => return outcome,
         };
+
         let original = self.sync.inventory.stores.applications().get(&key);
         let is_ours = incoming.annotation(annotation::PRINCIPAL_UID) == Some(&self.sync.principal_uid);
         let incoming = &*self.with_conditions(&key, event, incoming);
-        let take = |existing: Option<&Object>, pending| status::take_status(existing, incoming, pending);
+        let take =
+            |existing: Option<&Object>, may_be_older| status::take_status(existing, incoming, may_be_older);
         let outcome = self.with_requests(&key, event, incoming, take).await;
-        if let Some(original) = original.filter(|original| is_ours && !original.is_deleting()) {
+
+        if let Some(original) = original
+            && is_ours
+            && !original.is_deleting()
+        {
             self.sync.inventory.holds.on_status(&self.agent.name, &original, incoming);
         }
         self.sync.inventory.holds.on_application();
@@ -80,20 +93,26 @@ impl SyncTopic {
         outcome
     }
 
+    /// Handles the agent's report that it has deleted its copy. If the original is being deleted, it loses its finalizers.
     async fn finish_deletion(&self, incoming: &Object) -> Outcome {
         let key = match self.application_key(incoming) {
             Ok(key) => key,
             Err(outcome) => return outcome,
         };
-        // The copy may have belonged to another agent, whose original exists.
+        // The copy may have been made for another agent, from an original that still exists.
         let originals = self.sync.inventory.stores.applications().all();
-        let is_over = |uid: &SourceUid| !originals.iter().any(|it| it.uid() == uid.0 && !it.is_deleting());
-        if let Some(uid) = incoming.source_uid().filter(is_over) {
+        let is_alive = |uid: &SourceUid| {
+            originals.iter().any(|original| original.uid() == uid.0 && !original.is_deleting())
+        };
+        if let Some(uid) = incoming.source_uid()
+            && !is_alive(&uid)
+        {
             self.sync.removals.finish(&self.agent.name, &key, &uid);
         }
         self.reconcile(&key, |existing| status::finish_deletion(existing, incoming)).await
     }
 
+    /// Shows on an Application that the agent could not apply it.
     async fn failed(&self, failure: &Failure) -> Outcome {
         let mut named =
             Object::new(&failure.resource_name, &tiphys_kube::kinds::api_resource(Kind::Application));
@@ -102,12 +121,12 @@ impl SyncTopic {
             Ok(key) => key,
             Err(outcome) => return outcome,
         };
-        // An agent with this feature has reported it with its acknowledgement already.
+        // An agent with this feature has already reported the failure with its acknowledgement.
         if !self.features.has(Feature::Refusals)
             && let Some(object) = self.sync.inventory.stores.applications().get(&key)
         {
-            let news = &self.sync.inventory.agents.event_recorder;
-            news.resource_refused(&self.agent.name, Kind::Application, &object, &failure.message);
+            let events = &self.sync.inventory.agents.event_recorder;
+            events.resource_refused(&self.agent.name, Kind::Application, &object, &failure.message);
         }
         let message = format!("agent {}: {}", self.agent.name, failure.message);
         self.reconcile(&key, |existing| status::set_failure(existing, &message, clock::now())).await

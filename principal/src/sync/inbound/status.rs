@@ -6,37 +6,42 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use tiphys_core::model::Object;
-use tiphys_core::model::argocd::{self, AGENT_ERROR, annotation};
+use tiphys_core::model::argocd::{
+    self, AGENT_ERROR, Application, Condition, HealthStatus, OperationPhase, annotation, field,
+};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_sync::protocol::operations::{self, Requested};
 use tiphys_sync::protocol::ownership::Decision;
 use tiphys_sync::protocol::{annotations, finalizers};
 
+/// The type of the condition of an Application whose cluster cannot be reached.
 pub(crate) const UNREACHABLE: &str = "ClusterUnreachableError";
-/// A refresh that the principal has answered. The cluster's next status may still be about an older commit.
+/// The type of the condition that says that the cluster still owes a refresh. Until it has done that, its statuses may
+/// be about an older commit.
 pub(crate) const REFRESH_PENDING: &str = "RefreshPending";
 
-/// True for the conditions that mark an outage of the cluster.
-pub(crate) fn is_mark(condition: &Value) -> bool {
-    condition["type"] == UNREACHABLE || condition["type"] == REFRESH_PENDING
+/// Returns true for the conditions that mark an outage of the cluster.
+pub(crate) fn is_mark(condition: Condition<'_>) -> bool {
+    matches!(condition.kind(), UNREACHABLE | REFRESH_PENDING)
 }
 
-/// Replaces the Application's status with the cluster's.
+/// Returns the write that replaces an Application's status with that of its copy on the cluster.
 ///
-/// `pending`: the status may be older than an operation or a refresh, so the request stays even if the cluster does not show it.
-pub(crate) fn take_status(existing: Option<&Object>, incoming: &Object, pending: bool) -> Decision {
+/// `may_be_older` tells that the copy may not have seen a requested operation or refresh yet. Such a request then stays,
+/// even if the copy does not show it.
+pub(crate) fn take_status(existing: Option<&Object>, incoming: &Object, may_be_older: bool) -> Decision {
     let Some(existing) = existing.filter(|existing| is_copy_of(incoming, existing)) else {
         return Decision::Nothing;
     };
     let mut next = existing.clone();
     next.status =
-        if pending { operations::merge_status(existing, incoming) } else { incoming.status.clone() };
+        if may_be_older { operations::merge_status(existing, incoming) } else { incoming.status.clone() };
     // Argo CD's server adds empty fields when it requests an operation. They are removed with the next real change: a
     // write only for that would trigger Argo CD's controllers.
-    if incoming.field("operation").is_some() && is_same_but_for_empty_fields(existing, &next) {
+    if Application::of(incoming).has_operation() && is_same_but_for_empty_fields(existing, &next) {
         next.status.clone_from(&existing.status);
     }
-    end_requested(&mut next, incoming, pending);
+    end_requested(&mut next, incoming, may_be_older);
     finalizers::show_hooks(&mut next, incoming);
     // Earlier releases wrote this annotation. Where the ApplicationSet controller owns the Application, it removes the
     // annotation and reconciles the whole set.
@@ -52,77 +57,82 @@ fn is_same_but_for_empty_fields(one: &Object, other: &Object) -> bool {
         || operations::equal_ignoring_empty_fields(tree(one).as_ref(), tree(other).as_ref())
 }
 
-/// Ends requests on a copy that the agent's original does not have any more. The other fields follow the original
-/// anyway.
+/// Returns the write that removes those requests from a copy which its original on an autonomous cluster no longer has.
 ///
-/// `pending` is the same as for [`take_status`].
+/// `may_be_older` tells that `incoming` may not have seen the requests yet, so that they stay. The reconciler updates the
+/// copy's other fields.
 pub(crate) fn end_requests(
     existing: Option<&Object>,
     incoming: &Object,
     original_uid: &str,
-    pending: bool,
+    may_be_older: bool,
 ) -> Decision {
-    let Some(existing) = existing.filter(|it| it.source_uid().is_some_and(|uid| uid.0 == original_uid))
-    else {
+    let Some(existing) = existing else { return Decision::Nothing };
+    if existing.source_uid().is_none_or(|uid| uid.0 != original_uid) {
         return Decision::Nothing;
-    };
+    }
     let mut next = existing.clone();
-    end_requested(&mut next, incoming, pending);
-    if !pending && has_newer_approval(existing, incoming) {
-        match incoming.annotation(annotation::DELETION_APPROVED) {
-            Some(approval) => next.annotate(annotation::DELETION_APPROVED, approval),
-            None => {
-                _ = next.metadata.annotations.as_mut().map(|all| all.remove(annotation::DELETION_APPROVED))
-            }
+    end_requested(&mut next, incoming, may_be_older);
+
+    // The cluster has seen the approval of a deletion and has not kept it, so the copy shows the cluster's own again.
+    if !may_be_older && has_newer_approval(existing, incoming) {
+        if let Some(approval) = incoming.annotation(annotation::DELETION_APPROVED) {
+            next.annotate(annotation::DELETION_APPROVED, approval);
+        } else if let Some(annotations) = &mut next.metadata.annotations {
+            annotations.remove(annotation::DELETION_APPROVED);
         }
     }
     replace_if_changed(existing, next)
 }
 
-/// True if a copy has an approval that its original on an autonomous cluster lacks: a user has just approved a
+/// Returns true if a copy has an approval that its original on an autonomous cluster lacks: a user has just approved a
 /// deletion, or the cluster was restored from an older backup.
 fn has_newer_approval(copy: &Object, original: &Object) -> bool {
     original.source_uid().is_none() && annotations::later_approval(Some(original), copy).is_some()
 }
 
-fn end_requested(shown: &mut Object, incoming: &Object, pending: bool) {
-    operations::copy_running_operation(shown, incoming, pending);
-    if !pending {
+/// Gives an Application the operation that runs on the cluster, and removes the requests that the cluster has completed.
+fn end_requested(shown: &mut Object, incoming: &Object, may_be_older: bool) {
+    operations::copy_running_operation(shown, incoming, may_be_older);
+    if !may_be_older {
         annotations::remove_completed_requests(shown, incoming);
     }
 }
 
-/// True if users requested something that the cluster does not show: an operation, its termination, a refresh, or a
-/// deletion's approval.
+/// Returns true if users have requested something that the cluster does not show: an operation, its termination, a
+/// refresh, or a deletion's approval.
 pub(crate) fn has_open_request(existing: Option<&Object>, incoming: &Object) -> bool {
-    existing.is_some_and(|existing| {
-        has_newer_approval(existing, incoming)
-            || (operations::is_requested(existing) && incoming.field("operation").is_none())
-            || (operations::phase(existing) == Some("Terminating")
-                && operations::phase(incoming) == Some("Running"))
-            || annotations::requests(existing).keys().any(|key| incoming.annotation(key).is_none())
-    })
+    let Some(existing) = existing else { return false };
+    let here = Application::of(existing);
+    let on_cluster = Application::of(incoming);
+    has_newer_approval(existing, incoming)
+        || (operations::is_requested(existing) && !on_cluster.has_operation())
+        || (here.operation_phase() == Some(OperationPhase::Terminating)
+            && on_cluster.operation_phase() == Some(OperationPhase::Running))
+        || annotations::requests(existing).keys().any(|key| incoming.annotation(key).is_none())
 }
 
-/// True if the Application has a request that the watch has not reported yet, which happens if it was read after a
-/// conflict. Operations without an ID always count, because they are never sent.
+/// Returns true if `existing` has a request that is missing in `reported`, the state that the watch has last reported.
+///
+/// That happens if `existing` was read after a conflict. An operation without an ID always counts, because it is not
+/// sent before it has one.
 pub(crate) fn has_unreported_request(existing: Option<&Object>, reported: Option<&Object>) -> bool {
     let Some(existing) = existing else { return false };
-    let operation = match operations::requested(existing) {
+    let has_new_operation = match operations::requested(existing) {
         Requested::Nothing | Requested::Running => false,
         Requested::WithoutId => true,
         named @ Requested::WithId(_) => {
             reported.is_none_or(|reported| operations::requested(reported) != named)
         }
     };
-    operation
+    has_new_operation
         || reported.is_some_and(|reported| operations::is_termination(reported, existing))
         || annotations::has_new_request(reported, existing)
         || annotations::later_approval(reported, existing).is_some()
 }
 
-/// Called when the cluster has finished deleting. Removes Argo CD's finalizers if the deletion began here. Other
-/// operators remove their own finalizers.
+/// Returns the write that removes Argo CD's finalizers from an original that is being deleted, after the cluster has
+/// deleted its copy. Other operators remove their own finalizers.
 pub(crate) fn finish_deletion(existing: Option<&Object>, incoming: &Object) -> Decision {
     let Some(existing) = existing else { return Decision::Nothing };
     if !existing.is_deleting() || !is_copy_of(incoming, existing) {
@@ -130,34 +140,38 @@ pub(crate) fn finish_deletion(existing: Option<&Object>, incoming: &Object) -> D
     }
     let mut next = existing.clone();
     finalizers::retain(&mut next, |finalizer| !finalizers::is_argocd_finalizer(finalizer));
-    if next == *existing { Decision::Nothing } else { Decision::Replace(Box::new(next)) }
+    replace_if_changed(existing, next)
 }
 
+/// Returns the write that shows an Application as degraded, with a condition that has the agent's error `message`.
 pub(crate) fn set_failure(existing: Option<&Object>, message: &str, now: Timestamp) -> Decision {
     let Some(existing) = existing else { return Decision::Nothing };
-    let mut conditions: Vec<Value> =
-        existing.at(&["status", "conditions"]).and_then(Value::as_array).cloned().unwrap_or_default();
-    let is_shown = |condition: &Value| condition["type"] == AGENT_ERROR && condition["message"] == message;
-    if conditions.iter().any(is_shown) && !conditions.iter().any(is_mark) {
+    let present = Application::of(existing).conditions();
+    let is_shown =
+        present.clone().any(|condition| condition.kind() == AGENT_ERROR && condition.message() == message);
+    if is_shown && !present.clone().any(is_mark) {
         return Decision::Nothing;
     }
-    // The agent is back, and without a copy it sends no status that would end the mark of an outage.
-    conditions.retain(|condition| condition["type"] != AGENT_ERROR && !is_mark(condition));
+
+    // The mark of an outage is removed too: the agent is back, but without a copy it sends no status that would end it.
+    let kept = present.filter(|condition| condition.kind() != AGENT_ERROR && !is_mark(*condition));
+    let mut conditions: Vec<Value> = kept.map(|condition| condition.json().clone()).collect();
     conditions.push(argocd::condition(AGENT_ERROR, message, now));
     let mut next = existing.clone();
     next.edit_status(|status| {
-        status["conditions"] = Value::Array(conditions);
-        status["health"] = json!({"status": "Degraded"});
+        status[field::CONDITIONS] = Value::Array(conditions);
+        status[field::HEALTH] = json!({"status": HealthStatus::Degraded});
     });
     replace_if_changed(existing, next)
 }
 
-/// A copy carries the UID of its original.
+/// Returns true if `copy` names the UID of `original` as its source.
 fn is_copy_of(copy: &Object, original: &Object) -> bool {
     copy.source_uid().is_some_and(|uid| uid.0 == original.uid())
 }
 
-fn replace_if_changed(existing: &Object, next: Object) -> Decision {
+/// Returns the write that replaces `existing` with `next`, or no write if they are equal.
+pub(crate) fn replace_if_changed(existing: &Object, next: Object) -> Decision {
     if next == *existing { Decision::Nothing } else { Decision::Replace(Box::new(next)) }
 }
 

@@ -7,15 +7,15 @@ use jiff::Timestamp;
 use tiphys_core::model::AgentName;
 use tokio::time::Instant;
 
-/// Longest backoff of an agent. After a start or an outage of this principal, agents get this time to connect again.
+/// The longest backoff of an agent. After a start or an outage of this principal, agents get this time to connect again.
 const RECONNECT_TIME: Duration = Duration::from_secs(60);
-/// If this principal has not looked for longer, it was frozen or had lost its API server.
+/// If two checks of the agents are further apart than this, the principal was frozen or had lost its API server.
 const MAX_GAP: Duration = Duration::from_secs(10);
 
 /// Why no statuses come from a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Cause {
-    /// With the end of its last session, if this principal has seen one.
+    /// The agent is not connected. The time is the end of its last session, if this principal has seen one.
     Disconnected(Option<Timestamp>),
     /// The agent cannot use its API server, for this reason.
     ApiServer(String),
@@ -23,11 +23,12 @@ pub(super) enum Cause {
     Silent,
 }
 
+/// A time during which a cluster is unreachable.
 #[derive(Clone, Debug)]
 pub(super) struct Outage {
     pub(super) cause: Cause,
     noticed: Timestamp,
-    /// The grace period begins here, which may be in the future.
+    /// When the grace period begins. This is in the future while agents still have time to connect to this principal.
     counts_from: Instant,
 }
 
@@ -36,6 +37,7 @@ impl Outage {
         now.checked_duration_since(self.counts_from).is_some_and(|lasted| lasted >= time)
     }
 
+    /// Returns the message for the condition of the agent's Applications.
     pub(super) fn describe(&self, agent: &AgentName) -> String {
         let time = |time: &Timestamp| time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
         let noticed = time(&self.noticed);
@@ -52,37 +54,43 @@ impl Outage {
 pub(super) struct Detector {
     outages: BTreeMap<AgentName, Outage>,
     last_look: Option<Instant>,
-    /// No outage counts before this.
+    /// The end of the agents' time to reconnect. An outage whose beginning this principal has missed counts from then.
     not_before: Option<Instant>,
 }
 
 impl Detector {
-    /// Call each second while this principal can tell, with all unreachable clusters. Returns the agents that are back.
+    /// Updates the outages from the `causes` of all unreachable clusters, and returns the agents that are back.
+    ///
+    /// Call it each second while this principal can tell which are unreachable. `time` is `now` on the wall clock.
     pub(super) fn look(
         &mut self,
         causes: impl IntoIterator<Item = (AgentName, Cause)>,
         now: Instant,
         time: Timestamp,
     ) -> Vec<AgentName> {
-        let is_first_look = self.is_blind(now);
-        if is_first_look {
+        // After its own start or outage, the principal counts all outages anew.
+        let was_blind = self.is_blind(now);
+        if was_blind {
             self.not_before = Some(now + RECONNECT_TIME);
-            self.outages.values_mut().for_each(|outage| outage.counts_from = now + RECONNECT_TIME);
+            for outage in self.outages.values_mut() {
+                outage.counts_from = now + RECONNECT_TIME;
+            }
         }
         self.last_look = Some(now);
+
         let mut former = std::mem::take(&mut self.outages);
         for (agent, cause) in causes {
-            let outage = match (former.remove(&agent), &cause) {
-                // It was back between two looks.
-                (Some(Outage { cause: Cause::Disconnected(before), .. }), Cause::Disconnected(ended))
-                    if before != *ended =>
-                {
+            let outage = match former.remove(&agent) {
+                Some(known) if had_session_between(&known.cause, &cause) => {
                     Outage { cause, noticed: time, counts_from: now }
                 }
-                (Some(known), _) => Outage { cause, ..known },
-                (None, _) => {
-                    let is_unseen = is_first_look || cause == Cause::Disconnected(None);
-                    let counts_from = self.not_before.filter(|_| is_unseen).map_or(now, |it| it.max(now));
+                Some(known) => Outage { cause, ..known },
+                None => {
+                    let has_missed_beginning = was_blind || cause == Cause::Disconnected(None);
+                    let counts_from = match self.not_before {
+                        Some(not_before) if has_missed_beginning => not_before.max(now),
+                        _ => now,
+                    };
                     Outage { cause, noticed: time, counts_from }
                 }
             };
@@ -91,17 +99,24 @@ impl Detector {
         former.into_keys().collect()
     }
 
+    /// Returns true if the last check of the agents is too old to rely on.
     fn is_blind(&self, now: Instant) -> bool {
         self.last_look.is_none_or(|last| now - last > MAX_GAP)
     }
 
+    /// Returns the outage of an agent's cluster, or `None` if it has none or the last check is too old to tell.
     pub(super) fn outage(&self, agent: &AgentName, now: Instant) -> Option<&Outage> {
-        self.outages.get(agent).filter(|_| !self.is_blind(now))
+        if self.is_blind(now) { None } else { self.outages.get(agent) }
     }
 
     pub(super) fn all(&self) -> impl Iterator<Item = (&AgentName, &Outage)> {
         self.outages.iter()
     }
+}
+
+/// Returns true if an agent that is disconnected at two checks in a row was connected in between.
+fn had_session_between(earlier: &Cause, later: &Cause) -> bool {
+    matches!((earlier, later), (Cause::Disconnected(first), Cause::Disconnected(second)) if first != second)
 }
 
 #[cfg(test)]

@@ -6,93 +6,122 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use tiphys_core::model::Object;
-use tiphys_core::model::argocd::{self, annotation};
+use tiphys_core::model::argocd::{self, Application, Condition, HealthStatus, SyncStatus, annotation, field};
 
 use crate::sync::inbound::status::{REFRESH_PENDING, UNREACHABLE, is_mark};
 
-/// The conditions that a principal has written into an Application.
+/// The conditions about an outage that a principal has written into an Application.
 #[derive(Debug)]
 pub(super) struct Mark(Vec<Value>);
 
 impl Mark {
+    /// Returns the mark of an Application, or `None` if it has none.
     pub(super) fn of(application: &Object) -> Option<Self> {
-        let Value::Array(mut conditions) = application.parse_status(&["conditions"])? else { return None };
-        conditions.retain(is_mark);
+        let status = Application::of(application).status();
+        let marks = status.conditions().filter(|condition| is_mark(*condition));
+        let conditions: Vec<Value> = marks.map(|condition| condition.json().clone()).collect();
         (!conditions.is_empty()).then_some(Self(conditions))
     }
 
-    /// Value of the annotation for the refresh that the cluster has yet to do.
+    /// Returns the type of the refresh that the cluster still owes, `normal` or `hard`, or `None` if it owes none.
     pub(super) fn refresh(&self) -> Option<&'static str> {
-        let pending = self.0.iter().find(|it| it["type"] == REFRESH_PENDING)?;
-        Some(if pending["message"] == refresh_message("hard") { "hard" } else { "normal" })
+        let pending =
+            self.0.iter().map(Condition::new).find(|condition| condition.kind() == REFRESH_PENDING)?;
+        Some(if pending.message() == refresh_message("hard") { "hard" } else { "normal" })
     }
 
-    /// Puts the mark of `shown` on a status from the cluster.
+    /// Puts this mark, and the health of the stored Application `shown`, on a status from the cluster.
     pub(super) fn put_on(self, incoming: &mut Object, shown: &Object) {
-        set_unknown(incoming, shown.parse_status(&["health"]).unwrap_or_default());
-        self.0.into_iter().for_each(|condition| argocd::add_condition(incoming, condition));
+        let health = Application::of(shown).status().health().json().clone();
+        set_unknown(incoming, health);
+        for condition in self.0 {
+            argocd::add_condition(incoming, condition);
+        }
     }
 }
 
-/// Marks an Application, and answers its refresh. A marked one keeps its cause and its last known state.
+/// Returns an Application with the mark of an outage. One that is marked already keeps its cause and last known state.
+///
+/// A requested refresh is answered: its annotation is replaced with a condition that says that the cluster owes it.
 pub(super) fn mark(existing: &Object, cause: &str, now: Timestamp) -> Object {
-    let (mut next, known) = (existing.clone(), Mark::of(existing));
+    let known = Mark::of(existing);
+    let mut next = existing.clone();
     if known.is_none() {
         let condition = argocd::condition(UNREACHABLE, &format!("{cause}{}", last_known(existing)), now);
-        set_unknown(
-            &mut next,
-            json!({"status": "Unknown", "lastTransitionTime": condition["lastTransitionTime"]}),
-        );
+        let since = Condition::new(&condition).last_transition_time();
+        set_unknown(&mut next, json!({"status": HealthStatus::Unknown, "lastTransitionTime": since}));
         argocd::add_condition(&mut next, condition);
     }
+
     let requested = next.metadata.annotations.as_mut().and_then(|all| all.remove(annotation::REFRESH));
-    let pending = known.as_ref().and_then(Mark::refresh);
-    let refresh = match (requested.as_deref(), pending) {
-        (Some("hard"), None | Some("normal")) => "hard",
-        (Some(_), None) => "normal",
-        (None, None) if known.is_none() && may_gate_a_rollout(existing) => "normal",
-        (None, _) | (_, Some(_)) => return next,
-    };
-    next.edit_status(|status| {
-        if let Some(conditions) = status["conditions"].as_array_mut() {
-            conditions.retain(|it| it["type"] != REFRESH_PENDING);
-            conditions.push(argocd::condition(REFRESH_PENDING, &refresh_message(refresh), now));
+    let owed = known.as_ref().and_then(Mark::refresh);
+    // A hard refresh replaces a normal one, but never the other way round.
+    match (requested.as_deref(), owed) {
+        (Some("hard"), None | Some("normal")) => set_owed_refresh(&mut next, "hard", now),
+        (Some(_), None) => set_owed_refresh(&mut next, "normal", now),
+        (None, None) if known.is_none() && may_gate_a_rollout(existing) => {
+            set_owed_refresh(&mut next, "normal", now)
         }
-    });
+        (None, _) | (_, Some(_)) => {}
+    }
     next
 }
 
-/// A progressive sync would take the status from before the outage for the newest commit's. It turns automated sync off.
+fn set_owed_refresh(application: &mut Object, refresh: &str, now: Timestamp) {
+    application.edit_status(|status| {
+        if let Some(conditions) = status[field::CONDITIONS].as_array_mut() {
+            conditions.retain(|condition| Condition::new(condition).kind() != REFRESH_PENDING);
+            conditions.push(argocd::condition(REFRESH_PENDING, &refresh_message(refresh), now));
+        }
+    });
+}
+
+/// Returns true if an Application may be a step of an ApplicationSet's progressive sync, which turns automated sync off.
+///
+/// Such an Application needs a refresh after each outage. Otherwise its old status would pass for the newest commit's.
 fn may_gate_a_rollout(application: &Object) -> bool {
     application.metadata.owner_references.iter().flatten().any(|owner| owner.kind == "ApplicationSet")
-        && argocd::automated_sync(application).is_none()
+        && Application::of(application).spec().sync_policy().automated().is_none()
 }
 
 fn refresh_message(refresh: &str) -> String {
     format!("the state stays unknown until the cluster is back and has done a {refresh} refresh")
 }
 
+/// Sets the sync status to `Unknown` without a revision, and replaces the health. `comparedTo` stays.
 fn set_unknown(application: &mut Object, health: Value) {
     application.edit_status(|status| {
-        let compared_to = status["sync"].get("comparedTo").cloned();
-        status["sync"] = json!({"status": "Unknown"});
+        let compared_to = status[field::SYNC].get(field::COMPARED_TO).cloned();
+        status[field::SYNC] = json!({"status": SyncStatus::Unknown});
         if let Some(compared_to) = compared_to {
-            status["sync"]["comparedTo"] = compared_to;
+            status[field::SYNC][field::COMPARED_TO] = compared_to;
         }
-        status["health"] = health;
+        status[field::HEALTH] = health;
     });
 }
 
+/// Returns the end of the condition's message, which names the state before the outage. It is empty if there was none.
 fn last_known(application: &Object) -> String {
-    let [sync, health] = ["sync", "health"].map(|part| application.parse_status(&[part]).unwrap_or_default());
-    let revisions = sync["revisions"].as_array().into_iter().flatten().chain([&sync["revision"]]);
-    let revisions: Vec<&str> = revisions.filter_map(Value::as_str).filter(|it| !it.is_empty()).collect();
-    let states: Vec<&str> = [&sync, &health].iter().filter_map(|it| it["status"].as_str()).collect();
-    match (states.join(", "), revisions.join(", ")) {
-        (states, _) if states.is_empty() => states,
-        (states, revisions) if revisions.is_empty() => format!("; last known state: {states}"),
-        (states, revisions) => format!("; last known state: {states} at revision {revisions}"),
+    let status = Application::of(application).status();
+    let sync = status.sync().status().map(String::from);
+    let health = status.health().status().map(String::from);
+    let states = sync.into_iter().chain(health).collect::<Vec<_>>().join(", ");
+    if states.is_empty() {
+        return String::new();
     }
+
+    let revisions = all_revisions(status.sync().json()).join(", ");
+    if revisions.is_empty() {
+        format!("; last known state: {states}")
+    } else {
+        format!("; last known state: {states} at revision {revisions}")
+    }
+}
+
+/// Returns the entries of `revisions` followed by `revision`, without empty ones. Unlike the view, this names both.
+fn all_revisions(sync: &Value) -> Vec<&str> {
+    let revisions = sync["revisions"].as_array().into_iter().flatten().chain([&sync["revision"]]);
+    revisions.filter_map(Value::as_str).filter(|revision| !revision.is_empty()).collect()
 }
 
 #[cfg(test)]
