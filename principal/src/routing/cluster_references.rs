@@ -6,40 +6,43 @@
 
 use serde_json::{Map, Value, json};
 use tiphys_core::model::AgentName;
-use tiphys_core::model::argocd::{IN_CLUSTER, IN_CLUSTER_SERVER};
+use tiphys_core::model::argocd::{Destination, IN_CLUSTER, IN_CLUSTER_SERVER, SyncWindow};
 use tiphys_core::process::options::{NamePattern, glob_matches};
 
-/// Matches no cluster and denies every one. Argo CD refuses the shorter `!*`.
+/// The pattern that allows no cluster and denies every one. Argo CD refuses the shorter `!*`.
 const NO_CLUSTER: &str = "!?*";
 const ANY: &str = "*";
 
 /// Names and server URLs of a cluster in one Argo CD.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterNames {
-    /// The first name is written into projects; the others are only matched.
+    /// The cluster's names. The first is written into AppProjects, and the others are only matched against their patterns.
     pub names: Vec<String>,
-    /// The URL that is written into projects.
+    /// The URL that is written into AppProjects.
     pub server: Option<String>,
-    /// URLs that are only matched.
+    /// Further URLs, which are only matched against the patterns of AppProjects.
     pub other_servers: Vec<String>,
-    /// The cluster's agent, if this is the control plane's Argo CD.
+    /// The cluster's agent, if these are the names in the control plane's Argo CD.
     pub agent: Option<AgentName>,
-    /// The AppProjects that the cluster belongs to. Others may use it unless they permit only such clusters.
+    /// The AppProjects that the cluster is scoped to. Others may use it too, unless they permit only scoped clusters.
     pub projects: Vec<String>,
-    /// The cluster in which the Argo CD runs. A cluster Secret there can give it another name or URL, so only `*` always
-    /// matches it.
+    /// Whether this is the cluster in which that Argo CD runs. A cluster Secret there can give it another name or URL, so
+    /// only `*` always matches it.
     pub is_own: bool,
-    /// Applications may also name it `in-cluster`, so sync windows and service accounts for this name apply to it.
+    /// Whether Applications also call the cluster `in-cluster`, so that sync windows and service accounts for that name
+    /// apply to it.
     pub is_called_in_cluster: bool,
-    /// Its names before a cluster Secret was changed or deleted, perhaps by mistake. They restrict, but allow nothing.
+    /// The cluster's names before a cluster Secret was changed or deleted, perhaps by mistake. Rules about these names still
+    /// restrict the cluster, but allow nothing.
     pub former: Vec<Self>,
 }
 
-/// Result of matching a pattern with a cluster.
+/// The result of matching a cluster with a pattern in an AppProject's destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Match {
     No,
     Yes,
+    /// The pattern begins with `!`, and its rest matches the cluster.
     Denied,
 }
 
@@ -56,7 +59,7 @@ impl Match {
 }
 
 impl ClusterNames {
-    /// The cluster in which an Argo CD runs.
+    /// Returns the names that an Argo CD has by default for the cluster in which it runs.
     pub fn in_cluster() -> Self {
         Self {
             names: vec![IN_CLUSTER.to_owned()],
@@ -66,7 +69,7 @@ impl ClusterNames {
         }
     }
 
-    /// Adds what another cluster Secret says of the same cluster.
+    /// Adds the names, URLs and projects from another cluster Secret of the same cluster.
     #[must_use]
     pub(crate) fn with(mut self, other: Self) -> Self {
         for name in other.names {
@@ -83,7 +86,7 @@ impl ClusterNames {
         self
     }
 
-    /// The names for rules that restrict.
+    /// Returns the present and the former names together, for the rules that restrict a cluster.
     fn with_former(&self) -> Self {
         self.former.iter().cloned().fold(self.clone(), Self::with)
     }
@@ -92,14 +95,23 @@ impl ClusterNames {
         self.server.iter().chain(&self.other_servers)
     }
 
-    /// The name to write into projects.
+    /// Returns each way in which a destination can name the cluster: the field `name` or `server`, and its value.
+    pub(crate) fn as_destination_fields(&self) -> impl Iterator<Item = (&'static str, &String)> {
+        let names = self.names.iter().map(|name| ("name", name));
+        names.chain(self.servers().map(|server| ("server", server)))
+    }
+
+    /// Returns the name that is written into AppProjects.
     pub fn name(&self) -> &str {
         self.names.first().map(String::as_str).unwrap_or_default()
     }
 
-    /// True if an Application's destination names this cluster. Argo CD compares server URLs without slashes at the end.
+    /// Returns true if an Application's destination names this cluster, or none at all. Like Argo CD, this ignores slashes
+    /// at the end of URLs.
     pub(crate) fn is_meant_by(&self, destination: &Value) -> bool {
-        let (name, server) = (text(destination, "name"), text(destination, "server").trim_end_matches('/'));
+        let destination = Destination::new(destination);
+        let name = destination.name();
+        let server = destination.server().trim_end_matches('/');
         (name.is_empty() || self.names.iter().any(|own| own == name))
             && (server.is_empty() || self.servers().any(|own| own.trim_end_matches('/') == server))
     }
@@ -108,42 +120,46 @@ impl ClusterNames {
         Match::of(pattern, |pattern| self.names.iter().any(|name| glob_matches(pattern, name)))
     }
 
+    /// Returns true if a pattern matches one of the cluster's URLs, or is a URL of the resource proxy for its agent.
     fn matches_server(&self, pattern: &str) -> bool {
-        let is_agent = |agent: &AgentName| {
-            agent_in_url(pattern)
-                .is_some_and(|name| NamePattern::new(&name).is_ok_and(|name| name.matches(agent.as_str())))
-        };
-        pattern == ANY
-            || self.servers().any(|server| glob_matches(pattern, server))
-            // The URL may name another host than the cluster Secret.
-            || self.agent.as_ref().is_some_and(is_agent)
+        if pattern == ANY || self.servers().any(|server| glob_matches(pattern, server)) {
+            return true;
+        }
+        // The pattern may name the resource proxy by another host than the cluster Secret does.
+        let Some(agent) = &self.agent else { return false };
+        let Some(agent_pattern) = agent_in_url(pattern) else { return false };
+        NamePattern::new(&agent_pattern).is_ok_and(|agent_pattern| agent_pattern.matches(agent.as_str()))
     }
 
     fn match_server(&self, pattern: &str) -> Match {
         match Match::of(pattern, |pattern| self.matches_server(pattern)) {
+            // "Every URL except this one" does not allow a cluster whose URL is unknown.
             Match::Yes if pattern.starts_with('!') && self.server.is_none() => Match::No,
             found => found,
         }
     }
 
-    /// True if a sync window names the cluster. A leading `!` does not deny here.
+    /// Returns true if a pattern in a sync window's `clusters` matches the cluster. A leading `!` does not deny here.
     fn is_in_window(&self, pattern: &str) -> bool {
         self.matches_server(pattern) || self.names.iter().any(|name| glob_matches(pattern, name))
     }
 
+    /// Returns how the name and how the server of an AppProject's destination match the cluster.
     fn match_destination(&self, destination: &Value) -> (Match, Match) {
-        (self.match_name(text(destination, "name")), self.match_server(text(destination, "server")))
+        let destination = Destination::new(destination);
+        (self.match_name(destination.name()), self.match_server(destination.server()))
     }
 
+    /// Returns true if an AppProject's destination allows this cluster, by name or by URL.
     pub(crate) fn is_destination(&self, destination: &Value) -> bool {
         let (name, server) = self.match_destination(destination);
         name == Match::Yes || server == Match::Yes
     }
 
-    /// True if a project's destination denies all namespaces of this cluster.
+    /// Returns true if an AppProject's destination denies all namespaces of this cluster, by a present or a former name.
     pub(crate) fn is_denied(&self, destination: &Value) -> bool {
         let (name, server) = self.with_former().match_destination(destination);
-        let is_everywhere = ["", ANY].contains(&text(destination, "namespace"));
+        let is_everywhere = ["", ANY].contains(&Destination::new(destination).namespace());
         is_everywhere
             && matches!(
                 (name, server),
@@ -156,39 +172,32 @@ impl ClusterNames {
 /// clusters are removed.
 pub fn translate(spec: &mut Map<String, Value>, from: &ClusterNames, to: &ClusterNames) {
     if spec.contains_key("destinations") {
+        let destinations = take(spec, "destinations").into_iter();
         let kept =
-            take(spec, "destinations").into_iter().filter_map(|it| destination(it, from, to)).collect();
+            destinations.filter_map(|destination| translate_destination(destination, from, to)).collect();
         spec.insert("destinations".to_owned(), Value::Array(kept));
     }
-    let known = from.with_former();
-    let called = from.is_called_in_cluster.then(|| known.clone().with(ClusterNames::in_cluster()));
-    let called = called.as_ref().unwrap_or(&known);
-    let windows = take(spec, "syncWindows");
-    let is_allowing = |window: &Value| text(window, "kind") == "allow";
-    // The times allowed for `in-cluster` or a former name must not extend those that the project allows for this cluster.
-    let has_own_times = windows.iter().any(|window| {
-        is_allowing(window) && strings(window, "clusters").iter().any(|pattern| from.is_in_window(pattern))
-    });
-    let windows = windows.into_iter().filter_map(|window| {
-        let names = if has_own_times && is_allowing(&window) { from } else { called };
-        sync_window(window, names, to)
-    });
-    // The first service account that matches counts, so those for `in-cluster` come last.
-    let (own, others): (Vec<_>, Vec<_>) = take(spec, "destinationServiceAccounts")
-        .into_iter()
-        .partition(|account| known.matches_server(text(account, "server")));
-    let accounts = own.into_iter().chain(others).filter_map(|account| service_account(account, called, to));
-    for (field, kept) in
-        [("syncWindows", windows.collect()), ("destinationServiceAccounts", accounts.collect::<Vec<_>>())]
-    {
-        if !kept.is_empty() {
-            spec.insert(field.to_owned(), Value::Array(kept));
-        }
+
+    // Sync windows and service accounts also apply by former names, and by `in-cluster` if Applications use that.
+    let with_former = from.with_former();
+    let mut all_names = with_former.clone();
+    if from.is_called_in_cluster {
+        all_names = all_names.with(ClusterNames::in_cluster());
     }
+    let windows = translate_windows(take(spec, "syncWindows"), from, &all_names, to);
+    let accounts = translate_accounts(take(spec, "destinationServiceAccounts"), &with_former, &all_names, to);
+    if !windows.is_empty() {
+        spec.insert("syncWindows".to_owned(), Value::Array(windows));
+    }
+    if !accounts.is_empty() {
+        spec.insert("destinationServiceAccounts".to_owned(), Value::Array(accounts));
+    }
+
     // Only the control plane knows which clusters are reserved for a project.
     spec.remove("permitOnlyProjectScopedClusters");
 }
 
+/// Removes a list from a spec, and returns its entries.
 fn take(spec: &mut Map<String, Value>, field: &str) -> Vec<Value> {
     match spec.remove(field) {
         Some(Value::Array(items)) => items,
@@ -196,61 +205,107 @@ fn take(spec: &mut Map<String, Value>, field: &str) -> Vec<Value> {
     }
 }
 
-fn destination(mut destination: Value, from: &ClusterNames, to: &ClusterNames) -> Option<Value> {
-    let is_denial = ["name", "server", "namespace"].iter().any(|it| text(&destination, it).starts_with('!'));
+/// Rewrites one destination of an AppProject to the names `to`, or returns `None` if it is not about the cluster `from`.
+fn translate_destination(mut destination: Value, from: &ClusterNames, to: &ClusterNames) -> Option<Value> {
+    let patterns = Destination::new(&destination);
+    let denies_namespace = patterns.namespace().starts_with('!');
+    let is_denial =
+        denies_namespace || patterns.name().starts_with('!') || patterns.server().starts_with('!');
     let from = if is_denial { &from.with_former() } else { from };
     let (name, server) = from.match_destination(&destination);
-    if (name, server) == (Match::No, Match::No) {
+    if name == Match::No && server == Match::No {
         return None;
     }
-    // In Argo CD a denied namespace overrules other destinations if the server matches, but in older versions not if only the
-    // name does. So a server must not be added to such a rule.
-    let is_exact = text(&destination, "namespace").starts_with('!');
-    let is_plain = !is_exact && name != Match::Denied && server != Match::Denied;
+
+    // A rule that only allows gets both name and server. One that denies keeps only the fields that matched: in Argo CD a
+    // denied namespace overrules other destinations if the server matches, but in older versions not if only the name does.
+    let only_allows = !denies_namespace && name != Match::Denied && server != Match::Denied;
     let fields = destination.as_object_mut()?;
-    let mut write = |field: &str, found: Match, known: Option<&str>| {
-        let value = match found {
+    for (field, found, translated) in
+        [("name", name, Some(to.name())), ("server", server, to.server.as_deref())]
+    {
+        let pattern = match found {
             Match::Denied => Some(NO_CLUSTER),
-            Match::No if !is_plain => None,
-            // No second field matches if the cluster has another name or URL there.
-            Match::Yes if !is_plain && to.is_own => Some(ANY),
-            Match::No | Match::Yes => known,
+            Match::No | Match::Yes if only_allows => translated,
+            Match::No => None,
+            // The cluster may have another name or URL in its own Argo CD, and no second field would match then.
+            Match::Yes if to.is_own => Some(ANY),
+            Match::Yes => translated,
         };
-        match value {
-            Some(value) => _ = fields.insert(field.to_owned(), json!(value)),
-            None => _ = fields.remove(field),
-        }
-    };
-    write("name", name, Some(to.name()));
-    write("server", server, to.server.as_deref());
+        match pattern {
+            Some(pattern) => fields.insert(field.to_owned(), json!(pattern)),
+            None => fields.remove(field),
+        };
+    }
     Some(destination)
 }
 
-/// A window applies if its applications, clusters or namespaces match; with `andOperator`, if all of them do.
-fn sync_window(mut window: Value, from: &ClusterNames, to: &ClusterNames) -> Option<Value> {
-    let clusters = strings(&window, "clusters");
-    if clusters.is_empty() {
+/// Rewrites the sync windows that apply to a cluster by any of `all_names`, and drops the others.
+///
+/// If the project has windows that allow syncs for the cluster's `present` names, those for its other names are dropped
+/// too: they must not extend the allowed times.
+fn translate_windows(
+    windows: Vec<Value>,
+    present: &ClusterNames,
+    all_names: &ClusterNames,
+    to: &ClusterNames,
+) -> Vec<Value> {
+    let has_own_times = windows
+        .iter()
+        .map(SyncWindow::new)
+        .any(|window| window.is_allow() && window.clusters().any(|pattern| present.is_in_window(pattern)));
+    let translate = |window: Value| {
+        let from = if has_own_times && SyncWindow::new(&window).is_allow() { present } else { all_names };
+        translate_window(window, from, to)
+    };
+    windows.into_iter().filter_map(translate).collect()
+}
+
+/// Rewrites the `clusters` of a sync window to the name `to`, or returns `None` if it cannot apply to the cluster `from`.
+///
+/// A window applies if its applications, clusters or namespaces match. With `andOperator`, all of them have to.
+fn translate_window(mut window: Value, from: &ClusterNames, to: &ClusterNames) -> Option<Value> {
+    let view = SyncWindow::new(&window);
+    if view.clusters().next().is_none() {
         return Some(window);
     }
-    let found =
-        clusters.iter().find(|pattern| from.is_in_window(pattern)).map(|pattern| (*pattern).to_owned());
-    let is_all_needed = window.get("andOperator") == Some(&Value::Bool(true));
-    let has_others =
-        !strings(&window, "applications").is_empty() || !strings(&window, "namespaces").is_empty();
+    let matching = view.clusters().find(|pattern| from.is_in_window(pattern));
+    let translated = matching.map(|pattern| if pattern == ANY { ANY } else { to.name() });
+    let has_other_selectors = view.applications().next().is_some() || view.namespaces().next().is_some();
+    let can_apply_without_cluster = has_other_selectors && !needs_all_selectors(view);
+
     let fields = window.as_object_mut()?;
-    match found {
-        Some(pattern) => {
-            let name = if pattern == ANY { ANY } else { to.name() };
-            fields.insert("clusters".to_owned(), json!([name]));
-        }
-        None if is_all_needed || !has_others => return None,
-        None => _ = fields.remove("clusters"),
+    if let Some(name) = translated {
+        fields.insert("clusters".to_owned(), json!([name]));
+    } else if can_apply_without_cluster {
+        fields.remove("clusters");
+    } else {
+        return None;
     }
     Some(window)
 }
 
-fn service_account(mut account: Value, from: &ClusterNames, to: &ClusterNames) -> Option<Value> {
-    let server = text(&account, "server");
+fn needs_all_selectors(window: SyncWindow<'_>) -> bool {
+    window.json()["andOperator"] == true
+}
+
+/// Rewrites the service accounts that apply to a cluster by any of `all_names`, and drops the others.
+///
+/// Argo CD uses the first account that matches, so those for the cluster's `own` names come before those for `in-cluster`.
+fn translate_accounts(
+    accounts: Vec<Value>,
+    own: &ClusterNames,
+    all_names: &ClusterNames,
+    to: &ClusterNames,
+) -> Vec<Value> {
+    let (first, last): (Vec<_>, Vec<_>) =
+        accounts.into_iter().partition(|account| own.matches_server(Destination::new(account).server()));
+    first.into_iter().chain(last).filter_map(|account| translate_account(account, all_names, to)).collect()
+}
+
+/// Rewrites the server of a destination service account, or returns `None` if it is not for the cluster `from`.
+fn translate_account(mut account: Value, from: &ClusterNames, to: &ClusterNames) -> Option<Value> {
+    let server = Destination::new(&account).server();
     if !from.matches_server(server) {
         return None;
     }
@@ -261,15 +316,7 @@ fn service_account(mut account: Value, from: &ClusterNames, to: &ClusterNames) -
     Some(account)
 }
 
-fn text<'a>(value: &'a Value, field: &str) -> &'a str {
-    value.get(field).and_then(Value::as_str).unwrap_or_default()
-}
-
-fn strings<'a>(value: &'a Value, field: &str) -> Vec<&'a str> {
-    value.get(field).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str).collect()
-}
-
-/// The `agentName` in the query of a resource proxy's URL.
+/// Returns the pattern in the parameter `agentName` of a resource proxy's URL.
 fn agent_in_url(server: &str) -> Option<String> {
     let uri: http::Uri = server.parse().ok()?;
     uri.query()?

@@ -9,7 +9,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::RwLock;
 use serde_json::{Value, json};
 use tiphys_core::model::AgentName;
-use tiphys_core::model::argocd::{IN_CLUSTER, IN_CLUSTER_SERVER, label};
+use tiphys_core::model::argocd::{self, IN_CLUSTER, IN_CLUSTER_SERVER, label};
 use tiphys_kube::cluster_secret;
 use tiphys_kube::reflector::Change;
 use tokio::sync::Notify;
@@ -23,22 +23,32 @@ pub const MACHINE: &str = "machine";
 #[derive(Clone, Debug, Default)]
 pub struct Clusters(Arc<RwLock<Known>>);
 
-/// Agent, if the cluster has one, and name of the Secret.
-type Key = (Option<AgentName>, String);
-type ClusterMap = BTreeMap<Key, Arc<Cluster>>;
-/// The part of a cluster Secret that is kept.
-pub(crate) type ClusterSecret = (Key, Arc<Cluster>);
+/// Identifies a cluster Secret. The order keeps the Secrets of one agent together.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct SecretKey {
+    /// The cluster's agent, or `None` if Argo CD reaches the cluster directly.
+    pub(crate) agent: Option<AgentName>,
+    /// The name of the Secret.
+    pub(crate) secret: String,
+}
+
+/// The part of a cluster Secret that is kept in memory. It has no credentials.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ClusterSecret {
+    pub(crate) key: SecretKey,
+    cluster: Arc<Cluster>,
+}
 
 #[derive(Debug, Default)]
 struct Known {
-    clusters: ClusterMap,
-    /// The clusters by name, server URL and AppProject.
-    index: BTreeMap<String, BTreeSet<Key>>,
-    /// The Secrets have not been read yet.
+    clusters: BTreeMap<SecretKey, Arc<Cluster>>,
+    /// The Secrets by each name, server URL and AppProject that they contain.
+    index: BTreeMap<String, BTreeSet<SecretKey>>,
+    /// Whether the Secrets have yet to be read for the first time.
     is_unread: bool,
     /// The namespaces in which agents run on their clusters.
     namespaces: BTreeMap<AgentName, String>,
-    /// See [`ClusterNames::former`].
+    /// The former names of each agent's cluster: see [`ClusterNames::former`].
     former: BTreeMap<AgentName, Vec<ClusterNames>>,
     changed: Arc<Notify>,
 }
@@ -46,32 +56,33 @@ struct Known {
 /// Where the destination of an Application leads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Destination {
-    /// To the cluster of an agent. Without a cluster Secret it has the agent's name, and the agent need not exist.
+    /// The destination is the cluster of this agent. A name without a cluster Secret is taken for an agent's name, so the
+    /// agent need not exist.
     Agent(AgentName),
-    /// To a cluster without an agent, such as that of the control plane.
+    /// The destination is a cluster without an agent, such as that of the control plane.
     Other,
-    /// To no cluster, with the message that Argo CD shows.
+    /// The destination is invalid. The text is the message that Argo CD would show.
     Nowhere(String),
-    /// Not known before the cluster Secrets have been read.
+    /// The destination is unknown, because the cluster Secrets have not been read yet.
     Unread,
 }
 
 impl Destination {
-    /// The message of Argo CD for a name that no cluster has.
+    /// Returns the invalid destination with Argo CD's message for a name that no cluster has.
     pub(crate) fn no_such_name(name: &str) -> Self {
         Self::Nowhere(format!("there are no clusters with this name: {name}"))
     }
 }
 
 impl Known {
-    fn insert(&mut self, key: Key, cluster: Arc<Cluster>) {
+    fn insert(&mut self, ClusterSecret { key, cluster }: ClusterSecret) {
         for text in cluster.texts() {
             self.index.entry(text.to_owned()).or_default().insert(key.clone());
         }
         self.clusters.insert(key, cluster);
     }
 
-    fn remove(&mut self, key: &Key) {
+    fn remove(&mut self, key: &SecretKey) {
         let Some(cluster) = self.clusters.remove(key) else { return };
         for text in cluster.texts() {
             if let Some(keys) = self.index.get_mut(text)
@@ -83,32 +94,48 @@ impl Known {
         }
     }
 
-    /// The clusters whose name or server URL, as `field` returns it, is this text.
+    /// Returns the clusters for which `field` returns this text. The field is their name, server URL or AppProject.
     fn find<'a>(
         &'a self,
         text: &'a str,
         field: fn(&Cluster) -> Option<&str>,
-    ) -> impl Iterator<Item = (&'a Key, &'a Cluster)> {
+    ) -> impl Iterator<Item = (&'a SecretKey, &'a Cluster)> {
         let keys = self.index.get(text).into_iter().flatten();
         let clusters = keys.filter_map(|key| Some((key, &**self.clusters.get(key)?)));
         clusters.filter(move |(_, cluster)| field(cluster) == Some(text))
     }
+
+    /// Returns the clusters in the Secrets of an agent.
+    fn of_agent(&self, agent: &AgentName) -> impl Iterator<Item = &Cluster> {
+        let first = SecretKey { agent: Some(agent.clone()), secret: String::new() };
+        let own = self.clusters.range(first..).take_while(move |(key, _)| key.agent.as_ref() == Some(agent));
+        own.map(|(_, cluster)| &**cluster)
+    }
 }
 
-/// Leaves out clusters whose Secret names different agents in label and URL. Returns the reason if there are no others.
+/// A cluster Secret that names one agent in its label, and another one in its URL.
+#[derive(Debug, thiserror::Error)]
+#[error("cluster Secret {secret}: the server names agent {in_url}, the label {in_label}")]
+struct Contradiction {
+    secret: String,
+    in_url: String,
+    in_label: String,
+}
+
+/// Returns the clusters whose Secrets do not contradict themselves. If all do, the error is about the first one.
 fn consistent<'a>(
-    found: impl Iterator<Item = (&'a Key, &'a Cluster)>,
-) -> Result<Vec<(&'a Key, &'a Cluster)>, String> {
-    let mut reasons = Vec::new();
+    found: impl Iterator<Item = (&'a SecretKey, &'a Cluster)>,
+) -> Result<Vec<(&'a SecretKey, &'a Cluster)>, Contradiction> {
+    let mut contradictions = Vec::new();
     let mut kept = Vec::new();
     for (key, cluster) in found {
-        match cluster.contradiction(&key.1) {
-            Some(why) => reasons.push(why),
+        match cluster.contradiction(&key.secret) {
+            Some(contradiction) => contradictions.push(contradiction),
             None => kept.push((key, cluster)),
         }
     }
-    match reasons.into_iter().next() {
-        Some(why) if kept.is_empty() => Err(why),
+    match contradictions.into_iter().next() {
+        Some(first) if kept.is_empty() => Err(first),
         _ => Ok(kept),
     }
 }
@@ -118,35 +145,39 @@ pub(crate) struct Cluster {
     name: Option<String>,
     server: Option<String>,
     project: Option<String>,
-    /// Those that `project` may use; all if there are none.
+    /// The namespaces of the cluster that `project` may use. An empty list allows all.
     namespaces: Vec<String>,
-    /// Without those that mark every agent's cluster Secret.
+    /// The labels of the Secret.
     labels: BTreeMap<String, String>,
     created: Option<Time>,
 }
 
 impl Cluster {
-    fn contradiction(&self, secret: &str) -> Option<String> {
+    fn contradiction(&self, secret: &str) -> Option<Contradiction> {
         let label = self.labels.get(label::AGENT_NAME)?;
         let agent = cluster_secret::agent_in_url(self.server()?).filter(|agent| agent != label)?;
-        Some(format!("cluster Secret {secret}: the server names agent {agent}, the label {label}"))
+        Some(Contradiction { secret: secret.to_owned(), in_url: agent.to_string(), in_label: label.clone() })
     }
 
-    /// Ignores the labels: the resources that an agent gets do not depend on them.
+    /// Returns true if two clusters are equal except for their labels, on which the resources of an agent do not depend.
     fn has_names_of(&self, other: &Self) -> bool {
-        (&self.name, &self.server, &self.project, &self.namespaces, &self.created)
-            == (&other.name, &other.server, &other.project, &other.namespaces, &other.created)
+        self.name == other.name
+            && self.server == other.server
+            && self.project == other.project
+            && self.namespaces == other.namespaces
+            && self.created == other.created
     }
 
     fn name(&self) -> Option<&str> {
         self.name.as_deref()
     }
 
-    /// Argo CD compares URLs without slashes at the end.
+    /// Returns the URL without slashes at its end, as Argo CD compares it.
     fn server(&self) -> Option<&str> {
         self.server.as_deref().map(|server| server.trim_end_matches('/'))
     }
 
+    /// Returns the texts under which the cluster is in the index.
     fn texts(&self) -> impl Iterator<Item = &str> {
         self.name().into_iter().chain(self.server()).chain(self.project.as_deref())
     }
@@ -155,14 +186,13 @@ impl Cluster {
 impl Clusters {
     pub fn from_secrets<'a>(secrets: impl IntoIterator<Item = &'a Secret>) -> Self {
         let clusters = Self::default();
-        secrets
-            .into_iter()
-            .filter_map(read)
-            .for_each(|(key, cluster)| clusters.0.write().insert(key, cluster));
+        for secret in secrets.into_iter().filter_map(read) {
+            clusters.0.write().insert(secret);
+        }
         clusters
     }
 
-    /// For cluster Secrets that are still to be read.
+    /// Creates an instance in which every destination is [`Destination::Unread`], until [`Self::apply`] is called.
     pub(crate) fn unread() -> Self {
         Self(Arc::new(RwLock::new(Known { is_unread: true, ..Known::default() })))
     }
@@ -186,8 +216,9 @@ impl Clusters {
         };
         let found = match found {
             Ok(found) => found,
-            Err(why) => return Destination::Nowhere(why),
+            Err(contradiction) => return Destination::Nowhere(contradiction.to_string()),
         };
+
         match found.as_slice() {
             [] if name == IN_CLUSTER || server == IN_CLUSTER_SERVER => Destination::Other,
             [] if name.is_empty() => Destination::Nowhere(format!(
@@ -195,15 +226,15 @@ impl Clusters {
             )),
             [] => AgentName::new(name).map_or_else(|_| Destination::no_such_name(name), Destination::Agent),
             // Several Secrets may describe the cluster of one agent.
-            [((agent, _), _), others @ ..] if others.iter().all(|((other, _), _)| other == agent) => {
-                agent.clone().map_or(Destination::Other, Destination::Agent)
+            [(first, _), others @ ..] if others.iter().all(|(other, _)| other.agent == first.agent) => {
+                first.agent.clone().map_or(Destination::Other, Destination::Agent)
             }
             _ => {
-                let what = if name.is_empty() { "server" } else { "name" };
+                let field = if name.is_empty() { "server" } else { "name" };
                 let servers: Vec<&str> = found.iter().filter_map(|(_, cluster)| cluster.server()).collect();
                 let servers = servers.join(" ");
                 Destination::Nowhere(format!(
-                    "there are {} clusters with the same {what}: [{servers}]",
+                    "there are {} clusters with the same {field}: [{servers}]",
                     found.len()
                 ))
             }
@@ -215,17 +246,21 @@ impl Clusters {
         let (name, server) = name_and_server(destination);
         let known = self.0.read();
         let found = known.find(name, Cluster::name).chain(known.find(server, Cluster::server));
-        consistent(found).err()
+        consistent(found).err().map(|contradiction| contradiction.to_string())
     }
 
-    /// The destinations that Argo CD adds to an AppProject for the clusters whose Secrets name it (`GetAppProjectByName`).
+    /// Returns the destinations that Argo CD adds to an AppProject for the clusters whose Secrets name it
+    /// (`GetAppProjectByName`).
     pub(crate) fn destinations_of(&self, project: &str) -> Vec<Value> {
-        let (known, all) = (self.0.read(), ["*".to_owned()]);
+        let known = self.0.read();
         let mut destinations = Vec::new();
         for (_, cluster) in known.find(project, |cluster| cluster.project.as_deref()) {
-            let namespaces = if cluster.namespaces.is_empty() { &all[..] } else { &cluster.namespaces };
-            destinations
-                .extend(namespaces.iter().map(|it| json!({"server": cluster.server, "namespace": it})));
+            if cluster.namespaces.is_empty() {
+                destinations.push(json!({"server": cluster.server, "namespace": "*"}));
+            }
+            for namespace in &cluster.namespaces {
+                destinations.push(json!({"server": cluster.server, "namespace": namespace}));
+            }
         }
         destinations
     }
@@ -243,27 +278,27 @@ impl Clusters {
         self.0.read().namespaces.get(agent).is_some_and(|own| own == namespace)
     }
 
+    /// Returns true if the agent has a cluster Secret.
     pub(crate) fn has(&self, agent: &AgentName) -> bool {
-        let known = self.0.read();
-        let first = known.clusters.range((Some(agent.clone()), String::new())..).next();
-        first.is_some_and(|((owner, _), _)| owner.as_ref() == Some(agent))
+        self.0.read().of_agent(agent).next().is_some()
     }
 
-    /// The agents with a cluster Secret.
+    /// Returns the agent of each cluster Secret that has one.
     pub(crate) fn agents(&self) -> Vec<AgentName> {
-        self.0.read().clusters.keys().filter_map(|(agent, _)| agent.clone()).collect()
+        self.0.read().clusters.keys().filter_map(|key| key.agent.clone()).collect()
     }
 
-    /// Returns the names in all cluster Secrets of the agent; without one, only that of the agent.
+    /// Returns the names in all cluster Secrets of the agent, together with the agent's own name.
     pub fn names(&self, agent: &AgentName) -> ClusterNames {
         self.names_by_secret(agent).into_iter().reduce(ClusterNames::with).unwrap_or_default()
     }
 
-    /// Like [`Self::names`], but separately for each cluster Secret. For Argo CD, each is a cluster of its own.
+    /// Returns the names in each cluster Secret of the agent separately, because for Argo CD each is a cluster of its own.
+    /// Each entry also has the agent's name. Without a Secret, there is one entry with only that.
     pub(crate) fn names_by_secret(&self, agent: &AgentName) -> Vec<ClusterNames> {
         let former = self.0.read().former.get(agent).cloned().unwrap_or_default();
         let names = |name: Option<String>, server, project: Option<String>| {
-            let own = Some(agent.to_string()).filter(|own| name.as_ref() != Some(own));
+            let own = (name.as_deref() != Some(agent.as_str())).then(|| agent.to_string());
             ClusterNames {
                 names: name.into_iter().chain(own).collect(),
                 server,
@@ -277,10 +312,10 @@ impl Clusters {
         if secrets.is_empty() {
             return vec![names(None, None, None)];
         }
-        secrets.into_iter().map(|it| names(it.name, it.server, it.project)).collect()
+        secrets.into_iter().map(|cluster| names(cluster.name, cluster.server, cluster.project)).collect()
     }
 
-    /// The labels of the agent's cluster Secrets. The oldest Secret decides about a label that several have.
+    /// Returns the labels of the agent's cluster Secrets. The oldest Secret decides about a label that several have.
     pub(crate) fn labels(&self, agent: &AgentName) -> BTreeMap<String, String> {
         let secrets = self.secrets_of(agent).into_iter().rev();
         // `--agent` selects by the name, also agents without a cluster Secret.
@@ -288,7 +323,7 @@ impl Clusters {
         secrets.flat_map(|cluster| cluster.labels).chain([name]).collect()
     }
 
-    /// The labels that users gave the cluster.
+    /// Returns the labels that users gave the agent's cluster, without those that Tiphys and Argo CD use as markers.
     pub(crate) fn user_labels(&self, agent: &AgentName) -> BTreeMap<String, String> {
         let mut labels = self.labels(agent);
         let own = [label::AGENT_NAME, label::SECRET_TYPE, label::SELF_REGISTERED, label::RENEW];
@@ -298,15 +333,13 @@ impl Clusters {
 
     /// Returns the agent's clusters, one for each Secret. The oldest comes first, so that a further one renames nothing.
     fn secrets_of(&self, agent: &AgentName) -> Vec<Cluster> {
-        let known = self.0.read();
-        let clusters = known.clusters.range((Some(agent.clone()), String::new())..);
-        let own = clusters.take_while(|((owner, _), _)| owner.as_ref() == Some(agent));
-        let mut own: Vec<_> = own.map(|(_, cluster)| Cluster::clone(cluster)).collect();
+        let mut own: Vec<Cluster> = self.0.read().of_agent(agent).cloned().collect();
         own.sort_by(|one, other| one.created.cmp(&other.created));
         own
     }
 
-    /// Waits until a cluster Secret may have changed since the last call, also in its labels only. For one caller.
+    /// Waits until a cluster Secret may have changed since the last call, even if only in its labels. Only one task may
+    /// call this, because each change wakes only one.
     pub(crate) async fn changed(&self) {
         let changed = Arc::clone(&self.0.read().changed);
         changed.notified().await;
@@ -318,14 +351,22 @@ impl Clusters {
 
     /// Applies all changes at once. Returns the agents whose clusters have changed in more than their labels.
     pub(crate) fn apply(&self, changes: &[Change<ClusterSecret>]) -> BTreeSet<AgentName> {
-        let (mut known, mut changed) = (self.0.write(), BTreeSet::new());
+        let mut known = self.0.write();
+        let mut changed = BTreeSet::new();
         for Change { old, new, .. } in changes {
-            let both = old.as_ref().zip(new.as_ref());
-            if !both.is_some_and(|(old, new)| old.0 == new.0 && old.1.has_names_of(&new.1)) {
-                changed.extend(old.iter().chain(new).filter_map(|((agent, _), _)| agent.clone()));
+            let has_same_names = match (old, new) {
+                (Some(old), Some(new)) => old.key == new.key && old.cluster.has_names_of(&new.cluster),
+                _ => false,
+            };
+            if !has_same_names {
+                changed.extend(old.iter().chain(new).filter_map(|secret| secret.key.agent.clone()));
             }
-            old.iter().for_each(|(key, _)| known.remove(key));
-            new.iter().cloned().for_each(|(key, cluster)| known.insert(key, cluster));
+            if let Some(old) = old {
+                known.remove(&old.key);
+            }
+            if let Some(new) = new {
+                known.insert(new.clone());
+            }
         }
         known.is_unread = false;
         known.changed.notify_one();
@@ -333,12 +374,13 @@ impl Clusters {
     }
 }
 
-/// Argo CD compares URLs without slashes at the end.
+/// Returns the name and the URL in a destination. The URL has no slashes at its end, as Argo CD compares it.
 fn name_and_server(destination: &Value) -> (&str, &str) {
-    let text = |field| destination.get(field).and_then(Value::as_str).unwrap_or_default();
-    (text("name"), text("server").trim_end_matches('/'))
+    let destination = argocd::Destination::new(destination);
+    (destination.name(), destination.server().trim_end_matches('/'))
 }
 
+/// Parses a cluster Secret or the Secret of a machine. Returns `None` for any other Secret.
 pub(crate) fn read(secret: &Secret) -> Option<ClusterSecret> {
     let labels = secret.metadata.labels.clone()?;
     let text = |key| {
@@ -350,13 +392,15 @@ pub(crate) fn read(secret: &Secret) -> Option<ClusterSecret> {
     if agent.is_none() && labels.get(label::SECRET_TYPE).is_none_or(|kind| kind != "cluster") {
         return None;
     }
+
     let created = secret.metadata.creation_timestamp.clone();
     let namespaces = text("namespaces").unwrap_or_default();
     let namespaces =
-        namespaces.split(',').map(str::trim).filter(|it| !it.is_empty()).map(str::to_owned).collect();
+        namespaces.split(',').map(str::trim).filter(|name| !name.is_empty()).map(str::to_owned).collect();
     let cluster =
         Cluster { name: text("name"), server, project: text("project"), namespaces, labels, created };
-    Some(((agent, secret.metadata.name.clone()?), Arc::new(cluster)))
+    let key = SecretKey { agent, secret: secret.metadata.name.clone()? };
+    Some(ClusterSecret { key, cluster: Arc::new(cluster) })
 }
 
 #[cfg(test)]

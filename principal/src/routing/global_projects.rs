@@ -16,7 +16,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use serde_saphyr::DuplicateKeyPolicy;
 use tiphys_core::model::Object;
-use tiphys_core::model::argocd::{SETTINGS, annotation};
+use tiphys_core::model::argocd::{DEFAULT_PROJECT, ProjectSpec, SETTINGS, annotation};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::process::retry::retry;
 use tiphys_kube::client::is_transient;
@@ -25,13 +25,15 @@ use tiphys_kube::lists::{Identity, list_fields};
 use tiphys_kube::reflector::Reflector;
 use tokio::sync::watch;
 
+/// The key of the setting, in Argo CD's ConfigMap and in [`LAST_VALID`].
 const KEY: &str = "globalProjects";
 /// ConfigMap with the last valid setting, for principals that start while the present one is unusable.
 pub const LAST_VALID: &str = "tiphys-global-projects";
-/// Pause before another attempt to read [`LAST_VALID`].
+/// The delay before another attempt to read [`LAST_VALID`].
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Time during which writing [`LAST_VALID`] is retried.
+/// How long a failed write of [`LAST_VALID`] is retried.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The names of the fields in the setting, which Argo CD accepts in upper and lower case.
 const FIELDS: [&str; 7] =
     ["projectName", "labelSelector", "matchLabels", "matchExpressions", "key", "operator", "values"];
 /// The lists of a project's spec to which Argo CD appends those of its global projects.
@@ -46,82 +48,108 @@ const MERGED: [&str; 8] = [
     "destinationServiceAccounts",
 ];
 
+/// The global projects that are in force.
 #[derive(Debug, Default)]
 pub(crate) struct GlobalProjects {
-    /// The last valid setting; `None` if this process has found none.
+    /// The last valid setting, or `None` if this process has found none.
     setting: RwLock<Option<Arc<Setting>>>,
     /// Deleted global projects that are still in force, by name.
     pub(crate) deleted: Mutex<BTreeMap<String, Arc<Object>>>,
 }
 
+/// The parsed setting `globalProjects`, in its order.
 #[derive(Debug, Default)]
 pub(crate) struct Setting(Vec<GlobalProject>);
 
 #[derive(Debug)]
 struct GlobalProject {
     name: String,
-    /// `None` if it is invalid.
+    /// Selects the AppProjects that are restricted. It is `None` if the setting has an invalid selector.
     selector: Option<Selector>,
 }
 
+/// One entry of the setting, as users write it.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Entry {
+struct SettingEntry {
     project_name: String,
     label_selector: LabelSelector,
 }
 
-/// Argo CD accepts the names of `fields` in any case, and numbers and truth values as strings.
-fn as_typed(value: Value, fields: &[&str]) -> Value {
+/// Why no setting could be got from a ConfigMap.
+#[derive(Debug, thiserror::Error)]
+enum SettingError {
+    #[error(transparent)]
+    Read(#[from] kube::Error),
+    #[error(transparent)]
+    Yaml(#[from] serde_saphyr::Error),
+    #[error(transparent)]
+    Shape(#[from] serde_json::Error),
+}
+
+/// Normalises the parsed YAML of the setting, so that serde accepts as much as Argo CD does.
+///
+/// Keys get the spelling that they have in `fields`, null fields are dropped, and numbers and booleans become strings.
+/// Within `matchLabels`, `fields` is empty: the keys there are labels, and null is an empty value.
+fn normalize(value: Value, fields: &[&str]) -> Value {
+    let is_in_labels = fields.is_empty();
     match value {
         Value::Object(entries) => {
-            let typed = |(name, value): (String, Value)| {
-                match fields.iter().find(|field| field.eq_ignore_ascii_case(&name)) {
-                    // Its entries are labels.
-                    Some(&"matchLabels") => ("matchLabels".to_owned(), as_typed(value, &[])),
-                    Some(field) => ((*field).to_owned(), as_typed(value, fields)),
-                    None => (name, as_typed(value, fields)),
+            let mut normalized = serde_json::Map::new();
+            for (name, value) in entries {
+                if value.is_null() && !is_in_labels {
+                    continue;
                 }
-            };
-            let is_given = |(_, value): &(String, Value)| fields.is_empty() || !value.is_null();
-            entries.into_iter().filter(is_given).map(typed).collect()
+                match fields.iter().find(|field| field.eq_ignore_ascii_case(&name)) {
+                    Some(&"matchLabels") => {
+                        normalized.insert("matchLabels".to_owned(), normalize(value, &[]))
+                    }
+                    Some(field) => normalized.insert((*field).to_owned(), normalize(value, fields)),
+                    None => normalized.insert(name, normalize(value, fields)),
+                };
+            }
+            Value::Object(normalized)
         }
-        Value::Array(items) => items.into_iter().map(|item| as_typed(item, fields)).collect(),
+        Value::Array(items) => items.into_iter().map(|item| normalize(item, fields)).collect(),
         Value::Bool(value) => value.to_string().into(),
         Value::Number(value) if value.is_f64() => value.as_f64().unwrap_or_default().to_string().into(),
         Value::Number(value) => value.to_string().into(),
-        Value::Null if fields.is_empty() => "".into(),
+        Value::Null if is_in_labels => "".into(),
         Value::String(_) | Value::Null => value,
     }
 }
 
-/// Whether the setting was read. An error is the reason why not, empty until the first attempt.
+/// Whether the setting has been read. The error is the reason why not, which is empty until the first attempt.
 pub(crate) type IsRead = Result<(), String>;
 
 impl Setting {
-    /// Accepts what Argo CD does: of repeated keys, the last one counts.
-    fn parse(text: &str) -> Result<Self, String> {
+    /// Parses the setting as leniently as Argo CD does. For example, the last of repeated keys counts.
+    fn parse(text: &str) -> Result<Self, SettingError> {
+        if text.trim().is_empty() {
+            return Ok(Self::default());
+        }
         let options = serde_saphyr::options! { duplicate_keys: DuplicateKeyPolicy::LastWins };
-        let entries = match text.trim() {
-            "" => Value::Null,
-            _ => serde_saphyr::from_str_with_options(text, options).map_err(|error| error.to_string())?,
-        };
-        let entries: Option<Vec<Entry>> =
-            serde_json::from_value(as_typed(entries, &FIELDS)).map_err(|error| error.to_string())?;
-        let read = |entry: Entry| GlobalProject {
+        let yaml: Value = serde_saphyr::from_str_with_options(text, options)?;
+        let entries: Option<Vec<SettingEntry>> = serde_json::from_value(normalize(yaml, &FIELDS))?;
+
+        let read = |entry: SettingEntry| GlobalProject {
             name: entry.project_name,
-            selector: Some(entry.label_selector).filter(is_valid).and_then(|it| it.try_into().ok()),
+            selector: if is_valid(&entry.label_selector) {
+                entry.label_selector.try_into().ok()
+            } else {
+                None
+            },
         };
         Ok(Self(entries.unwrap_or_default().into_iter().map(read).collect()))
     }
 
-    /// The global projects, also those that no AppProject has.
+    /// Returns the names of the global projects, even of those for which no AppProject exists.
     pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
         self.0.iter().map(|global| global.name.as_str())
     }
 
-    /// The project with the restrictions of its global projects, merged like by Argo CD's `GetAppVirtualProject`. `find`
-    /// returns an AppProject by its name.
+    /// Returns an AppProject with the restrictions of its global projects, as Argo CD's `GetAppVirtualProject` does. `find`
+    /// looks up an AppProject by its name.
     pub(crate) fn merge(
         &self,
         project: &Arc<Object>,
@@ -144,8 +172,9 @@ impl Setting {
     }
 }
 
-/// The AppProjects of a control plane with the restrictions of their global projects. `settings` is the ConfigMap
-/// [`SETTINGS`]. An invalid setting changes nothing.
+/// Returns the AppProjects of a control plane with the restrictions of their global projects.
+///
+/// `settings` is the ConfigMap [`SETTINGS`]. If its setting is invalid, the projects are returned as they are.
 pub fn restrict(projects: Vec<Object>, settings: Option<&ConfigMap>) -> Vec<Object> {
     let Ok(setting) = Setting::parse(settings.map_or("", text_of)) else { return projects };
     let projects: Vec<Arc<Object>> = projects.into_iter().map(Arc::new).collect();
@@ -153,22 +182,23 @@ pub fn restrict(projects: Vec<Object>, settings: Option<&ConfigMap>) -> Vec<Obje
     projects.iter().map(|project| Object::clone(&setting.merge(project, find))).collect()
 }
 
+/// Appends the [`MERGED`] lists of a global project to those of an AppProject.
 fn append(project: &mut Object, global: &Object) {
     let Some(Value::Object(spec)) = project.data.get_mut("spec") else { return };
     for field in MERGED {
-        let Some(Value::Array(more)) =
-            global.at(&["spec", field]).filter(|more| **more != Value::Array(vec![]))
-        else {
+        let Value::Array(more) = &ProjectSpec::of(global).json()[field] else { continue };
+        if more.is_empty() {
             continue;
-        };
-        match spec.get_mut(field) {
-            Some(Value::Array(own)) => own.extend(more.iter().cloned()),
-            _ => _ = spec.insert(field.to_owned(), Value::Array(more.clone())),
+        }
+        if let Some(Value::Array(own)) = spec.get_mut(field) {
+            own.extend(more.iter().cloned());
+        } else {
+            spec.insert(field.to_owned(), Value::Array(more.clone()));
         }
     }
 }
 
-/// Kubernetes refuses operators with a wrong number of values.
+/// Returns false for a selector that Kubernetes refuses: `In` and `NotIn` need values, and other operators allow none.
 fn is_valid(selector: &LabelSelector) -> bool {
     selector.match_expressions.iter().flatten().all(|expression| {
         let has_values = expression.values.as_ref().is_some_and(|values| !values.is_empty());
@@ -181,14 +211,16 @@ impl GlobalProjects {
         self.setting.read().clone().unwrap_or_default()
     }
 
-    /// False at a control plane without Argo CD, and at one that has lost both ConfigMaps.
+    /// Returns true if a valid setting was found. It is false without Argo CD, or if both ConfigMaps are lost.
     pub(crate) fn is_known(&self) -> bool {
         self.setting.read().is_some()
     }
 
-    /// Watches the setting. `on_change` gets the former and the present one, `on_problem` the reason why the present one
-    /// cannot be used: then the last usable one stays, because without it a change freeze would end. `on_map` gets each state
-    /// of the ConfigMap before that. `projects` are those that may have restrictions.
+    /// Watches the setting in Argo CD's ConfigMap. Never returns.
+    ///
+    /// If the setting becomes unusable, the last valid one stays in force, because a change freeze would end without it.
+    /// `on_map` gets each state of the ConfigMap, `on_change` the former and the present setting, and `on_problem` each
+    /// warning for users. `projects` is listed only to tell a new control plane from a damaged one.
     pub(crate) async fn follow(
         &self,
         maps: Api<ConfigMap>,
@@ -198,73 +230,94 @@ impl GlobalProjects {
         on_change: impl Fn(&Setting, &Setting),
         on_problem: impl Fn(&str),
     ) {
-        let set = |next| {
-            let next = Arc::new(next);
-            let former = self.setting.write().replace(Arc::clone(&next)).unwrap_or_default();
-            on_change(&former, &next);
-        };
-        let unread = |problem: String| {
-            on_problem(&problem);
-            is_read.send_if_modified(|known| {
-                let is_new = known.as_ref().is_err_and(|known| *known != problem);
-                if is_new {
-                    *known = Err(problem);
-                }
-                is_new
-            });
-        };
         let mut states = Reflector::one(maps.clone(), SETTINGS);
         loop {
             let map = match states.next_state().await {
                 Ok(map) => map,
                 Err(error) => {
-                    unread(format!("the global projects are unknown: {error}"));
+                    report_unread(format!("the global projects are unknown: {error}"), is_read, &on_problem);
                     continue;
                 }
             };
-            map.iter().for_each(&on_map);
-            let unusable = match map.as_ref().map(text_of).map(|text| (text, Setting::parse(text))) {
-                Some((text, Ok(next))) => {
-                    set(next);
-                    _ = is_read.send_replace(Ok(()));
-                    if let Err(error) = retry(WRITE_TIMEOUT, is_transient, || remember(&maps, text)).await {
-                        on_problem(&format!(
-                            "cannot write the global projects to ConfigMap {LAST_VALID}, from which a restarted principal takes them if \
-                             {SETTINGS} is invalid: {error}; allow this process to create and update it"
-                        ));
+
+            let problem = if let Some(map) = &map {
+                on_map(map);
+                match Setting::parse(text_of(map)) {
+                    Ok(setting) => {
+                        self.replace(setting, &on_change);
+                        set_read(is_read);
+                        remember_or_warn(&maps, text_of(map), &on_problem).await;
+                        continue;
                     }
-                    continue;
+                    Err(error) => format!("{KEY} in ConfigMap {SETTINGS} is invalid: {error}"),
                 }
-                Some((_, Err(error))) => format!("{KEY} in ConfigMap {SETTINGS} is invalid: {error}"),
+            } else {
                 // Argo CD does not work without its ConfigMap, so this is no decision about global projects.
-                None => format!("ConfigMap {SETTINGS} is missing"),
+                format!("ConfigMap {SETTINGS} is missing")
             };
+
+            // The setting is unusable. A process that has just started takes the last valid one from its own ConfigMap.
             if is_read.borrow().is_err() {
                 match recall(&maps).await {
-                    Ok(Some(last)) => set(last),
+                    Ok(Some(last)) => self.replace(last, &on_change),
                     // A control plane without projects may be new.
                     Ok(None) if map.is_none() && !has_any(&projects).await => {}
                     Ok(None) => on_problem(&format!(
-                        "{unusable}, and ConfigMap {LAST_VALID} has no valid state, so no global projects are in force, and agents \
+                        "{problem}, and ConfigMap {LAST_VALID} has no valid state, so no global projects are in force, and agents \
                          whose clusters have restrictions of one are refused: restore {SETTINGS}"
                     )),
                     Err(error) => {
-                        unread(format!(
-                            "{unusable}; cannot read the last valid state in {LAST_VALID}: {error}"
-                        ));
+                        let problem =
+                            format!("{problem}; cannot read the last valid state in {LAST_VALID}: {error}");
+                        report_unread(problem, is_read, &on_problem);
                         tokio::time::sleep(RETRY_DELAY).await;
+                        // A new reflector reports the present state again, which repeats this attempt.
                         states = Reflector::one(maps.clone(), SETTINGS);
                         continue;
                     }
                 }
             }
+
             let setting = self.setting();
             let names: Vec<&str> = setting.names().collect();
             if !names.is_empty() {
-                on_problem(&format!("{unusable}; the last valid global projects stay in force: {names:?}"));
+                on_problem(&format!("{problem}; the last valid global projects stay in force: {names:?}"));
             }
-            _ = is_read.send_replace(Ok(()));
+            set_read(is_read);
         }
+    }
+
+    /// Puts a setting into force, and calls `on_change` with the former one and this one.
+    fn replace(&self, next: Setting, on_change: impl Fn(&Setting, &Setting)) {
+        let next = Arc::new(next);
+        let former = self.setting.write().replace(Arc::clone(&next)).unwrap_or_default();
+        on_change(&former, &next);
+    }
+}
+
+fn set_read(is_read: &watch::Sender<IsRead>) {
+    is_read.send_modify(|state| *state = Ok(()));
+}
+
+/// Reports why the setting cannot be read. If it has never been read, this also becomes the reason for not being ready.
+fn report_unread(problem: String, is_read: &watch::Sender<IsRead>, on_problem: impl Fn(&str)) {
+    on_problem(&problem);
+    is_read.send_if_modified(|known| {
+        let is_new = known.as_ref().is_err_and(|known| *known != problem);
+        if is_new {
+            *known = Err(problem);
+        }
+        is_new
+    });
+}
+
+/// Stores a valid setting in [`LAST_VALID`], with retries, and reports it if that fails.
+async fn remember_or_warn(maps: &Api<ConfigMap>, setting: &str, on_problem: impl Fn(&str)) {
+    if let Err(error) = retry(WRITE_TIMEOUT, is_transient, || remember(maps, setting)).await {
+        on_problem(&format!(
+            "cannot write the global projects to ConfigMap {LAST_VALID}, from which a restarted principal takes them if \
+             {SETTINGS} is invalid: {error}; allow this process to create and update it"
+        ));
     }
 }
 
@@ -277,18 +330,22 @@ async fn last_valid(maps: &Api<ConfigMap>) -> Result<Option<ConfigMap>, kube::Er
     Ok(maps.list(&params).await?.items.pop())
 }
 
-/// The setting that was last [remembered](remember).
-async fn recall(maps: &Api<ConfigMap>) -> Result<Option<Setting>, String> {
-    let map = last_valid(maps).await.map_err(|error| error.to_string())?;
-    map.as_ref().map(text_of).map(Setting::parse).transpose()
+/// Returns the setting that is stored in [`LAST_VALID`], or `None` if that ConfigMap does not exist.
+async fn recall(maps: &Api<ConfigMap>) -> Result<Option<Setting>, SettingError> {
+    let Some(map) = last_valid(maps).await? else { return Ok(None) };
+    Setting::parse(text_of(&map)).map(Some)
 }
 
-/// True also if nobody knows. Argo CD creates the project `default` by itself.
+/// Returns true if users have created an AppProject, or if the projects cannot be listed. `default` does not count,
+/// because Argo CD creates it by itself.
 async fn has_any(projects: &Api<Object>) -> bool {
-    let found = list_fields::<_, Identity>(projects, ListParams::default(), Request::list_metadata).await;
-    !found.is_ok_and(|(found, _)| found.iter().all(|project| project.metadata.name == "default"))
+    match list_fields::<_, Identity>(projects, ListParams::default(), Request::list_metadata).await {
+        Ok((found, _)) => found.iter().any(|project| project.metadata.name != DEFAULT_PROJECT),
+        Err(_) => true,
+    }
 }
 
+/// Writes the text of a valid setting to [`LAST_VALID`], unless it is there already.
 async fn remember(maps: &Api<ConfigMap>, setting: &str) -> Result<(), kube::Error> {
     let data = Some([(KEY.to_owned(), setting.to_owned())].into());
     let change = |map: Option<ConfigMap>| {
@@ -304,7 +361,7 @@ pub(crate) async fn wait_until_read(mut is_read: watch::Receiver<IsRead>, note: 
     loop {
         match &*is_read.borrow_and_update() {
             Ok(()) => return,
-            Err(obstacle) if !obstacle.is_empty() => note(obstacle),
+            Err(reason) if !reason.is_empty() => note(reason),
             Err(_) => {}
         }
         if is_read.changed().await.is_err() {

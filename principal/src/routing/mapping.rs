@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde_json::Value;
-use tiphys_core::model::argocd::{annotation, label};
+use tiphys_core::model::argocd::{self, Application, ProjectSpec, annotation, label};
 use tiphys_core::model::catalog::EXPORTED_TO;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Kind, Object};
@@ -16,19 +16,20 @@ use super::used_urls::UsedUrls;
 use crate::routing::cluster_references::ClusterNames;
 use crate::routing::clusters::{Clusters, Destination};
 
+/// The principal's options and Argo CD's clusters, from which the agents of each resource follow.
 #[derive(Clone, Debug)]
 pub struct Mapping {
-    /// Namespace of AppProjects and repositories.
+    /// Argo CD's namespace at the control plane, which has the AppProjects and repositories.
     pub namespace: String,
-    /// Namespaces from which Applications are read.
+    /// The namespaces from which Applications are read.
     pub allowed: Vec<NamePattern>,
-    /// The destination of an Application decides about its agent, not its namespace.
+    /// Whether the destination of an Application decides about its agent. Otherwise its namespace does.
     pub by_destination: bool,
-    /// Otherwise, an Application in an agent's namespace must not have the cluster of somebody else as destination.
+    /// Whether an Application goes to the agent of its namespace even if its destination is somebody else's cluster.
     pub ignores_destinations: bool,
     /// Argo CD's names of the agents' clusters.
     pub clusters: Clusters,
-    /// `None`: repositories without a project are sent to no agent.
+    /// The repositories that each cluster's Applications use, or `None` if those without a project are sent to no agent.
     pub used_urls: Option<UsedUrls>,
     /// The agents without Git access, whose manifests the control plane renders.
     pub rendered: Vec<NamePattern>,
@@ -39,9 +40,9 @@ pub struct Mapping {
 pub enum Rule {
     /// The resource has no label that excludes it.
     NotIgnored,
-    /// Resources of its kind are read from its namespace.
+    /// Resources of this kind are read from the resource's namespace.
     Served,
-    /// The Application names the agent.
+    /// The Application leads to the agent, by its namespace or its destination.
     NamesAgent,
     /// A destination of the AppProject is the agent's cluster, or the cluster's Secret names the project.
     Destination,
@@ -51,18 +52,19 @@ pub enum Rule {
     SourceNamespace,
     /// The agent's cluster renders its manifests by itself.
     GitAccess,
-    /// The agent may have the repository's AppProject. By option: it has none, and an Application of the agent uses it.
+    /// The agent may have the repository's AppProject. If the repository has none and [`Mapping::used_urls`] is set, an
+    /// Application of the agent uses it.
     ProjectOfRepository,
     /// The resource is not a copy of an autonomous agent's.
     Original,
     /// The fleet map is not empty.
     HasKeys,
-    /// The fleet map is not the exports of a cluster that names other readers.
+    /// The fleet map has no list of readers, as the exports of a cluster can, or the agent is in that list.
     Reader,
 }
 
 impl Mapping {
-    /// The rules for a kind, in the order in which they are checked.
+    /// Returns the rules for a kind, in the order in which they are checked.
     pub fn rules(&self, kind: Kind) -> &'static [Rule] {
         match kind {
             Kind::Application => &[Rule::NotIgnored, Rule::Served, Rule::NamesAgent, Rule::Original],
@@ -78,7 +80,7 @@ impl Mapping {
                 Rule::SourceNamespace,
                 Rule::Original,
             ],
-            // First, so that no other rule can be a reason to keep a copy.
+            // `GitAccess` comes first, so that no other rule can be a reason to keep credentials on such a cluster.
             Kind::Repository => &[Rule::GitAccess, Rule::NotIgnored, Rule::Served, Rule::ProjectOfRepository],
             Kind::GpgKey | Kind::KnownHosts | Kind::TlsCerts | Kind::Settings => {
                 &[Rule::NotIgnored, Rule::Served]
@@ -87,7 +89,8 @@ impl Mapping {
         }
     }
 
-    /// `project` is the repository's AppProject, if it exists.
+    /// Returns true if one rule allows sending `object` to the agent. For a repository, `project` is its AppProject if that
+    /// exists.
     pub fn holds(
         &self,
         rule: Rule,
@@ -109,57 +112,60 @@ impl Mapping {
             Rule::NamesAgent => {
                 matches!(self.destination(object), Destination::Agent(named) if named == *agent)
             }
-            Rule::Destination => {
-                let secrets = self.clusters.names_by_secret(agent);
-                let is_reserved =
-                    object.at(&["spec", "permitOnlyProjectScopedClusters"]) == Some(&Value::Bool(true));
-                let is_own = |it: &ClusterNames| it.projects.iter().any(|project| project == object.name());
-                secrets.iter().any(is_own)
-                    || (!is_reserved
-                        && destinations(object)
-                            .any(|named| secrets.iter().any(|it| it.is_destination(named))))
-            }
+            Rule::Destination => self.permits_cluster(object, agent),
             Rule::NotDenied => self.names_not_denied(object, agent).is_some(),
             Rule::SourceNamespace => permits_namespace(object, agent.as_str()),
             Rule::GitAccess => !self.renders_for(agent),
-            Rule::ProjectOfRepository => project
-                .map_or_else(|| self.uses(agent, object), |project| self.project_matches(project, agent)),
+            Rule::ProjectOfRepository => match project {
+                Some(project) => self.project_matches(project, agent),
+                None => self.uses(agent, object),
+            },
         }
     }
 
+    /// Returns true if a cluster Secret of the agent names the AppProject, or one of the project's destinations matches it.
+    fn permits_cluster(&self, project: &Object, agent: &AgentName) -> bool {
+        let secrets = self.clusters.names_by_secret(agent);
+        if secrets.iter().any(|secret| secret.projects.iter().any(|name| name == project.name())) {
+            return true;
+        }
+        let spec = ProjectSpec::of(project);
+        !spec.permits_only_project_scoped_clusters()
+            && spec
+                .destinations()
+                .any(|destination| secrets.iter().any(|secret| secret.is_destination(destination.json())))
+    }
+
+    /// Returns true if the agent has no Git access, so that the control plane renders its manifests.
     pub fn renders_for(&self, agent: &AgentName) -> bool {
         self.rendered.iter().any(|pattern| pattern.matches(agent.as_str()))
     }
 
-    /// True if an Application of the agent uses this repository, which has no project.
+    /// Returns true if an Application of the agent uses this repository, which has no project.
     fn uses(&self, agent: &AgentName, repository: &Object) -> bool {
         let Some(used) = &self.used_urls else { return false };
         if !self.by_destination {
             return used.uses(agent.as_str(), repository);
         }
+        // Applications may call the cluster by any of its names and URLs, unless that leads to another cluster.
         let cluster = self.clusters.names(agent);
-        let servers = cluster.server.iter().chain(&cluster.other_servers).map(|server| ("server", server));
-        cluster.names.iter().map(|name| ("name", name)).chain(servers).any(|(field, text)| {
+        cluster.as_destination_fields().any(|(field, text)| {
             used.uses(text.trim_end_matches('/'), repository)
                 && self.clusters.resolve(&serde_json::json!({ field: text }))
                     == Destination::Agent(agent.clone())
         })
     }
 
-    /// True if the Applications that use this repository decide who gets it, and these are known.
+    /// Returns true if this repository goes to the agents whose Applications use its URL, and it is known which those are.
     pub(crate) fn is_sent_by_url(&self, repository: &Object) -> bool {
         self.used_urls.is_some()
             && project_of_repository(repository).is_none()
             && self.clusters.resolve(&Value::Null) != Destination::Unread
     }
 
-    /// Call for each change of an Application. Returns the URLs that its cluster did not use before.
+    /// Updates [`Self::used_urls`] for a change of an Application. Returns the URLs that its cluster did not use before.
     pub(crate) fn record_urls(&self, change: &Change) -> BTreeSet<String> {
         let Some(used) = &self.used_urls else { return BTreeSet::new() };
-        let cluster = |application: &Object| match self.by_destination {
-            true => name_or_server(&application.data["spec"]["destination"]).trim_end_matches('/').to_owned(),
-            false => application.namespace().to_owned(),
-        };
         let (old, new) = match change {
             Change::Applied { old: Some(old), new } if old.field("spec") == new.field("spec") => {
                 return BTreeSet::new();
@@ -169,19 +175,32 @@ impl Mapping {
         };
         let new =
             new.filter(|new| self.serves(Kind::Application, new.namespace()) && !is_copy_of_agents(new));
-        // Added first, so that no comparison finds a repository unused in between.
-        let urls = new.map(|new| used.insert(&cluster(new), new)).unwrap_or_default();
-        if let Some(old) = old.filter(|old| new.is_none_or(|new| cluster(new) != cluster(old))) {
-            used.remove(&cluster(old), old);
+
+        // The new URLs are added first, so that no resync finds a repository unused in between.
+        let added = new.map(|new| used.insert(self.url_group(new), new)).unwrap_or_default();
+        if let Some(old) = old
+            && new.is_none_or(|new| self.url_group(new) != self.url_group(old))
+        {
+            used.remove(self.url_group(old), old);
         }
-        urls
+        added
     }
 
-    /// Returns the names of the agent's cluster that an AppProject has to follow. `None` if it denies the cluster by each of
-    /// its cluster Secrets.
+    /// Returns the text that stands for an Application's cluster in [`Self::used_urls`].
+    fn url_group<'a>(&self, application: &'a Object) -> &'a str {
+        if self.by_destination {
+            cluster_text_of(application).trim_end_matches('/')
+        } else {
+            application.namespace()
+        }
+    }
+
+    /// Returns the names in those cluster Secrets of the agent that an AppProject does not deny, or `None` if it denies all.
     fn names_not_denied(&self, project: &Object, agent: &AgentName) -> Option<ClusterNames> {
+        let destinations = ProjectSpec::of(project).destinations();
         let mut secrets = self.clusters.names_by_secret(agent);
-        secrets.retain(|it| !destinations(project).any(|destination| it.is_denied(destination)));
+        secrets
+            .retain(|secret| !destinations.clone().any(|destination| secret.is_denied(destination.json())));
         secrets.into_iter().reduce(ClusterNames::with)
     }
 
@@ -191,7 +210,7 @@ impl Mapping {
         self.names_not_denied(project, agent).unwrap_or_else(|| self.clusters.names(agent))
     }
 
-    /// True if a managed agent must have a copy of an object. `project` finds an AppProject.
+    /// Returns true if a managed agent must have a copy of an object. `project` looks up an AppProject by its name.
     pub(crate) fn concerns(
         &self,
         kind: Kind,
@@ -209,6 +228,7 @@ impl Mapping {
         }
     }
 
+    /// Returns true if resources of this kind are read from this namespace.
     fn serves(&self, kind: Kind, namespace: &str) -> bool {
         match kind {
             Kind::Application => {
@@ -219,49 +239,60 @@ impl Mapping {
         }
     }
 
-    /// Where an Application is deployed. The agent need not exist.
+    /// Returns the cluster to which an Application is deployed. An agent in the result need not exist.
     ///
-    /// Without destination-based mapping, this is the agent of the namespace. If the destination is the cluster of somebody
-    /// else, the Application contradicts itself and leads nowhere, until it is deleted. `in-cluster`, and names and URLs that
-    /// Argo CD does not know, contradict nothing.
+    /// Without destination-based mapping, this is the agent of the Application's namespace. If its destination is somebody
+    /// else's cluster, the Application contradicts itself and leads nowhere, until it is deleted. `in-cluster`, and names and
+    /// URLs that Argo CD does not know, contradict nothing.
     pub fn destination(&self, application: &Object) -> Destination {
-        let named = application.at(&["spec", "destination"]).unwrap_or(&Value::Null);
         if self.by_destination {
-            return match self.clusters.resolve(named) {
-                // The agent's own namespace has the Applications of the principal's: two of one name would share a copy.
-                Destination::Agent(agent)
-                    if application.namespace() != self.namespace
-                        && self.clusters.runs_in(&agent, application.namespace()) =>
-                {
-                    let (ours, theirs) = (&self.namespace, application.namespace());
-                    Destination::Nowhere(format!(
-                        "agent {agent} runs in namespace {theirs}, which has the applications of namespace {ours} on its cluster"
-                    ))
-                }
-                found => found,
-            };
+            self.route_by_destination(application)
+        } else {
+            self.route_by_namespace(application)
         }
+    }
+
+    fn route_by_destination(&self, application: &Object) -> Destination {
+        let found = self.clusters.resolve(Application::of(application).spec().destination().json());
+        // On a cluster, the agent's namespace gets the Applications of the principal's namespace. If it also got those of
+        // the namespace with its own name, two Applications with one name would share a copy.
+        let ours = &self.namespace;
+        let theirs = application.namespace();
+        if let Destination::Agent(agent) = &found
+            && theirs != ours
+            && self.clusters.runs_in(agent, theirs)
+        {
+            return Destination::Nowhere(format!(
+                "agent {agent} runs in namespace {theirs}, which has the applications of namespace {ours} on its cluster"
+            ));
+        }
+        found
+    }
+
+    /// Returns the agent of an Application's namespace, unless its destination contradicts that.
+    fn route_by_namespace(&self, application: &Object) -> Destination {
         let Ok(own) = AgentName::new(application.namespace()) else {
             return Destination::no_such_name(application.namespace());
         };
-        let is_own_name = named.get("name").and_then(Value::as_str) == Some(own.as_str());
-        let is_others = || match self.clusters.resolve(named) {
-            Destination::Agent(agent) => agent != own && self.clusters.has(&agent),
-            // A cluster Secret of this name without an agent is probably that of this one.
-            Destination::Other => !is_own_name,
-            Destination::Nowhere(_) | Destination::Unread => false,
-        };
+        let named = Application::of(application).spec().destination();
         // Users of argocd-agent write `in-cluster` for the agent's cluster.
-        let is_ignored = self.ignores_destinations
+        if self.ignores_destinations
             || application.is_deleting()
-            || ClusterNames::in_cluster().is_meant_by(named);
-        if is_ignored {
+            || ClusterNames::in_cluster().is_meant_by(named.json())
+        {
             return Destination::Agent(own);
         }
-        if let Some(why) = self.clusters.contradiction(named) {
+        if let Some(why) = self.clusters.contradiction(named.json()) {
             return Destination::Nowhere(why);
         }
-        if !is_others() {
+
+        let is_other_cluster = match self.clusters.resolve(named.json()) {
+            Destination::Agent(agent) => agent != own && self.clusters.has(&agent),
+            // A cluster Secret that has the agent's name but names no agent is probably that of this agent.
+            Destination::Other => named.name() != own.as_str(),
+            Destination::Nowhere(_) | Destination::Unread => false,
+        };
+        if !is_other_cluster {
             return Destination::Agent(own);
         }
         Destination::Nowhere(format!(
@@ -271,25 +302,25 @@ impl Mapping {
         ))
     }
 
-    /// True if Argo CD's user interface looks for the live resources of an Application on another cluster than that of the
-    /// agent, or on none. Only without destination-based mapping.
+    /// Returns true if an Application runs on the agent's cluster, but its destination names another cluster or none. Argo
+    /// CD's user interface then does not find its live resources. This cannot happen with destination-based mapping.
     pub fn is_shown_elsewhere(&self, application: &Object, agent: &AgentName) -> bool {
-        let named = application.at(&["spec", "destination"]);
-        !self.by_destination && !named.is_some_and(|named| self.clusters.names(agent).is_meant_by(named))
+        !self.by_destination
+            && !named(application).is_some_and(|named| self.clusters.names(agent).is_meant_by(named))
     }
 
-    /// True if the destination is the control plane's own cluster, or another one without an agent.
+    /// Returns true if an Application's destination is the control plane's own cluster, or another one without an agent.
     pub(crate) fn is_for_direct_cluster(&self, application: &Object) -> bool {
-        application.at(&["spec", "destination"]).is_some_and(|named| {
-            named["name"] != application.namespace() && self.clusters.resolve(named) == Destination::Other
-        })
+        let named = Application::of(application).spec().destination();
+        named.name() != application.namespace() && self.clusters.resolve(named.json()) == Destination::Other
     }
 
-    /// False if no agent may have the resource because of its label or namespace.
+    /// Returns false if no agent may have the resource, because it has the label `ignore-sync` or is in another namespace.
     pub(crate) fn is_synchronised(&self, kind: Kind, object: &Object) -> bool {
         object.label(label::IGNORE_SYNC) != Some("true") && self.serves(kind, object.namespace())
     }
 
+    /// Returns the agent that an Application leads to, or `None` if it leads to none or is not synchronised.
     pub(crate) fn agent_of_application(&self, application: &Object) -> Option<AgentName> {
         if !self.is_synchronised(Kind::Application, application) {
             return None;
@@ -300,10 +331,13 @@ impl Mapping {
         }
     }
 
-    /// Returns the managed agent that an Application belongs to. `None` for a copy of an autonomous agent's
-    /// Application.
+    /// Returns the managed agent that an Application belongs to, or `None` if it has none or is a copy from an autonomous
+    /// agent.
     pub(crate) fn owner_of_original(&self, application: &Object) -> Option<AgentName> {
-        self.agent_of_application(application).filter(|_| !is_copy_of_agents(application))
+        if is_copy_of_agents(application) {
+            return None;
+        }
+        self.agent_of_application(application)
     }
 
     /// Returns the agent, managed or autonomous, on whose cluster an Application runs. Copies from an autonomous agent
@@ -316,24 +350,26 @@ impl Mapping {
         }
     }
 
+    /// Returns true if the agent may have this AppProject.
     pub(crate) fn project_matches(&self, project: &Object, agent: &AgentName) -> bool {
         let kind = Kind::AppProject;
         self.rules(kind).iter().all(|rule| self.holds(*rule, kind, project, agent, None))
     }
 
-    /// True for a repository that no agent gets, although nobody has excluded it.
+    /// Returns true if a repository is sent to no agent only because it names no AppProject.
     pub(crate) fn lacks_project(&self, repository: &Object) -> bool {
         self.is_synchronised(Kind::Repository, repository)
             && project_of_repository(repository).is_none()
             && self.used_urls.is_none()
     }
 
-    /// An agent may have a repository or its credentials if it may have their AppProject.
+    /// Returns true if the agent may have this repository or credential template: it may have the AppProject, which
+    /// `project` looks up by name, or uses a repository that has none.
     pub(crate) fn repository_matches(
         &self,
         repository: &Object,
         agent: &AgentName,
-        project: impl FnOnce(&str) -> Option<std::sync::Arc<Object>>,
+        project: impl FnOnce(&str) -> Option<Arc<Object>>,
     ) -> bool {
         if self.renders_for(agent) || !self.is_synchronised(Kind::Repository, repository) {
             return false;
@@ -343,33 +379,39 @@ impl Mapping {
     }
 }
 
-/// True for a copy of an autonomous agent's resource, by its source UID and checksum annotation. If the control plane's
-/// own cluster has a managed agent, that agent's copies also name the control plane, and do not count.
+/// Returns true if an object is a copy from an autonomous agent, by its source UID and checksum annotation.
+///
+/// If the control plane's own cluster has a managed agent, that agent's copies have both too. They differ in that they
+/// also name their principal.
 pub(crate) fn is_copy_of_agents(object: &Object) -> bool {
     object.source_uid().is_some()
         && object.annotation(annotation::CHECKSUMS).is_some()
         && object.annotation(annotation::PRINCIPAL_UID).is_none()
 }
 
-/// True for a copy of an autonomous agent's AppProject that an argocd-agent principal created. Such a copy is
-/// recognised by its name and its only source namespace: it gets the checksum annotation when that agent connects, and
-/// a managed agent may connect before.
+/// Returns true for a copy of an autonomous agent's AppProject that an argocd-agent principal has created.
+///
+/// Such a copy is recognised by its name and its only source namespace: it gets the checksum annotation only when its
+/// agent connects, and a managed agent may connect before.
 fn is_copy_without_checksum(project: &Object) -> bool {
     agent_of_project(project).is_some_and(|agent| is_project_of(project, agent))
 }
 
-/// Returns the AppProject of a repository Secret. `None` if it has none.
+/// Returns the name of the AppProject that a repository's Secret is scoped to, or `None` if it has none.
 pub fn project_of_repository(repository: &Object) -> Option<String> {
     secret_text(repository, "project")
 }
 
-/// The project and the URL of a Secret by which Argo CD adds a repository to the project's `sourceRepos`.
+/// Returns the AppProject and the URL of a project-scoped repository, which Argo CD adds to the project's `sourceRepos`.
+/// Returns `None` for other Secrets, including credential templates.
 pub(crate) fn scoped_repository(secret: &Object) -> Option<(String, String)> {
-    secret.label(label::SECRET_TYPE).filter(|kind| *kind == "repository")?;
+    if secret.label(label::SECRET_TYPE) != Some("repository") {
+        return None;
+    }
     project_of_repository(secret).zip(secret_text(secret, "url"))
 }
 
-/// `None` for an empty value.
+/// Returns an entry of a Secret as text, or `None` if it is missing, empty or no text.
 pub(super) fn secret_text(secret: &Object, key: &str) -> Option<String> {
     use base64::Engine as _;
     let encoded = secret.at(&["data", key])?.as_str()?;
@@ -377,44 +419,50 @@ pub(super) fn secret_text(secret: &Object, key: &str) -> Option<String> {
     String::from_utf8(bytes).ok().filter(|name| !name.is_empty())
 }
 
-/// True if the AppProject's `sourceNamespaces` have this one.
+/// Returns true if one of the patterns in an AppProject's `sourceNamespaces` matches this namespace.
 pub(crate) fn permits_namespace(project: &Object, namespace: &str) -> bool {
-    strings(project.at(&["spec", "sourceNamespaces"])).any(|pattern| matches(pattern, namespace))
+    ProjectSpec::of(project).source_namespaces().any(|pattern| matches(pattern, namespace))
 }
 
-fn destinations(project: &Object) -> impl Iterator<Item = &Value> {
-    project.at(&["spec", "destinations"]).and_then(Value::as_array).into_iter().flatten()
-}
-
+/// Returns the strings in a JSON array, and nothing for any other value.
 pub(crate) fn strings(value: Option<&Value>) -> impl Iterator<Item = &str> {
     value.and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str)
 }
 
-/// The destination of an Application.
+/// Returns the field `spec.destination` of an Application, or `None` if it has none.
 pub(crate) fn named(application: &Object) -> Option<&Value> {
-    application.at(&["spec", "destination"])
+    let destination = Application::of(application).spec().destination().json();
+    (!destination.is_null()).then_some(destination)
 }
 
-/// The text by which an Application's destination names its cluster.
-pub(crate) fn name_or_server(destination: &Value) -> &str {
-    let mut texts = ["name", "server"].into_iter().filter_map(|field| destination.get(field)?.as_str());
-    texts.find(|text| !text.is_empty()).unwrap_or_default()
+/// Returns the cluster's name in a destination, or its URL if it has no name.
+pub(crate) fn name_or_server(destination: argocd::Destination<'_>) -> &str {
+    if destination.name().is_empty() { destination.server() } else { destination.name() }
 }
 
-/// An invalid pattern matches nothing, so that a typing error does not send a project to every agent.
+/// Returns the name or URL by which an Application's destination names its cluster.
+pub(crate) fn cluster_text_of(application: &Object) -> &str {
+    name_or_server(Application::of(application).spec().destination())
+}
+
+/// Returns true if a pattern matches a name. An invalid pattern matches nothing, so that a typing error does not send a
+/// project to every agent.
 fn matches(pattern: &str, name: &str) -> bool {
     NamePattern::new(pattern).is_ok_and(|pattern| pattern.matches(name))
 }
 
-pub(crate) fn agent_of_project(shown: &Object) -> Option<&str> {
-    match shown.at(&["spec", "sourceNamespaces"])?.as_array()?.as_slice() {
+/// Returns an AppProject's source namespace if it has exactly one. In a copy from an autonomous agent, that is the agent.
+pub(crate) fn agent_of_project(project: &Object) -> Option<&str> {
+    match ProjectSpec::of(project).json()["sourceNamespaces"].as_array()?.as_slice() {
         [Value::String(agent)] => Some(agent),
         _ => None,
     }
 }
 
-/// True if this is a copy of the agent's project. The source namespace decides. If users have changed it to something
-/// else, the name decides.
+/// Returns true if an AppProject is a copy from this autonomous agent.
+///
+/// The name of such a copy begins with `AGENT-`, which can fit several agents. Its source namespace then decides among
+/// them, unless users have changed that to something which does not fit the name.
 pub(crate) fn is_project_of(shown: &Object, agent: &str) -> bool {
     let is_named_after =
         |agent: &str| shown.name().strip_prefix(agent).is_some_and(|rest| rest.starts_with('-'));

@@ -4,14 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use parking_lot::RwLock;
-use serde_json::Value;
-use tiphys_core::model::argocd::{label, normalize_git_url};
+use tiphys_core::model::argocd::{Application, Source, label, normalize_git_url};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object, ResourceKey};
 
 use super::mapping::{project_of_repository, secret_text};
 
-/// Normalised URLs by Application, by the text that names the Applications' cluster. Clones share them.
+/// The normalised URLs of the repositories that each Application uses. Clones share them.
+///
+/// Applications are grouped by the text that names their cluster: their namespace, or their destination's name or URL.
 #[derive(Clone, Debug, Default)]
 pub struct UsedUrls(Arc<RwLock<BTreeMap<String, ByApplication>>>);
 
@@ -27,16 +28,9 @@ impl UsedUrls {
         }
     }
 
-    /// Returns the Application's URLs that the cluster did not use before.
+    /// Stores the URLs of an Application, and returns those that no Application of its cluster used before.
     pub(super) fn insert(&self, cluster: &str, application: &Object) -> BTreeSet<String> {
-        let spec = &application.data["spec"];
-        let single =
-            [&spec["source"], &spec["sourceHydrator"]["drySource"], &spec["sourceHydrator"]["syncSource"]];
-        let sources = spec["sources"].as_array().into_iter().flatten().chain(single);
-        let urls: BTreeSet<String> = sources
-            .filter_map(|it| it.get("repoURL").and_then(Value::as_str))
-            .map(normalize_git_url)
-            .collect();
+        let urls = urls_of(application);
         let mut all = self.0.write();
         let applications = all.entry(cluster.to_owned()).or_default();
         let is_new = |url: &&String| applications.values().all(|others| !others.contains(*url));
@@ -45,6 +39,7 @@ impl UsedUrls {
         new
     }
 
+    /// Returns true if an Application of this cluster uses the Secret of a repository without a project.
     pub(super) fn uses(&self, cluster: &str, repository: &Object) -> bool {
         self.0
             .read()
@@ -53,10 +48,26 @@ impl UsedUrls {
     }
 }
 
-/// True for a Secret without a project that Argo CD would use for one of these normalised URLs.
+/// Returns the normalised URLs of all sources in an Application's spec, even of those that Argo CD ignores.
+fn urls_of(application: &Object) -> BTreeSet<String> {
+    let spec = Application::of(application).spec();
+    let mut sources: Vec<Source<'_>> = spec.sources().multiple().chain(spec.sources().single()).collect();
+    if let Some(hydrator) = spec.source_hydrator() {
+        sources.extend([hydrator.dry_source(), hydrator.sync_source()]);
+    }
+    sources.into_iter().filter_map(repo_url_if_present).map(normalize_git_url).collect()
+}
+
+/// Returns a source's URL. Unlike the view, this tells an absent URL from an empty one.
+fn repo_url_if_present(source: Source<'_>) -> Option<&str> {
+    source.json().get("repoURL")?.as_str()
+}
+
+/// Returns true if a repository's Secret has no project, and Argo CD would use it for one of these normalised URLs.
 pub(crate) fn is_for_any<'a>(repository: &Object, mut urls: impl Iterator<Item = &'a String>) -> bool {
     let Some(own) = secret_text(repository, "url").map(|url| normalize_git_url(&url)) else { return false };
-    let is_prefix = repository.label(label::SECRET_TYPE) == Some("repo-creds");
+    // A credential template applies to all URLs that begin with its own.
+    let is_template = repository.label(label::SECRET_TYPE) == Some("repo-creds");
     project_of_repository(repository).is_none()
-        && urls.any(|url| if is_prefix { url.starts_with(&own) } else { *url == own })
+        && urls.any(|url| if is_template { url.starts_with(&own) } else { *url == own })
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use tiphys_core::model::argocd::{Application, Condition, HealthStatus, SyncStatus, field};
 use tiphys_core::model::cluster_claims::ClusterClaims;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Kind, Object, ResourceKey, argocd};
@@ -30,27 +31,38 @@ use crate::component::{Component, ResourceChange};
 use crate::registry::AgentRegistry;
 use crate::routing::cluster_references::ClusterNames;
 use crate::routing::clusters::Destination;
-use crate::routing::mapping::{is_copy_of_agents, name_or_server, named};
+use crate::routing::mapping::{cluster_text_of, is_copy_of_agents, named};
+use crate::sync::inbound::status::replace_if_changed;
 use crate::sync::inventory::Inventory;
 use crate::sync::removals::Removals;
 
-/// Type of Argo CD's condition.
+/// The type of the condition with which Argo CD reports an invalid destination.
 const INVALID_SPEC: &str = "InvalidSpecError";
+/// How many statuses are written at the same time.
 const WORKERS: usize = 8;
-/// Pause before a retry.
+/// The delay before a failed write of a status is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Time for agents to connect again, before those without a cluster Secret count as removed.
+/// How long agents have to connect after a start, before those without a cluster Secret count as removed.
 const RECONNECT_TIME: Duration = Duration::from_secs(10);
 
+/// The component that notices changed destinations, and writes the status of Applications that have no agent.
 #[derive(Debug)]
 pub(crate) struct Destinations {
     inventory: Arc<Inventory>,
     removals: Arc<Removals>,
     pub(super) registry: Arc<AgentRegistry>,
-    /// Applications whose status no agent reports, in the state that showed this, with the reason if they lead nowhere.
-    queue: WorkQueue<ResourceKey, (Arc<Object>, Option<String>)>,
-    /// The cluster Secrets and the names of all known agents have been read. Until then, changes are ignored.
+    queue: WorkQueue<ResourceKey, Unrouted>,
+    /// Whether the cluster Secrets and the names of all known agents have been read. Until then, changes are ignored.
     is_ready: AtomicBool,
+}
+
+/// An Application whose status has to be reset, because no agent reports it.
+#[derive(Clone, Debug)]
+struct Unrouted {
+    /// The state in which the Application was found to have no agent.
+    seen: Arc<Object>,
+    /// Why its destination leads nowhere, or `None` if it has just moved to another agent.
+    why: Option<String>,
 }
 
 #[tonic::async_trait]
@@ -59,6 +71,7 @@ impl Component for Destinations {
         self.write_statuses(cancel).await;
     }
 
+    /// Remembers that users have moved an Application to another agent, and checks its destination.
     fn on_resource(&self, change: &ResourceChange<'_>) {
         let ResourceChange {
             kind: Kind::Application,
@@ -78,11 +91,14 @@ impl Component for Destinations {
         }
     }
 
+    /// Reports the Applications whose destinations lead nowhere after a change of this agent's cluster Secrets.
     fn on_cluster(&self, agent: &AgentName) {
         self.update_former_names(agent);
-        if !self.inventory.mapping.by_destination
-            || (self.inventory.managed(agent).is_none() && self.inventory.mapping.clusters.has(agent))
-        {
+        if !self.inventory.mapping.by_destination {
+            return;
+        }
+        // The Secret of an autonomous agent, or of one that has not connected yet, was only added or changed.
+        if self.inventory.managed(agent).is_none() && self.inventory.mapping.clusters.has(agent) {
             return;
         }
         for application in self.inventory.stores.applications().all() {
@@ -107,8 +123,8 @@ impl Destinations {
         Self { inventory, removals, registry, queue: WorkQueue::default(), is_ready: AtomicBool::default() }
     }
 
-    /// Like [`Mapping::destination`](crate::routing::mapping::Mapping::destination), but an agent that a destination names has
-    /// to exist: the name may be a typing error.
+    /// Returns where an Application is deployed. With destination-based mapping, a name that belongs to no known agent
+    /// leads nowhere: it may be a typing error.
     fn destination(&self, application: &Object) -> Destination {
         match self.inventory.mapping.destination(application) {
             Destination::Agent(agent)
@@ -120,8 +136,10 @@ impl Destinations {
         }
     }
 
-    /// True if users have changed the destination of an Application from the agent's cluster to another one. `original` does
-    /// not lead to the agent. Without a change by users, a cluster Secret or an option leads it elsewhere, perhaps by mistake.
+    /// Returns true if users have changed an Application's destination from the agent's cluster to another one.
+    ///
+    /// Call it for an `original` that does not lead to the agent. If users have not moved it, a cluster Secret or an option
+    /// leads it elsewhere, perhaps by mistake. `reported` is the agent's copy, if a resync has reported it.
     pub(crate) fn is_moved(
         &self,
         agent: &Agent,
@@ -138,17 +156,16 @@ impl Destinations {
         }
     }
 
-    /// True if the agent has the copy of an Application that differs from the present one only in its destination, which was
-    /// the agent's cluster. This shows what users changed while no principal ran.
+    /// Returns true if the agent's copy equals the `present` original, except that its destination is the agent's cluster.
+    /// This finds a move that users made while no principal ran.
+    ///
+    /// Only the copy's digest is known, so this tries each name and URL of the cluster as the destination.
     fn was_destination(&self, agent: &Agent, present: &Object, copy: &Leaf) -> bool {
         let cluster = self.inventory.mapping.clusters.names(&agent.name);
         if named(present).is_none_or(|named| cluster.is_meant_by(named)) {
             return false;
         }
-        let names = cluster.names.into_iter().map(|name| ("name", name));
-        let servers =
-            cluster.server.into_iter().chain(cluster.other_servers).map(|server| ("server", server));
-        names.chain(servers).any(|(field, text)| {
+        cluster.as_destination_fields().any(|(field, text)| {
             let mut former = present.clone();
             let destination = former.data.pointer_mut("/spec/destination").and_then(Value::as_object_mut);
             if let Some(destination) = destination {
@@ -160,12 +177,15 @@ impl Destinations {
         })
     }
 
-    /// Called when an agent keeps the copy of an Application that leads elsewhere.
+    /// Shows in an Application's status that this agent keeps its copy, although the destination does not lead there.
     pub(crate) fn report_kept(&self, agent: &Agent, key: &ResourceKey, original: &Arc<Object>) {
         let cluster = match self.destination(original) {
             Destination::Unread => return,
-            Destination::Nowhere(why) => return self.report_unrouted(original, Some(why)),
-            // Somebody else may report the status since, who knows more.
+            Destination::Nowhere(why) => {
+                self.report_unrouted(original, Some(why));
+                return;
+            }
+            // This was reported when the copy was first held. The other cluster may have reported a real status since.
             _ if self.removals.held_keys(&agent.name).contains(key) => return,
             Destination::Agent(other) => format!("the cluster of agent {other}"),
             Destination::Other => "a cluster without an agent".to_owned(),
@@ -173,13 +193,14 @@ impl Destinations {
         let why = format!(
             "application destination {} is {cluster}, but agent {} keeps the application, because the principal has not seen a \
              change of the destination",
-            named(original).map(name_or_server).unwrap_or_default(),
+            cluster_text_of(original),
             agent.name
         );
         self.report_unrouted(original, Some(why));
     }
 
-    /// Called for each change of an original. `before` and `after` are its agents.
+    /// Resets the status of a changed original if it leads nowhere or to a new agent, and warns if Argo CD would show it
+    /// on another cluster. `before` and `after` are its former and its present agent.
     fn check_destination(
         &self,
         old: Option<&Arc<Object>>,
@@ -192,22 +213,26 @@ impl Destinations {
         {
             return;
         }
-        // A comparison finds what has changed before the start.
-        let is_news = old.map_or_else(
-            || !self.inventory.stores.applications().is_listing(),
-            |old| named(old) != named(new),
-        );
+        // An Application from a list may be old. A resync finds the changes from before the start.
+        let is_new_destination = match old {
+            Some(old) => named(old) != named(new),
+            None => !self.inventory.stores.applications().is_listing(),
+        };
         match self.destination(new) {
             Destination::Nowhere(why) => {
-                // After a restart, an argocd-agent without a cluster Secret is unknown until it connects.
-                let is_ending = new.is_deleting() && (after.is_none() || is_marked(new));
-                if is_news || is_ending || (is_marked(new) && operations::is_requested(new)) {
+                // After a restart, an argocd-agent without a cluster Secret is unknown until it connects. So a deletion is
+                // ended only if the Application has no agent at all, or was found invalid before.
+                let must_end_deletion = new.is_deleting() && (after.is_none() || is_marked(new));
+                if is_new_destination
+                    || must_end_deletion
+                    || (is_marked(new) && operations::is_requested(new))
+                {
                     self.report_unrouted(new, Some(why));
                 }
             }
             Destination::Agent(_) if before.is_some() && before != after => self.report_unrouted(new, None),
             Destination::Agent(agent)
-                if is_news
+                if is_new_destination
                     && self.inventory.mapping.is_shown_elsewhere(new, &agent)
                     && self.inventory.managed(&agent).is_some() =>
             {
@@ -218,16 +243,19 @@ impl Destinations {
         }
     }
 
-    /// The agents that may have the copy of an Application whose destination leads nowhere: those that keep one, and those to
-    /// which it led until a cluster Secret was changed. Not those that would delete the workload with the copy.
+    /// Returns the agents that may still have a copy of an Application whose destination leads nowhere.
+    ///
+    /// These are the agents with a held copy, and those to which it led until a cluster Secret was changed. Older agents,
+    /// which would delete the workload with the copy, are left out.
     pub(crate) fn former_agents(&self, application: &Object) -> Vec<Arc<Agent>> {
-        let Some(named) = named(application).filter(|_| self.leads_nowhere(application)) else {
+        if named(application).is_none() || !self.leads_nowhere(application) {
             return Vec::new();
-        };
+        }
         let mut names = self.removals.agents_keeping(&application.origin_uid());
-        match self.inventory.mapping.by_destination {
-            true => names.extend(self.removals.agents_called(name_or_server(named))),
-            false => names.extend(AgentName::new(application.namespace())),
+        if self.inventory.mapping.by_destination {
+            names.extend(self.removals.agents_called(cluster_text_of(application)));
+        } else if let Ok(agent) = AgentName::new(application.namespace()) {
+            names.insert(agent);
         }
         let agents = names.iter().filter_map(|name| self.inventory.managed(name));
         agents.filter(|agent| agent.has(Feature::OriginalFinalizers)).collect()
@@ -238,19 +266,18 @@ impl Destinations {
             && matches!(self.destination(application), Destination::Nowhere(_))
     }
 
-    /// Finds the former names by which AppProjects still restrict an agent's cluster: all while it has no cluster Secret, and
-    /// otherwise those that Applications use. Argo CD alone would deploy nothing for these.
+    /// Updates the former names of an agent's cluster by which AppProjects still restrict it.
+    ///
+    /// While it has no cluster Secret, all former names count. Otherwise only those count that Applications still use: Argo
+    /// CD alone would deploy nothing for these, so they must not escape the restrictions.
     pub(crate) fn update_former_names(&self, agent: &AgentName) {
         let clusters = &self.inventory.mapping.clusters;
         let present = clusters.names(agent);
         let is_used = |former: &ClusterNames| {
-            let is_unrouted = |named: &Value| former.is_meant_by(named) && !present.is_meant_by(named);
-            self.inventory
-                .stores
-                .applications()
-                .all()
-                .iter()
-                .any(|application| named(application).is_some_and(is_unrouted))
+            let applications = self.inventory.stores.applications().all();
+            let mut destinations = applications.iter().filter_map(|application| named(application));
+            destinations
+                .any(|destination| former.is_meant_by(destination) && !present.is_meant_by(destination))
         };
         let mut former = self.removals.known_names(agent, &self.inventory.mapping);
         former.retain(|former| former.names != present.names || former.server != present.server);
@@ -258,7 +285,7 @@ impl Destinations {
         clusters.set_former_names(agent, former);
     }
 
-    /// Reports an original whose destination leads nowhere.
+    /// Queues the reset of an Application's status if it is an original whose destination leads nowhere.
     fn report_invalid(&self, application: &Arc<Object>) {
         if self.inventory.mapping.is_synchronised(Kind::Application, application)
             && !self.inventory.is_mirror(Kind::Application, application)
@@ -268,32 +295,40 @@ impl Destinations {
         }
     }
 
+    /// Queues the reset of an Application's status, unless it would change nothing. `why` is the reason if its destination
+    /// leads nowhere, and `None` if it has moved to another agent.
     fn report_unrouted(&self, application: &Arc<Object>, why: Option<String>) {
-        // It may quote a URL, and is shown in the log and in an Event.
+        // The reason may quote a URL, and is shown in the log and in an Event.
         let why = why.map(|why| without_credentials(&why));
         if self.decide_about_unrouted(application, why.as_deref(), Timestamp::UNIX_EPOCH) != Decision::Nothing
         {
-            self.queue.enqueue(application.key(Kind::Application), (Arc::clone(application), why));
+            self.queue
+                .enqueue(application.key(Kind::Application), Unrouted { seen: Arc::clone(application), why });
         }
     }
 
-    /// Like [`without_agent`]. A sync that waits fails as in Argo CD: otherwise it would start at some time after the correction.
+    /// Returns the next write for an Application without an agent: first that of [`without_agent`], then the failure of a
+    /// sync that waits. Otherwise that sync would start at some time after the destination is corrected.
     fn decide_about_unrouted(&self, existing: &Object, why: Option<&str>, now: Timestamp) -> Decision {
         let is_waiting = operations::is_requested(existing) && !operations::is_running(existing);
-        match (without_agent(existing, why, now), why, existing.field("operation")) {
-            (Decision::Nothing, Some(why), Some(operation)) if is_waiting && self.leads_nowhere(existing) => {
-                let mut next = existing.clone();
-                next.set_field("operation", None);
-                operations::fail_operation(&next, operation, None, why, now)
-            }
-            (decision, ..) => decision,
+        let decision = without_agent(existing, why, now);
+        if decision == Decision::Nothing
+            && is_waiting
+            && let Some(why) = why
+            && let Some(operation) = Application::of(existing).operation()
+            && self.leads_nowhere(existing)
+        {
+            let mut next = existing.clone();
+            next.set_field(field::OPERATION, None);
+            return operations::fail_operation(&next, operation.json(), None, why, now);
         }
+        decision
     }
 
-    /// Writes the status of queued Applications, until cancelled.
+    /// Checks all Applications after the start, and writes the statuses of queued ones, until cancelled.
     async fn write_statuses(&self, cancel: CancellationToken) {
         self.is_ready.store(true, Ordering::Relaxed);
-        // An earlier process may have ended before their deletion, or had another mapping.
+        // An earlier process may have had another mapping, or may have ended before it finished a deletion.
         for application in self.inventory.stores.applications().all() {
             if !self.inventory.mapping.by_destination
                 || (application.is_deleting() && is_marked(&application))
@@ -301,84 +336,93 @@ impl Destinations {
                 self.report_invalid(&application);
             }
         }
-        // An argocd-agent without a cluster Secret is unknown until it connects.
+        // The others wait, because an argocd-agent without a cluster Secret is unknown until it connects.
         let report_others = async {
             tokio::time::sleep(RECONNECT_TIME).await;
-            self.inventory
-                .stores
-                .applications()
-                .all()
-                .iter()
-                .for_each(|application| self.report_invalid(application));
-        };
-        let work = |key: ResourceKey, (seen, why): (Arc<Object>, Option<String>)| async move {
-            let decide = |existing: Option<&Object>| match existing {
-                // Somebody has changed it meanwhile, or an agent has reported its status.
-                Some(existing) if named(existing) == named(&seen) && existing.status == seen.status => {
-                    self.decide_about_unrouted(existing, why.as_deref(), clock::now())
-                }
-                _ => Decision::Nothing,
-            };
-            // The watch reports the change, because a deletion may have to be finished after it.
-            match (self.inventory.reconciler.apply_unrecorded(&key, decide).await, why) {
-                (Ok(WriteResult::Unchanged), _) | (Ok(_), None) => {}
-                (Ok(_), Some(_)) if seen.is_deleting() => {
-                    tracing::info!(%key, "the deletion of an application without a workload has ended")
-                }
-                (Ok(_), Some(why)) => {
-                    tracing::warn!(%key, why, "an application has no valid destination; its copy and its workload are kept");
-                    self.inventory.agents.event_recorder.leads_nowhere(&seen, &why);
-                }
-                (Err(error), _) => {
-                    tracing::warn!(%key, %error, "cannot write the status of an application without an agent; retrying");
-                    return false;
-                }
+            for application in self.inventory.stores.applications().all() {
+                self.report_invalid(&application);
             }
-            true
         };
+        let work = |key: ResourceKey, unrouted: Unrouted| self.write_status(key, unrouted);
         tokio::join!(
             cancel.run_until_cancelled(report_others),
             self.queue.run(WORKERS, RETRY_DELAY, cancel.clone(), work)
         );
     }
+
+    /// Resets the status of one Application without an agent. Returns false if the write has to be repeated.
+    async fn write_status(&self, key: ResourceKey, Unrouted { seen, why }: Unrouted) -> bool {
+        let decide = |existing: Option<&Object>| match existing {
+            Some(existing) if named(existing) == named(&seen) && existing.status == seen.status => {
+                self.decide_about_unrouted(existing, why.as_deref(), clock::now())
+            }
+            // Somebody has changed the destination meanwhile, or an agent has reported a status.
+            _ => Decision::Nothing,
+        };
+        // The store is left unchanged, so that the watch reports the write: a deletion may have to be finished after it.
+        let written = match self.inventory.reconciler.apply_unrecorded(&key, decide).await {
+            Ok(written) => written,
+            Err(error) => {
+                tracing::warn!(%key, %error, "cannot write the status of an application without an agent; retrying");
+                return false;
+            }
+        };
+
+        if written != WriteResult::Unchanged
+            && let Some(why) = why
+        {
+            if seen.is_deleting() {
+                tracing::info!(%key, "the deletion of an application without a workload has ended");
+            } else {
+                tracing::warn!(%key, why, "an application has no valid destination; its copy and its workload are kept");
+                self.inventory.agents.event_recorder.leads_nowhere(&seen, &why);
+            }
+        }
+        true
+    }
 }
 
-/// True if an agent has reported a status, so that the Application may have a workload.
+/// Returns true if an agent has reported a status, so that the Application may have a workload.
 fn has_status(application: &Object) -> bool {
-    application.parse_status(&["sync", "comparedTo"]).is_some()
+    // This parses only one small part, and the view would parse all of `sync`.
+    application.parse_status(&[field::SYNC, field::COMPARED_TO]).is_some()
 }
 
-/// True if the destination was invalid when the status was written last.
+/// Returns true if the Application's status says that its destination is invalid, and no agent has reported one since.
 fn is_marked(application: &Object) -> bool {
     !has_status(application) && invalid_spec(application).is_some()
 }
 
-fn invalid_spec(application: &Object) -> Option<&Value> {
-    let conditions = application.at(&["status", "conditions"])?.as_array()?;
-    conditions.iter().find(|condition| condition.get("type") == Some(&json!(INVALID_SPEC)))
+fn invalid_spec(application: &Object) -> Option<Condition<'_>> {
+    Application::of(application).condition(INVALID_SPEC)
 }
 
-/// The Application as Argo CD shows it if nobody knows its state, for example because its destination is invalid. History
-/// and last operation stay. Ends its deletion, unless an agent has reported a status since.
+/// Returns the write that shows an Application's health and sync status as unknown. History and last operation stay.
+///
+/// `why` is the reason if the destination is invalid, and becomes the only condition. If such an Application is being
+/// deleted and has no status from an agent, the write removes Argo CD's finalizers instead.
 fn without_agent(existing: &Object, why: Option<&str>, now: Timestamp) -> Decision {
     let mut next = existing.clone();
     if existing.is_deleting() && !has_status(existing) && why.is_some() {
         finalizers::retain(&mut next, |finalizer| !finalizers::is_argocd_finalizer(finalizer));
-    } else {
-        let condition = why.map(|why| match invalid_spec(existing) {
-            Some(known) if known.get("message") == Some(&json!(why)) => known.clone(),
-            _ => argocd::condition(INVALID_SPEC, why, now),
-        });
-        next.edit_status(|status| {
-            match condition {
-                Some(condition) => status["conditions"] = json!([condition]),
-                None => _ = status.as_object_mut().map(|fields| fields.remove("conditions")),
-            }
-            status["sync"] = json!({"status": "Unknown"});
-            status["health"] = json!({"status": "Unknown"});
-        });
+        return replace_if_changed(existing, next);
     }
-    if next == *existing { Decision::Nothing } else { Decision::Replace(Box::new(next)) }
+
+    // An unchanged condition keeps its time.
+    let condition = why.map(|why| match invalid_spec(existing) {
+        Some(known) if known.message() == why => known.json().clone(),
+        _ => argocd::condition(INVALID_SPEC, why, now),
+    });
+    next.edit_status(|status| {
+        if let Some(condition) = condition {
+            status[field::CONDITIONS] = json!([condition]);
+        } else if let Value::Object(fields) = status {
+            fields.remove(field::CONDITIONS);
+        }
+        status[field::SYNC] = json!({"status": SyncStatus::Unknown});
+        status[field::HEALTH] = json!({"status": HealthStatus::Unknown});
+    });
+    replace_if_changed(existing, next)
 }
 
 #[cfg(test)]

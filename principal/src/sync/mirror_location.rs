@@ -1,7 +1,7 @@
 //! Converts resources of an autonomous agent to their copies at the control plane. Pure.
 
 use serde_json::{Value, json};
-use tiphys_core::model::argocd::{annotation, is_application};
+use tiphys_core::model::argocd::{Application, Destination, annotation, field, is_application};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Kind, Object, ResourceKey};
 use tiphys_kube::kinds::api_resource;
@@ -10,10 +10,12 @@ use tiphys_sync::protocol::resync::tree::LeafName;
 use tiphys_sync::protocol::{annotations, backup};
 
 use crate::routing::cluster_references::{self, ClusterNames};
-use crate::routing::mapping::is_project_of;
+use crate::routing::mapping::{is_project_of, name_or_server};
 
+/// The longest name that Kubernetes allows for an object.
 const MAX_NAME_LENGTH: usize = 253;
 
+/// Why an autonomous agent's resource cannot be copied to the control plane.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Error {
     #[error("resources of kind {0} are not copied to the control plane")]
@@ -32,23 +34,25 @@ pub(crate) struct MirrorLocation<'a> {
     pub(crate) agent: &'a AgentName,
     /// Argo CD's namespace at the control plane.
     pub(crate) namespace: &'a str,
-    /// Key of the label by which Argo CD at the control plane finds the resources of its Applications. It would delete a copy
-    /// that has it with the Application of that name.
+    /// The key of the label by which the control plane's Argo CD tracks resources. Copies must not have this label:
+    /// Argo CD would delete them together with the Application that it names.
     pub(crate) tracking_label: Option<String>,
 }
 
 /// Names and server URLs of an agent's cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct NamesOnBothSides {
-    /// In the Argo CD of the cluster itself.
+    /// The names in the cluster's own Argo CD.
     pub(crate) there: ClusterNames,
-    /// At the control plane.
+    /// The names in the control plane's Argo CD.
     pub(crate) here: ClusterNames,
 }
 
 impl NamesOnBothSides {
-    /// Value of [`annotation::CLUSTER_NAMES`]. A copy of an AppProject lacks the rules about other names, so it cannot show
-    /// otherwise that these have changed.
+    /// Returns the value of [`annotation::CLUSTER_NAMES`]: the cluster's own names and URLs besides `in-cluster`.
+    ///
+    /// The copy of an AppProject lacks the rules about other names, so only this annotation shows that it is outdated
+    /// when the cluster's names change.
     fn annotation(&self) -> Option<String> {
         let own: Vec<_> = self.there.names.iter().skip(1).chain(&self.there.other_servers).cloned().collect();
         (!own.is_empty()).then(|| own.join(", "))
@@ -56,6 +60,7 @@ impl NamesOnBothSides {
 }
 
 impl MirrorLocation<'_> {
+    /// Returns the control plane's key for the copy of a resource with this name on the cluster.
     pub(crate) fn key(&self, kind: Kind, name: &str) -> Result<ResourceKey, Error> {
         if name.is_empty() {
             return Err(Error::NoName);
@@ -72,7 +77,7 @@ impl MirrorLocation<'_> {
         }
     }
 
-    /// The agent's name for a copied resource; `None` if another agent owns it.
+    /// Returns the name that the original of a copy has on the agent's cluster, or `None` if it is not this agent's copy.
     pub(crate) fn name(&self, shown: &Object, kind: Kind) -> Option<LeafName> {
         let name = match kind {
             Kind::Application if shown.namespace() == self.agent.as_str() => shown.name(),
@@ -93,12 +98,13 @@ impl MirrorLocation<'_> {
         Some(LeafName { kind, namespace: String::new(), name: name.to_owned() })
     }
 
+    /// Returns the name of the copy of an AppProject, which is `AGENT-PROJECT`.
     fn project(&self, name: &str) -> Result<String, Error> {
         let shown = format!("{}-{name}", self.agent);
         if shown.len() > MAX_NAME_LENGTH { Err(Error::TooLong) } else { Ok(shown) }
     }
 
-    /// Converts a resource to its copy, with a checksum annotation.
+    /// Builds the control plane's copy of a resource that the agent has reported, with a checksum annotation.
     pub(crate) fn build_copy(
         &self,
         kind: Kind,
@@ -109,6 +115,8 @@ impl MirrorLocation<'_> {
         if incoming.uid().is_empty() {
             return Err(Error::NoUid);
         }
+
+        // The copy gets no finalizers and no owners, so that deleting it deletes nothing else.
         let mut shown = Object::new(&key.name, &api_resource(kind));
         shown.metadata.namespace = Some(key.namespace);
         shown.metadata.labels = incoming.metadata.labels.clone();
@@ -121,7 +129,7 @@ impl MirrorLocation<'_> {
         annotations.retain(|key, _| !backup::COPY_ANNOTATIONS.contains(&key.as_str()));
         shown.metadata.annotations = Some(annotations);
         shown.annotate(annotation::SOURCE_UID, incoming.uid());
-        // Without finalizers and owners, deleting the copy deletes nothing else.
+
         shown.set_field("spec", incoming.field("spec").cloned());
         match kind {
             Kind::Application => {
@@ -136,46 +144,55 @@ impl MirrorLocation<'_> {
             | Kind::TlsCerts
             | Kind::Settings => return Err(Error::Kind(kind)),
         }
-        let owner = digest::digest(kind, Scope::Whole, incoming);
-        digest::write_checksums(kind, Scope::Whole, &mut shown, owner);
+
+        let original_digest = digest::digest(kind, Scope::Whole, incoming);
+        digest::write_checksums(kind, Scope::Whole, &mut shown, original_digest);
         Ok(shown)
     }
 
-    /// True if a copy uses the current names of the agent's cluster, and suits the settings of Argo CD.
+    /// Returns true if a copy was built with the present names of the agent's cluster, and lacks Argo CD's tracking label.
     pub(crate) fn is_current(&self, kind: Kind, shown: &Object, cluster: &NamesOnBothSides) -> bool {
         if self.tracking_label.as_ref().is_some_and(|key| shown.label(key).is_some()) {
             return false;
         }
         if kind == Kind::Application {
-            let name = shown.at(&["spec", "destination", "name"]).and_then(Value::as_str).unwrap_or_default();
-            let elsewhere = name.strip_prefix(self.agent.as_str()).and_then(|rest| rest.strip_prefix('/'));
-            if let Some(text) = elsewhere {
-                let is_own = |field: &str| cluster.there.is_meant_by(&json!({ field: text }));
-                return !is_own("name") && !is_own("server");
-            }
-            // Earlier releases showed every Application on the agent's own cluster. The status has the real destination.
-            let compared = shown.at(&["status", "sync", "comparedTo", "destination"]);
-            return name == cluster.here.name()
-                && compared.is_none_or(|compared| self.destination(compared, cluster) == name);
+            return self.has_current_destination(shown, cluster);
         }
+        // An AppProject that uses only the present names does not change when it is translated to them.
         let Some(Value::Object(spec)) = shown.field("spec") else { return true };
         let mut translated = spec.clone();
         cluster_references::translate(&mut translated, &cluster.here, &cluster.here);
         translated == *spec && shown.annotation(annotation::CLUSTER_NAMES) == cluster.annotation().as_deref()
     }
 
-    /// The name at the control plane for the destination of an Application. Only the cluster's own names count: it may use the
-    /// one that the control plane has for it for another cluster. If it is not the agent's own cluster, Argo CD here must find
-    /// none: the same name or URL may belong to the cluster of somebody else, and actions on a live resource
-    /// would change that one.
+    /// Returns true if a copied Application would get the same destination if it were built again.
+    fn has_current_destination(&self, shown: &Object, cluster: &NamesOnBothSides) -> bool {
+        let name = Application::of(shown).spec().destination().name();
+        // `AGENT/NAME` stands for another cluster. That is wrong if the agent's own cluster has this name or URL by now.
+        let other_cluster = name.strip_prefix(self.agent.as_str()).and_then(|rest| rest.strip_prefix('/'));
+        if let Some(other) = other_cluster {
+            return !cluster.there.is_meant_by(&json!({ "name": other }))
+                && !cluster.there.is_meant_by(&json!({ "server": other }));
+        }
+        // Earlier releases showed every Application on the agent's own cluster. The status has the real destination.
+        let compared = compared_destination(shown);
+        name == cluster.here.name()
+            && compared.is_none_or(|compared| self.destination(compared, cluster) == name)
+    }
+
+    /// Returns the control plane's name for the destination that an Application has on the agent's cluster.
+    ///
+    /// The agent's own cluster, by the names that it gives itself, gets its name at the control plane. Any other becomes
+    /// `AGENT/NAME`, which Argo CD here cannot find. The same name or URL may belong to somebody else's cluster here, and
+    /// actions on a live resource would change that one.
     fn destination(&self, destination: &Value, cluster: &NamesOnBothSides) -> String {
         if cluster.there.is_meant_by(destination) {
             return cluster.here.name().to_owned();
         }
-        let text = |field| destination.get(field).and_then(Value::as_str).filter(|text| !text.is_empty());
-        format!("{}/{}", self.agent, text("name").or_else(|| text("server")).unwrap_or_default())
+        format!("{}/{}", self.agent, name_or_server(Destination::new(destination)))
     }
 
+    /// Gives a copied Application the control plane's names for its project, its destination and its child Applications.
     fn convert_application(&self, shown: &mut Object, cluster: &NamesOnBothSides) -> Result<(), Error> {
         if let Some(Value::Object(spec)) = shown.data.get_mut("spec") {
             let project = spec.get("project").and_then(Value::as_str).unwrap_or_default();
@@ -195,9 +212,11 @@ impl MirrorLocation<'_> {
         Ok(())
     }
 
+    /// Moves the child Applications in a status to the agent's namespace, where their copies are.
     fn move_children(&self, status: &mut Value) {
         // The `argocd` command joins both lists.
-        for list in ["/resources", "/operationState/syncResult/resources"] {
+        let synced_resources = format!("/{}/syncResult/resources", field::OPERATION_STATE);
+        for list in ["/resources", &synced_resources] {
             for child in status.pointer_mut(list).and_then(Value::as_array_mut).into_iter().flatten() {
                 if is_application(child) {
                     child["namespace"] = json!(self.agent.as_str());
@@ -206,19 +225,24 @@ impl MirrorLocation<'_> {
         }
     }
 
+    /// Restricts a copied AppProject to the agent's namespace, and gives its destinations and roles the control plane's
+    /// names. `original` is the project's name on the cluster.
     fn convert_project(&self, shown: &mut Object, original: &str, cluster: &NamesOnBothSides) {
-        let (agent, project) = (self.agent.as_str(), shown.name().to_owned());
+        let agent = self.agent.as_str();
+        let project = shown.name().to_owned();
         let annotations = shown.metadata.annotations.get_or_insert_default();
         match cluster.annotation() {
             Some(names) => annotations.insert(annotation::CLUSTER_NAMES.to_owned(), names),
             None => annotations.remove(annotation::CLUSTER_NAMES),
         };
+
         let Some(Value::Object(spec)) = shown.data.get_mut("spec") else {
             shown.set_field("spec", Some(json!({"sourceNamespaces": [agent]})));
             return;
         };
         spec.insert("sourceNamespaces".to_owned(), json!([agent]));
         cluster_references::translate(spec, &cluster.there, &cluster.here);
+
         for role in spec.get_mut("roles").and_then(Value::as_array_mut).into_iter().flatten() {
             let name = role.get("name").and_then(Value::as_str).unwrap_or_default().to_owned();
             for policy in role.get_mut("policies").and_then(Value::as_array_mut).into_iter().flatten() {
@@ -230,8 +254,15 @@ impl MirrorLocation<'_> {
     }
 }
 
-/// Converts a line of a role's policy: `p, proj:PROJECT:ROLE, RESOURCE, ACTION, PROJECT/OBJECT, EFFECT`. The copies of
-/// Applications are in the agent's namespace, so it is added to the object. Other lines stay unchanged.
+/// Returns the destination that the cluster's Argo CD has last compared the Application with. It stays parsed in memory.
+fn compared_destination(application: &Object) -> Option<&Value> {
+    application.at(&["status", field::SYNC, field::COMPARED_TO, "destination"])
+}
+
+/// Converts a line of a role's policy: `p, proj:PROJECT:ROLE, RESOURCE, ACTION, PROJECT/OBJECT, EFFECT`.
+///
+/// The project's name `original` becomes `shown`. The copies of Applications are in the agent's namespace, so that is
+/// added to the object. A line about another project, role or kind of resource stays unchanged.
 fn convert_policy(line: &str, original: &str, shown: &str, role: &str, agent: &str) -> String {
     let fields: Vec<&str> = line.split(',').collect();
     let [kind, subject, resource, action, object, effect] = fields.as_slice() else { return line.to_owned() };
@@ -240,7 +271,9 @@ fn convert_policy(line: &str, original: &str, shown: &str, role: &str, agent: &s
         return line.to_owned();
     }
     let subject = match subject.trim().split(':').collect::<Vec<_>>().as_slice() {
-        ["proj", project, of] if *project == original && *of == role => format!(" proj:{shown}:{role}"),
+        ["proj", project, named_role] if *project == original && *named_role == role => {
+            format!(" proj:{shown}:{role}")
+        }
         ["proj", _] => (*subject).to_owned(),
         _ => return line.to_owned(),
     };

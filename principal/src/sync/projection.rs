@@ -1,6 +1,7 @@
 //! Reduces a resource to the parts that an agent may see. Pure.
 
 use serde_json::Value;
+use tiphys_core::model::argocd::field;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Kind, Object};
 use tiphys_sync::protocol::{annotations, finalizers, merge};
@@ -8,6 +9,9 @@ use tiphys_sync::protocol::{annotations, finalizers, merge};
 use crate::routing::cluster_references::{self, ClusterNames};
 use crate::routing::mapping::Mapping;
 
+/// Returns an original without the parts that belong to the control plane alone, such as owners, status and roles.
+///
+/// `is_called_in_cluster` matters only for an AppProject: see [`ClusterNames::is_called_in_cluster`].
 pub(crate) fn visible_to(
     kind: Kind,
     object: &Object,
@@ -26,11 +30,12 @@ pub(crate) fn visible_to(
         seen.metadata.deletion_timestamp = None;
         seen.metadata.deletion_grace_period_seconds = None;
     }
+
     match kind {
         Kind::Application => {
             // The cluster owns the status, and operations have their own events.
             seen.set_field("status", None);
-            seen.set_field("operation", None);
+            seen.set_field(field::OPERATION, None);
         }
         Kind::AppProject => {
             seen.set_field("status", None);
@@ -43,13 +48,17 @@ pub(crate) fn visible_to(
         }
         Kind::Repository | Kind::GpgKey | Kind::FleetKeys | Kind::KnownHosts | Kind::TlsCerts => {}
     }
+
+    // A ConfigMap that is merged into the cluster's own is sent with its text entries only.
     if kind.merged_entries().is_some() {
-        (seen.metadata.labels, seen.metadata.annotations) = (None, None);
+        seen.metadata.labels = None;
+        seen.metadata.annotations = None;
         seen.set_field("binaryData", None);
     }
     seen
 }
 
+/// Rewrites an AppProject for the Argo CD on the agent's cluster, which calls that cluster `in-cluster`.
 fn reduce_app_project(
     project: &mut Object,
     agent: &AgentName,
@@ -66,7 +75,7 @@ fn reduce_app_project(
     spec.remove("roles");
 }
 
-/// Compares only the parts that agents can see.
+/// Returns true if two states of an original differ in a part that agents can see.
 pub(crate) fn differs(kind: Kind, old: &Object, new: &Object) -> bool {
     old.uid() != new.uid()
         || (kind == Kind::Application && old.is_deleting() != new.is_deleting())

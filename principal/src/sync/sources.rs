@@ -17,17 +17,17 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::component::{Component, Components, ResourceChange, WaitingFor};
-use crate::routing::clusters::{self, MACHINE};
+use crate::routing::clusters::{self, ClusterSecret, MACHINE};
 use crate::routing::global_projects::{self, IsRead, Setting};
 use crate::sync::inventory::Inventory;
 use crate::sync::mirrors::Mirrors;
 use crate::sync::outbound::Outbound;
 
-/// Follows the synchronised kinds.
+/// Runs the informers of the synchronised kinds, and tells all components of each change.
 pub(crate) struct ResourceWatch {
     pub(crate) inventory: Arc<Inventory>,
     pub(crate) mirrors: Arc<Mirrors>,
-    /// Taken when they start.
+    /// The informers, until they are started.
     pub(crate) informers: Mutex<Vec<Informer>>,
 }
 
@@ -38,14 +38,17 @@ impl Component for ResourceWatch {
         let run = |mut informer: Informer| {
             informer.recorder = self.inventory.agents.event_recorder.recorder();
             let kind = informer.store().kind();
-            // They end when they are dropped.
+            // The informer needs no cancellation: it ends when this future is dropped.
             informer.run(CancellationToken::new(), move |change| {
+                // Digests are cached by resource version, which a restored API server may use again.
                 if let Some(last) = change.with_void_versions() {
                     self.inventory.digests.remove(&last.key(kind));
                 }
                 let is_mirror = self.mirrors.claim(kind, &change);
                 let change = ResourceChange { kind, change: &change, is_mirror };
-                all.iter().for_each(|component| component.on_resource(&change));
+                for component in all.iter() {
+                    component.on_resource(&change);
+                }
             })
         };
         futures::stream::iter(informers).for_each_concurrent(None, run).await;
@@ -75,15 +78,16 @@ impl Component for SettingsWatch {
         let Inventory { mapping, global_projects, tracking, agents, .. } = &*self.outbound.inventory;
         let maps = Api::namespaced(self.client.clone(), &mapping.namespace);
         let projects = kinds::api(&self.client, Kind::AppProject, Some(&mapping.namespace));
-        let read =
-            |map: &ConfigMap| *tracking.write() = Tracking::read(&map.data.clone().unwrap_or_default());
-        let changed =
+        let update_tracking = |map: &ConfigMap| {
+            *tracking.write() = Tracking::read(&map.data.clone().unwrap_or_default());
+        };
+        let send_projects =
             |former: &Setting, present: &Setting| self.outbound.global_projects_changed(former, present);
         let warn = |problem: &str| {
             tracing::warn!("{problem}");
             agents.recent_errors.record(None, problem);
         };
-        global_projects.follow(maps, projects, &self.is_read, read, changed, warn).await;
+        global_projects.follow(maps, projects, &self.is_read, update_tracking, send_projects, warn).await;
     }
 
     async fn ready(&self, waiting_for: WaitingFor<'_>) {
@@ -91,8 +95,10 @@ impl Component for SettingsWatch {
     }
 }
 
-/// Follows Argo CD's cluster Secrets. While it may not, projects know clusters only by the names of their agents, and
-/// destination-based mapping holds everything.
+/// Watches Argo CD's cluster Secrets.
+///
+/// Until they can be read, AppProjects know clusters only by the names of their agents, and destination-based mapping
+/// sends and deletes no Application.
 pub(crate) struct ClusterWatch {
     secrets: Api<Secret>,
     inventory: Arc<Inventory>,
@@ -108,11 +114,14 @@ impl ClusterWatch {
 
 #[tonic::async_trait]
 impl Component for ClusterWatch {
+    /// Keeps the mapping's clusters up to date, and tells all components of each Secret and each changed cluster.
     async fn watch(&self, all: &Components) {
         let read = |secret: Secret| {
             let read = clusters::read(&secret)?;
-            if let (Some(agent), name) = &read.0 {
-                all.iter().for_each(|it| it.on_cluster_secret(agent, name, Some(&secret.metadata)));
+            if let Some(agent) = &read.key.agent {
+                for component in all.iter() {
+                    component.on_cluster_secret(agent, &read.key.secret, Some(&secret.metadata));
+                }
             }
             Some(read)
         };
@@ -120,23 +129,34 @@ impl Component for ClusterWatch {
         let mut secrets = Reflector::new(self.secrets.clone(), Select::Labels(&labels), read)
             .warning("argocd's names of clusters are unknown or outdated")
             .reporting_to(&self.status);
+
         loop {
             let Ok(changes) = secrets.changed().await else { continue };
-            let changed = self.inventory.mapping.clusters.apply(&changes);
-            for reflector::Change { old, new, .. } in changes {
-                if let Some(((Some(agent), name), _)) = old.filter(|old| new.is_none_or(|new| new.0 != old.0))
-                {
-                    all.iter().for_each(|it| it.on_cluster_secret(&agent, &name, None));
-                }
+            let changed_agents = self.inventory.mapping.clusters.apply(&changes);
+            for change in changes {
+                announce_if_removed(change, all);
             }
-            for agent in &changed {
+            for agent in &changed_agents {
                 self.inventory.agents.notify_routing_change();
-                all.iter().for_each(|it| it.on_cluster(agent));
+                for component in all.iter() {
+                    component.on_cluster(agent);
+                }
             }
         }
     }
 
     async fn ready(&self, waiting_for: WaitingFor<'_>) {
         self.status.ready(waiting_for).await;
+    }
+}
+
+/// Tells all components if an agent has lost this cluster Secret, because it was deleted or names another agent now.
+fn announce_if_removed(change: reflector::Change<ClusterSecret>, all: &Components) {
+    let Some(old) = change.old else { return };
+    let Some(agent) = &old.key.agent else { return };
+    if change.new.is_none_or(|new| new.key != old.key) {
+        for component in all.iter() {
+            component.on_cluster_secret(agent, &old.key.secret, None);
+        }
     }
 }
