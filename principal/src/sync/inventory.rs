@@ -28,16 +28,25 @@ use crate::routing::global_projects::GlobalProjects;
 use crate::routing::holds::{Hold, Holds};
 use crate::routing::mapping::{Mapping, Rule, project_of_repository};
 
+/// Returns false for an agent that must never be sent the Secrets of repositories: one that has the repo-server port.
+///
+/// Normally `--repo-server-agents` excludes such an agent. This rule protects the credentials if a principal has lost
+/// that option. It is no rule of the mapping, so it deletes none of the agent's copies.
+pub(super) fn may_get_repositories(agent: &Agent) -> bool {
+    !agent.has(Feature::Manifests)
+}
+
+/// The control plane's resources and agents, with the rules that say which agent gets which resource.
 #[derive(Debug)]
 pub(crate) struct Inventory {
     pub(crate) mapping: Mapping,
     pub(crate) stores: Stores,
     pub(crate) global_projects: GlobalProjects,
-    /// How Argo CD here finds the resources of its Applications.
+    /// How the control plane's Argo CD tracks the resources of its Applications.
     pub(crate) tracking: RwLock<Tracking>,
     pub(crate) holds: Arc<Holds>,
     pub(crate) agents: Arc<Agents>,
-    /// Writes to the resources, and has the desired state of the copies from autonomous agents.
+    /// Writes resources to the API server, and remembers the desired state of the copies from autonomous agents.
     pub(crate) reconciler: Reconciler,
     pub(crate) digests: DigestCache,
 }
@@ -52,24 +61,32 @@ impl Inventory {
         })
     }
 
-    /// True if `agent`, a managed agent, must have a copy of `object`, an original as [`Self::as_restricted`] returns it.
+    /// Returns true if a managed agent must have a copy of an original. Pass an AppProject with the restrictions of its
+    /// global projects, as [`Self::as_restricted`] returns it.
     pub(crate) fn concerns(&self, kind: Kind, object: &Object, agent: &AgentName) -> bool {
-        let has_declined = |agent: Arc<Agent>| agent.state::<SyncState>().has_declined(object.name());
-        // A principal that has lost --repo-server-agents must not send credentials. This deletes none.
-        let wants_none = |agent: Arc<Agent>| agent.has(Feature::Manifests);
-        self.mapping.concerns(kind, object, agent, |name| self.project(name))
-            && !(kind == Kind::Repository && self.agents.get(agent).is_some_and(wants_none))
-            && !(kind.info().counted == Counted::Keys && self.agents.get(agent).is_some_and(has_declined))
+        if !self.mapping.concerns(kind, object, agent, |name| self.project(name)) {
+            return false;
+        }
+        if kind == Kind::Repository {
+            return self.agents.get(agent).is_none_or(|agent| may_get_repositories(&agent));
+        }
+        if kind.info().counted == Counted::Keys {
+            return self
+                .agents
+                .get(agent)
+                .is_none_or(|agent| !agent.state::<SyncState>().has_declined(object.name()));
+        }
+        true
     }
 
-    /// All originals of Argo CD that `agent`, a managed agent, must have copies of.
+    /// Returns all originals of Argo CD's kinds that a managed agent must have copies of.
     pub(crate) fn originals_for(&self, agent: &AgentName) -> Vec<(Kind, Arc<Object>)> {
         let of_kind =
             |kind| self.originals_of_kind(kind, agent).into_iter().map(move |object| (kind, object));
         Kind::of_argocd().flat_map(of_kind).collect()
     }
 
-    /// The originals of one kind that `agent`, a managed agent, must have copies of.
+    /// Returns the originals of one kind that a managed agent must have copies of.
     pub(crate) fn originals_of_kind(&self, kind: Kind, agent: &AgentName) -> Vec<Arc<Object>> {
         let store = self.stores.of(kind);
         let mut originals = if kind == Kind::Application && !self.mapping.by_destination {
@@ -77,12 +94,14 @@ impl Inventory {
         } else {
             store.all()
         };
-        originals.iter_mut().for_each(|object| *object = self.as_restricted(kind, object));
+        for object in &mut originals {
+            *object = self.as_restricted(kind, object);
+        }
         originals.retain(|object| self.concerns(kind, object, agent));
         originals
     }
 
-    /// The key at the control plane for a name that the agent uses.
+    /// Returns the control plane's key for a resource that the agent calls by this namespace and name.
     pub(crate) fn key_of(&self, agent: &Agent, kind: Kind, namespace: &str, name: &str) -> ResourceKey {
         let namespace = match kind {
             Kind::Application if self.mapping.by_destination => namespace,
@@ -92,20 +111,23 @@ impl Inventory {
         ResourceKey::new(kind, namespace, name)
     }
 
-    /// The original with this key, if the agent must have a copy.
+    /// Returns the original with this key if it exists and the agent must have a copy of it.
     pub(crate) fn original_for(&self, agent: &Agent, key: &ResourceKey) -> Option<Arc<Object>> {
         let original = self.as_restricted(key.kind, &self.stores.of(key.kind).get(key)?);
         (agent.knows(key.kind) && self.concerns(key.kind, &original, &agent.name)).then_some(original)
     }
 
-    /// True if the agent must have a copy. False for an Application that is being deleted.
+    /// Returns true if the agent must have a copy of the original with this key, unless that is an Application that is
+    /// being deleted.
     pub(crate) fn must_have_copy(&self, agent: &Agent, key: &ResourceKey) -> bool {
         let original = self.original_for(agent, key);
         original.is_some_and(|original| key.kind != Kind::Application || !original.is_deleting())
     }
 
-    /// The first rule that excludes the original from the agent. For a repository this is a rule about its project, or
-    /// [`Rule::ProjectOfRepository`] if the project is missing.
+    /// Returns the first rule that excludes an original from the agent, or `None` if all rules hold.
+    ///
+    /// If a repository is excluded because of its AppProject, this is the rule that excludes the project. It is
+    /// [`Rule::ProjectOfRepository`] only if there is no such project.
     pub(crate) fn missing_rule(&self, kind: Kind, original: &Object, agent: &AgentName) -> Option<Rule> {
         let project = project_of_repository(original).and_then(|name| self.project(&name));
         let mut rules = self.mapping.rules(kind).iter().copied();
@@ -119,12 +141,12 @@ impl Inventory {
         }
     }
 
-    /// The resource as this agent must have it now.
+    /// Returns an original in the form in which this agent must have it now.
     pub(crate) fn seen_by(&self, agent: &Agent, kind: Kind, object: &Object) -> Object {
         self.seen_with(&self.hold(agent, kind, object), agent, kind, object)
     }
 
-    /// Rollouts hold nothing of autonomous agents.
+    /// Returns how a rollout holds back this resource for the agent. Rollouts never hold those of autonomous agents.
     pub(crate) fn hold(&self, agent: &Agent, kind: Kind, object: &Object) -> Hold {
         match agent.mode {
             Mode::Managed => self.holds.of(&agent.name, kind, object),
@@ -132,7 +154,7 @@ impl Inventory {
         }
     }
 
-    /// Like [`Self::seen_by`], for callers that depend on the same state of the hold.
+    /// Returns an original in the form in which this agent must have it under the given hold of a rollout.
     pub(crate) fn seen_with(&self, hold: &Hold, agent: &Agent, kind: Kind, object: &Object) -> Object {
         let is_called_in_cluster =
             kind == Kind::AppProject && self.is_called_in_cluster(agent, object.name());
@@ -147,6 +169,7 @@ impl Inventory {
         seen
     }
 
+    /// Returns the leaf that stands for a resource in the hash tree of a managed agent.
     pub(crate) fn leaf(&self, kind: Kind, object: &Object, digest: Digest) -> Leaf {
         let namespace = match kind {
             Kind::Application if self.mapping.by_destination => object.namespace().to_owned(),
@@ -156,25 +179,27 @@ impl Inventory {
         Leaf { name, uid: object.origin_uid(), digest }
     }
 
+    /// Returns the digest that the agent's copy of an original has if it is correct.
     pub(crate) fn spec_digest(&self, agent: &Agent, kind: Kind, object: &Object) -> Digest {
         let hold = self.hold(agent, kind, object);
-        let project = |object: &Object| {
+        let compute = |object: &Object| {
             let seen = self.seen_with(&hold, agent, kind, object);
             digest::digest(kind, Scope::Spec, &seen)
         };
-        // Not cached, because each agent gets different destinations, and an entry changes without its original.
+        // These cannot be cached by their original: each agent gets other destinations in an AppProject, and the spec
+        // that a rollout pins changes by itself.
         if kind == Kind::AppProject || matches!(hold, Hold::By(_)) {
-            return project(object);
+            return compute(object);
         }
-        self.digests.digest(kind, Scope::Spec, object, project)
+        self.digests.digest(kind, Scope::Spec, object, compute)
     }
 
-    /// The agent on whose cluster an Application runs, in either mode.
+    /// Returns the agent, managed or autonomous, on whose cluster an Application runs.
     pub(crate) fn agent_running(&self, application: &Object) -> Option<AgentName> {
         self.mapping.agent_running(application, self.is_mirror(Kind::Application, application))
     }
 
-    /// The managed agent of this name, if it has connected since this process started.
+    /// Returns the agent with this name if it is managed, and has connected since this process started.
     pub(crate) fn managed(&self, name: &AgentName) -> Option<Arc<Agent>> {
         self.agents.get(name).filter(|agent| agent.mode == Mode::Managed)
     }

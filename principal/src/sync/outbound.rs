@@ -6,6 +6,7 @@ pub(crate) mod projects;
 
 use std::sync::Arc;
 
+use serde_json::{Map, Value};
 use tiphys_core::model::argocd::{label, project_of};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Kind, Mode, Object, ResourceKey};
@@ -25,6 +26,7 @@ use crate::sync::inventory::Inventory;
 use crate::sync::operation_ids::OperationIds;
 use crate::sync::removals::Removals;
 
+/// The component that turns changes at the control plane into messages for agents.
 #[derive(Debug)]
 pub(crate) struct Outbound {
     pub(crate) inventory: Arc<Inventory>,
@@ -32,6 +34,7 @@ pub(crate) struct Outbound {
     pub(crate) destinations: Arc<Destinations>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) operation_ids: OperationIds,
+    /// Notified at each deletion of an AppProject, which prolongs the force of deleted global projects.
     project_deleted: Notify,
 }
 
@@ -44,7 +47,8 @@ impl Component for Outbound {
 
     fn on_resource(&self, &ResourceChange { kind, change, is_mirror }: &ResourceChange<'_>) {
         if kind.merged_entries().is_some() {
-            return self.send_merged(kind, change);
+            self.send_merged(kind, change);
+            return;
         }
         if kind == Kind::Application {
             if self.may_have_moved(change) {
@@ -60,8 +64,9 @@ impl Component for Outbound {
 
     fn on_cluster(&self, name: &AgentName) {
         self.send_projects(name);
+        // With destination-based mapping, the changed cluster Secret may lead further Applications to the agent.
         let is_routed = self.inventory.mapping.by_destination && self.destinations.registry.is_known(name);
-        if let Some(agent) = self.inventory.managed(name).filter(|_| is_routed) {
+        if is_routed && let Some(agent) = self.inventory.managed(name) {
             for application in self.inventory.originals_of_kind(Kind::Application, name) {
                 self.send(&agent, Kind::Application, &application, true);
             }
@@ -95,14 +100,10 @@ impl Outbound {
         }
     }
 
+    /// Sends the change of an original to the agents that it affects.
     fn original_changed(&self, kind: Kind, change: &Change) {
         if kind == Kind::GpgKey {
-            let keys =
-                |object: &Object| object.field("data").and_then(|data| data.as_object().map(|it| it.len()));
-            self.metrics.set_gpg_keys(match change {
-                Change::Applied { new, .. } => keys(new).unwrap_or_default(),
-                Change::Deleted(_) => 0,
-            });
+            self.metrics.set_gpg_keys(count_gpg_keys(change));
         }
         if kind == Kind::Repository {
             self.send_projects_of_repository(change);
@@ -110,38 +111,40 @@ impl Outbound {
         match (kind, change) {
             (Kind::Application, Change::Applied { old, new }) => self.application_applied(old.as_ref(), new),
             (Kind::AppProject, change) => self.project_changed(change),
-            (kind, Change::Applied { old, new }) => {
-                if kind == Kind::Repository && self.inventory.mapping.lacks_project(new) {
-                    self.inventory.agents.event_recorder.repository_without_project(new);
-                }
-                for agent in self.receivers(kind) {
-                    let before = old.as_ref().filter(|old| self.inventory.concerns(kind, old, &agent.name));
-                    self.send_change(
-                        &agent,
-                        kind,
-                        before,
-                        self.inventory.concerns(kind, new, &agent.name).then_some(new),
-                    );
-                }
-                self.metrics.count(kind, if old.is_some() { Verb::Updated } else { Verb::Created });
-            }
-            (kind, Change::Deleted(last)) => {
-                // Agents may still have copies of an original that was labelled `ignore-sync`. They are found only
-                // without the label.
-                let mut last = Object::clone(last);
-                if let Some(labels) = &mut last.metadata.labels {
-                    labels.remove(label::IGNORE_SYNC);
-                }
-                let last = &Arc::new(last);
-                for agent in self.affected_agents(kind, last) {
-                    self.send_change(&agent, kind, Some(last), None);
-                }
-                self.metrics.count(kind, Verb::Deleted);
-            }
+            (kind, Change::Applied { old, new }) => self.secret_or_map_applied(kind, old.as_ref(), new),
+            (kind, Change::Deleted(last)) => self.original_deleted(kind, last),
         }
     }
 
-    /// On a cluster without Git access, an AppProject lists its project-scoped repositories.
+    /// Sends a new or changed Secret or ConfigMap to its agents, and asks about the copies of those that it has left.
+    fn secret_or_map_applied(&self, kind: Kind, old: Option<&Arc<Object>>, new: &Arc<Object>) {
+        if kind == Kind::Repository && self.inventory.mapping.lacks_project(new) {
+            self.inventory.agents.event_recorder.repository_without_project(new);
+        }
+        for agent in self.receivers(kind) {
+            let before = old.filter(|old| self.inventory.concerns(kind, old, &agent.name));
+            let after = self.inventory.concerns(kind, new, &agent.name).then_some(new);
+            self.send_change(&agent, kind, before, after);
+        }
+        self.metrics.count(kind, if old.is_some() { Verb::Updated } else { Verb::Created });
+    }
+
+    fn original_deleted(&self, kind: Kind, last: &Object) {
+        // Agents may still have copies of an original that was labelled `ignore-sync`. They are found only without the
+        // label.
+        let mut last = last.clone();
+        if let Some(labels) = &mut last.metadata.labels {
+            labels.remove(label::IGNORE_SYNC);
+        }
+        let last = Arc::new(last);
+        for agent in self.affected_agents(kind, &last) {
+            self.send_change(&agent, kind, Some(&last), None);
+        }
+        self.metrics.count(kind, Verb::Deleted);
+    }
+
+    /// Sends the AppProject of a changed project-scoped repository to the clusters without Git access, because their
+    /// copies of the project list the repository's URL.
     fn send_projects_of_repository(&self, change: &Change) {
         let (before, after) = match change {
             Change::Applied { old, new } => {
@@ -161,29 +164,26 @@ impl Outbound {
         }
     }
 
-    /// Clusters keep the entries of an original that is deleted or excluded.
+    /// Sends a ConfigMap whose entries are merged into those of the clusters. Its deletion is not sent, so clusters keep
+    /// the entries.
     fn send_merged(&self, kind: Kind, change: &Change) {
         let Change::Applied { old, new } = change else { return };
         if old.as_ref().is_none_or(|old| projection::differs(kind, old, new)) {
-            self.affected_agents(kind, new).iter().for_each(|agent| self.send(agent, kind, new, false));
+            for agent in self.affected_agents(kind, new) {
+                self.send(&agent, kind, new, false);
+            }
         }
     }
 
-    /// Sends the repositories without a project that an Application is the first of its cluster to use, before the Application.
-    /// A comparison finds those that are no longer used.
+    /// Sends the repositories without a project that a changed Application is the first on its cluster to use.
+    ///
+    /// They are sent ahead of the Application. A resync finds those that are no longer used.
     fn send_credentials_for(&self, change: &Change) {
         let urls = self.inventory.mapping.record_urls(change);
         if urls.is_empty() {
             return;
         }
-        let Some(agent) = self
-            .inventory
-            .mapping
-            .owner_of_original(change.object())
-            .and_then(|it| self.inventory.managed(&it))
-        else {
-            return;
-        };
+        let Some(agent) = self.managed_owner(change.object()) else { return };
         for repository in self.inventory.stores.of(Kind::Repository).all() {
             if used_urls::is_for_any(&repository, urls.iter())
                 && self.inventory.concerns(Kind::Repository, &repository, &agent.name)
@@ -193,6 +193,13 @@ impl Outbound {
         }
     }
 
+    /// Returns the managed agent that an Application belongs to, if that has connected since this process started.
+    fn managed_owner(&self, application: &Object) -> Option<Arc<Agent>> {
+        let name = self.inventory.mapping.owner_of_original(application)?;
+        self.inventory.managed(&name)
+    }
+
+    /// Returns true if this change creates or deletes an Application, or gives it another agent.
     fn may_have_moved(&self, change: &Change) -> bool {
         match change {
             Change::Applied { old: Some(old), new } => {
@@ -203,42 +210,49 @@ impl Outbound {
         }
     }
 
+    /// Returns the agents that have, or may still have, a copy of this original.
     fn affected_agents(&self, kind: Kind, object: &Object) -> Vec<Arc<Agent>> {
         if kind == Kind::Application {
-            let owner = self
-                .inventory
-                .mapping
-                .owner_of_original(object)
-                .and_then(|name| self.inventory.managed(&name));
-            return owner.map_or_else(|| self.destinations.former_agents(object), |owner| vec![owner]);
+            return match self.managed_owner(object) {
+                Some(owner) => vec![owner],
+                None => self.destinations.former_agents(object),
+            };
         }
         self.receivers(kind).filter(|agent| self.inventory.concerns(kind, object, &agent.name)).collect()
     }
 
-    /// The agents whose clusters have copies of this kind.
+    /// Returns the agents whose clusters get copies of this kind.
     fn receivers(&self, kind: Kind) -> impl Iterator<Item = Arc<Agent>> {
         self.inventory.agents.all().into_iter().filter(move |agent| agent.gets(kind))
     }
 
+    /// Sends a new or changed Application to its agent, with its requested operation. If it had another agent before,
+    /// asks about the copy there.
     fn application_applied(&self, old: Option<&Arc<Object>>, new: &Arc<Object>) {
-        let before = old.and_then(|old| self.inventory.mapping.owner_of_original(old));
-        let after = self.inventory.mapping.owner_of_original(new);
-        if let (Some(old), Some(before)) = (old, &before)
-            && Some(before) != after.as_ref()
-            && let Some(agent) = self.inventory.managed(before)
+        let former_owner = old.and_then(|old| self.inventory.mapping.owner_of_original(old));
+        let owner = self.inventory.mapping.owner_of_original(new);
+        let has_new_owner = former_owner != owner;
+        if has_new_owner
+            && let Some(former_agent) = former_owner.and_then(|name| self.inventory.managed(&name))
         {
-            self.send_change(&agent, Kind::Application, Some(old), None);
+            self.send_change(&former_agent, Kind::Application, old, None);
         }
-        let Some(agent) = after.as_ref().and_then(|name| self.inventory.agents.get(name)) else {
-            return old.into_iter().for_each(|old| self.end_operation_of_unrouted(old, new));
+
+        let Some(agent) = owner.and_then(|name| self.inventory.agents.get(&name)) else {
+            if let Some(old) = old {
+                self.end_operation_of_unrouted(old, new);
+            }
+            return;
         };
-        let old = old.filter(|_| before == after);
+        // For its new agent, a moved Application is a new one.
+        let old = if has_new_owner { None } else { old };
         if agent.mode == Mode::Autonomous {
             if old.is_none() {
                 self.inventory.agents.event_recorder.not_sent_to_autonomous(&agent.name, new);
             }
             return;
         }
+
         self.send_project_called_in_cluster(&agent, old, new);
         self.send_change(&agent, Kind::Application, old, Some(new));
         if old.is_none_or(|old| project_of(old) != project_of(new)) {
@@ -248,6 +262,8 @@ impl Outbound {
         self.metrics.count(Kind::Application, if old.is_some() { Verb::Updated } else { Verb::Created });
     }
 
+    /// Sends one agent the change of an original. `before` or `after` is `None` if the original did not or does not
+    /// belong to the agent. A copy is never deleted here: the deletions are asked about it.
     fn send_change(
         &self,
         agent: &Agent,
@@ -258,7 +274,7 @@ impl Outbound {
         match (before, after) {
             (None, Some(new)) => self.send(agent, kind, new, true),
             (Some(old), Some(new)) if projection::differs(kind, old, new) => {
-                self.send(agent, kind, new, false)
+                self.send(agent, kind, new, false);
             }
             (Some(old), None) => {
                 agent.outbox.fill(|outbox| outbox.retract(&old.key(kind)));
@@ -276,15 +292,26 @@ impl Outbound {
             && original.is_deleting()
             && !self.removals.is_allowed(&agent.name, &original.origin_uid())
         {
-            return self.removals.ask_about_seen(&agent.name, original, kind);
+            self.removals.ask_about_seen(&agent.name, original, kind);
+            return;
         }
         put(agent, kind, original, created);
     }
 }
 
-/// Sends the state of an object, without asking whether its deletion is released.
+/// Returns how many keys the ConfigMap of GPG keys has after this change.
+fn count_gpg_keys(change: &Change) -> usize {
+    match change {
+        Change::Applied { new, .. } => new.field("data").and_then(Value::as_object).map_or(0, Map::len),
+        Change::Deleted(_) => 0,
+    }
+}
+
+/// Queues the state of an object for an agent, without checking whether its deletion is released. A queued deletion of
+/// the same object is cancelled.
 pub(crate) fn put(agent: &Agent, kind: Kind, object: &Arc<Object>, created: bool) {
-    let (key, uid) = (object.key(kind), object.origin_uid());
+    let key = object.key(kind);
+    let uid = object.origin_uid();
     agent.outbox.fill(|outbox| {
         outbox
             .cancel_deletion(&key, |last| matches!(last, Outgoing::Object(last) if last.origin_uid() == uid));

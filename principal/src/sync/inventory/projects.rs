@@ -21,16 +21,17 @@ impl Inventory {
         self.stores.of(Kind::AppProject).get(&ResourceKey::new(Kind::AppProject, namespace, name))
     }
 
+    /// Returns the AppProject with this name, or a recently deleted global project that is still in force.
     pub(crate) fn global_project(&self, name: &str) -> Option<Arc<Object>> {
         self.stored_project(name).or_else(|| self.global_projects.deleted.lock().get(name).cloned())
     }
 
-    /// The AppProject of this name, with the restrictions of its global projects.
+    /// Returns the AppProject with this name, with the restrictions of its global projects.
     pub(crate) fn project(&self, name: &str) -> Option<Arc<Object>> {
         Some(self.as_restricted(Kind::AppProject, &self.stored_project(name)?))
     }
 
-    /// An original from the stores as agents have to see it: an AppProject has the restrictions of its global projects.
+    /// Adds the restrictions of its global projects to an AppProject. Returns originals of other kinds as they are.
     pub(crate) fn as_restricted(&self, kind: Kind, original: &Arc<Object>) -> Arc<Object> {
         match kind {
             Kind::AppProject => {
@@ -46,7 +47,8 @@ impl Inventory {
         }
     }
 
-    /// An AppProject as Argo CD applies it: with the clusters that name it, and with the global projects that `find` returns.
+    /// Returns an AppProject as Argo CD applies it: with its global projects, which `find` looks up by name, and with a
+    /// destination for each cluster whose Secret names the project.
     pub(crate) fn merge(
         &self,
         setting: &Setting,
@@ -61,28 +63,36 @@ impl Inventory {
         merged
     }
 
-    /// A cluster without Git access lacks the Secrets by which its controller would permit these repositories.
+    /// Adds the URLs of the project-scoped repositories to an AppProject's `sourceRepos`. A cluster without Git access
+    /// lacks the Secrets by which its Argo CD would permit them.
     pub(super) fn add_scoped_repositories(&self, project: &mut Object) {
-        let secrets = self.stores.of(Kind::Repository).all();
-        let own =
-            secrets.iter().filter_map(|it| scoped_repository(it)).filter(|(name, _)| name == project.name());
-        let urls: BTreeSet<String> = own.map(|(_, url)| without_login(url)).collect();
+        let mut urls = BTreeSet::new();
+        for secret in self.stores.of(Kind::Repository).all() {
+            if let Some((project_name, url)) = scoped_repository(&secret)
+                && project_name == project.name()
+            {
+                urls.insert(without_login(url));
+            }
+        }
         if !urls.is_empty() {
             append(project, "sourceRepos", urls.into_iter().map(Value::from));
         }
     }
 
-    /// True if an Application of this project names the agent's cluster `in-cluster`, as users of argocd-agent write. Sync
-    /// windows and service accounts for this name then apply to it.
+    /// Returns true if an Application of this project calls the agent's cluster `in-cluster`, as users of argocd-agent do.
+    /// The project's sync windows and service accounts for `in-cluster` then apply to that cluster.
     pub(crate) fn is_called_in_cluster(&self, agent: &Agent, project: &str) -> bool {
-        let is_one =
-            |application: &Arc<Object>| project_of(application) == project && names_in_cluster(application);
-        !self.mapping.by_destination
-            && (self.stores.applications().in_namespace(agent.name.as_str()).iter().any(is_one)
-                || agent.state::<SyncState>().gone_in_cluster.lock().values().any(|it| it == project))
+        if self.mapping.by_destination {
+            return false;
+        }
+        let applications = self.stores.applications().in_namespace(agent.name.as_str());
+        applications
+            .iter()
+            .any(|application| project_of(application) == project && names_in_cluster(application))
+            || agent.state::<SyncState>().gone_in_cluster.lock().values().any(|name| name == project)
     }
 
-    /// True if an Application of the agent uses the project, even one that is not synchronised at the moment.
+    /// Returns true if an Application of the agent uses the project, even one that is not synchronised at the moment.
     pub(crate) fn is_needed(&self, project: &str, agent: &AgentName) -> bool {
         let store = self.stores.applications();
         let all = if self.mapping.by_destination { store.all() } else { store.in_namespace(agent.as_str()) };
@@ -93,7 +103,7 @@ impl Inventory {
     }
 }
 
-/// Adds to a list in the spec of a project.
+/// Appends entries to a list in the spec of an AppProject.
 fn append(project: &mut Object, field: &str, more: impl IntoIterator<Item = Value>) {
     if let Some(Value::Object(spec)) = project.data.get_mut("spec") {
         let listed = spec.get(field).and_then(Value::as_array).cloned().unwrap_or_default();
@@ -101,15 +111,19 @@ fn append(project: &mut Object, field: &str, more: impl IntoIterator<Item = Valu
     }
 }
 
-/// A glob for the URL. Over HTTP, even a user name can be a token.
+/// Replaces the user name and password in a URL with `*`, which gives a glob that still matches the URL.
+///
+/// Over HTTP, even a user name can be a token. An SSH URL keeps its user.
 fn without_login(url: String) -> String {
-    let glob = url.split_once("://").filter(|(scheme, _)| *scheme != "ssh").and_then(|(scheme, rest)| {
-        let at = rest.split('/').next()?.rfind('@')?;
-        Some(format!("{scheme}://*{}", &rest[at + 1..]))
-    });
-    glob.unwrap_or(url)
+    let Some((scheme, rest)) = url.split_once("://") else { return url };
+    let authority = rest.split('/').next().unwrap_or_default();
+    match authority.rfind('@') {
+        Some(at) if scheme != "ssh" => format!("{scheme}://*{}", &rest[at + 1..]),
+        _ => url,
+    }
 }
 
+/// Returns true if an Application's destination is `in-cluster`, by name or by URL.
 pub(crate) fn names_in_cluster(application: &Object) -> bool {
     named(application).is_some_and(|named| ClusterNames::in_cluster().is_meant_by(named))
 }

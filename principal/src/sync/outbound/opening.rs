@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use tiphys_core::model::argocd::{annotation, project_of};
+use tiphys_core::model::argocd::{Application, OperationPhase, annotation, project_of};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Mode, Object};
 use tiphys_sync::protocol::annotations;
-use tiphys_sync::protocol::operations::{self, phase};
+use tiphys_sync::protocol::operations;
 use tiphys_sync::protocol::outbox::Outbox;
 use tiphys_sync::session::features::{Feature, Features};
 use tiphys_sync::session::pump::Outgoing;
@@ -16,27 +16,35 @@ use super::Outbound;
 use crate::agents::Agent;
 
 impl Outbound {
-    /// Called when an agent's stream opens. Unacknowledged items are in the outbox already. In its first session with
-    /// this process, a managed agent also gets the requests that users made meanwhile, and argocd-agent gets all its
-    /// resources.
+    /// Queues the messages that an agent needs when its stream opens. Unacknowledged ones are in the outbox already.
+    ///
+    /// `is_first` tells that this is the agent's first session with this process.
     pub(crate) fn on_open(&self, agent: &Agent, is_first: bool, peer: &Features) {
-        if !is_first {
-            // A restarted agent may lack an Application that was deleted meanwhile, and could not run the operation.
-            for key in agent.outbox.read(Outbox::operations) {
-                if let Some(original) =
-                    self.inventory.original_for(agent, &key).filter(|_| agent.mode == Mode::Managed)
-                {
-                    self.send(agent, key.kind, &original, false);
-                }
+        match agent.mode {
+            Mode::Managed if is_first => self.open_first_session(agent, peer),
+            Mode::Managed => self.resend_applications_with_operations(agent),
+            Mode::Autonomous if is_first => self.warn_of_originals(agent),
+            Mode::Autonomous => {}
+        }
+    }
+
+    /// Sends the Applications for which operations are queued. A restarted agent may lack one that was deleted on its
+    /// cluster meanwhile, and could not run the operation.
+    fn resend_applications_with_operations(&self, agent: &Agent) {
+        for key in agent.outbox.read(Outbox::operations) {
+            if let Some(original) = self.inventory.original_for(agent, &key) {
+                self.send(agent, key.kind, &original, false);
             }
-            return;
         }
-        if agent.mode == Mode::Autonomous {
-            return self.warn_of_originals(agent);
-        }
+    }
+
+    /// Sends a managed agent the requests that users made before it connected to this process. An agent that cannot
+    /// resync by hash trees also gets all its resources.
+    fn open_first_session(&self, agent: &Agent, peer: &Features) {
         let originals = self.inventory.originals_for(&agent.name);
         let applications = originals.iter().filter(|(kind, _)| *kind == Kind::Application);
-        for project in applications.map(|(_, object)| project_of(object)).collect::<BTreeSet<_>>() {
+        let used_projects: BTreeSet<&str> = applications.map(|(_, object)| project_of(object)).collect();
+        for project in used_projects {
             self.ask_about_excluding_project(agent, project);
         }
         for (kind, object) in originals {
@@ -56,29 +64,31 @@ impl Outbound {
         let mut originals = self.inventory.originals_for(&agent.name);
         originals.retain(|(kind, object)| *kind == Kind::Application && object.source_uid().is_none());
         let [(_, first), ..] = originals.as_slice() else { return };
-        let what = format!(
+        let message = format!(
             "it is autonomous, so {} Applications created here are not sent to its cluster, for example {}: start it with \
              --agent-mode managed, or create them on the cluster",
             originals.len(),
             first.key(Kind::Application)
         );
-        tracing::warn!(agent = %agent.name, "{what}");
-        self.inventory.agents.recent_errors.record(Some(&agent.name), &what);
+        tracing::warn!(agent = %agent.name, "{message}");
+        self.inventory.agents.recent_errors.record(Some(&agent.name), &message);
         for (_, original) in &originals {
             self.inventory.agents.event_recorder.not_sent_to_autonomous(&agent.name, original);
         }
     }
 
+    /// Sends all open requests of users on an Application again: a sync, its termination, a refresh, an approval.
     pub(crate) fn resend_requests(&self, agent: &Agent, application: &Arc<Object>) {
-        if application.field("operation").is_some() {
+        if Application::of(application).has_operation() {
             self.send_operation(agent, None, application);
         }
         // Agents that do not know which operation is meant would terminate whichever runs.
-        if phase(application) == Some("Terminating")
+        if Application::of(application).operation_phase() == Some(OperationPhase::Terminating)
             && agent.has(Feature::OperationNames)
             && operations::terminated_name(application).is_some()
         {
-            let (key, application) = (application.key(Kind::Application), Arc::clone(application));
+            let key = application.key(Kind::Application);
+            let application = Arc::clone(application);
             agent.outbox.fill(|outbox| outbox.terminate(key, Outgoing::Object(application)));
         }
         // An autonomous cluster accepts only an approval that is later than its own, so repeating it is safe.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use tiphys_core::model::argocd::Application;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Mode, Object};
 use tiphys_sync::protocol::operations::{self, Requested};
@@ -12,13 +13,15 @@ use super::Outbound;
 use crate::agents::Agent;
 
 impl Outbound {
-    /// Sends a requested operation once it has an ID, its withdrawal, and the request to terminate the running one.
+    /// Sends the agent the change of an Application's operation: a new request, its withdrawal, or its termination.
+    ///
+    /// A request without an ID first gets one, and is sent when the watch reports that.
     pub(crate) fn send_operation(&self, agent: &Agent, old: Option<&Arc<Object>>, new: &Arc<Object>) {
         let key = new.key(Kind::Application);
         match operations::requested(new) {
-            // Argo CD deletes the Application only after the end of the operation that runs.
+            // A withdrawal is sent even during a deletion, because Argo CD waits for the running operation first.
             Requested::Nothing => self.withdraw_operation(agent, old, new),
-            // Argo CD's server starts no operation either while it deletes the Application.
+            // Like Argo CD's server, the principal starts no operation of an Application that is being deleted.
             _ if new.is_deleting() => agent.outbox.fill(|outbox| outbox.withdraw(key.clone(), None)),
             _ if operations::needs_id(old.map(Arc::as_ref), new) => self.operation_ids.assign(new),
             Requested::Running | Requested::WithoutId => {}
@@ -29,7 +32,7 @@ impl Outbound {
                         self.send(agent, Kind::Application, new, false);
                     }
                     agent.outbox.fill(|outbox| {
-                        outbox.start_operation(key.clone(), Outgoing::Object(Arc::clone(new)))
+                        outbox.start_operation(key.clone(), Outgoing::Object(Arc::clone(new)));
                     });
                 }
             }
@@ -39,32 +42,36 @@ impl Outbound {
         }
     }
 
-    /// Users can end the operation of an Application whose destination leads to no agent any more, but start none.
+    /// Passes on the termination or withdrawal of an operation whose Application leads to no agent any more, to the agents
+    /// that may still have a copy. New operations are not passed on.
     pub(crate) fn end_operation_of_unrouted(&self, old: &Arc<Object>, new: &Arc<Object>) {
         if operations::is_termination(old, new) {
-            self.destinations.former_agents(new).iter().for_each(|agent| terminate(agent, old, new));
-        } else if old.field("operation").is_some() && new.field("operation").is_none() {
-            self.destinations
-                .former_agents(new)
-                .iter()
-                .for_each(|agent| self.withdraw_operation(agent, Some(old), new));
+            for agent in self.destinations.former_agents(new) {
+                terminate(&agent, old, new);
+            }
+        } else if Application::of(old).has_operation() && !Application::of(new).has_operation() {
+            for agent in self.destinations.former_agents(new) {
+                self.withdraw_operation(&agent, Some(old), new);
+            }
         }
     }
 
-    /// Has the cluster remove an operation that a user removed here. If this process removed it, the cluster has none.
+    /// Takes an operation that has left the Application out of the outbox. If a user has removed it, also asks the cluster
+    /// to remove it. If this process has, the cluster does not have it any more.
     fn withdraw_operation(&self, agent: &Agent, old: Option<&Arc<Object>>, new: &Object) {
-        let Some(old) = old.filter(|old| old.field("operation").is_some()) else { return };
+        let Some(old) = old.filter(|old| Application::of(old).has_operation()) else { return };
         let key = new.key(Kind::Application);
-        let by_user = !self.operation_ids.take_removal(old)
-            && operations::is_withdrawal(old, new)
+        let is_by_user = !self.operation_ids.take_removal(old) && operations::is_withdrawal(old, new);
+        let must_tell_agent = is_by_user
             && !agent.is_elsewhere()
             && agent.has(Feature::OperationNames)
             && operations::name(old).is_some();
-        let started = by_user.then(|| Outgoing::Object(Arc::clone(old)));
-        agent.outbox.fill(|outbox| outbox.withdraw(key, started));
+        let withdrawn = must_tell_agent.then(|| Outgoing::Object(Arc::clone(old)));
+        agent.outbox.fill(|outbox| outbox.withdraw(key, withdrawn));
     }
 }
 
+/// Queues the request to terminate an Application's running operation.
 fn terminate(agent: &Agent, old: &Arc<Object>, new: &Arc<Object>) {
     // The state before the termination shows which operation users saw, unless the watch missed its start.
     let shown = if operations::started_at(old) == operations::started_at(new) { old } else { new };

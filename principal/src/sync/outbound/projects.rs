@@ -1,4 +1,4 @@
-//! Sends AppProjects and their repositories, also a project that excludes the cluster if an Application there names it.
+//! Sends AppProjects and their repositories. A project that excludes a cluster is sent too, if an Application there names it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,33 +17,36 @@ use crate::pause::agent_pauses::Pauses;
 use crate::routing::global_projects::Setting;
 use crate::routing::mapping::{Rule, project_of_repository};
 use crate::sync::SyncState;
+use crate::sync::inventory::Inventory;
+use crate::sync::inventory::may_get_repositories;
 use crate::sync::inventory::projects::names_in_cluster;
 
-/// A deleted global project stays in force until no AppProject was deleted for this long. If all are deleted by mistake, the
-/// copies that clusters keep then have its restrictions.
+/// A deleted global project stays in force until no AppProject was deleted for this long. If all AppProjects are deleted
+/// by mistake, the copies that clusters keep then still have its restrictions.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
 
 impl Outbound {
-    /// Called for each change of an Application. Its agent may keep the copy when it is gone, which then needs the same windows.
+    /// Remembers a deleted Application with the destination `in-cluster`. Call it for each change of an Application.
+    ///
+    /// The agent may keep its copy, which then still needs the sync windows for `in-cluster`.
     pub(crate) fn remember_in_cluster(&self, change: &Change) {
+        if self.inventory.mapping.by_destination {
+            return;
+        }
         let application = change.object();
-        if !self.inventory.mapping.by_destination
-            && let Some(agent) = self
-                .inventory
-                .mapping
-                .owner_of_original(application)
-                .and_then(|name| self.inventory.managed(&name))
-        {
-            let (state, key) = (agent.state::<SyncState>(), application.key(Kind::Application));
-            match matches!(change, Change::Deleted(_)) && names_in_cluster(application) {
-                true => state.gone_in_cluster.lock().insert(key, project_of(application).to_owned()),
-                false => state.gone_in_cluster.lock().remove(&key),
-            };
+        let Some(agent) = self.managed_owner(application) else { return };
+        let state = agent.state::<SyncState>();
+        let key = application.key(Kind::Application);
+        if matches!(change, Change::Deleted(_)) && names_in_cluster(application) {
+            state.gone_in_cluster.lock().insert(key, project_of(application).to_owned());
+        } else {
+            state.gone_in_cluster.lock().remove(&key);
         }
     }
 
-    /// Sends the AppProject before an Application that may be its first one with the destination `in-cluster`: the windows
-    /// have to be there before Argo CD syncs it. A comparison finds other changes.
+    /// Sends the AppProject ahead of an Application that may be its first with the destination `in-cluster`.
+    ///
+    /// The sync windows for that name have to be on the cluster before Argo CD syncs. A resync finds other changes.
     pub(crate) fn send_project_called_in_cluster(
         &self,
         agent: &Agent,
@@ -61,46 +64,53 @@ impl Outbound {
         }
     }
 
+    /// Sends the change of an AppProject. If it is a global project, also sends all projects that it restricts.
     pub(crate) fn project_changed(&self, change: &Change) {
-        let (old, new) = match change {
-            Change::Applied { old, new } => (old.as_ref(), Some(new)),
-            Change::Deleted(last) => (Some(last), None),
+        let (old, new, verb) = match change {
+            Change::Applied { old: None, new } => (None, Some(new), Verb::Created),
+            Change::Applied { old: Some(old), new } => (Some(old), Some(new), Verb::Updated),
+            Change::Deleted(last) => (Some(last), None, Verb::Deleted),
         };
-        let (setting, changed) = (self.inventory.global_projects.setting(), change.object().name());
-        let is_global = setting.names().any(|name| name == changed);
+        let changed_name = change.object().name();
+        let setting = self.inventory.global_projects.setting();
+        let is_global = setting.names().any(|name| name == changed_name);
+
+        // A deleted global project stays in force for a while, so this state replaces a missing `old` or `new`.
         let deleted = match change {
-            Change::Applied { .. } => self.inventory.global_projects.deleted.lock().remove(changed),
+            Change::Applied { .. } => self.inventory.global_projects.deleted.lock().remove(changed_name),
             Change::Deleted(last) => {
-                self.inventory
-                    .global_projects
-                    .deleted
-                    .lock()
-                    .extend(is_global.then(|| (changed.to_owned(), Arc::clone(last))));
+                if is_global {
+                    self.inventory
+                        .global_projects
+                        .deleted
+                        .lock()
+                        .insert(changed_name.to_owned(), Arc::clone(last));
+                }
                 self.project_deleted.notify_one();
                 Some(Arc::clone(last))
             }
         };
-        let find = |name: &str, state: Option<&Arc<Object>>| match name == changed {
-            true => state.or(deleted.as_ref()).cloned(),
-            false => self.inventory.global_project(name),
+
+        // Merges a project with its global projects, among which the changed one has the given state.
+        let merge = |project: &Arc<Object>, changed: Option<&Arc<Object>>| {
+            self.inventory.merge(&setting, project, |name| {
+                if name == changed_name {
+                    changed.or(deleted.as_ref()).cloned()
+                } else {
+                    self.inventory.global_project(name)
+                }
+            })
         };
-        let before = |project: &Arc<Object>| self.inventory.merge(&setting, project, |name| find(name, old));
-        let after = |project: &Arc<Object>| self.inventory.merge(&setting, project, |name| find(name, new));
+        let before = |project: &Arc<Object>| merge(project, old);
+        let after = |project: &Arc<Object>| merge(project, new);
         self.send_project(old.map(before).as_ref(), new.map(after).as_ref());
         if is_global {
             self.send_restrictions(before, after);
         }
-        self.metrics.count(
-            Kind::AppProject,
-            match (old, new) {
-                (None, Some(_)) => Verb::Created,
-                (_, Some(_)) => Verb::Updated,
-                (_, None) => Verb::Deleted,
-            },
-        );
+        self.metrics.count(Kind::AppProject, verb);
     }
 
-    /// Called when Argo CD's setting of global projects was read.
+    /// Sends the AppProjects that are affected by a change of Argo CD's setting `globalProjects`.
     pub(crate) fn global_projects_changed(&self, former: &Setting, present: &Setting) {
         self.send_restrictions(
             |project| self.inventory.merge(former, project, |name| self.inventory.global_project(name)),
@@ -108,46 +118,45 @@ impl Outbound {
         );
     }
 
-    /// Sends the AppProjects whose restrictions have changed with their global projects.
+    /// Sends the AppProjects whose restrictions have changed. `before` and `after` add the former and the present ones.
     fn send_restrictions(
         &self,
         before: impl Fn(&Arc<Object>) -> Arc<Object>,
         after: impl Fn(&Arc<Object>) -> Arc<Object>,
     ) {
         for project in self.inventory.stores.of(Kind::AppProject).all() {
-            let (before, after) = (before(&project), after(&project));
+            let before = before(&project);
+            let after = after(&project);
             if before.data != after.data {
                 self.send_project(Some(&before), Some(&after));
             }
         }
     }
 
-    /// Sends managed agents a change of an AppProject, and of what depends on it.
+    /// Sends the change of an AppProject to all managed agents, with the repositories that they gain or lose by it.
     fn send_project(&self, old: Option<&Arc<Object>>, new: Option<&Arc<Object>>) {
         let Some(name) = new.or(old).map(|project| project.name()) else { return };
-        let repositories: Vec<Arc<Object>> = self
-            .inventory
-            .stores
-            .of(Kind::Repository)
-            .all()
-            .into_iter()
-            .filter(|repository| project_of_repository(repository).as_deref() == Some(name))
-            .collect();
-        let named = || self.inventory.stores.applications().all().iter().any(|it| project_of(it) == name);
-        let is_new_and_used = old.is_none() && named();
-        for agent in self.inventory.agents.of_mode(Mode::Managed) {
-            let before = old.filter(|old| self.inventory.mapping.project_matches(old, &agent.name));
-            let after = new.filter(|new| self.inventory.mapping.project_matches(new, &agent.name));
+        let Inventory { mapping, stores, agents, .. } = &*self.inventory;
+        let mut repositories = stores.of(Kind::Repository).all();
+        repositories.retain(|repository| project_of_repository(repository).as_deref() == Some(name));
+        let is_new_and_used = old.is_none()
+            && stores.applications().all().iter().any(|application| project_of(application) == name);
+
+        for agent in agents.of_mode(Mode::Managed) {
+            let before = old.filter(|old| mapping.project_matches(old, &agent.name));
+            let after = new.filter(|new| mapping.project_matches(new, &agent.name));
             self.send_change(&agent, Kind::AppProject, before, after);
             if is_new_and_used && after.is_none() {
                 self.ask_about_excluding_project(&agent, name);
             }
+
+            if !may_get_repositories(&agent) {
+                continue;
+            }
             // An agent needs a repository only if it has the repository's project.
-            for repository in repositories.iter().filter(|_| !agent.has(Feature::Manifests)) {
-                let had =
-                    self.inventory.mapping.repository_matches(repository, &agent.name, |_| before.cloned());
-                let has =
-                    self.inventory.mapping.repository_matches(repository, &agent.name, |_| after.cloned());
+            for repository in &repositories {
+                let had = mapping.repository_matches(repository, &agent.name, |_| before.cloned());
+                let has = mapping.repository_matches(repository, &agent.name, |_| after.cloned());
                 if had != has {
                     self.send_change(
                         &agent,
@@ -160,22 +169,32 @@ impl Outbound {
         }
     }
 
-    /// Sends a managed agent its AppProjects again, because Argo CD's name for its cluster or the pauses of the fleet have
-    /// changed. The next comparison corrects copies from autonomous agents, and projects that the agent no longer needs.
+    /// Sends a managed agent all its AppProjects again. Call it when Argo CD's name for its cluster or its pauses change.
+    ///
+    /// The next resync corrects the copies from autonomous agents, and the projects that the agent no longer needs.
     pub(crate) fn send_projects(&self, name: &AgentName) {
         let Some(agent) = self.inventory.managed(name) else { return };
         let projects = self.inventory.originals_of_kind(Kind::AppProject, name);
-        projects.iter().for_each(|project| self.send(&agent, Kind::AppProject, project, false));
+        for project in &projects {
+            self.send(&agent, Kind::AppProject, project, false);
+        }
+
+        // A pause cannot reach Applications through a project that is not sent, so it is told of those projects.
         let pauses = agent.state::<Pauses>();
         if pauses.may_have_unsent() {
             let applications = self.inventory.originals_of_kind(Kind::Application, name);
-            let used: BTreeSet<&str> = applications.iter().map(|it| project_of(it)).collect();
-            pauses.set_unsent(used.into_iter().filter(|used| projects.iter().all(|it| it.name() != *used)));
+            let mut unsent: BTreeSet<&str> =
+                applications.iter().map(|application| project_of(application)).collect();
+            unsent.retain(|used| projects.iter().all(|project| project.name() != *used));
+            pauses.set_unsent(unsent.into_iter());
         }
     }
 
-    /// An Application of this agent may name an AppProject that excludes its cluster. Argo CD there then needs the project,
-    /// to report the reason that it would report at the control plane. Clusters have a `default` of their own.
+    /// Asks the deletions to send the agent a closed form of an AppProject that excludes its cluster, if one of its
+    /// Applications names that project.
+    ///
+    /// With it, Argo CD on the cluster reports the same error as it would at the control plane. The project `default` is
+    /// left out, because each cluster has its own.
     pub(crate) fn ask_about_excluding_project(&self, agent: &Agent, name: &str) {
         let is_excluding = |project: &Arc<Object>| {
             let rule = self.inventory.missing_rule(Kind::AppProject, project, &agent.name);
@@ -191,15 +210,13 @@ impl Outbound {
         }
     }
 
-    /// See [`QUIET_PERIOD`]. Never returns.
+    /// Ends the restrictions of deleted global projects after a [`QUIET_PERIOD`]. Never returns.
     pub(super) async fn end_deleted_global_projects(&self) {
         loop {
             self.project_deleted.notified().await;
             while tokio::time::timeout(QUIET_PERIOD, self.project_deleted.notified()).await.is_ok() {}
-            let (setting, ended) = (
-                self.inventory.global_projects.setting(),
-                std::mem::take(&mut *self.inventory.global_projects.deleted.lock()),
-            );
+            let setting = self.inventory.global_projects.setting();
+            let ended = std::mem::take(&mut *self.inventory.global_projects.deleted.lock());
             let find = |name: &str| self.inventory.stored_project(name).or_else(|| ended.get(name).cloned());
             self.send_restrictions(
                 |project| self.inventory.merge(&setting, project, find),
