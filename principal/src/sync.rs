@@ -55,9 +55,9 @@ pub(crate) struct Synchronizer {
     pub(crate) outages: Arc<Outages>,
     pub(crate) resync: Resync,
     pub(crate) shared_branches: SharedBranches,
-    /// Identifies this control plane in events about Applications.
+    /// The UID that identifies this control plane in events about Applications.
     pub(crate) principal_uid: String,
-    /// Mean interval between comparisons with a Tiphys agent.
+    /// The mean interval between resyncs with a Tiphys agent, or `None` if there are no periodic ones.
     pub(crate) resync_interval: Option<Duration>,
 }
 
@@ -74,40 +74,50 @@ impl Component for Synchronizer {
     }
 }
 
-/// Synchronises Argo CD resources with one agent. `inbound` receives its events, `renderer` builds those for it.
+/// Synchronises Argo CD resources with one agent. [`inbound`] handles its events, and [`renderer`] builds those for it.
 struct SyncTopic {
     agent: Arc<Agent>,
     sync: Arc<Synchronizer>,
-    /// Empty for argocd-agent.
+    /// The protocol features of this session. argocd-agent has none.
     features: Features,
-    /// First session of this agent with this process, which does not know the agent's resources yet.
+    /// Whether this is the agent's first session with this process, which does not know the agent's resources yet.
     is_first: bool,
 }
 
-/// Comparison state of one agent, kept between its connections.
+/// The synchronisation's state about one agent, which is kept between its connections.
 #[derive(Debug, Default)]
 pub(crate) struct SyncState {
-    /// Digest trees of its resources.
+    /// The hash trees of the agent's resources, for the resync in progress.
     trees: TreeCache,
-    /// The agent acknowledged a resync request, so its resource list is complete.
+    /// Whether a managed argocd-agent has acknowledged the request to resync, so that it need not be asked again.
     resync_acknowledged: AtomicBool,
-    /// Comparisons of its copies that the agent has begun with this process.
+    /// How many comparisons of its copies the agent has begun with this process.
     comparisons: AtomicU64,
     /// Names and URLs that an autonomous agent's cluster has in its own Argo CD, besides those of `in-cluster`.
     pub(crate) cluster_names: Mutex<ClusterNames>,
-    /// AppProjects of Applications with the destination `in-cluster` that are gone here, until the agent has deleted their
-    /// copies.
+    /// The deleted Applications with the destination `in-cluster` whose copies the agent still has, each with the name of
+    /// its AppProject. The project's sync windows for `in-cluster` have to stay while such a copy exists.
     gone_in_cluster: Mutex<BTreeMap<ResourceKey, String>>,
-    /// Released removals of keys with their number, until the agent has carried them out. After a restart it asks again.
-    removable_keys: Mutex<BTreeMap<ResourceKey, (SourceUid, u32)>>,
-    /// Exports that the agent has had no room for in this session, by name, with the time of its refusal.
+    /// The permissions to remove keys from fleet maps that the agent has not used yet. After a restart it asks again.
+    removable_keys: Mutex<BTreeMap<ResourceKey, KeyPermission>>,
+    /// The catalog exports for which the agent has had no room in this session, by name, with the time of its refusal.
     declined_exports: Mutex<BTreeMap<String, tokio::time::Instant>>,
 }
 
-/// Time after which an agent is offered exports again that it had no room for. Each comparison would send them otherwise.
+/// The permission for an agent to remove keys from its copy of a fleet map.
+#[derive(Clone, Debug)]
+struct KeyPermission {
+    /// Identifies the deletion or the edit of the map that is permitted.
+    decision: SourceUid,
+    /// The most keys that the agent may remove.
+    keys: u32,
+}
+
+/// How long exports are not sent to an agent that had no room for them. Otherwise each resync would send them again.
 const DECLINED_FOR: Duration = Duration::from_hours(1);
 
 impl SyncState {
+    /// Returns true if the agent has recently had no room for the exports with this name.
     fn has_declined(&self, exports: &str) -> bool {
         self.declined_exports.lock().get(exports).is_some_and(|refused| refused.elapsed() < DECLINED_FOR)
     }

@@ -88,7 +88,7 @@ pub enum Mismatch {
 }
 
 impl Mismatch {
-    /// As the registry stores it, with the UID that a person can approve.
+    /// Returns the reason that the registry stores, and the UID of the cluster or control plane that a person can approve.
     fn as_refusal(&self) -> (RefusalReason, Option<&String>) {
         match self {
             Self::OnlyAgentMapsByDestination | Self::OnlyPrincipalMapsByDestination => {
@@ -107,22 +107,26 @@ impl Mismatch {
     }
 }
 
+/// Decides whether a connecting agent may begin a session.
 #[derive(Debug)]
 pub(crate) struct Admission {
     pub(crate) inventory: Arc<Inventory>,
     pub(crate) removals: Arc<Removals>,
     pub(crate) registry: Arc<AgentRegistry>,
-    /// Identifies this control plane.
+    /// The UID that identifies this control plane.
     pub(crate) principal_uid: String,
 }
 
 impl Admission {
+    /// Checks an authenticated agent against the `claims` that it makes about its cluster.
+    ///
     /// # Errors
     /// If the agent does not fit this control plane. The refusal is reported to users.
     pub(crate) fn admit(&self, subject: &Subject, claims: Option<&ClusterClaims>) -> Result<(), Mismatch> {
         let Subject { agent, mode, .. } = subject;
         let Some(mismatch) = self.mismatch(agent, *mode, claims) else { return Ok(()) };
-        let (why, agents) = (mismatch.to_string(), &self.inventory.agents);
+        let why = mismatch.to_string();
+        let agents = &self.inventory.agents;
         tracing::warn!(%agent, %mode, reason = why, "agent refused");
         agents.recent_errors.record(Some(agent), &why);
         agents.event_recorder.login_refused(agent, &why);
@@ -132,7 +136,8 @@ impl Admission {
         Err(mismatch)
     }
 
-    /// Checks whether an agent fits this control plane. `claims` is `None` for argocd-agent and for older releases.
+    /// Returns why an agent does not fit this control plane, or `None` if it does. `claims` is `None` for argocd-agent and
+    /// for older releases.
     fn mismatch(&self, agent: &AgentName, mode: Mode, claims: Option<&ClusterClaims>) -> Option<Mismatch> {
         let entry = self.registry.entry(agent);
         if let Some(cluster) = claims.and_then(|claims| claims.cluster.clone())
@@ -154,72 +159,100 @@ impl Admission {
         }
     }
 
-    /// `approved` has the control planes from which the agent's cluster may move here.
+    /// Returns why a managed agent does not fit this control plane, or `None` if it does. `approved` has the control
+    /// planes from which its cluster may move here.
     fn mismatch_of_managed(
         &self,
         agent: &AgentName,
         claims: Option<&ClusterClaims>,
         approved: &BTreeSet<String>,
     ) -> Option<Mismatch> {
-        let by_destination = self.inventory.mapping.by_destination;
         let Some(claims) = claims else { return self.shown_as_autonomous(agent) };
-        match (claims.destination_based_mapping, by_destination) {
-            (true, false) => return Some(Mismatch::OnlyAgentMapsByDestination),
-            (false, true) => return Some(Mismatch::OnlyPrincipalMapsByDestination),
-            _ => {}
-        }
-        let mismatch = self
-            .shown_as_autonomous(agent)
-            .or_else(|| self.is_another_control_plane(agent, claims, approved));
-        if mismatch.is_some() {
-            return mismatch;
-        }
-        if claims.has_global_restrictions && !self.inventory.global_projects.is_known() {
-            return Some(Mismatch::UnknownGlobalProjects);
-        }
-        // The agent of another control plane may have the same name. Earlier releases do not tell.
-        let is_ours = claims.copies_elsewhere.get(agent.as_str()).is_none_or(|(control_plane, copy)| {
-            *control_plane == self.principal_uid || self.removals.knows(copy)
-        });
-        if let Some(other) = claims.namespaces_of.get(agent.as_str()).filter(|_| is_ours) {
-            return Some(Mismatch::AnotherNamespace { own: claims.namespace.clone(), other: other.clone() });
-        }
-        let other = if claims.copies_of.is_empty() && !by_destination {
-            // Copies made by older releases do not name their agent. The namespace of their originals does.
-            let owners = self.originals_among(&claims.copies);
-            let owners: Vec<String> = owners.iter().map(|original| original.namespace().to_owned()).collect();
-            if owners.iter().any(|owner| owner == agent.as_str()) { None } else { owners.into_iter().next() }
-        } else if claims.copies_of.contains(agent.as_str()) {
-            None
-        } else {
-            claims.copies_of.first().cloned()
-        };
-        // At its former control plane, a cluster may have had another name.
-        let has_moved = claims.control_planes.keys().any(|it| approved.contains(it));
-        // The agent may connect if a person confirmed the deletion of the copies, or if their originals were deleted.
-        let other = other.filter(|_| {
-            !has_moved
-                && !self.removals.is_any_confirmed(agent, &claims.copies, Reason::OtherAgent)
-                && !self.are_all_deleted(&claims.copies)
-        });
-        other.map(|other| Mismatch::CopiesOfAnother { agent: agent.clone(), other })
+        self.other_mapping(claims)
+            .or_else(|| self.shown_as_autonomous(agent))
+            .or_else(|| self.copies_of_other_control_plane(agent, claims, approved))
+            .or_else(|| self.unknown_global_projects(claims))
+            .or_else(|| self.other_namespace(agent, claims))
+            .or_else(|| self.copies_of_other_agent(agent, claims, approved))
     }
 
-    /// The copies came from another control plane. One that was restored or lost its identity knows their originals.
-    fn is_another_control_plane(
+    /// Refuses an agent if only one side has `--destination-based-mapping`.
+    fn other_mapping(&self, claims: &ClusterClaims) -> Option<Mismatch> {
+        match (claims.destination_based_mapping, self.inventory.mapping.by_destination) {
+            (true, false) => Some(Mismatch::OnlyAgentMapsByDestination),
+            (false, true) => Some(Mismatch::OnlyPrincipalMapsByDestination),
+            (true, true) | (false, false) => None,
+        }
+    }
+
+    /// Refuses an agent whose AppProjects would lose their restrictions, because the global projects are unknown here.
+    fn unknown_global_projects(&self, claims: &ClusterClaims) -> Option<Mismatch> {
+        let would_lose_them = claims.has_global_restrictions && !self.inventory.global_projects.is_known();
+        would_lose_them.then_some(Mismatch::UnknownGlobalProjects)
+    }
+
+    /// Refuses an agent whose copies are in another namespace of its cluster than the one that it runs in.
+    fn other_namespace(&self, agent: &AgentName, claims: &ClusterClaims) -> Option<Mismatch> {
+        let other = claims.namespaces_of.get(agent.as_str())?;
+        // The copies there may belong to another control plane's agent with the same name. Earlier releases do not tell.
+        let are_ours = claims.copies_elsewhere.get(agent.as_str()).is_none_or(|(control_plane, copy)| {
+            *control_plane == self.principal_uid || self.removals.knows(copy)
+        });
+        are_ours.then(|| Mismatch::AnotherNamespace { own: claims.namespace.clone(), other: other.clone() })
+    }
+
+    /// Refuses an agent whose cluster has only copies that were made for another agent, as with a wrong certificate.
+    fn copies_of_other_agent(
+        &self,
+        agent: &AgentName,
+        claims: &ClusterClaims,
+        approved: &BTreeSet<String>,
+    ) -> Option<Mismatch> {
+        let owners = self.owners_of_copies(claims);
+        if owners.iter().any(|owner| owner == agent.as_str()) {
+            return None;
+        }
+        let other = owners.into_iter().next()?;
+
+        // At its former control plane, a cluster may have had another name.
+        let has_moved = claims.control_planes.keys().any(|uid| approved.contains(uid));
+        // The agent may connect if a person confirmed the deletion of the copies, or if their originals were deleted.
+        if has_moved
+            || self.removals.is_any_confirmed(agent, &claims.copies, Reason::OtherAgent)
+            || self.are_all_deleted(&claims.copies)
+        {
+            return None;
+        }
+        Some(Mismatch::CopiesOfAnother { agent: agent.clone(), other })
+    }
+
+    /// Returns the names of the agents for which the copies on a cluster were made.
+    fn owners_of_copies(&self, claims: &ClusterClaims) -> Vec<String> {
+        if claims.copies_of.is_empty() && !self.inventory.mapping.by_destination {
+            // Copies made by older releases do not name their agent. The namespace of their originals does.
+            let originals = self.originals_among(&claims.copies);
+            return originals.iter().map(|original| original.namespace().to_owned()).collect();
+        }
+        claims.copies_of.iter().cloned().collect()
+    }
+
+    /// Refuses an agent whose copies came from another control plane, unless a person has approved the move.
+    ///
+    /// A control plane that was restored, or has lost its identity, is not another one: it knows the originals.
+    fn copies_of_other_control_plane(
         &self,
         agent: &AgentName,
         claims: &ClusterClaims,
         approved: &BTreeSet<String>,
     ) -> Option<Mismatch> {
         let (other, count) = claims.control_planes.iter().max_by_key(|(_, count)| **count)?;
-        // Originals from an export remember their first UIDs.
-        let is_first =
+        // An original that was imported from an export remembers the UID that it had at its first control plane.
+        let is_imported_original =
             |original: &Arc<Object>| original.first_uid().is_some_and(|first| claims.copies.contains(&first));
         let is_known =
             claims.control_planes.keys().any(|uid| *uid == self.principal_uid || approved.contains(uid))
                 || self.removals.knows_any(&claims.copies)
-                || self.inventory.stores.applications().all().iter().any(is_first);
+                || self.inventory.stores.applications().all().iter().any(is_imported_original);
         (!is_known).then(|| Mismatch::CopiesOfAnotherControlPlane {
             own: self.principal_uid.clone(),
             other: other.clone(),
@@ -228,27 +261,30 @@ impl Admission {
         })
     }
 
-    /// The control plane has copies of the agent's resources, but no originals for it, so it was never a managed agent.
+    /// Refuses a managed agent that has been autonomous so far: the control plane has copies of its resources, and no
+    /// original Application for it.
     fn shown_as_autonomous(&self, agent: &AgentName) -> Option<Mismatch> {
-        let is_shown = self.inventory.copies_from(agent).iter().any(|(_, object)| is_copy_of_agents(object));
-        // Checks the source UID only: a copy that users edited may lack other annotations, but is no original either.
-        let has_originals = || {
-            let belongings = self.inventory.originals_for(agent);
-            belongings
-                .iter()
-                .any(|(kind, object)| *kind == Kind::Application && object.source_uid().is_none())
-        };
-        (is_shown && !has_originals()).then_some(Mismatch::ShownAsAutonomous)
+        let has_copies =
+            self.inventory.copies_from(agent).iter().any(|(_, object)| is_copy_of_agents(object));
+        if !has_copies {
+            return None;
+        }
+        // Only the source UID is checked: a copy that users have edited may lack other annotations, but is no original.
+        let originals = self.inventory.originals_for(agent);
+        let has_originals = originals
+            .iter()
+            .any(|(kind, object)| *kind == Kind::Application && object.source_uid().is_none());
+        (!has_originals).then_some(Mismatch::ShownAsAutonomous)
     }
 
     /// Lists the copies that caused a refusal, so that a person can confirm their deletion.
     fn list_mismatch(&self, agent: &AgentName, mismatch: &Mismatch, claims: Option<&ClusterClaims>) {
         match mismatch {
             Mismatch::ShownAsAutonomous => {
-                for (kind, object) in
-                    self.inventory.copies_from(agent).iter().filter(|(_, object)| is_copy_of_agents(object))
-                {
-                    self.removals.list(agent, object.key(*kind), object.origin_uid(), Reason::OtherMode);
+                for (kind, object) in self.inventory.copies_from(agent) {
+                    if is_copy_of_agents(&object) {
+                        self.removals.list(agent, object.key(kind), object.origin_uid(), Reason::OtherMode);
+                    }
                 }
             }
             Mismatch::CopiesOfAnother { .. } => {
@@ -262,12 +298,13 @@ impl Admission {
         }
     }
 
-    /// All copies belong to originals of this control plane that were deleted.
+    /// Returns true if there are copies, and this control plane has had and deleted the originals of all of them.
     fn are_all_deleted(&self, copies: &[SourceUid]) -> bool {
         let was_here = |copy| self.removals.knows(copy);
         !copies.is_empty() && copies.iter().all(was_here) && self.originals_among(copies).is_empty()
     }
 
+    /// Returns the original Applications that have one of these UIDs.
     fn originals_among(&self, uids: &[SourceUid]) -> Vec<Arc<Object>> {
         if uids.is_empty() {
             return Vec::new();

@@ -8,24 +8,27 @@ use tiphys_sync::protocol::outbox::Item;
 use tiphys_sync::session::pump::Outgoing;
 
 use crate::agents::Agent;
-use crate::sync::SyncState;
 use crate::sync::inventory::Inventory;
 use crate::sync::removals::Removals;
 use crate::sync::removals::rules::{Cause, Removal};
+use crate::sync::{KeyPermission, SyncState};
 
-/// Identifies the decision about the keys that an item removes. `None` for kinds without keys.
+/// Returns the ID of the decision about the keys that an outbox item removes, or `None` if its kind has no keys.
 fn decision_id(key: &ResourceKey, item: &Item<Outgoing>) -> Option<SourceUid> {
     let (Counted::Keys, Outgoing::Object(object)) = (key.kind.info().counted, item.value()) else {
         return None;
     };
-    Some(if matches!(item, Item::Delete(_)) {
-        object.origin_uid()
+    if matches!(item, Item::Delete(_)) {
+        Some(object.origin_uid())
     } else {
-        key_removal::id_of_change(object)
-    })
+        Some(key_removal::id_of_change(object))
+    }
 }
 
-/// Called for each acknowledgement. Returns true if the agent asks for the permission to remove keys.
+/// Handles an agent's acknowledgement of an event about a fleet map, and ignores all others.
+///
+/// `refused` is the agent's reason if it has not applied the event. Returns true if that reason is a request for the
+/// permission to remove keys, which is no error.
 pub(crate) fn take_answer(
     inventory: &Inventory,
     removals: &Removals,
@@ -36,10 +39,23 @@ pub(crate) fn take_answer(
 ) -> bool {
     let Some(uid) = decision_id(key, item) else { return false };
     let is_deletion = matches!(item, Item::Delete(_));
-    if let Some(keys) = refused.and_then(KeyRemoval::parse) {
-        let cause = if is_deletion { Cause::MapDeleted(keys) } else { Cause::KeysRemoved(keys) };
-        // Otherwise the map has changed meanwhile, and the agent answers the newer event.
-        if inventory.original_for(agent, key).is_none() == is_deletion {
+    let state = agent.state::<SyncState>();
+
+    let Some(reason) = refused else {
+        state.removable_keys.lock().remove(key);
+        removals.acknowledged(&agent.name, &uid);
+        // An edit of the map may have been held before its deletion.
+        if is_deletion {
+            removals.release_copy(&agent.name, key);
+        }
+        return false;
+    };
+
+    if let Some(keys) = KeyRemoval::parse(reason) {
+        // If the map was deleted or restored meanwhile, the agent asks again about the newer event.
+        let is_gone = inventory.original_for(agent, key).is_none();
+        if is_gone == is_deletion {
+            let cause = if is_deletion { Cause::MapDeleted(keys) } else { Cause::KeysRemoved(keys) };
             removals.request(Removal {
                 copy: (agent.name.clone(), key.clone()),
                 uid,
@@ -50,32 +66,21 @@ pub(crate) fn take_answer(
         }
         return true;
     }
-    if refused == Some(key_removal::NO_ROOM) {
-        agent
-            .state::<SyncState>()
-            .declined_exports
-            .lock()
-            .insert(key.name.clone(), tokio::time::Instant::now());
-    }
-    if refused.is_none() {
-        agent.state::<SyncState>().removable_keys.lock().remove(key);
-        removals.acknowledged(&agent.name, &uid);
-        // A change of the map may have been held before its deletion.
-        if is_deletion {
-            removals.release_copy(&agent.name, key);
-        }
+    if reason == key_removal::NO_ROOM {
+        state.declined_exports.lock().insert(key.name.clone(), tokio::time::Instant::now());
     }
     false
 }
 
-/// Takes effect with the next event that the decision is about.
+/// Permits the agent to remove keys from a fleet map. The permission is sent with the next event that has this `id`.
 pub(crate) fn allow_key_removal(agent: &Agent, key: &ResourceKey, id: &SourceUid, removal: KeyRemoval) {
-    agent.state::<SyncState>().removable_keys.lock().insert(key.clone(), (id.clone(), removal.keys));
+    let permission = KeyPermission { decision: id.clone(), keys: removal.keys };
+    agent.state::<SyncState>().removable_keys.lock().insert(key.clone(), permission);
 }
 
-/// The number of keys that this item may remove, if any.
+/// Returns how many keys the agent may remove for this outbox item, or `None` if it has no permission.
 pub(crate) fn removable_keys(agent: &Agent, key: &ResourceKey, item: &Item<Outgoing>) -> Option<u32> {
     let id = decision_id(key, item)?;
-    let (allowed, keys) = agent.state::<SyncState>().removable_keys.lock().get(key).cloned()?;
-    (allowed == id).then_some(keys)
+    let permission = agent.state::<SyncState>().removable_keys.lock().get(key).cloned()?;
+    (permission.decision == id).then_some(permission.keys)
 }

@@ -27,6 +27,7 @@ use crate::sync::foreign_writes::ForeignWrites;
 use crate::sync::inventory::Inventory;
 use crate::sync::inventory::copies::agent_of_copy;
 
+/// The component that keeps the copies from autonomous agents equal to the states that those have reported.
 #[derive(Debug)]
 pub(crate) struct Mirrors {
     inventory: Arc<Inventory>,
@@ -36,6 +37,7 @@ pub(crate) struct Mirrors {
 
 #[tonic::async_trait]
 impl Component for Mirrors {
+    /// Runs the reconciler for the copies of this principal's agents, until cancelled.
     async fn run(&self, cancel: CancellationToken) {
         let log = |key: &ResourceKey, cause: &Cause, done: &WriteResult| {
             if cause.is_local_change() {
@@ -45,10 +47,10 @@ impl Component for Mirrors {
                 self.inventory.agents.event_recorder.reverted(key.kind, &undone);
             }
         };
-        let is_ours = |key: &ResourceKey, cause: &Cause| {
+        let must_repair = |key: &ResourceKey, cause: &Cause| {
             self.is_responsible_for(key) && !self.ask_about_missing(key, cause)
         };
-        self.inventory.reconciler.run(cancel, is_ours, log, |_, _| {}).await;
+        self.inventory.reconciler.run(cancel, must_repair, log, |_, _| {}).await;
     }
 
     fn on_resource(&self, change: &ResourceChange<'_>) {
@@ -71,7 +73,7 @@ impl Mirrors {
         Self { inventory: Arc::clone(&outbound.inventory), outbound, foreign_writes }
     }
 
-    /// Settles who owns a changed resource. Returns true if that is an autonomous agent.
+    /// Updates the ownership of a changed resource. Returns true if it is a copy from an autonomous agent.
     pub(crate) fn claim(&self, kind: Kind, change: &Change) -> bool {
         if let Change::Applied { old, new } = change {
             self.release_recreated(kind, old.as_deref(), new);
@@ -80,61 +82,70 @@ impl Mirrors {
         self.inventory.is_mirror(kind, change.object())
     }
 
-    /// If users delete a copy and create an Application with the same name, that is an original. A copy that they edit
-    /// stays a copy, even without its annotations.
+    /// Stops treating an Application as a copy if users have deleted it and created an original with the same name. A copy
+    /// that they merely edit stays a copy, even without its annotations.
     fn release_recreated(&self, kind: Kind, old: Option<&Object>, new: &Object) {
         let is_original = kind == Kind::Application
             && new.source_uid().is_none()
             && old.is_none_or(|old| old.uid() != new.uid());
         if is_original {
-            let place = new.key(kind);
-            self.inventory.reconciler.mirror.lock().remove_matching(|key, _| *key == place);
+            let recreated = new.key(kind);
+            self.inventory.reconciler.mirror.lock().remove_matching(|key, _| *key == recreated);
         }
     }
 
     fn mirror_changed(&self, kind: Kind, change: &Change) {
-        let key = change.object().key(kind);
         let verb = match change {
             Change::Applied { old, new } => {
-                self.accept_from_other_principal(kind, new);
-                if old.is_none() {
-                    self.assume_mirror(kind, new);
-                }
-                if self.inventory.reconciler.decide(&key, Some(new)) != Decision::Nothing {
-                    self.inventory.reconciler.mark(key, Cause::Changed);
-                }
-                if kind == Kind::Application
-                    && let Some(agent) = self
-                        .inventory
-                        .source_agent(kind, new)
-                        .and_then(|name| self.inventory.agents.get(&name))
-                {
-                    self.outbound.send_operation(&agent, old.as_ref(), new);
-                    if annotations::has_new_request(old.as_deref(), new)
-                        || annotations::later_approval(old.as_deref(), new).is_some()
-                    {
-                        self.send_refresh(&agent, new);
-                    }
-                }
+                self.copy_applied(kind, old.as_ref(), new);
                 if old.is_some() { Verb::Updated } else { Verb::Created }
             }
             Change::Deleted(last) => {
-                self.accept_from_other_principal(kind, last);
-                let wanted =
-                    self.inventory.reconciler.mirror.lock().confirm_deletion(&key, &last.origin_uid());
-                // If a list found it missing, another principal may have deleted it: the reconciler looks at it later.
-                let is_seen = !self.inventory.stores.of(kind).is_listing();
-                if !wanted && is_seen && self.inventory.reconciler.decide(&key, None) != Decision::Nothing {
-                    tracing::info!(%key, "was deleted here, but not on its agent's cluster; recreating it");
-                    self.inventory.reconciler.mark(key, Cause::Deleted(last.origin_uid()));
-                }
+                self.copy_deleted(kind, last);
                 Verb::Deleted
             }
         };
         self.outbound.metrics.count(kind, verb);
     }
 
-    /// False for a copy from an agent that is connected to another principal. That one restores and deletes the copy.
+    /// Handles a new or changed copy: has a user's edit reverted, and sends a user's request to the cluster.
+    fn copy_applied(&self, kind: Kind, old: Option<&Arc<Object>>, new: &Arc<Object>) {
+        self.accept_from_other_principal(kind, new);
+        if old.is_none() {
+            self.assume_mirror(kind, new);
+        }
+        let key = new.key(kind);
+        if self.inventory.reconciler.decide(&key, Some(new)) != Decision::Nothing {
+            self.inventory.reconciler.mark(key, Cause::Changed);
+        }
+
+        if kind == Kind::Application
+            && let Some(name) = self.inventory.source_agent(kind, new)
+            && let Some(agent) = self.inventory.agents.get(&name)
+        {
+            self.outbound.send_operation(&agent, old, new);
+            let old = old.map(Arc::as_ref);
+            if annotations::has_new_request(old, new) || annotations::later_approval(old, new).is_some() {
+                self.send_refresh(&agent, new);
+            }
+        }
+    }
+
+    /// Has a deleted copy recreated if its original still exists on the cluster.
+    fn copy_deleted(&self, kind: Kind, last: &Arc<Object>) {
+        self.accept_from_other_principal(kind, last);
+        let key = last.key(kind);
+        let was_intended = self.inventory.reconciler.mirror.lock().confirm_deletion(&key, &last.origin_uid());
+        // If a list found the copy missing, another principal may have deleted it: the reconciler looks at it later.
+        let is_from_watch = !self.inventory.stores.of(kind).is_listing();
+        if !was_intended && is_from_watch && self.inventory.reconciler.decide(&key, None) != Decision::Nothing
+        {
+            tracing::info!(%key, "was deleted here, but not on its agent's cluster; recreating it");
+            self.inventory.reconciler.mark(key, Cause::Deleted(last.origin_uid()));
+        }
+    }
+
+    /// Returns false if the copy's agent is connected to another principal, which then restores and deletes the copy.
     fn is_responsible_for(&self, key: &ResourceKey) -> bool {
         let agent = match self.inventory.reconciler.mirror.lock().get(key) {
             Some(Desired::Present(object)) => agent_of_copy(key.kind, object),
@@ -144,8 +155,10 @@ impl Mirrors {
         !agent.and_then(|name| self.inventory.agents.get(&name)).is_some_and(|agent| agent.is_elsewhere())
     }
 
-    /// Asks the agent about a copy that a list lacked, and returns true, if the agent is connected here. Another principal
-    /// may have deleted the copy just before, because its original is gone. The answer restores the copy or ends it.
+    /// Asks the agent about a copy that was missing in a list, instead of recreating it. Returns true if it was asked,
+    /// which needs its connection to this principal.
+    ///
+    /// Another principal may just have deleted the copy because its original is gone. The answer restores or ends it.
     fn ask_about_missing(&self, key: &ResourceKey, cause: &Cause) -> bool {
         if !matches!(cause, Cause::Missing(_)) {
             return false;
@@ -159,18 +172,11 @@ impl Mirrors {
         true
     }
 
+    /// Sends the refresh or the approval that a user has put on a copy to its cluster.
     fn send_refresh(&self, agent: &Agent, application: &Arc<Object>) {
         // argocd-agent can add a refresh only to existing annotations. Otherwise it would never acknowledge the
         // request, and all later ones would wait.
-        let of_original = |key: &String| !key.starts_with("tiphys.io/");
-        let is_request = |key: &str| annotations::role(key) == AnnotationRole::Request;
-        let has_own = application
-            .metadata
-            .annotations
-            .iter()
-            .flat_map(|annotations| annotations.keys())
-            .any(|key| of_original(key) && key != annotation::SOURCE_UID && !is_request(key));
-        if agent.is_tiphys() || has_own {
+        if agent.is_tiphys() || has_annotations_on_cluster(application) {
             self.outbound.send(agent, Kind::Application, application, false);
         } else {
             tracing::warn!(
@@ -187,21 +193,19 @@ impl Mirrors {
     /// written an older one.
     fn accept_from_other_principal(&self, kind: Kind, object: &Arc<Object>) {
         let Some(agent) = self.inventory.source_agent(kind, object) else { return };
-        let (key, mirror) = (object.key(kind), &self.inventory.reconciler.mirror);
         if digest::is_deleted_by_owner(object) {
-            object
-                .source_uid()
-                .into_iter()
-                .for_each(|uid| mirror.lock().accept_deletion(&key, Deletion::keeping_workload(uid)));
+            self.accept_deletion(kind, object);
             return;
         }
-        let is_news = {
+        let key = object.key(kind);
+        let mirror = &self.inventory.reconciler.mirror;
+        let is_new_state = {
             let mirror = mirror.lock();
             // The watch may lag, and still report copies whose originals were deleted since.
-            !object.source_uid().is_some_and(|uid| mirror.has_tombstone(&uid))
-                && mirror.get(&key).is_none_or(|wanted| !has_same_checksum(wanted, object))
+            let is_deleted = object.source_uid().is_some_and(|uid| mirror.has_tombstone(&uid));
+            !is_deleted && mirror.get(&key).is_none_or(|wanted| !has_same_checksum(wanted, object))
         };
-        if is_news
+        if is_new_state
             && let Some(accepted) = ownership::desired_from_copy(kind, Scope::Whole, object)
             && digest::has_original_digest(&accepted)
         {
@@ -212,29 +216,38 @@ impl Mirrors {
         }
     }
 
+    /// Continues the deletion of a copy that another or an earlier principal has begun.
+    fn accept_deletion(&self, kind: Kind, copy: &Object) {
+        if let Some(uid) = copy.source_uid() {
+            self.inventory
+                .reconciler
+                .mirror
+                .lock()
+                .accept_deletion(&copy.key(kind), Deletion::keeping_workload(uid));
+        }
+    }
+
+    /// Takes a stored copy as the desired state, unless the mirror knows one already.
     fn assume_mirror(&self, kind: Kind, object: &Object) {
-        let (key, mirror) = (object.key(kind), &self.inventory.reconciler.mirror);
+        let key = object.key(kind);
+        let mirror = &self.inventory.reconciler.mirror;
         if mirror.lock().get(&key).is_some() {
             return;
         }
         if digest::is_deleted_by_owner(object) {
-            // An earlier process began its deletion.
-            object
-                .source_uid()
-                .into_iter()
-                .for_each(|uid| mirror.lock().accept_deletion(&key, Deletion::keeping_workload(uid)));
+            self.accept_deletion(kind, object);
         } else if let Some(assumed) = ownership::desired_from_copy(kind, Scope::Whole, object) {
             mirror.lock().insert_if_unknown(key, Arc::new(assumed));
         }
     }
 
-    /// Called in the first session of an autonomous agent. Its copies are assumed to be correct until a comparison
-    /// finds differences. Also sends requests that users made meanwhile.
+    /// Takes an autonomous agent's stored copies as correct until a resync finds differences, and sends it the requests
+    /// that users made meanwhile. Call it in the agent's first session with this process.
     pub(crate) fn assume_mirrors(&self, agent: &Agent) {
-        // From before the agent was connected to another principal.
-        let place = self.inventory.mirror_location(&agent.name);
+        // The states in the mirror may be from before the agent was connected to another principal.
+        let location = self.inventory.mirror_location(&agent.name);
         self.inventory.reconciler.mirror.lock().remove_matching(|key, wanted| match wanted {
-            Desired::Present(object) => place.name(object, key.kind).is_some(),
+            Desired::Present(object) => location.name(object, key.kind).is_some(),
             Desired::Absent(_) => false,
         });
         for (kind, object) in self.inventory.copies_from(&agent.name) {
@@ -245,21 +258,18 @@ impl Mirrors {
         }
     }
 
-    /// Called in the first session of a managed agent. Deletes copies from a time when it was autonomous. This deletes
-    /// nothing on its cluster.
+    /// Deletes the copies from a time when a managed agent was autonomous. This deletes nothing on its cluster. Call it in
+    /// the agent's first session with this process.
     pub(crate) fn remove_mirrors(&self, agent: &Agent) {
-        let place = self.inventory.mirror_location(&agent.name);
+        let location = self.inventory.mirror_location(&agent.name);
         self.inventory.reconciler.mirror.lock().remove_matching(|key, wanted| match wanted {
-            Desired::Present(object) => place.name(object, key.kind).is_some(),
+            Desired::Present(object) => location.name(object, key.kind).is_some(),
             Desired::Absent(_) => key.kind == Kind::Application && key.namespace == agent.name.as_str(),
         });
-        for (kind, object) in self
-            .inventory
-            .copies_from(&agent.name)
-            .into_iter()
-            .filter(|(_, object)| is_copy_of_agents(object))
-        {
-            self.remove_shown_copy(kind, &object);
+        for (kind, object) in self.inventory.copies_from(&agent.name) {
+            if is_copy_of_agents(&object) {
+                self.remove_shown_copy(kind, &object);
+            }
         }
     }
 
@@ -270,17 +280,28 @@ impl Mirrors {
         self.inventory.reconciler.mark(key, Cause::Unwritten);
     }
 
-    /// Deletes such a copy also if the watch reports it only after the managed agent has connected.
+    /// Deletes a copy from a time when its agent was autonomous, if the watch reports it only after the agent has
+    /// connected in managed mode.
     fn remove_late_copy(&self, kind: Kind, object: &Object) {
-        let is_late = || {
-            let agent = agent_of_copy(kind, object).and_then(|name| self.inventory.agents.get(&name));
-            agent.is_some_and(|agent| agent.mode == Mode::Managed)
-                && self.inventory.reconciler.mirror.lock().get(&object.key(kind)).is_none()
-        };
-        if is_copy_of_agents(object) && !object.is_deleting() && is_late() {
+        if !is_copy_of_agents(object) || object.is_deleting() {
+            return;
+        }
+        let agent = agent_of_copy(kind, object).and_then(|name| self.inventory.agents.get(&name));
+        let is_late = agent.is_some_and(|agent| agent.mode == Mode::Managed)
+            && self.inventory.reconciler.mirror.lock().get(&object.key(kind)).is_none();
+        if is_late {
             self.remove_shown_copy(kind, object);
         }
     }
+}
+
+/// Returns true if a copy has an annotation from its original, and not only those that were added at the control plane.
+fn has_annotations_on_cluster(copy: &Object) -> bool {
+    copy.metadata.annotations.iter().flatten().any(|(key, _)| {
+        !key.starts_with("tiphys.io/")
+            && key != annotation::SOURCE_UID
+            && annotations::role(key) != AnnotationRole::Request
+    })
 }
 
 fn has_same_checksum(wanted: &Desired, object: &Object) -> bool {

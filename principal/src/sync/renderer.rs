@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde_json::json;
-use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::argocd::{annotation, field};
 use tiphys_core::model::event::{Payload, newest_change};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Event, EventId, EventKind, Kind, Mode, Object, ResourceKey};
@@ -19,124 +19,73 @@ use super::{SyncState, SyncTopic, keys};
 use crate::routing::holds::Hold;
 
 impl Renderer for SyncTopic {
+    /// Builds the event for an outbox item about a resource, or returns `None` if it must not be sent now.
     fn render(&self, key: &Key, item: &Item<Outgoing>) -> Option<Event> {
         let (Key::Resource(key), Outgoing::Object(object)) = (key, item.value()) else { return None };
-        let (kind, mode) = (key.kind, key.kind.mode_at(self.agent.mode));
-        // It has connected again with other options, or is another release now.
+        let kind = key.kind;
+        // Since the item was queued, the agent may have connected again with other options, or as another release.
         if !self.agent.knows(kind) {
             return None;
         }
         let hold = self.hold(key, item, object)?;
-        let mut seen = self.sync.inventory.seen_with(&hold, &self.agent, kind, object);
-        let event_kind = match item {
-            Item::Delete(_) => EventKind::Delete,
-            // An autonomous agent uses only the requests and approvals in an update.
-            Item::State { .. } if mode == Mode::Autonomous => EventKind::SpecUpdate,
-            // argocd-agent deletes its copy when an update has a deletion time, but not when a create has one.
-            Item::State { created: true, .. } if !object.is_deleting() => EventKind::Create,
-            Item::State { .. } | Item::Request(_) => EventKind::SpecUpdate,
-            // Without an operation, this withdraws the one that is named. Earlier releases ignore it.
-            Item::Operation(_) | Item::Withdraw(_) => EventKind::SetOperation,
-            Item::Terminate(_) => EventKind::TerminateOperation,
-        };
-        // Argo CD offers rollbacks to the entries. They come with an Application that moves to another cluster.
+        let event_kind = event_kind(item, kind.mode_at(self.agent.mode), object);
+        let mut payload = self.payload(kind, item, object, &hold);
+        // Argo CD offers rollbacks to the entries of the history, so they move with an Application to another cluster.
         if event_kind == EventKind::Create
             && self.agent.is_tiphys()
-            && let Some(history) = object.parse_status(&["history"])
+            && let Some(history) = history_json(object)
         {
-            seen.set_field("status", Some(json!({ "history": history })));
+            payload.set_field("status", Some(json!({ field::HISTORY: history })));
         }
-        if matches!(item, Item::Operation(_)) {
-            let mut operation = object.field("operation").cloned();
-            operation.iter_mut().for_each(|operation| hold.confine(operation));
-            seen.set_field("operation", operation);
-        }
-        let operation = match (item, operations::requested(object)) {
-            (Item::Operation(_), Requested::WithId(request)) => Some(request),
-            (Item::Withdraw(_), _) => operations::name(object),
-            (Item::Terminate(_), _) => operations::terminated_name(object),
-            _ => None,
-        };
-        if let Some(operation) = operation {
-            seen.annotate(annotation::OPERATION_REQUESTED, operation);
-        }
-        // An argocd-agent would replace its copy if the original has another UID, as after a change of the site. It accepts
-        // another UID only for Applications.
-        if kind != Kind::Application
-            && !self.agent.is_tiphys()
-            && seen.annotation(annotation::MISMATCH_POLICY).is_none()
-        {
-            seen.annotate(annotation::MISMATCH_POLICY, "upsert");
-        }
-        let (mut id, resource_id) = resource_ids(object.name(), object.uid(), object.resource_version());
-        if let Hold::By(entry) = &hold {
-            id = EventId(format!("{id}_{}", entry.version));
-        }
+
         let mut extensions = self.newest_change(kind);
-        if let Some(keys) = keys::removable_keys(&self.agent, key, item) {
+        let removable_keys = keys::removable_keys(&self.agent, key, item);
+        if let Some(keys) = removable_keys {
             extensions.insert(key_removal::PERMISSION.to_owned(), keys.to_string());
-            // A repeated refusal of the event without the permission must not acknowledge this one.
-            id = EventId(format!("{id}_{keys}"));
         }
+        let (id, resource_id) = resource_ids(object.name(), object.uid(), object.resource_version());
         Some(Event {
             source: String::new(),
             target: kind.target(),
-            // Other IDs than for states: a repeated acknowledgement of a state must not acknowledge the operation after
-            // it.
-            id: match item {
-                Item::State { .. } | Item::Request(_) => id,
-                Item::Delete(_) | Item::Operation(_) | Item::Terminate(_) | Item::Withdraw(_) => {
-                    EventId(format!("{id}_{}", item.label()))
-                }
-            },
+            id: distinct_id(id, item, &hold, removable_keys),
             resource_id,
             subject: Some(format!("{}/{}", object.namespace(), object.name())),
             sent_at: None,
             principal_uid: (kind == Kind::Application).then(|| self.sync.principal_uid.clone()),
             extensions,
-            payload: Payload::Object(Box::new(seen)),
+            payload: Payload::Object(Box::new(payload)),
             kind: event_kind,
             acks_before: 0,
         })
     }
 
+    /// Tells the resync, the requests and the deletions of an acknowledgement. `refused` is the agent's reason if it has
+    /// not applied the event.
     fn on_acked(&self, acked: &Acked<Outgoing>, lag: Duration, refused: Option<&str>) {
-        let (item, metrics) = (&acked.item, &self.sync.outbound.metrics);
+        let item = &acked.item;
         if let Outgoing::Message(event) = item.value()
             && event.kind == EventKind::RequestResourceResync
         {
             self.agent.state::<SyncState>().set_resync_acknowledged(true);
         }
+        // A refusal that asks for the permission to remove keys is no error, and settles nothing.
         if let Key::Resource(key) = &acked.key
             && keys::take_answer(&self.sync.inventory, &self.sync.removals, &self.agent, key, item, refused)
         {
             return;
         }
+
         self.sync.requests.on_acked(&self.agent, acked);
         if let (Item::Delete(_), Outgoing::Object(last)) = (item, item.value()) {
             self.sync.removals.acknowledged(&self.agent.name, &last.origin_uid());
         }
         if let Key::Resource(key) = &acked.key {
-            if matches!(item, Item::Delete(_)) {
-                self.agent.state::<SyncState>().gone_in_cluster.lock().remove(key);
-            }
-            // Ignores a state from before the original was deleted or withdrawn from the agent: newer events are waiting.
-            if matches!(item, Item::State { .. })
-                && refused.is_none()
-                && self.sync.inventory.must_have_copy(&self.agent, key)
-            {
-                self.sync.removals.release_copy(&self.agent.name, key);
-            }
-            metrics.record_lag(&self.agent.name, lag);
-            self.agent.set_lag(lag);
-            if let (Some(reason), Outgoing::Object(object)) = (refused, item.value()) {
-                metrics.count_refused(&self.agent.name, item.label(), key.kind);
-                self.report_refusal(key.kind, object, reason);
-            }
+            self.on_resource_acked(key, item, lag, refused);
         }
         self.sync.removals.reconsider();
     }
 
+    /// Records a Kubernetes Event on an original that cannot be sent to its agent.
     fn on_unsendable(&self, event: &Event, reason: &str) {
         if let (Some(kind), Payload::Object(sent)) = (Kind::from_target(&event.target), &event.payload)
             && let Some(original) = self.sync.inventory.stores.of(kind).get(&sent.key(kind))
@@ -152,35 +101,102 @@ impl Renderer for SyncTopic {
 }
 
 impl SyncTopic {
-    /// `None` if the message has to wait for the Application's entry in a rollout. It is queued again then.
-    fn hold(&self, key: &ResourceKey, item: &Item<Outgoing>, object: &Object) -> Option<Hold> {
-        let inventory = &self.sync.inventory;
-        let look = || inventory.hold(&self.agent, key.kind, object);
-        let hold = look();
-        if !matches!(
-            (&hold, item),
-            (Hold::Awaited, Item::State { .. } | Item::Request(_) | Item::Operation(_))
-        ) {
-            return Some(hold);
+    /// Returns the object for an event: the original as the agent may see it, with the operation that the item is about.
+    fn payload(&self, kind: Kind, item: &Item<Outgoing>, original: &Object, hold: &Hold) -> Object {
+        let mut payload = self.sync.inventory.seen_with(hold, &self.agent, kind, original);
+        if matches!(item, Item::Operation(_)) {
+            let mut operation = original.field(field::OPERATION).cloned();
+            if let Some(operation) = &mut operation {
+                hold.confine(operation);
+            }
+            payload.set_field(field::OPERATION, operation);
         }
-        inventory.holds.withheld.lock().insert((self.agent.name.clone(), key.clone()));
-        // The entry may have come before this note, and then nobody would read it.
-        Some(look()).filter(|hold| !matches!(hold, Hold::Awaited))
+
+        let operation_id = match (item, operations::requested(original)) {
+            (Item::Operation(_), Requested::WithId(request)) => Some(request),
+            (Item::Withdraw(_), _) => operations::name(original),
+            (Item::Terminate(_), _) => operations::terminated_name(original),
+            _ => None,
+        };
+        if let Some(operation_id) = operation_id {
+            payload.annotate(annotation::OPERATION_REQUESTED, operation_id);
+        }
+
+        // argocd-agent would delete and recreate its copy if the original has another UID, as after a failover. It accepts
+        // another UID by itself only for Applications.
+        if kind != Kind::Application
+            && !self.agent.is_tiphys()
+            && payload.annotation(annotation::MISMATCH_POLICY).is_none()
+        {
+            payload.annotate(annotation::MISMATCH_POLICY, "upsert");
+        }
+        payload
     }
 
-    /// Tells an agent that may change to another principal which changes are behind an event.
+    /// Returns how a rollout holds the object, or `None` if the item has to wait until the rollout has written its entry
+    /// for the Application. The item is queued again then.
+    fn hold(&self, key: &ResourceKey, item: &Item<Outgoing>, object: &Object) -> Option<Hold> {
+        let inventory = &self.sync.inventory;
+        let hold = inventory.hold(&self.agent, key.kind, object);
+        let deploys_spec = matches!(item, Item::State { .. } | Item::Request(_) | Item::Operation(_));
+        if !deploys_spec || !matches!(hold, Hold::Awaited) {
+            return Some(hold);
+        }
+
+        inventory.holds.withheld.lock().insert((self.agent.name.clone(), key.clone()));
+        // If the entry has arrived just before that note, nothing would queue the item again. So look once more.
+        match inventory.hold(&self.agent, key.kind, object) {
+            Hold::Awaited => None,
+            hold => Some(hold),
+        }
+    }
+
+    /// Returns the event extension with the newest change of this kind that the informer has seen.
+    ///
+    /// If the agent moves to another replica, that one waits until it has seen the same change. The result is empty if
+    /// the agent lacks the feature, or the informer is not up to date.
     fn newest_change(&self, kind: Kind) -> BTreeMap<String, String> {
         let store = self.sync.inventory.stores.of(kind);
-        let is_needed = self.agent.has(Feature::Pings)
-            && !kind.is_optional()
-            && store.is_current()
-            && !store.is_listing();
-        let newest = || (newest_change(kind).to_owned(), store.newest_change().to_string());
-        is_needed.then(newest).into_iter().collect()
+        let mut extensions = BTreeMap::new();
+        if self.agent.has(Feature::Pings) && !kind.is_optional() && store.is_current() && !store.is_listing()
+        {
+            extensions.insert(newest_change(kind).to_owned(), store.newest_change().to_string());
+        }
+        extensions
+    }
+
+    /// Handles the acknowledgement of an event about a resource: ends the hold on its copy, and reports lag and refusal.
+    fn on_resource_acked(
+        &self,
+        key: &ResourceKey,
+        item: &Item<Outgoing>,
+        lag: Duration,
+        refused: Option<&str>,
+    ) {
+        if matches!(item, Item::Delete(_)) {
+            self.agent.state::<SyncState>().gone_in_cluster.lock().remove(key);
+        }
+        // A state from before the original was deleted or withdrawn from the agent ends no hold: newer events are waiting.
+        if matches!(item, Item::State { .. })
+            && refused.is_none()
+            && self.sync.inventory.must_have_copy(&self.agent, key)
+        {
+            self.sync.removals.release_copy(&self.agent.name, key);
+        }
+
+        let metrics = &self.sync.outbound.metrics;
+        metrics.record_lag(&self.agent.name, lag);
+        self.agent.set_lag(lag);
+        if let (Some(reason), Outgoing::Object(object)) = (refused, item.value()) {
+            metrics.count_refused(&self.agent.name, item.label(), key.kind);
+            self.report_refusal(key.kind, object, reason);
+        }
     }
 
     fn report_refusal(&self, kind: Kind, object: &Object, reason: &str) {
-        let (agent, namespace, name) = (&self.agent.name, object.namespace(), object.name());
+        let agent = &self.agent.name;
+        let namespace = object.namespace();
+        let name = object.name();
         tracing::warn!(%agent, namespace, name, reason, "agent refused a resource");
         self.sync
             .inventory
@@ -191,4 +207,43 @@ impl SyncTopic {
             self.sync.inventory.agents.event_recorder.resource_refused(agent, kind, &present, reason);
         }
     }
+}
+
+/// Returns the kind of the event for an outbox item. `mode` is the agent's mode for resources of this kind.
+fn event_kind(item: &Item<Outgoing>, mode: Mode, object: &Object) -> EventKind {
+    match item {
+        Item::Delete(_) => EventKind::Delete,
+        // An autonomous agent uses only the requests and approvals in an update.
+        Item::State { .. } if mode == Mode::Autonomous => EventKind::SpecUpdate,
+        // argocd-agent deletes its copy when an update has a deletion time, but not when a create has one.
+        Item::State { created: true, .. } if !object.is_deleting() => EventKind::Create,
+        Item::State { .. } | Item::Request(_) => EventKind::SpecUpdate,
+        // Without an operation, this event withdraws the one that it names. Earlier releases ignore it.
+        Item::Operation(_) | Item::Withdraw(_) => EventKind::SetOperation,
+        Item::Terminate(_) => EventKind::TerminateOperation,
+    }
+}
+
+/// Extends the ID of a resource version, so that different events about that version have different IDs.
+///
+/// Otherwise a repeated acknowledgement of one would acknowledge the next: a newer pinned spec, the same event with the
+/// permission to remove keys, or the operation that follows a state.
+fn distinct_id(mut id: EventId, item: &Item<Outgoing>, hold: &Hold, removable_keys: Option<u32>) -> EventId {
+    if let Hold::By(entry) = hold {
+        id = EventId(format!("{id}_{}", entry.version));
+    }
+    if let Some(keys) = removable_keys {
+        id = EventId(format!("{id}_{keys}"));
+    }
+    match item {
+        Item::State { .. } | Item::Request(_) => id,
+        Item::Delete(_) | Item::Operation(_) | Item::Terminate(_) | Item::Withdraw(_) => {
+            EventId(format!("{id}_{}", item.label()))
+        }
+    }
+}
+
+/// Returns an Application's history as it is stored, to pass it on as a whole.
+fn history_json(application: &Object) -> Option<serde_json::Value> {
+    application.parse_status(&[field::HISTORY])
 }

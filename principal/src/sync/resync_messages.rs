@@ -12,7 +12,7 @@ use tiphys_sync::session::pump::Outgoing;
 use crate::agents::Agent;
 use crate::sync::inventory::Inventory;
 
-/// Asks an agent for the present state of a resource.
+/// Asks an agent for the present state of a resource. A managed argocd-agent cannot be asked, and is sent nothing.
 pub(crate) fn request_state(inventory: &Inventory, agent: &Agent, kind: Kind, object: &Object) {
     let uid = object.origin_uid();
     if agent.has(Feature::Resync) {
@@ -40,6 +40,7 @@ pub(crate) fn send_document(agent: &Agent, name: String, kind: EventKind, docume
     }
 }
 
+/// Asks argocd-agent to send a resource unless it has this UID and checksum.
 pub(crate) fn request_update(agent: &Agent, key: &ResourceKey, uid: String, checksum: Checksum) {
     let request = RequestUpdate {
         name: key.name.clone(),
@@ -51,6 +52,7 @@ pub(crate) fn request_update(agent: &Agent, key: &ResourceKey, uid: String, chec
     send_request(agent, format!("update/{key}"), EventKind::RequestUpdate, Payload::RequestUpdate(request));
 }
 
+/// Queues a resync event for an agent. `name` identifies the event in the outbox.
 pub(crate) fn send_request(agent: &Agent, name: String, kind: EventKind, payload: Payload) {
     let event = Event::request(Target::ResourceResync, kind, payload);
     agent.outbox.fill(|outbox| outbox.request(name, Outgoing::Message(Box::new(event))));
