@@ -4,15 +4,21 @@
 //! also be missing because an option, a label or the mapping excludes it, because the control plane is new or restored
 //! from a backup, or because the agent uses another agent's certificate. Then the copy is held: comparisons count it as
 //! correct, and it is listed with the reason until the original is back or a person confirms the deletion.
+//!
+//! [`verdict`] decides about each copy, and [`schedule`] decides when. Both are pure. [`worker`] is the loop around them.
 
+mod answers;
+mod budgets;
 mod conditions;
 mod config_maps;
-mod decisions;
+mod delivery;
+mod observations;
+mod schedule;
+mod verdict;
 mod worker;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use tiphys_core::model::cluster_claims::ClusterClaims;
@@ -20,11 +26,10 @@ use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Kind, Object, ResourceKey};
 use tiphys_core::process::work_queue::WorkQueue;
 use tiphys_kube::informer::Change;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use self::budgets::{FormerLimit, own_limit};
 use self::config_maps::DeletionStore;
-use self::decisions::own_limit;
 use crate::agents::SessionHandle;
 use crate::component::{Component, ResourceChange, WaitingFor};
 use crate::metrics::Metrics;
@@ -33,9 +38,7 @@ use crate::sync::inventory::Inventory;
 use crate::sync::outbound::Outbound;
 use crate::sync::removals::Removals;
 
-/// The limit of a deleted AppProject is kept at least this long.
-const FORMER_LIMIT_TIME: Duration = Duration::from_secs(600);
-
+/// The component that answers the questions in [`Removals`], and deletes or holds copies.
 pub(crate) struct Deletions {
     inventory: Arc<Inventory>,
     removals: Arc<Removals>,
@@ -43,44 +46,48 @@ pub(crate) struct Deletions {
     destinations: Arc<Destinations>,
     store: DeletionStore,
     metrics: Arc<Metrics>,
-    /// A label selector is set, so originals without these labels are missing in the stores.
+    /// Whether `--label-selector` is set, so that the informers lack the originals without these labels.
     is_selective: bool,
     /// Applications whose condition about a held deletion may be outdated.
     conditions: WorkQueue<ResourceKey, AgentName>,
-    /// The own limits of AppProjects that were deleted, and when: their Applications may follow them.
-    former_limits: Mutex<BTreeMap<String, (usize, Instant)>>,
+    /// The limits of recently deleted AppProjects, by name.
+    former_limits: Mutex<BTreeMap<String, FormerLimit>>,
 }
 
 #[tonic::async_trait]
 impl Component for Deletions {
     async fn ready(&self, waiting_for: WaitingFor<'_>) {
         self.load(waiting_for).await;
-        // Their destinations may have been unknown when they were listed.
-        let applications = self.inventory.stores.applications().all().into_iter();
-        let deleting =
-            applications.filter(|it| it.is_deleting() && !self.inventory.is_mirror(Kind::Application, it));
-        deleting.for_each(|original| self.on_deletion(Kind::Application, &original));
+        // The destinations of these Applications may have been unknown when the informer listed them.
+        for application in self.inventory.stores.applications().all() {
+            if application.is_deleting() && !self.inventory.is_mirror(Kind::Application, &application) {
+                self.on_deletion(Kind::Application, &application);
+            }
+        }
     }
 
     async fn run(&self, cancel: CancellationToken) {
         tokio::join!(self.work(cancel.clone()), self.write_conditions(cancel));
     }
 
+    /// Records each original, reacts to its deletion, and warns about an AppProject with an invalid limit.
     fn on_resource(&self, &ResourceChange { kind, change, is_mirror }: &ResourceChange<'_>) {
-        if !is_mirror && kind.merged_entries().is_none() {
-            self.removals.original_changed(kind, change, self.inventory.stores.of(kind).is_listing());
-            match change {
-                Change::Deleted(last) => self.on_deletion(kind, last),
-                Change::Applied { new, .. } if kind == Kind::Application && new.is_deleting() => {
-                    self.on_deletion(kind, new)
-                }
-                Change::Applied { new, .. }
-                    if kind == Kind::AppProject && own_limit(new).is_some_and(|it| it.is_err()) =>
-                {
-                    self.inventory.agents.event_recorder.invalid_deletion_limit(new);
-                }
-                Change::Applied { .. } => {}
+        // Entries that are merged into a cluster's own ConfigMap are never deleted with their original.
+        if is_mirror || kind.merged_entries().is_some() {
+            return;
+        }
+        self.removals.original_changed(kind, change, self.inventory.stores.of(kind).is_listing());
+        match change {
+            Change::Deleted(last) => self.on_deletion(kind, last),
+            Change::Applied { new, .. } if kind == Kind::Application && new.is_deleting() => {
+                self.on_deletion(kind, new);
             }
+            Change::Applied { new, .. }
+                if kind == Kind::AppProject && matches!(own_limit(new), Some(Err(_))) =>
+            {
+                self.inventory.agents.event_recorder.invalid_deletion_limit(new);
+            }
+            Change::Applied { .. } => {}
         }
     }
 
@@ -100,16 +107,11 @@ impl Component for Deletions {
 }
 
 impl Deletions {
-    fn keep_limit(&self, project: &Object) {
-        let mut limits = self.former_limits.lock();
-        limits.retain(|name, (_, since)| name != project.name() && since.elapsed() < FORMER_LIMIT_TIME);
-        if let Some(Ok(limit)) = own_limit(project) {
-            limits.insert(project.name().to_owned(), (limit, Instant::now()));
-        }
-    }
-
-    /// Has a deletion decided now, with the others, although its agent has not connected since this process started. Otherwise
-    /// a cluster that is off would escape the limit. Of an AppProject, only its limit is kept.
+    /// Handles an original that was deleted or is being deleted.
+    ///
+    /// If its agent has not connected since this process started, no other part asks about the copy. This function
+    /// does, so that a cluster which is switched off does not escape the limit. For an AppProject, it only remembers
+    /// the project's own limit.
     fn on_deletion(&self, kind: Kind, original: &Object) {
         let agent = match kind {
             // A namespace that is served may also be one for the control plane's own Argo CD.
@@ -117,23 +119,30 @@ impl Deletions {
                 self.destinations.registry.is_known(agent)
                     || !self.inventory.mapping.is_for_direct_cluster(original)
             }),
-            // One is enough, because the decision is about the original.
+            // One agent is enough, because the decision is about the original.
             Kind::Repository => {
                 let mut listed = self.destinations.registry.listed().into_iter();
                 let found = listed
                     .find(|(name, agent)| agent.is_none() && self.inventory.concerns(kind, original, name));
                 found.map(|(name, _)| name)
             }
-            Kind::AppProject => return self.keep_limit(original),
+            Kind::AppProject => {
+                self.keep_limit(original);
+                None
+            }
             Kind::GpgKey | Kind::FleetKeys | Kind::KnownHosts | Kind::TlsCerts | Kind::Settings => None,
         };
-        if let Some(agent) = agent.filter(|agent| self.inventory.agents.get(agent).is_none()) {
+        if let Some(agent) = agent
+            && self.inventory.agents.get(&agent).is_none()
+        {
             self.removals.ask_about_seen(&agent, original, kind);
         }
     }
 
+    /// Creates the component. `is_selective` tells whether `--label-selector` is set.
     pub(crate) fn new(client: kube::Client, outbound: Arc<Outbound>, is_selective: bool) -> Self {
-        let (inventory, removals) = (Arc::clone(&outbound.inventory), Arc::clone(&outbound.removals));
+        let inventory = Arc::clone(&outbound.inventory);
+        let removals = Arc::clone(&outbound.removals);
         Self {
             store: DeletionStore {
                 client,

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use serde_json::Value;
+use tiphys_core::model::argocd::{self, Application, Condition};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Kind, Object, ResourceKey};
 use tiphys_kube::write_result::WriteResult;
@@ -12,53 +13,71 @@ use tokio_util::sync::CancellationToken;
 use super::Deletions;
 use crate::sync::removals::DELETION_HELD;
 
+/// How many Applications get their condition at the same time.
 const WORKERS: usize = 4;
+/// The delay before a failed write of a condition is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 impl Deletions {
-    /// Call when the deletion of a copy was held or released.
+    /// Queues an update of the Application's condition. Call it when the deletion of a copy was held or released.
     pub(super) fn show_in_argocd(&self, agent: &AgentName, key: &ResourceKey) {
         if key.kind == Kind::Application {
             self.conditions.enqueue(key.clone(), agent.clone());
         }
     }
 
+    /// Updates the conditions of the queued Applications, until cancelled.
     pub(super) async fn write_conditions(&self, cancel: CancellationToken) {
-        let work = |key: ResourceKey, agent: AgentName| async move {
-            let decide = |existing: Option<&Object>| match existing.filter(|it| it.is_deleting()) {
-                Some(original) => with_condition(original, self.removals.condition(&agent, original)),
-                None => Decision::Nothing,
-            };
-            let written = self.inventory.reconciler.apply(&key, decide).await;
-            if let Ok(WriteResult::Updated { object, .. }) = &written
-                && let Some(held) = self.removals.condition(&agent, object)
-            {
-                self.inventory
-                    .agents
-                    .event_recorder
-                    .deletion_held(object, held["message"].as_str().unwrap_or_default());
-            }
-            written
-                .inspect_err(|error| tracing::warn!(%key, %error, "cannot show a held deletion; retrying"))
-                .is_ok()
-        };
+        let work =
+            |key: ResourceKey, agent: AgentName| async move { self.write_condition(&key, &agent).await };
         self.conditions.run(WORKERS, RETRY_DELAY, cancel, work).await;
+    }
+
+    /// Adds or removes the condition of an Application that is being deleted, and records an Event if it was added.
+    /// Returns false if the write has to be repeated.
+    async fn write_condition(&self, key: &ResourceKey, agent: &AgentName) -> bool {
+        let decide = |existing: Option<&Object>| match existing {
+            Some(original) if original.is_deleting() => {
+                with_condition(original, self.removals.condition(agent, original))
+            }
+            _ => Decision::Nothing,
+        };
+        match self.inventory.reconciler.apply(key, decide).await {
+            Ok(WriteResult::Updated { object, .. }) => {
+                if let Some(held) = self.removals.condition(agent, &object) {
+                    self.inventory
+                        .agents
+                        .event_recorder
+                        .deletion_held(&object, Condition::new(&held).message());
+                }
+                true
+            }
+            Ok(_) => true,
+            Err(error) => {
+                tracing::warn!(%key, %error, "cannot show a held deletion; retrying");
+                false
+            }
+        }
     }
 }
 
+/// Returns the write that makes `wanted` the Application's only condition about a held deletion. `None` removes it.
 fn with_condition(original: &Object, wanted: Option<Value>) -> Decision {
-    let mut conditions =
-        original.at(&["status", "conditions"]).and_then(Value::as_array).cloned().unwrap_or_default();
-    let shown: Vec<Value> =
-        conditions.extract_if(.., |condition| condition["type"] == DELETION_HELD).collect();
+    let mut shown = Vec::new();
+    let mut conditions = Vec::new();
+    for condition in Application::of(original).conditions() {
+        if condition.kind() == DELETION_HELD {
+            shown.push(condition.json().clone());
+        } else {
+            conditions.push(condition.json().clone());
+        }
+    }
     if shown == wanted.as_slice() {
         return Decision::Nothing;
     }
+
     conditions.extend(wanted);
     let mut next = original.clone();
-    next.edit_status(|status| match conditions.is_empty() {
-        true => _ = status.as_object_mut().map(|fields| fields.remove("conditions")),
-        false => status["conditions"] = Value::Array(conditions),
-    });
+    argocd::set_conditions(&mut next, conditions);
     Decision::Replace(Box::new(next))
 }

@@ -8,9 +8,10 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
-use kube::api::ListParams;
+use kube::api::{ListParams, ObjectMeta};
 use tiphys_admin::held_deletion::{
-    CONFIG_MAP, CONFIRMED, Confirmed, KNOWN_ORIGINALS, LISTING, Listing, parse_confirmed, write_confirmed,
+    CONFIG_MAP, CONFIRMED, Confirmed, HeldDeletion, KNOWN_ORIGINALS, LISTING, Listing, parse_confirmed,
+    write_confirmed,
 };
 use tiphys_admin::site_record;
 use tiphys_core::model::argocd::PRINCIPAL_IDENTITY;
@@ -23,12 +24,12 @@ use tiphys_kube::crd::present_state;
 use tiphys_sync::protocol::key_removal::Remaining;
 use tokio::time::Instant;
 
-use super::decisions::place;
+use super::observations::place;
 use crate::sync::inventory::Inventory;
 use crate::sync::removals::Removals;
 use crate::sync::removals::cluster_names::{self, shorten};
 use crate::sync::removals::crds::{APPLICATION_SETS, Crds, crds};
-use crate::sync::removals::rules::{Counts, Decided, Record};
+use crate::sync::removals::rules::{self, Counts, Decided, Record};
 
 const LIST_UNAVAILABLE: &str = "ConfigMap tiphys-held-deletions cannot be read or written, so held deletions can be neither listed \
      nor confirmed: allow this principal to get, list, watch and update it";
@@ -41,23 +42,26 @@ const OWN_UID: &str = "config-map-uid";
 const TERM: &str = "term";
 /// A new control plane gets its identity and its record within this time.
 const START_TIME: SignedDuration = SignedDuration::from_secs(30);
-/// Longest list, in bytes: a ConfigMap has room for 1 MiB.
+/// The most bytes of the list of held deletions. A ConfigMap has room for 1 MiB, and also holds the confirmations.
 const MAX_LISTING: usize = 900 << 10;
-/// Most data in a ConfigMap, without a reserve for small entries.
+/// The most bytes of the record and the cluster names together: a ConfigMap's 1 MiB, less 4 KiB for small entries.
 const MAX_DATA: usize = (1 << 20) - (4 << 10);
+
+/// The text entries of a ConfigMap.
+type TextEntries = BTreeMap<String, String>;
 
 /// Logs each problem with the API server once.
 #[derive(Debug, Default)]
 pub(super) struct LoggedProblems(BTreeSet<&'static str>);
 
 impl LoggedProblems {
-    pub(super) fn warn_once(&mut self, error: &kube::Error, what: &'static str) {
-        if self.0.insert(what) {
-            tracing::warn!(%error, "{what}");
+    pub(super) fn warn_once(&mut self, error: &kube::Error, message: &'static str) {
+        if self.0.insert(message) {
+            tracing::warn!(%error, "{message}");
         }
     }
 
-    /// Returns `None` if this principal may not access the record: then it has to do without.
+    /// Turns a lasting refusal of access to the record into a warning and `None`: the principal then works without it.
     fn allowed<T>(&mut self, accessed: Result<T, kube::Error>) -> Result<Option<T>, kube::Error> {
         match accessed {
             Err(error) if !is_transient(&error) && !is_conflict(&error) => {
@@ -69,120 +73,116 @@ impl LoggedProblems {
     }
 }
 
+/// Returns true if another principal has changed or created the ConfigMap at the same time.
 fn is_conflict(error: &kube::Error) -> bool {
-    matches!(error, kube::Error::Api(status) if status.code == 409)
+    matches!(error, kube::Error::Api(status) if status.is_conflict() || status.is_already_exists())
 }
 
+/// Reads and writes the two ConfigMaps: the record of deletions, and the list of held ones.
 pub(super) struct DeletionStore {
     pub(super) client: kube::Client,
     pub(super) inventory: Arc<Inventory>,
     pub(super) removals: Arc<Removals>,
 }
 
+/// Decisions that are made, but not yet written.
+struct Draft {
+    decided: Decided,
+    /// How many cluster names were known when the decisions were made.
+    cluster_names: usize,
+    /// The text entries to store beside the record, or `None` if the ConfigMap needs no write.
+    data: Option<TextEntries>,
+}
+
 impl DeletionStore {
-    /// When deletions have to be decided, or CRDs have to be read.
+    /// Returns when waiting deletions have to be decided or the CRDs have to be read, whichever comes first.
     pub(super) fn next_decision(&self) -> Instant {
         let now = clock::now();
-        let (due, read) = self.removals.with(|state| (state.rules.due(now), state.crds.next_read()));
-        due.map_or(read, |due| {
-            read.min(Instant::now() + Duration::try_from(due.duration_since(now)).unwrap_or_default())
-        })
+        let (due, next_read) = self.removals.with(|state| (state.rules.due(now), state.crds.next_read()));
+        let Some(due) = due else { return next_read };
+        let remaining = Duration::try_from(due.duration_since(now)).unwrap_or_default();
+        next_read.min(Instant::now() + remaining)
     }
 
-    /// Kinds whose resources may vanish with a CRD, if the answer matters now.
-    pub(crate) async fn undefined_kinds(&self) -> Result<Vec<Kind>, kube::Error> {
+    /// Reads Argo CD's CRDs, and returns the kinds whose resources may be vanishing with a deleted one.
+    ///
+    /// Before [`Self::next_decision`] the answer does not matter, so it is empty and no request is made.
+    async fn kinds_without_crd(&self) -> Result<Vec<Kind>, kube::Error> {
         let now = clock::now();
         if self.next_decision() > Instant::now() {
             return Ok(Vec::new());
         }
-        let mut undefined = Vec::new();
+
+        let mut vanishing = Vec::new();
         for (name, kind) in crds().collect::<Vec<_>>() {
             let (present, installed) = present_state(&self.client, name).await?;
-            let (was_gone, is_changed, may_vanish) = self.removals.with(|state| {
-                let crds = &mut state.crds;
-                (crds.is_gone(name), crds.update(name, &present), crds.may_vanish(name))
-            });
+            let was_gone = self.removals.with(|state| state.crds.is_gone(name));
+            let is_changed = self.removals.with(|state| state.crds.update(name, &present));
+            let may_vanish = self.removals.with(|state| state.crds.may_vanish(name));
             if is_changed {
-                // Copies of these originals are reported later, perhaps by agents that are disconnected now.
-                let existing = Kind::ALL.into_iter().flat_map(|kind| self.inventory.stores.of(kind).all());
-                let existing: Vec<_> = existing.filter(|it| !it.is_deleting()).collect();
-                let is_older = |original: &&Arc<Object>| {
-                    let created = original.metadata.creation_timestamp.as_ref().map(|time| time.0);
-                    installed.is_none_or(|installed| created.is_none_or(|created| created <= installed))
-                };
-                let older = existing.iter().filter(is_older);
-                let owners = older.flat_map(|original| original.metadata.owner_references.iter().flatten());
-                // Those with younger Applications, and all after a new installation, are new ones.
-                let is_owner = |kind: &str| name == APPLICATION_SETS && kind == "ApplicationSet" && !was_gone;
-                let owners = owners.filter(|owner| is_owner(&owner.kind));
-                let owners = owners.map(|owner| SourceUid(owner.uid.clone())).collect();
+                let existing = self.objects_not_deleting();
+                // If the CRD was missing before, it has just been installed, and all ApplicationSets are new ones.
+                let mut owners = BTreeSet::new();
+                if name == APPLICATION_SETS && !was_gone {
+                    owners = vanished_application_sets(&existing, installed);
+                }
+                // The holds are recorded now, because disconnected agents report their copies much later.
                 self.removals.with(|state| {
                     state.rules.hold_missing(&existing, now);
                     state.rules.hold_owned(owners, now);
                 });
             }
             if may_vanish {
-                undefined.push(kind);
+                vanishing.push(kind);
             }
         }
-        self.removals.with(|state| state.crds.read_at = Some(Instant::now()));
-        Ok(undefined)
+        self.removals.state.lock().crds.read_at = Some(Instant::now());
+        Ok(vanishing)
+    }
+
+    fn objects_not_deleting(&self) -> Vec<Arc<Object>> {
+        let objects = Kind::ALL.into_iter().flat_map(|kind| self.inventory.stores.of(kind).all());
+        objects.filter(|object| !object.is_deleting()).collect()
     }
 
     pub(super) fn maps(&self) -> Api<ConfigMap> {
         Api::namespaced(self.client.clone(), &self.inventory.mapping.namespace)
     }
 
-    /// Reads what earlier principals have decided.
+    /// Reads the decisions of earlier principals, the list of held deletions and its confirmations into memory.
     ///
     /// # Errors
     /// If the API server is unavailable. Without the record, nothing may be deleted.
     pub(super) async fn load_record(&self, warned: &mut LoggedProblems) -> Result<(), kube::Error> {
         let maps = self.maps();
-        let params = ListParams::default().fields(&format!("metadata.name={}", site_record::NAME));
-        let sites = maps.list(&params).await.map(|found| found.items).unwrap_or_default();
-        let term = sites.first().and_then(site_record::read).map(|site| site.term.to_string());
-        let created = |map: &ConfigMap| map.metadata.creation_timestamp.as_ref().map(|time| time.0);
+        let term = read_term(&maps).await;
         let map = warned.allowed(get_or_create(&maps).await)?;
-        let is_new = match map.as_ref().and_then(created) {
-            Some(began) => {
-                let identity = maps.get_opt(PRINCIPAL_IDENTITY).await.unwrap_or_default();
-                let identity = identity.as_ref().and_then(created);
-                identity.is_some_and(|identity| began.duration_since(identity) < START_TIME)
-            }
+        let is_new = match &map {
+            Some(map) => is_as_old_as_control_plane(&maps, map).await,
             None => false,
         };
-        let (record, data) = map.as_ref().and_then(read_record).unzip();
+
+        let (mut record, data) = map.as_ref().and_then(read_record).unzip();
         let data = data.unwrap_or_default();
-        let is_of_term = data.get(TERM) == term.as_ref();
-        let record = record.map(|record| if is_of_term { record } else { record.without_deletions() });
+        if data.get(TERM) != term.as_ref() {
+            record = record.map(Record::without_deletions);
+        }
+
         let list = maps.get_opt(CONFIG_MAP).await.ok().flatten().unwrap_or_default();
-        let (confirmed, mut listed) = (read_confirmed(&list), read_listing(&list).held);
-        let deleting = self.inventory.stores.applications().all().into_iter();
-        let deleting =
-            deleting.filter(|it| it.is_deleting() && !self.inventory.is_mirror(Kind::Application, it));
-        let deleting: Vec<SourceUid> = deleting.map(|original| original.origin_uid()).collect();
+        let confirmed = read_confirmed(&list);
+        let mut listed = read_listing(&list).held;
+        let deleting = self.applications_being_deleted();
+
         self.removals.with(|state| {
             state.term = term;
             state.crds = Crds::read(&data);
             state.cluster_names.learn(&data);
             state.rules.set_confirmed(&confirmed, &listed);
-            // Comparisons find all others again.
+            // Comparisons find the copies that are held for other reasons again.
             listed.retain(|held| held.reason.is_decision());
             state.rules.load(record, &listed, &deleting, is_new, clock::now());
             for held in listed {
-                // Keys from before `--destination-based-mapping` was changed do not fit any more.
-                let is_named_so = held.kind != Kind::Application
-                    || self.inventory.mapping.by_destination
-                    || held.namespace == held.agent.as_str();
-                let key = ResourceKey::new(held.kind, held.namespace, held.name);
-                // The copy may follow the next original since the list was written. If not, a comparison finds it.
-                let next = self.inventory.stores.of(held.kind).get(&key);
-                let is_followed =
-                    next.is_some_and(|next| next.origin_uid() != held.uid && !next.is_deleting());
-                if is_named_so && !is_followed && state.rules.is_held(&held.uid) {
-                    state.rules.held.add((held.agent, key), held.uid, None, held.reason, held.since);
-                }
+                self.hold_again(&mut state.rules, held);
             }
             // An empty list is written, too: otherwise users could not tell that no deletion is held.
             state.rules.held.is_changed = true;
@@ -190,52 +190,70 @@ impl DeletionStore {
         Ok(())
     }
 
-    /// Reads the record, decides about the deletions that wait, and writes the decisions. Only then they take effect, so
-    /// that neither a restart nor another principal can miss them. Returns false if this principal may not write them.
+    fn applications_being_deleted(&self) -> Vec<SourceUid> {
+        let applications = self.inventory.stores.applications().all().into_iter();
+        applications
+            .filter(|object| object.is_deleting() && !self.inventory.is_mirror(Kind::Application, object))
+            .map(|original| original.origin_uid())
+            .collect()
+    }
+
+    /// Holds a copy that an earlier principal has listed, unless the entry is outdated.
+    fn hold_again(&self, rules: &mut rules::Removals, held: HeldDeletion) {
+        // Keys from before `--destination-based-mapping` was changed do not fit any more.
+        let fits_mapping = held.kind != Kind::Application
+            || self.inventory.mapping.by_destination
+            || held.namespace == held.agent.as_str();
+        let key = ResourceKey::new(held.kind, held.namespace, held.name);
+        // A new original with this name may have replaced the copy since. If it has not, a comparison finds the copy.
+        let present = self.inventory.stores.of(held.kind).get(&key);
+        let has_successor = present.is_some_and(|next| next.origin_uid() != held.uid && !next.is_deleting());
+        if fits_mapping && !has_successor && rules.is_held(&held.uid) {
+            rules.held.add((held.agent, key), held.uid, None, held.reason, held.since);
+        }
+    }
+
+    /// Reads the record, decides about the deletions that wait, and writes the decisions. They take effect only after the
+    /// write, so that neither a restart nor another principal can miss them.
+    ///
+    /// Returns false if this principal may not write the record. The decisions then take effect in this process alone.
     ///
     /// # Errors
     /// If the API server is unavailable, or if others changed the record at each try.
     pub(super) async fn exchange_record(&self, warned: &mut LoggedProblems) -> Result<bool, kube::Error> {
-        let (maps, undefined) = (self.maps(), self.undefined_kinds().await?);
-        let (known, now) = (warned.allowed(get_or_create(&maps).await)?, clock::now());
-        let mut decisions = None;
-        let written = match known {
-            None => None,
-            Some(_) => {
-                let change = |map: Option<ConfigMap>| {
-                    let (decided, names, data) = self.decide(map.as_ref(), &undefined, now);
-                    let next = data.map(|data| with_record(map.unwrap_or_default(), &decided.record, data));
-                    decisions = Some((decided, names));
-                    next
-                };
-                warned.allowed(compare_and_swap::update_known(&maps, KNOWN_ORIGINALS, known, change).await)?
-            }
-        };
-        let (decided, names) = decisions.unwrap_or_else(|| {
-            let (decided, names, _) = self.decide(None, &undefined, now);
-            (decided, names)
-        });
-        let is_written = written.is_some();
+        let maps = self.maps();
+        let without_crd = self.kinds_without_crd().await?;
+        let known = warned.allowed(get_or_create(&maps).await)?;
+        let now = clock::now();
+
+        let mut last_draft = None;
+        let mut is_written = false;
+        if known.is_some() {
+            // After a conflict, this runs again with the record that the other principal has written.
+            let change = |map: Option<ConfigMap>| {
+                let draft = last_draft.insert(self.decide(map.as_ref(), &without_crd, now));
+                let data = draft.data.take()?;
+                Some(with_record(map.unwrap_or_default(), &draft.decided.record, data))
+            };
+            let written = compare_and_swap::update_known(&maps, KNOWN_ORIGINALS, known, change).await;
+            is_written = warned.allowed(written)?.is_some();
+        }
+
+        let draft = last_draft.unwrap_or_else(|| self.decide(None, &without_crd, now));
         self.removals.with(|state| {
-            state.crds.is_unwritten &= !is_written;
             if is_written {
-                state.cluster_names.set_stored(names);
+                state.crds.is_unwritten = false;
+                state.cluster_names.set_stored(draft.cluster_names);
             }
-            state.rules.commit(decided, is_written, now);
+            state.rules.commit(draft.decided, is_written, now);
         });
         Ok(is_written)
     }
 
-    /// Decides about the deletions that wait, by the record in `map`. Also returns the number of cluster names, and the text
-    /// entries of the ConfigMap if it has to be written.
-    fn decide(
-        &self,
-        map: Option<&ConfigMap>,
-        undefined: &[Kind],
-        now: Timestamp,
-    ) -> (Decided, usize, Option<BTreeMap<String, String>>) {
+    /// Merges the record in `map` into memory, and decides about the deletions that wait.
+    fn decide(&self, map: Option<&ConfigMap>, without_crd: &[Kind], now: Timestamp) -> Draft {
         let fleet_maps =
-            Remaining::of(self.inventory.stores.of(Kind::FleetKeys).all().iter().map(|map| &**map));
+            Remaining::of(self.inventory.stores.of(Kind::FleetKeys).all().iter().map(Arc::as_ref));
         self.removals.with(|state| {
             if let Some(map) = map {
                 let (record, stored) = read_record(map).unzip();
@@ -243,19 +261,24 @@ impl DeletionStore {
                 state.rules.learn(record, now);
             }
             state.rules.fleet_maps = fleet_maps;
-            let decided = state.rules.decide(now, |kind| !undefined.contains(&kind));
-            let is_news = decided.is_news || state.crds.is_unwritten || state.cluster_names.has_unwritten();
-            let data = is_news.then(|| {
-                let term = state.term.iter().map(|term| (TERM.to_owned(), term.clone()));
-                let names = (cluster_names::KEY.to_owned(), state.cluster_names.text());
-                state.crds.entries().chain(term).chain([names]).collect()
+            let decided = state.rules.decide(now, |kind| !without_crd.contains(&kind));
+
+            let needs_write =
+                decided.is_news || state.crds.is_unwritten || state.cluster_names.has_unwritten();
+            let data = needs_write.then(|| {
+                let mut data: TextEntries = state.crds.entries().collect();
+                if let Some(term) = &state.term {
+                    data.insert(TERM.to_owned(), term.clone());
+                }
+                data.insert(cluster_names::KEY.to_owned(), state.cluster_names.text());
+                data
             });
-            (decided, state.cluster_names.len(), data)
+            Draft { decided, cluster_names: state.cluster_names.len(), data }
         })
     }
 
-    /// Writes the list of held deletions, if it has changed, and removes confirmations that were carried out. Returns the
-    /// number of held copies by agent and reason.
+    /// Writes the list of held deletions, and removes confirmations that were carried out. Returns the number of held
+    /// copies by agent and reason, or `None` if the list has not changed.
     ///
     /// # Errors
     /// If the API server refuses or is unavailable, or if others changed the ConfigMap at each try.
@@ -274,54 +297,106 @@ impl DeletionStore {
         published.map(Some)
     }
 
+    /// Merges this principal's held copies into the stored list by compare-and-swap, and returns their numbers.
     async fn write_held(&self) -> Result<Counts, kube::Error> {
         let maps = self.maps();
-        let (mut counts, mut failure) = (Counts::new(), None);
+        let mut outcome = Ok(Counts::new());
         let change = |map: Option<ConfigMap>| {
             let mut map = map.unwrap_or_default();
-            let (mut listing, confirmed);
-            ((listing, counts), confirmed) = self.removals.with(|state| {
-                let rules = &state.rules;
-                let listed = rules.held.listing(
-                    read_listing(&map),
-                    |agent| place(&self.inventory.agents, agent),
-                    |held| rules.is_open(held),
-                );
-                (listed, rules.update_confirmed(read_confirmed(&map)))
-            });
-            let text = loop {
-                match listing.to_json().map_err(|error| failure = Some(error)).ok()? {
-                    text if text.len() > MAX_LISTING => listing.held.truncate(listing.held.len() / 2),
-                    text => break text,
-                }
-            };
-            let data = map.data.get_or_insert_default();
-            data.insert(LISTING.to_owned(), text);
-            if let Some(stored) = data.get_mut(CONFIRMED) {
-                *stored = write_confirmed(&confirmed);
-            }
-            Some(map)
+            outcome = self.update_listing(&mut map);
+            outcome.is_ok().then_some(map)
         };
         compare_and_swap::update(&maps, CONFIG_MAP, change).await?;
-        failure.map_or(Ok(counts), |error| Err(kube::Error::SerdeError(error)))
+        outcome.map_err(kube::Error::SerdeError)
+    }
+
+    /// Updates the list and the confirmations in their ConfigMap, and returns the numbers of held copies.
+    fn update_listing(&self, map: &mut ConfigMap) -> serde_json::Result<Counts> {
+        let (listing, counts, confirmed) = self.removals.with(|state| {
+            let rules = &state.rules;
+            let (listing, counts) = rules.held.listing(
+                read_listing(map),
+                |agent| place(&self.inventory.agents, agent),
+                |held| rules.is_open(held),
+            );
+            (listing, counts, rules.update_confirmed(read_confirmed(map)))
+        });
+
+        let data = map.data.get_or_insert_default();
+        data.insert(LISTING.to_owned(), to_json_that_fits(listing)?);
+        if let Some(stored) = data.get_mut(CONFIRMED) {
+            *stored = write_confirmed(&confirmed);
+        }
+        Ok(counts)
     }
 }
 
-/// It is created empty, because its content names its UID.
+/// Encodes the list, and halves it until it has at most [`MAX_LISTING`] bytes.
+fn to_json_that_fits(mut listing: Listing) -> serde_json::Result<String> {
+    loop {
+        let text = listing.to_json()?;
+        if text.len() <= MAX_LISTING {
+            return Ok(text);
+        }
+        listing.held.truncate(listing.held.len() / 2);
+    }
+}
+
+/// Returns the UIDs of the ApplicationSets that have vanished with their CRD, from the objects that they own.
+///
+/// `installed` is when the present CRD was created, if there is one. Younger objects belong to new ApplicationSets.
+fn vanished_application_sets(existing: &[Arc<Object>], installed: Option<Timestamp>) -> BTreeSet<SourceUid> {
+    let mut owners = BTreeSet::new();
+    for object in existing {
+        if let (Some(created), Some(installed)) = (created_at(&object.metadata), installed)
+            && created > installed
+        {
+            continue;
+        }
+        for owner in object.metadata.owner_references.iter().flatten() {
+            if owner.kind == "ApplicationSet" {
+                owners.insert(SourceUid(owner.uid.clone()));
+            }
+        }
+    }
+    owners
+}
+
+fn created_at(metadata: &ObjectMeta) -> Option<Timestamp> {
+    metadata.creation_timestamp.as_ref().map(|time| time.0)
+}
+
+/// Returns the term of this site, or `None` if there is no second site or the term cannot be read.
+async fn read_term(maps: &Api<ConfigMap>) -> Option<String> {
+    let params = ListParams::default().fields(&format!("metadata.name={}", site_record::NAME));
+    let sites = maps.list(&params).await.ok()?;
+    let site = site_record::read(sites.items.first()?)?;
+    Some(site.term.to_string())
+}
+
+/// Returns true if the record was created together with the control plane's identity, so that it has missed no deletion.
+async fn is_as_old_as_control_plane(maps: &Api<ConfigMap>, record: &ConfigMap) -> bool {
+    let Some(record_created) = created_at(&record.metadata) else { return false };
+    let Ok(Some(identity)) = maps.get_opt(PRINCIPAL_IDENTITY).await else { return false };
+    created_at(&identity.metadata).is_some_and(|created| record_created.duration_since(created) < START_TIME)
+}
+
+/// Returns the ConfigMap of the record. A missing one is created empty, because its content has to name its UID.
 async fn get_or_create(maps: &Api<ConfigMap>) -> Result<ConfigMap, kube::Error> {
     let create = |map: Option<ConfigMap>| map.is_none().then(ConfigMap::default);
     Ok(compare_and_swap::update(maps, KNOWN_ORIGINALS, create).await?.unwrap_or_default())
 }
 
-/// The record in a ConfigMap, and its other data. `None` if it is empty or belongs to another control plane.
-fn read_record(map: &ConfigMap) -> Option<(Record, BTreeMap<String, String>)> {
+/// Returns the record in a ConfigMap and its text entries, or `None` if it is empty or from another control plane.
+fn read_record(map: &ConfigMap) -> Option<(Record, TextEntries)> {
     let data = map.data.clone().filter(|data| data.get(OWN_UID) == map.metadata.uid.as_ref())?;
     let entries = map.binary_data.iter().flatten();
     let entries = entries.map(|(name, bytes)| (name.clone(), bytes.0.clone())).collect();
     Some((Record::read(&entries), data))
 }
 
-fn with_record(mut map: ConfigMap, record: &Record, mut data: BTreeMap<String, String>) -> ConfigMap {
+/// Returns the ConfigMap with this record and these text entries. Cluster names are cut off if they do not fit.
+fn with_record(mut map: ConfigMap, record: &Record, mut data: TextEntries) -> ConfigMap {
     data.insert(OWN_UID.to_owned(), map.metadata.uid.clone().unwrap_or_default());
     let entries = record.entries();
     if let Some(names) = data.get_mut(cluster_names::KEY) {
@@ -332,7 +407,7 @@ fn with_record(mut map: ConfigMap, record: &Record, mut data: BTreeMap<String, S
     map
 }
 
-/// A list that cannot be read is treated as empty.
+/// Returns the list of held deletions in a ConfigMap. A list that cannot be parsed counts as empty.
 pub(super) fn read_listing(map: &ConfigMap) -> Listing {
     let text = map.data.as_ref().and_then(|data| data.get(LISTING));
     text.and_then(|text| Listing::parse(text).ok()).unwrap_or_default()
