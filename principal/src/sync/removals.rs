@@ -28,31 +28,33 @@ use crate::agents::Agent;
 use crate::routing::cluster_references::ClusterNames;
 use crate::routing::mapping::{Mapping, project_of_repository};
 
-/// Argo CD shows conditions whose type ends with `Warning`.
+/// The type of the condition of an Application whose deletion is held. Argo CD shows types that end with `Warning`.
 pub(crate) const DELETION_HELD: &str = "DeletionHeldWarning";
 
+/// The state of all deletions, shared between the worker and the parts that ask it about copies.
 #[derive(Debug)]
 pub(crate) struct Removals {
-    pub(super) state: Mutex<State>,
+    pub(super) state: Mutex<RemovalState>,
+    /// Wakes the worker when it has something to do.
     pub(super) changed: Notify,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct State {
+pub(super) struct RemovalState {
     pub(super) rules: rules::Removals,
-    /// Originals that agents were sent without finalizers, so that deleting the copy keeps the workload.
+    /// The originals that older agents were sent without finalizers, so that deleting the copy keeps the workload.
     pub(super) stripped: BTreeSet<(AgentName, SourceUid)>,
-    /// Copies of Applications whose destination led to the agent until users changed it. After a restart, only the copy
-    /// itself can show this.
+    /// The copies of Applications whose destination led to the agent until users changed it. After a restart, only the
+    /// copy itself can show this.
     moved: BTreeSet<CopyId>,
-    /// Term of this site, if there are two sites.
+    /// The term of this site, if there are two sites.
     pub(super) term: Option<String>,
     pub(super) crds: Crds,
     pub(super) cluster_names: KnownNames,
 }
 
-impl State {
-    /// The record in the API server is outdated.
+impl RemovalState {
+    /// Returns true if the record in the API server lacks originals, decisions or cluster names.
     pub(super) fn has_unwritten(&self) -> bool {
         self.rules.has_unwritten() || self.cluster_names.has_unwritten()
     }
@@ -60,16 +62,17 @@ impl State {
 
 impl Removals {
     pub(crate) fn new(limit: Option<usize>) -> Self {
-        let state = State { rules: rules::Removals::new(limit), ..State::default() };
+        let state = RemovalState { rules: rules::Removals::new(limit), ..RemovalState::default() };
         Self { state: Mutex::new(state), changed: Notify::new() }
     }
 
-    pub(super) fn with<T>(&self, act: impl FnOnce(&mut State) -> T) -> T {
+    /// Runs `act` on the locked state, without waking the worker.
+    pub(super) fn with<T>(&self, act: impl FnOnce(&mut RemovalState) -> T) -> T {
         act(&mut self.state.lock())
     }
 
-    /// Changes the state, and wakes the task that carries out deletions if it has something to do.
-    fn change<T>(&self, act: impl FnOnce(&mut State) -> T) -> T {
+    /// Runs `act` on the locked state, and wakes the worker if it then has something to do.
+    fn change<T>(&self, act: impl FnOnce(&mut RemovalState) -> T) -> T {
         let mut state = self.state.lock();
         let outcome = act(&mut state);
         if state.rules.has_work() || state.cluster_names.has_unwritten() {
@@ -78,6 +81,8 @@ impl Removals {
         outcome
     }
 
+    /// Records the change of an original, and asks again about the held copies that it may affect. `is_listing` tells
+    /// that the informer has found the change in a list, and not in its watch.
     pub(crate) fn original_changed(&self, kind: Kind, change: &Change, is_listing: bool) {
         let original = change.object();
         let is_the_same = match change {
@@ -98,12 +103,12 @@ impl Removals {
         });
     }
 
-    /// True if this is or was an original of this control plane.
+    /// Returns true if this control plane has or had the original with this UID.
     pub(crate) fn knows(&self, uid: &SourceUid) -> bool {
         self.state.lock().rules.knows(uid)
     }
 
-    /// True if one of these is or was an original of this control plane.
+    /// Returns true if this control plane has or had an original with one of these UIDs.
     pub(crate) fn knows_any(&self, uids: &[SourceUid]) -> bool {
         let state = self.state.lock();
         uids.iter().any(|uid| state.rules.knows(uid))
@@ -114,12 +119,12 @@ impl Removals {
         uids.iter().any(|uid| state.rules.is_confirmed(agent, uid, reason))
     }
 
-    /// Lists a copy that caused the refusal of its agent.
+    /// Lists a copy that caused the refusal of its agent, so that a person can confirm its deletion.
     pub(crate) fn list(&self, agent: &AgentName, key: ResourceKey, uid: SourceUid, reason: Reason) {
         self.change(|state| state.rules.held.add((agent.clone(), key), uid, None, reason, clock::now()));
     }
 
-    /// Called when an agent is accepted. See [`rules::Removals::end_refusals`].
+    /// Takes the copies off the list that were there because this agent was refused. Call it when the agent is accepted.
     pub(crate) fn accepted(
         &self,
         agent: &AgentName,
@@ -130,25 +135,25 @@ impl Removals {
         self.change(|state| state.rules.end_refusals(agent, &claims.copies, are_own, is_connected));
     }
 
-    /// Called when an agent acknowledged something or an Application changed, because that may settle deferred
-    /// questions.
+    /// Queues the deferred questions again. Call it when an agent has acknowledged something, which may settle them.
     pub(crate) fn reconsider(&self) {
         self.change(|state| state.rules.reconsider());
     }
 
-    /// Called in the first session of an agent. Another principal may have sent it other states since.
+    /// Forgets which states an agent was sent, because another principal may have sent it others since. Call it in the
+    /// agent's first session with this process.
     pub(crate) fn forget_agent(&self, agent: &Agent) {
         self.change(|state| {
             state.stripped.retain(|(name, _)| *name != agent.name);
             state.rules.held.is_changed = true;
-            // It was away when originals were deleted that it never gets.
+            // Copies may have been held for it before its mode was known, but an autonomous agent never got them.
             if agent.mode == Mode::Autonomous {
                 state.rules.held.forget_unreported(&agent.name);
             }
         });
     }
 
-    /// Called when an agent has deleted its copy.
+    /// Discards the state about a deletion that the agent has carried out, including its confirmation.
     pub(crate) fn acknowledged(&self, agent: &AgentName, uid: &SourceUid) {
         self.change(|state| {
             state.stripped.retain(|(_, stripped)| stripped != uid);
@@ -156,45 +161,47 @@ impl Removals {
         });
     }
 
-    /// Called with the names in an agent's cluster Secrets when these have changed, so that the agent may have to get what it
-    /// kept until now.
+    /// Remembers the names in an agent's changed cluster Secrets, and asks again about the copies that it holds, which may
+    /// belong to it now.
     pub(crate) fn cluster_changed(&self, agent: &AgentName, secrets: Vec<ClusterNames>) {
         self.change(|state| state.cluster_names.add(agent, secrets));
-        self.compare(agent);
+        self.ask_about_excluded(agent);
     }
 
-    /// The names in each Secret that the agent's cluster has had, unless another cluster has them now.
+    /// Returns the names in each Secret that the agent's cluster has had, unless another cluster has them now.
     pub(crate) fn known_names(&self, agent: &AgentName, present: &Mapping) -> Vec<ClusterNames> {
         let mappings = self.state.lock().cluster_names.mappings(agent, present);
         mappings.iter().map(|mapping| mapping.clusters.names(agent)).collect()
     }
 
-    /// The agents whose clusters have had this name or URL.
+    /// Returns the agents whose clusters have had this name or URL.
     pub(crate) fn agents_called(&self, text: &str) -> BTreeSet<AgentName> {
         self.state.lock().cluster_names.agents_called(text)
     }
 
-    /// Called when a comparison with an agent begins. Checks originals that the label selector excludes, because the
-    /// informers report no events about them, and those whose destination may lead to a cluster that is known since, with
-    /// what they need.
-    pub(crate) fn compare(&self, agent: &AgentName) {
+    /// Asks again about those of an agent's held copies whose reason can end without an event about their original.
+    ///
+    /// The informers report nothing about originals that the label selector excludes. A destination may lead to a
+    /// cluster that has become known, and then the projects and repositories that were held for it are affected too.
+    pub(crate) fn ask_about_excluded(&self, agent: &AgentName) {
         self.change(|state| {
-            let is_excluded = |(name, _): &(AgentName, ResourceKey), reason| {
-                name == agent && matches!(reason, Reason::NotSelected | Reason::NotServed | Reason::InUse)
-            };
-            let excluded = state.rules.held.matching(|copy, held| is_excluded(copy, held.reason));
+            let excluded = state.rules.held.matching(|(name, _), held| {
+                name == agent
+                    && matches!(held.reason, Reason::NotSelected | Reason::NotServed | Reason::InUse)
+            });
             state.rules.ask_about(excluded);
         });
     }
 
-    /// Queues the question whether the agent has to delete its copy of an original whose change this process received.
+    /// Queues the question whether the agent has to delete its copy of an original whose change this process has watched.
     pub(crate) fn ask_about_seen(&self, agent: &AgentName, original: &Object, kind: Kind) {
-        let project = project_of_repository(original).filter(|_| kind == Kind::Repository);
+        let project = if kind == Kind::Repository { project_of_repository(original) } else { None };
         let question = Question { uid: original.origin_uid(), leaf: None, is_seen: true, project };
         self.change(|state| state.rules.ask((agent.clone(), original.key(kind)), question));
     }
 
-    /// The same for an original that a comparison found missing. `leaf` is the copy as the agent reported it.
+    /// Queues the question whether the agent has to delete a copy for which a comparison has found no original. `leaf`
+    /// is the copy as the agent reported it.
     pub(crate) fn ask_about_missing(
         &self,
         agent: &AgentName,
@@ -206,7 +213,7 @@ impl Removals {
         self.change(|state| state.rules.ask((agent.clone(), key), question));
     }
 
-    /// Called when the agent has the original, so that its copy is no longer held.
+    /// Stops holding or deleting a copy. Call it when the agent has the original again, or no longer has the copy.
     pub(crate) fn release_copy(&self, agent: &AgentName, key: &ResourceKey) {
         let copy = (agent.clone(), key.clone());
         self.change(|state| {
@@ -215,7 +222,7 @@ impl Removals {
         });
     }
 
-    /// Called when users have changed the destination of an Application from one agent to another.
+    /// Records that users have changed an Application's destination, from the agent `before` to the agent `after`.
     pub(crate) fn application_moved(
         &self,
         key: &ResourceKey,
@@ -224,18 +231,21 @@ impl Removals {
     ) {
         let copy = |agent: &AgentName| (agent.clone(), key.clone());
         self.with(|state| {
-            state.moved.extend(before.map(copy));
-            if let Some(present) = after.map(copy) {
-                state.moved.remove(&present);
+            if let Some(agent) = before {
+                state.moved.insert(copy(agent));
+            }
+            if let Some(agent) = after {
+                state.moved.remove(&copy(agent));
             }
         });
     }
 
+    /// Returns true if this process has seen users change the Application's destination away from this agent.
     pub(crate) fn has_moved(&self, agent: &AgentName, key: &ResourceKey) -> bool {
         self.state.lock().moved.contains(&(agent.clone(), key.clone()))
     }
 
-    /// Called when an autonomous agent deleted an original that has a copy here.
+    /// Requests the deletion of the control plane's copy of an original that an autonomous agent has deleted.
     pub(crate) fn remove_shown(&self, agent: &AgentName, key: ResourceKey, uid: SourceUid) {
         let removal = Removal {
             copy: (agent.clone(), key),
@@ -251,13 +261,16 @@ impl Removals {
         self.change(|state| state.rules.request(removal, clock::now()));
     }
 
+    /// Returns true if the agent may be told of the original's deletion: that is released, or confirmed for this agent.
     pub(crate) fn is_allowed(&self, agent: &AgentName, uid: &SourceUid) -> bool {
         self.state.lock().rules.is_released_for(agent, uid)
     }
 
-    /// The condition that tells users of Argo CD why an Application stays.
+    /// Returns the condition that tells users of Argo CD why an Application stays, or `None` if no deletion of it is held.
     pub(crate) fn condition(&self, agent: &AgentName, original: &Object) -> Option<Value> {
-        original.is_deleting().then_some(())?;
+        if !original.is_deleting() {
+            return None;
+        }
         let reason = self.state.lock().rules.held_for(agent, &original.origin_uid())?;
         let (cause, _) = reason.message().split_once(": ").unwrap_or_default();
         let name = format!("{}/{}", original.namespace(), original.name());
@@ -273,42 +286,37 @@ impl Removals {
         Some(json!({ "type": DELETION_HELD, "message": message }))
     }
 
-    /// Allows the deletion of this original for all its copies.
-    pub(crate) fn allow(&self, uid: &SourceUid) {
-        self.change(|state| state.rules.release(uid));
-    }
-
-    /// Called when the agent has deleted its copy of an original that is deleted or being deleted.
+    /// Ends the deletion of an original, and releases it for all other copies. Call it when the agent has deleted its copy.
     pub(crate) fn finish(&self, agent: &AgentName, key: &ResourceKey, uid: &SourceUid) {
-        self.allow(uid);
+        self.change(|state| state.rules.release(uid));
         self.acknowledged(agent, uid);
         self.release_copy(agent, key);
     }
 
-    /// The keys of an agent's held copies.
+    /// Returns the keys of an agent's held copies.
     pub(crate) fn held_keys(&self, agent: &AgentName) -> BTreeSet<ResourceKey> {
         let held = self.state.lock().rules.held.matching(|(name, _), _| name == agent);
         held.into_iter().map(|((_, key), _)| key).collect()
     }
 
-    /// The agents with a held copy of this original.
+    /// Returns the agents that have a held copy of this original.
     pub(crate) fn agents_keeping(&self, uid: &SourceUid) -> BTreeSet<AgentName> {
         let held = self.state.lock().rules.held.matching(|_, held| held.uid == *uid);
         held.into_iter().map(|((agent, _), _)| agent).collect()
     }
 
-    /// The originals of an agent's held copies.
+    /// Returns the UIDs of the originals of an agent's held copies.
     pub(super) fn held_originals(&self, agent: &AgentName) -> BTreeSet<SourceUid> {
         let held = self.state.lock().rules.held.matching(|(name, _), _| name == agent);
         held.into_iter().map(|(_, held)| held.uid).collect()
     }
 
-    /// The held copies of an agent as it reported them, for this scope of a comparison.
+    /// Returns the held copies of an agent as it reported them, for this scope of a comparison.
     pub(crate) fn held_leaves(&self, agent: &AgentName, scope: Scope) -> Vec<Leaf> {
         self.state.lock().rules.held.leaves(agent, scope)
     }
 
-    /// Stores the status that the agent reports. For a held copy, comparisons then count it as correct.
+    /// Remembers the status that the agent reports for a held copy, so that comparisons count it as correct.
     pub(crate) fn set_status(&self, agent: &AgentName, key: &ResourceKey, copy: &Object) {
         let held = &mut self.state.lock().rules.held;
         if !held.is_empty() {

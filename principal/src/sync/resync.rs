@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use tiphys_core::model::argocd::Application;
 use tiphys_core::model::event::{Checksum, Payload, RequestUpdate, SyncedResource, SyncedResourceList};
 use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{EventKind, Kind, Mode, ResourceKey, SourceUid};
-use tiphys_sync::protocol::mirror::Desired;
+use tiphys_core::model::{EventKind, Kind, Mode, Object, ResourceKey, SourceUid};
+use tiphys_sync::protocol::mirror::{Desired, Mirror};
 use tiphys_sync::protocol::outbox::Outbox;
 use tiphys_sync::protocol::resync::digest::{Digest, Scope};
 use tiphys_sync::protocol::resync::exchange::{self, Query, Report};
@@ -19,6 +20,7 @@ use super::outbound::Outbound;
 use crate::agents::Agent;
 use crate::sync::SyncState;
 use crate::sync::inventory::Inventory;
+use crate::sync::mirror_location::MirrorLocation;
 use crate::sync::removals::Removals;
 use crate::sync::resync_messages::{request_update, send_document, send_report, send_request};
 
@@ -38,7 +40,8 @@ impl Resync {
         }
     }
 
-    /// Starts a comparison with an agent. Returns true if it has to be repeated periodically.
+    /// Starts a comparison with an agent: by hash trees if it has that feature, and otherwise by argocd-agent's protocol.
+    /// Returns true if the comparison has to be repeated periodically.
     pub(crate) fn compare(&self, agent: &Agent, peer: &Features) -> bool {
         if peer.has(Feature::Resync) {
             let scope = match agent.mode {
@@ -47,7 +50,7 @@ impl Resync {
             };
             agent.state::<SyncState>().trees.clear();
             self.outbound.destinations.update_former_names(&agent.name);
-            self.removals.compare(&agent.name);
+            self.removals.ask_about_excluded(&agent.name);
             send_report(agent, &exchange::summary(scope, &self.tree(agent, scope)));
             self.outbound.metrics.count_comparison(&agent.name);
             return true;
@@ -64,7 +67,7 @@ impl Resync {
         false
     }
 
-    /// Digest tree of the agent's resources at the control plane.
+    /// Returns the hash tree of the agent's resources as the control plane has them. It may come from a cache.
     fn tree(&self, agent: &Agent, scope: Scope) -> Arc<Tree> {
         let now = tokio::time::Instant::now().into_std();
         agent.state::<SyncState>().trees.get(scope, now, || self.build_tree(agent, scope))
@@ -73,77 +76,87 @@ impl Resync {
     fn build_tree(&self, agent: &Agent, scope: Scope) -> Tree {
         match scope {
             Scope::Whole => self.mirror_tree(agent),
-            Scope::Spec => {
-                let of_kind = |kind| {
-                    let originals = self.inventory.originals_of_kind(kind, &agent.name).into_iter();
-                    originals.map(move |object| {
-                        self.inventory.leaf(kind, &object, self.inventory.spec_digest(agent, kind, &object))
-                    })
-                };
-                let leaves = Kind::ALL.into_iter().filter(|kind| agent.gets(*kind)).flat_map(of_kind);
-                // Held copies count as correct, unless another original has their name.
-                let held = self.removals.held_leaves(&agent.name, scope).into_iter();
-                held.filter(|leaf| agent.gets(leaf.name.kind)).chain(leaves).collect()
-            }
-            Scope::Status => {
-                let belongings = self.inventory.originals_for(&agent.name);
-                let applications = belongings.iter().filter(|(kind, _)| *kind == Kind::Application);
-                let leaves = applications.map(|(kind, object)| {
-                    self.inventory.leaf(*kind, object, self.inventory.digests.digest_of(*kind, scope, object))
-                });
-                self.removals.held_leaves(&agent.name, scope).into_iter().chain(leaves).collect()
-            }
+            Scope::Spec => self.spec_tree(agent),
+            Scope::Status => self.status_tree(agent),
         }
     }
 
+    /// Builds the tree of the specs that a managed agent must have.
+    fn spec_tree(&self, agent: &Agent) -> Tree {
+        // Held copies count as correct. They come first, so that an original with the same name replaces them.
+        let mut leaves = self.removals.held_leaves(&agent.name, Scope::Spec);
+        leaves.retain(|leaf| agent.gets(leaf.name.kind));
+        for kind in Kind::ALL.into_iter().filter(|kind| agent.gets(*kind)) {
+            for original in self.inventory.originals_of_kind(kind, &agent.name) {
+                let digest = self.inventory.spec_digest(agent, kind, &original);
+                leaves.push(self.inventory.leaf(kind, &original, digest));
+            }
+        }
+        leaves.into_iter().collect()
+    }
+
+    /// Builds the tree of the statuses that the control plane has of a managed agent's Applications.
+    fn status_tree(&self, agent: &Agent) -> Tree {
+        let originals = self.inventory.originals_for(&agent.name);
+        let mut leaves = self.removals.held_leaves(&agent.name, Scope::Status);
+        for (kind, original) in originals {
+            if kind == Kind::Application {
+                let digest = self.inventory.digests.digest_of(kind, Scope::Status, &original);
+                leaves.push(self.inventory.leaf(kind, &original, digest));
+            }
+        }
+        leaves.into_iter().collect()
+    }
+
+    /// Builds the tree of the control plane's copies of an autonomous agent's resources.
+    ///
+    /// A copy that the agent has to report again gets an empty digest, which matches no original.
     fn mirror_tree(&self, agent: &Agent) -> Tree {
-        let place = self.inventory.mirror_location(&agent.name);
-        // Applications with requests that the agent has acknowledged but that still exist here. The cluster may have
-        // carried them out, so it has to report the Applications again.
-        let open: BTreeSet<String> = self
-            .inventory
-            .stores
-            .applications()
-            .in_namespace(agent.name.as_str())
-            .into_iter()
-            .filter(|object| object.field("operation").is_some() || !annotations::requests(object).is_empty())
-            .filter(|object| !agent.outbox.read(|outbox| outbox.is_pending(&object.key(Kind::Application))))
-            .map(|object| object.name().to_owned())
-            .collect();
-        let shown = self.inventory.copies_from(&agent.name);
+        let location = self.inventory.mirror_location(&agent.name);
+        let with_requests = self.applications_with_delivered_requests(agent);
+        let copies = self.inventory.copies_from(&agent.name);
         let cluster = self.inventory.cluster_names(agent);
-        // The others are missing or outdated, so the agent has to report their originals again.
-        let current = shown.iter().filter(|(kind, object)| place.is_current(*kind, object, &cluster));
-        let current: BTreeSet<ResourceKey> = current.map(|(kind, object)| object.key(*kind)).collect();
-        // If their originals are back, the agent reports them.
+        let up_to_date: BTreeSet<ResourceKey> = copies
+            .iter()
+            .filter(|(kind, copy)| location.is_current(*kind, copy, &cluster))
+            .map(|(kind, copy)| copy.key(*kind))
+            .collect();
+        // The originals of held copies may be back.
         let held = self.removals.held_keys(&agent.name);
+
         let mirror = self.inventory.reconciler.mirror.lock();
-        // A restored API server may have a copy of an older original with the same name. Its deletion is not known to
-        // this process. A copy also outlasts a deletion that the agent has reported under another name, with a wrong certificate.
-        let older_copies = shown.iter().filter_map(|(kind, object)| {
-            let uid = object.source_uid()?;
-            let wanted = mirror.desired_for(&object.key(*kind), Some(object));
-            let is_older =
-                matches!(wanted, Some(Desired::Absent(ending)) if ending.uid != uid || !object.is_deleting());
-            let name = place.name(object, *kind).filter(|_| is_older)?;
-            Some(Leaf { name, uid, digest: Digest::default() })
-        });
-        Kind::ALL
+        let mut leaves = Vec::new();
+        for kind in Kind::ALL.into_iter().filter(|kind| kind.is_published()) {
+            for (key, _) in mirror.in_namespace(kind, self.inventory.namespace_of_copies(kind, &agent.name)) {
+                let Some(mut leaf) = mirror.leaf(key, |object| location.name(object, key.kind)) else {
+                    continue;
+                };
+                let has_request = key.kind == Kind::Application && with_requests.contains(&key.name);
+                if !up_to_date.contains(key) || held.contains(key) || has_request {
+                    leaf.digest = Digest::default();
+                }
+                leaves.push(leaf);
+            }
+        }
+        leaves.extend(
+            copies.iter().filter_map(|(kind, copy)| leaf_of_leftover(&mirror, &location, *kind, copy)),
+        );
+        leaves.into_iter().collect()
+    }
+
+    /// Returns the names of the copied Applications that still have a request which the agent has acknowledged. The
+    /// cluster may have carried it out since.
+    fn applications_with_delivered_requests(&self, agent: &Agent) -> BTreeSet<String> {
+        let copies = self.inventory.stores.applications().in_namespace(agent.name.as_str());
+        copies
             .into_iter()
-            .filter(|kind| kind.is_published())
-            .flat_map(|kind| mirror.in_namespace(kind, self.inventory.namespace_of_copies(kind, &agent.name)))
-            .filter_map(|(key, _)| {
-                let leaf = mirror.leaf(key, |object| place.name(object, key.kind))?;
-                let is_stale = !current.contains(key)
-                    || held.contains(key)
-                    || (key.kind == Kind::Application && open.contains(&key.name));
-                Some(if is_stale { Leaf { digest: Digest::default(), ..leaf } } else { leaf })
-            })
-            .chain(older_copies)
+            .filter(|copy| Application::of(copy).has_operation() || !annotations::requests(copy).is_empty())
+            .filter(|copy| !agent.outbox.read(|outbox| outbox.is_pending(&copy.key(Kind::Application))))
+            .map(|copy| copy.name().to_owned())
             .collect()
     }
 
-    /// Sends the parts of the digest tree that the agent asks for.
+    /// Sends the parts of the hash tree that the agent asks for, unless its outbox is crowded.
     pub(crate) fn answer_query(&self, agent: &Agent, query: &Query) {
         if agent.outbox.read(Outbox::is_crowded) {
             return;
@@ -158,58 +171,67 @@ impl Resync {
         if agent.outbox.read(Outbox::is_crowded) {
             return;
         }
-        let is_summary =
-            matches!(report.nodes.as_slice(), [node] if node.at == Prefix::root() && node.leaves.is_none());
-        let earlier = agent.state::<SyncState>().comparisons.fetch_add(is_summary.into(), Ordering::Relaxed);
-        // The first comparison is also how a new cluster gets its resources.
-        let is_delivery = |name: &LeafName| {
-            let mut listed = report.nodes.iter().flat_map(|node| node.leaves.iter().flatten());
-            earlier + u64::from(is_summary) <= 1 && listed.all(|leaf| leaf.name != *name)
-        };
+        let is_first_comparison = count_comparison(agent, report) <= 1;
+
         let verdict = exchange::compare(&self.tree(agent, Scope::Spec), report);
-        if !verdict.nodes_to_query.is_empty() {
-            let first = verdict.nodes_to_query.first().map(ToString::to_string).unwrap_or_default();
+        if let Some(first) = verdict.nodes_to_query.first().map(ToString::to_string) {
             let query = Query { scope: Scope::Spec, nodes: verdict.nodes_to_query };
             send_document(agent, format!("query/{:?}/{first}", query.scope), EventKind::ResyncQuery, &query);
         }
+
+        let differing = verdict.differing.into_iter().map(|name| (name, None));
         let unknown = verdict.unknown.into_iter().map(|leaf| (leaf.name.clone(), Some(leaf)));
-        for (name, copy) in verdict.differing.into_iter().map(|name| (name, None)).chain(unknown) {
-            if !agent.gets(name.kind) || !self.inventory.stores.is_known(name.kind) {
+        for (name, unknown_copy) in differing.chain(unknown) {
+            if !self.repair(agent, &name, unknown_copy) {
                 continue;
             }
-            let key = self.inventory.key_of(agent, name.kind, &name.namespace, &name.name);
-            if agent.outbox.read(|outbox| outbox.is_pending(&key)) {
-                continue;
-            }
-            // The tree may be outdated, so the current originals decide.
-            match (self.inventory.original_for(agent, &key), copy) {
-                (Some(object), _) => {
-                    self.outbound.send(agent, key.kind, &object, true);
-                }
-                (None, _) if key.kind.merged_entries().is_some() => continue,
-                (None, Some(copy)) => {
-                    self.removals.ask_about_missing(&agent.name, key, copy.uid.clone(), Some(copy));
-                }
-                // A held copy is gone or has changed. In the second case the next comparison reports it again.
-                (None, None) => {
-                    self.removals.release_copy(&agent.name, &key);
-                    if key.kind == Kind::AppProject {
-                        self.outbound.ask_about_excluding_project(agent, &key.name);
-                    }
-                    continue;
-                }
-            }
-            if !is_delivery(&name) {
+            // The first comparison is also how a new cluster gets its resources, which is no drift.
+            let is_first_delivery = is_first_comparison && !lists(report, &name);
+            if !is_first_delivery {
                 self.outbound.metrics.count_repaired(&agent.name);
             }
         }
     }
 
-    /// Compares the names of argocd-agent's resources. If they differ, it is sent all its resources, and ignores those
-    /// that it has already.
+    /// Repairs one difference that a comparison has found. Returns true if the resource was sent, or its copy questioned.
+    ///
+    /// `unknown_copy` is the agent's copy if the control plane's tree does not have it.
+    fn repair(&self, agent: &Agent, name: &LeafName, unknown_copy: Option<Leaf>) -> bool {
+        if !agent.gets(name.kind) || !self.inventory.stores.is_known(name.kind) {
+            return false;
+        }
+        let key = self.inventory.key_of(agent, name.kind, &name.namespace, &name.name);
+        if agent.outbox.read(|outbox| outbox.is_pending(&key)) {
+            return false;
+        }
+
+        // The tree may be outdated, so the current originals decide.
+        if let Some(original) = self.inventory.original_for(agent, &key) {
+            self.outbound.send(agent, key.kind, &original, true);
+            return true;
+        }
+        // Clusters keep merged entries when their original is gone.
+        if key.kind.merged_entries().is_some() {
+            return false;
+        }
+        if let Some(copy) = unknown_copy {
+            self.removals.ask_about_missing(&agent.name, key, copy.uid.clone(), Some(copy));
+            return true;
+        }
+
+        // A held copy is gone or has changed. In the second case the next comparison reports it again.
+        self.removals.release_copy(&agent.name, &key);
+        if key.kind == Kind::AppProject {
+            self.outbound.ask_about_excluding_project(agent, &key.name);
+        }
+        false
+    }
+
+    /// Compares the names of argocd-agent's resources with those of its originals. If they differ, it is sent all its
+    /// resources, and ignores those that it has already.
     pub(crate) fn compare_names(&self, agent: &Agent, list: &SyncedResourceList) {
-        let belongings = self.inventory.originals_for(&agent.name);
-        let names: Vec<(Kind, String, SourceUid)> = belongings
+        let originals = self.inventory.originals_for(&agent.name);
+        let names: Vec<(Kind, String, SourceUid)> = originals
             .iter()
             .map(|(kind, object)| (*kind, object.name().to_owned(), object.origin_uid()))
             .collect();
@@ -217,7 +239,7 @@ impl Resync {
         if ours == list.checksum {
             return;
         }
-        for (kind, object) in belongings {
+        for (kind, object) in originals {
             self.outbound.send(agent, kind, &object, true);
         }
     }
@@ -230,23 +252,23 @@ impl Resync {
             return;
         };
         let key = self.inventory.key_of(agent, kind, &request.namespace, &request.name);
-        let held = SourceUid(request.uid.clone());
-        match self.inventory.original_for(agent, &key) {
-            None if agent.outbox.read(Outbox::is_crowded) => {}
-            None => self.removals.ask_about_missing(&agent.name, key, held, None),
-            Some(own) => {
-                let seen = self.inventory.seen_by(agent, kind, &own);
-                let same = own.origin_uid() == held
-                    && !own.is_deleting()
-                    && checksum::content(kind, &seen) == request.checksum;
-                if !same {
-                    self.outbound.send(agent, kind, &own, own.origin_uid() != held);
-                }
+        let reported_uid = SourceUid(request.uid.clone());
+        let Some(original) = self.inventory.original_for(agent, &key) else {
+            if !agent.outbox.read(Outbox::is_crowded) {
+                self.removals.ask_about_missing(&agent.name, key, reported_uid, None);
             }
+            return;
+        };
+
+        let wanted = self.inventory.seen_by(agent, kind, &original);
+        if original.origin_uid() != reported_uid {
+            self.outbound.send(agent, kind, &original, true);
+        } else if original.is_deleting() || checksum::content(kind, &wanted) != request.checksum {
+            self.outbound.send(agent, kind, &original, false);
         }
     }
 
-    /// Asks an autonomous argocd-agent about all copies here, and for the names of its resources.
+    /// Asks an autonomous argocd-agent about each of its copies at the control plane, and for the names of its resources.
     pub(crate) fn compare_by_list(&self, agent: &Agent) {
         self.request_copies(agent);
         // This checksum never matches, so the agent sends all names. A real one is impossible, because copies here have
@@ -260,7 +282,7 @@ impl Resync {
         );
     }
 
-    /// Asks an autonomous argocd-agent about all copies here.
+    /// Asks an autonomous argocd-agent for the present state of each of its copies at the control plane.
     pub(crate) fn request_copies(&self, agent: &Agent) {
         for (kind, object) in self.inventory.copies_from(&agent.name) {
             let uid = object.source_uid().map(|uid| uid.0).unwrap_or_default();
@@ -268,19 +290,49 @@ impl Resync {
         }
     }
 
-    /// Called for each resource that an autonomous argocd-agent names. Requests the resource if it has no copy here.
+    /// Requests a resource that an autonomous argocd-agent has named, unless the control plane has a copy of it.
     pub(crate) fn request_if_missing(&self, agent: &Agent, named: &SyncedResource) {
         let Some(kind) = Kind::parse(&named.kind) else { return };
         let Ok(key) = self.inventory.mirror_location(&agent.name).key(kind, &named.name) else { return };
-        let is_shown = self
-            .inventory
-            .stores
-            .of(kind)
-            .get(&key)
-            .is_some_and(|object| object.source_uid().is_some_and(|uid| uid.0 == named.uid));
-        if !is_shown {
+        let copy = self.inventory.stores.of(kind).get(&key);
+        let has_copy = copy.and_then(|copy| copy.source_uid()).is_some_and(|uid| uid.0 == named.uid);
+        if !has_copy {
             let theirs = ResourceKey::new(kind, agent.name.as_str(), named.name.as_str());
             request_update(agent, &theirs, String::new(), Checksum::default());
         }
     }
+}
+
+/// Counts a report that begins a comparison. Returns how many comparisons the agent has begun with this process.
+fn count_comparison(agent: &Agent, report: &Report) -> u64 {
+    // A comparison begins with a report that has only the digest of the root.
+    let is_start =
+        matches!(report.nodes.as_slice(), [node] if node.at == Prefix::root() && node.leaves.is_none());
+    let added = u64::from(is_start);
+    agent.state::<SyncState>().comparisons.fetch_add(added, Ordering::Relaxed) + added
+}
+
+/// Returns true if the report lists a copy with this name.
+fn lists(report: &Report, name: &LeafName) -> bool {
+    report.nodes.iter().flat_map(|node| node.leaves.iter().flatten()).any(|leaf| leaf.name == *name)
+}
+
+/// Returns a leaf that makes the agent report on a copy which the mirror wants absent, but which is not going away.
+///
+/// A restored API server may have a copy of an older original with the same name, whose deletion this process does not
+/// know. A copy also outlasts a deletion that the agent has reported under another name, with a wrong certificate.
+fn leaf_of_leftover(
+    mirror: &Mirror,
+    location: &MirrorLocation<'_>,
+    kind: Kind,
+    copy: &Object,
+) -> Option<Leaf> {
+    let uid = copy.source_uid()?;
+    let wanted = mirror.desired_for(&copy.key(kind), Some(copy));
+    let is_leftover =
+        matches!(wanted, Some(Desired::Absent(deletion)) if deletion.uid != uid || !copy.is_deleting());
+    if !is_leftover {
+        return None;
+    }
+    Some(Leaf { name: location.name(copy, kind)?, uid, digest: Digest::default() })
 }

@@ -13,26 +13,28 @@ use crate::routing::cluster_references::ClusterNames;
 use crate::routing::clusters::{Clusters, Destination};
 use crate::routing::mapping::Mapping;
 
-/// Key in the ConfigMap of the record. Each line is an [`Entry`] in JSON.
+/// The key of the names in the record's ConfigMap. Each line is a [`StoredNames`] in JSON.
 pub(crate) const KEY: &str = "cluster-names";
-/// Most entries in memory.
+/// The most names that this process adds, so that renamed clusters cannot exhaust its memory.
 const MAX_ENTRIES: usize = 32 * 1024;
 
-/// An agent, and the name, URL and AppProject in its cluster Secret.
-type Entry = [String; 4];
+/// An agent, and the name, URL and AppProject in one of its cluster Secrets, in this order.
+type StoredNames = [String; 4];
 
+/// All names that the agents' cluster Secrets have had. None is ever removed.
 #[derive(Debug, Default)]
 pub(crate) struct KnownNames {
-    /// True for those that this process has read from a Secret.
-    entries: BTreeMap<Entry, bool>,
-    /// Number of entries that are stored. Entries are only added, so this shows whether all are.
+    /// The value is true if this process has read the names from a Secret, and false if only from the ConfigMap.
+    entries: BTreeMap<StoredNames, bool>,
+    /// How many entries the ConfigMap has. Entries are only added, so this number shows whether it has all.
     stored: usize,
 }
 
 impl KnownNames {
+    /// Adds the names in the present cluster Secrets of an agent.
     pub(crate) fn add(&mut self, agent: &AgentName, secrets: Vec<ClusterNames>) {
         for names in secrets {
-            // ConfigMaps are no place for credentials.
+            // A URL with credentials is left out, because it would be stored in a ConfigMap.
             let server = names.server.clone().filter(|server| !server.contains('@')).unwrap_or_default();
             let project = names.projects.first().cloned().unwrap_or_default();
             let entry = [agent.to_string(), names.name().to_owned(), server, project];
@@ -42,15 +44,16 @@ impl KnownNames {
         }
     }
 
-    /// Adds what other principals have stored.
+    /// Adds the names that other principals have stored in the record's ConfigMap.
     pub(crate) fn learn(&mut self, data: &BTreeMap<String, String>) {
         // Principals of earlier releases remove the key.
         let Some(text) = data.get(KEY) else {
             self.stored = 0;
             return;
         };
-        let entries = text.lines().filter_map(|line| serde_json::from_str::<Entry>(line).ok());
-        entries.for_each(|entry| _ = self.entries.entry(entry).or_default());
+        for entry in text.lines().filter_map(|line| serde_json::from_str::<StoredNames>(line).ok()) {
+            self.entries.entry(entry).or_default();
+        }
         self.stored = self.stored.max(text.lines().count());
     }
 
@@ -66,14 +69,16 @@ impl KnownNames {
         self.stored = stored;
     }
 
-    /// The text to store. Names of present clusters come first, because the end is cut off if the ConfigMap is full.
+    /// Returns the text to store. Names of present clusters come first, because the end is cut off if the ConfigMap is full.
     pub(crate) fn text(&self) -> String {
-        let of = |is_present| self.entries.iter().filter(move |(_, present)| **present == is_present);
-        let lines = of(true).chain(of(false)).filter_map(|(entry, _)| serde_json::to_string(entry).ok());
+        let (present, former): (Vec<_>, Vec<_>) =
+            self.entries.iter().partition(|(_, is_present)| **is_present);
+        let lines =
+            present.into_iter().chain(former).filter_map(|(entry, _)| serde_json::to_string(entry).ok());
         lines.map(|line| line + "\n").collect()
     }
 
-    /// The agents whose clusters have had this name or URL.
+    /// Returns the agents whose clusters have had this name or URL.
     pub(crate) fn agents_called(&self, text: &str) -> BTreeSet<AgentName> {
         let is_meant =
             |known: &String| !known.is_empty() && known.trim_end_matches('/') == text.trim_end_matches('/');
@@ -81,34 +86,49 @@ impl KnownNames {
         entries.filter_map(|[agent, ..]| AgentName::new(agent).ok()).collect()
     }
 
-    /// The mapping with each Secret that the agent's cluster has had. A name or URL that another cluster has now was moved to it,
-    /// or given to this one by mistake.
+    /// Returns one mapping for each cluster Secret that the agent has had, as if that were the only Secret.
+    ///
+    /// A Secret is left out if another cluster has its name or URL now: that was moved there, or was a mistake.
     pub(crate) fn mappings(&self, agent: &AgentName, present: &Mapping) -> Vec<Mapping> {
-        let is_others = |field: &str, text: &String| match present.clusters.resolve(&json!({ field: text })) {
+        let leads_to_other_cluster = |destination| match present.clusters.resolve(&destination) {
             Destination::Agent(other) => other != *agent && present.clusters.has(&other),
             Destination::Other => true,
             Destination::Nowhere(_) | Destination::Unread => false,
         };
+
+        let mut mappings = Vec::new();
         let first = [agent.to_string(), String::new(), String::new(), String::new()];
-        let of_agent = self.entries.range(first..).take_while(|([owner, ..], _)| owner == agent.as_str());
-        let mapping = |([owner, name, server, project], _): (&Entry, &bool)| {
-            let labels = [(label::SECRET_TYPE, "cluster"), (label::AGENT_NAME, owner)];
-            let data = [("name", name), ("server", server), ("project", project)];
-            let mut secret = Secret::default();
-            secret.metadata.name = Some(owner.clone());
-            secret.metadata.labels = Some(labels.map(|(key, text)| (key.to_owned(), text.to_owned())).into());
-            secret.data =
-                Some(data.map(|(key, text)| (key.to_owned(), ByteString(text.clone().into()))).into());
-            Mapping { clusters: Clusters::from_secrets([&secret]), ..present.clone() }
-        };
-        let is_own = |([_, name, server, _], _): &(&Entry, &bool)| {
-            !is_others("name", name) && !is_others("server", server)
-        };
-        of_agent.filter(is_own).map(mapping).collect()
+        for (entry, _) in self.entries.range(first..) {
+            let [owner, name, server, _] = entry;
+            if owner != agent.as_str() {
+                break;
+            }
+            if leads_to_other_cluster(json!({ "name": name }))
+                || leads_to_other_cluster(json!({ "server": server }))
+            {
+                continue;
+            }
+            mappings.push(Mapping {
+                clusters: Clusters::from_secrets([&cluster_secret(entry)]),
+                ..present.clone()
+            });
+        }
+        mappings
     }
 }
 
-/// Cuts whole lines off the end of a text.
+/// Builds a cluster Secret with these names.
+fn cluster_secret([agent, name, server, project]: &StoredNames) -> Secret {
+    let labels = [(label::SECRET_TYPE, "cluster"), (label::AGENT_NAME, agent)];
+    let data = [("name", name), ("server", server), ("project", project)];
+    let mut secret = Secret::default();
+    secret.metadata.name = Some(agent.clone());
+    secret.metadata.labels = Some(labels.map(|(key, text)| (key.to_owned(), text.to_owned())).into());
+    secret.data = Some(data.map(|(key, text)| (key.to_owned(), ByteString(text.clone().into()))).into());
+    secret
+}
+
+/// Cuts whole lines off the end of a text, until it has at most `room` bytes.
 pub(crate) fn shorten(text: &mut String, room: usize) {
     if text.len() > room {
         let end = text.as_bytes()[..room].iter().rposition(|byte| *byte == b'\n');

@@ -11,55 +11,66 @@ use tiphys_kube::crd::{GONE, SERVED};
 use tokio::time::Instant;
 
 pub(crate) const APPLICATION_SETS: &str = "applicationsets";
-/// Prefix of the entries in the record's ConfigMap.
+/// The prefix of the entries in the record's ConfigMap that have the state of a CRD.
 const PREFIX: &str = "definition-";
-/// Kubernetes deletes the resources within this time after the CRD, and the first of those that they own.
+/// The time after a CRD's deletion within which Kubernetes deletes its resources, and begins with those that they own.
 const CLEANUP_TIME: Duration = Duration::from_secs(60);
 /// The CRDs are read this often, and before each decision.
 const READ_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The CRDs, and the kind that vanishes with each. ApplicationSets own Applications.
+/// Returns the plural name of each of Argo CD's CRDs, with the kind that vanishes if it is deleted. For ApplicationSets
+/// that is the Applications which they own.
 pub(crate) fn crds() -> impl Iterator<Item = (&'static str, Kind)> {
-    let custom = Kind::ALL.into_iter().rev().filter(|kind| kind.info().api.0 == GROUP);
-    custom.map(|kind| (kind.info().api.3, kind)).chain([(APPLICATION_SETS, Kind::Application)])
+    let synchronised = Kind::ALL.into_iter().rev().filter_map(|kind| {
+        let (group, _, _, plural) = kind.info().api;
+        (group == GROUP).then_some((plural, kind))
+    });
+    synchronised.chain([(APPLICATION_SETS, Kind::Application)])
 }
 
-/// Last known states of the CRDs: their UIDs, [`SERVED`] or [`GONE`].
+/// Notices when one of Argo CD's CRDs is deleted or replaced.
 #[derive(Debug, Default)]
 pub(crate) struct Crds {
+    /// The last known state of each CRD: its UID, [`GONE`], or [`SERVED`] if it exists but its UID is unknown.
     known: BTreeMap<&'static str, String>,
-    /// When a change was found.
+    /// When each CRD was last found deleted or replaced.
     changed: BTreeMap<&'static str, Instant>,
     pub(crate) read_at: Option<Instant>,
-    /// The known states are not recorded yet.
+    /// Whether the known states differ from those in the record's ConfigMap.
     pub(crate) is_unwritten: bool,
 }
 
 impl Crds {
+    /// Reads the states that [`Self::entries`] has stored in the record's ConfigMap.
     pub(crate) fn read(data: &BTreeMap<String, String>) -> Self {
-        let entry =
-            |(name, _): (&'static str, Kind)| Some((name, data.get(&format!("{PREFIX}{name}"))?.clone()));
-        Self { known: crds().filter_map(entry).collect(), ..Self::default() }
+        let mut known = BTreeMap::new();
+        for (name, _) in crds() {
+            if let Some(state) = data.get(&format!("{PREFIX}{name}")) {
+                known.insert(name, state.clone());
+            }
+        }
+        Self { known, ..Self::default() }
     }
 
     pub(crate) fn entries(&self) -> impl Iterator<Item = (String, String)> {
         self.known.iter().map(|(name, state)| (format!("{PREFIX}{name}"), state.clone()))
     }
 
-    /// When they have to be read again.
+    /// Returns when the CRDs have to be read again.
     pub(crate) fn next_read(&self) -> Instant {
         self.read_at.map_or_else(Instant::now, |at| at + READ_INTERVAL)
     }
 
-    /// Returns true if this CRD has been deleted or replaced since the last call.
+    /// Stores the present state of a CRD. Returns true if it was deleted, installed again or replaced since the last call.
     pub(crate) fn update(&mut self, name: &'static str, present: &str) -> bool {
         let known = self.known.insert(name, present.to_owned());
         self.is_unwritten |= known.as_deref() != Some(present);
         let is_changed = match known.as_deref() {
             // A control plane can do without ApplicationSets.
             None => present == GONE && name != APPLICATION_SETS,
-            Some(known) if [known, present].contains(&GONE) => known != present,
-            Some(known) => known != present && ![known, present].contains(&SERVED),
+            Some(known) if known == GONE || present == GONE => known != present,
+            // Only two UIDs can show a replacement.
+            Some(known) => known != present && known != SERVED && present != SERVED,
         };
         if is_changed {
             self.changed.insert(name, Instant::now());
@@ -67,7 +78,7 @@ impl Crds {
         is_changed
     }
 
-    /// True if resources may vanish with the CRD now.
+    /// Returns true if resources that vanish now may do so because of this CRD: it is missing, or has just changed.
     pub(crate) fn may_vanish(&self, name: &str) -> bool {
         let is_recent = self.changed.get(name).is_some_and(|changed| changed.elapsed() < CLEANUP_TIME);
         is_recent || (name != APPLICATION_SETS && self.is_gone(name))

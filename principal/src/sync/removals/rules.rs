@@ -1,13 +1,14 @@
-//! Decides which deletions reach a copy, and when. Without locks, client or clock.
+//! Decides which requested deletions are released, and when. It uses no locks, no client and no clock.
 //!
 //! ```text
 //! request ─▶ waits until the others have arrived ─▶ released ─▶ carried out by the caller
 //!                                └─▶ held, until a person confirms it or the original is back
 //! ```
 //!
-//! Decisions are kept in the [`Record`], also for other principals and after a restart. If it was lost, deletions from
-//! before are held.
+//! Decisions are kept in the [`Record`], where other and later principals find them. If the record was lost, deletions
+//! from before the loss are held.
 
+mod confirmations;
 mod held_copies;
 mod limit;
 mod record;
@@ -18,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
-use tiphys_admin::held_deletion::{Confirmation, Confirmed, HeldDeletion, Reason, possible};
+use tiphys_admin::held_deletion::{Confirmation, Confirmed, HeldDeletion, Reason};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::resource::Counted;
 use tiphys_core::model::{AgentName, Kind, Object, ResourceKey, SourceUid};
@@ -28,49 +29,52 @@ use tiphys_sync::protocol::resync::tree::Leaf;
 use self::held_copies::MAX_COPIES;
 pub(crate) use self::held_copies::{Counts, HeldCopies, HeldCopy, Place};
 pub(crate) use self::limit::Budget;
-use self::limit::{Burst, is_shared, most_keys};
+use self::limit::{Arrivals, Burst, is_shared, most_keys};
 pub(crate) use self::record::Record;
 use self::record::{Change, Hash, State, Verdict, seconds};
 
-/// Kubernetes deletes what belonged to a missing owner within this time. Originals that still exist then have another one.
+/// The time within which Kubernetes deletes the objects of a vanished owner. Those that outlast it have another owner.
 const ORPHAN_TIME: SignedDuration = SignedDuration::from_hours(24);
 
-/// An agent, and the key of a copy at the control plane.
+/// Identifies a copy by its agent and by the key that its original has at the control plane.
 pub(crate) type CopyId = (AgentName, ResourceKey);
 
-/// A copy that an agent has, or may have, of an original that is missing or is being deleted.
+/// The question whether an agent has to delete its copy of an original that is missing, excluded or being deleted.
 #[derive(Clone, Debug)]
 pub(crate) struct Question {
+    /// The UID of the original that the copy was made from.
     pub(crate) uid: SourceUid,
-    /// The copy as the agent reported it.
+    /// The copy as the agent reported it in a comparison.
     pub(crate) leaf: Option<Leaf>,
-    /// This process received the deletion of the original, so the agent was sent its last state.
+    /// Whether this process has watched the change of the original, so that the agent was sent its last state.
     pub(crate) is_seen: bool,
-    /// The AppProject of a repository, if its last state was seen.
+    /// The AppProject of a repository, if this process has seen the repository's last state.
     pub(crate) project: Option<String>,
 }
 
+/// Why a copy is deleted. The cause also decides about the copy's workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cause {
     /// The original is being deleted, and its finalizers decide about the workload.
     OriginalDeleting,
-    /// The original is gone: the workload stays.
+    /// The original is gone. The workload stays.
     OriginalDeleted,
-    /// The original exists, or may exist, elsewhere: the workload stays and hooks do not run.
+    /// The original no longer belongs to the agent, but may still exist. The workload stays and hooks do not run.
     Released,
-    /// Like `Released`, for an Application whose namespace changed with the mapping. The agent also has it under its
-    /// new name, so it waits for no decision.
+    /// The Application's namespace has changed with the mapping, and this is its copy under the old name. The agent also
+    /// has it under the new name, so the workload stays and the deletion waits for no decision.
     Moved,
-    /// The copy is at the control plane, and its original on the agent's cluster.
+    /// The copy is at the control plane, and an autonomous agent has deleted the original on its cluster.
     AtControlPlane,
     /// The original is a fleet map that is gone, and the agent has counted the keys of its copy.
     MapDeleted(KeyRemoval),
-    /// The same for the keys that a state of the original lacks. The UID is a [`key_removal::id_of_change`].
+    /// An edit of a fleet map removes keys, and the agent has counted them. The UID of such a deletion is a
+    /// [`key_removal::id_of_change`].
     KeysRemoved(KeyRemoval),
 }
 
 impl Cause {
-    /// The original ends, so the decision is valid for all its copies.
+    /// Returns true if the original itself ends, so that the decision is valid for all its copies.
     fn ends_original(self) -> bool {
         match self {
             Self::OriginalDeleting
@@ -82,6 +86,7 @@ impl Cause {
         }
     }
 
+    /// Returns how many keys of a fleet map the deletion removes, which is zero for all other kinds.
     fn keys(self) -> u32 {
         match self {
             Self::MapDeleted(removal) | Self::KeysRemoved(removal) => removal.keys,
@@ -94,59 +99,75 @@ impl Cause {
     }
 }
 
+/// The request to delete one copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Removal {
     pub(crate) copy: CopyId,
+    /// The UID of the original that the copy was made from.
     pub(crate) uid: SourceUid,
     pub(crate) cause: Cause,
-    /// `None` if it destroys neither a workload nor credentials, or has no limit.
+    /// The limit that the deletion counts towards, or `None` if it destroys nothing or its project has no limit.
     pub(crate) budget: Option<Budget>,
-    /// The copy as the agent reported it.
+    /// The copy as the agent reported it in a comparison.
     pub(crate) leaf: Option<Leaf>,
+}
+
+impl Removal {
+    fn key(&self) -> &ResourceKey {
+        let (_, key) = &self.copy;
+        key
+    }
 }
 
 /// Decisions that take effect with [`Removals::commit`], after they were written.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Decided {
-    /// With the reason if the deletion is held.
+    /// Each decided deletion, with the reason for which it is held, or `None` if it is released.
     removals: Vec<(Removal, Option<Reason>)>,
     changes: Vec<Change>,
-    /// The record with these decisions.
+    /// The record with these decisions, which the caller writes.
     pub(crate) record: Record,
+    /// The revision of the record in memory that the decisions are based on.
     revision: u64,
-    /// The stored record differs.
+    /// Whether `record` differs from the stored one, and so has to be written.
     pub(crate) is_news: bool,
 }
 
+/// All deletions on their way from a question to a decision, and the record of past decisions.
 #[derive(Debug, Default)]
 pub(crate) struct Removals {
-    /// Most deletions within [`limit::WINDOW`], unless an AppProject has its own; `None` for no limit. An original counts once, however
-    /// many copies it has. Keys have the limit for themselves: a fleet map counts by the most that one of its copies loses.
+    /// The most deletions within [`limit::WINDOW`] for an AppProject without a limit of its own, or `None` for no limit.
+    ///
+    /// An original counts once, however many copies it has. The keys of fleet maps are counted separately against the
+    /// same number: each map counts by the most keys that one of its copies loses.
     pub(crate) limit: Option<usize>,
     burst: Burst,
-    /// The caller sets it before [`Self::decide`].
+    /// Which fleet maps the control plane still has. The caller sets this before [`Self::decide`].
     pub(crate) fleet_maps: Remaining,
+    /// The stored record, with the changes that this process has made since.
     record: Record,
     /// The record as it was last read or written.
     stored: Record,
     /// Counts the changes of `record`.
     revision: u64,
-    /// The last revision that is stored.
+    /// The last `revision` that is stored.
     written: u64,
-    /// Originals that exist, or whose deletion this process has seen.
+    /// The originals that exist, or whose deletion this process has watched.
     seen: BTreeSet<Hash>,
+    /// The questions that the worker has yet to answer.
     questions: BTreeMap<CopyId, Question>,
-    /// Questions that have to wait for an acknowledgement, or for Applications to be deleted.
+    /// The questions that wait for an acknowledgement, or for a change of an Application.
     deferred: BTreeMap<CopyId, Question>,
+    /// The deletions that wait for [`Self::decide`].
     waiting: BTreeMap<CopyId, Removal>,
-    /// Deletions to carry out.
+    /// The deletions that the caller has to carry out.
     released: Vec<Removal>,
-    /// Arrival of the first and the last of `waiting`.
-    arrived: Option<(Timestamp, Timestamp)>,
+    /// When the deletions in `waiting` have arrived, or `None` if none waits.
+    arrived: Option<Arrivals>,
     pub(crate) held: HeldCopies,
-    /// Deletions that a person confirmed and that are not acknowledged yet, with the reasons for which they were held then.
+    /// The confirmed deletions that agents have not acknowledged yet, with the reasons for which they were held.
     confirmed: Confirmed,
-    /// Confirmations that are not valid any more, and are still in the ConfigMap.
+    /// The confirmations that are no longer valid, but still in the ConfigMap.
     pub(crate) used_confirmations: BTreeSet<Confirmation>,
 }
 
@@ -155,78 +176,96 @@ impl Removals {
         Self { limit, ..Self::default() }
     }
 
-    /// Called at the start with the stored record, if there is one. Deletions in the list for people are held unless the
-    /// record has another decision about them, and if it is missing or incomplete also those of the originals that are
-    /// being `deleted` now. `is_new`: the control plane has not served agents before.
+    /// Starts from the stored record, and holds the deletions that it may have missed.
+    ///
+    /// `listed` is the stored list of held deletions, and `deleting` are the originals that are being deleted now.
+    /// `is_new` tells that the control plane has not served agents before.
     pub(crate) fn load(
         &mut self,
         read: Option<Record>,
         listed: &[HeldDeletion],
-        deleted: &[SourceUid],
+        deleting: &[SourceUid],
         is_new: bool,
         now: Timestamp,
     ) {
         self.learn(read, now);
-        let recent = self.recent(now).filter(|(_, verdict)| is_shared(verdict.project));
-        let recent: Vec<Hash> = recent.map(|(hash, _)| *hash).collect();
-        recent.into_iter().for_each(|hash| self.burst.add(hash, now, false));
+        self.resume_burst(now);
+
+        // An incomplete record cannot show whether the deletions in progress have passed the limit.
         let is_complete = self.record.since.is_some();
-        let listed = listed.iter().map(|held| (&held.uid, held.reason));
-        let deleted = deleted.iter().filter(|_| !is_complete).map(|uid| (uid, Reason::Unrecorded));
-        let held = |(uid, reason)| {
-            let verdict = Verdict::new(Timestamp::UNIX_EPOCH, State::Held(reason));
-            (Hash::of(uid), verdict)
-        };
-        let mut held: BTreeMap<Hash, Verdict> = deleted.chain(listed).map(held).collect();
-        held.retain(|hash, _| !self.record.deletions.contains_key(hash));
-        let held: Vec<Change> =
-            held.into_iter().map(|(hash, verdict)| Change::Deletion(hash, Some(verdict))).collect();
-        self.change(&held);
+        let mut reasons = BTreeMap::new();
+        if !is_complete {
+            reasons.extend(deleting.iter().map(|uid| (Hash::of(uid), Reason::Unrecorded)));
+        }
+        reasons.extend(listed.iter().map(|held| (Hash::of(&held.uid), held.reason)));
+
+        // A decision in the record takes precedence over the list.
+        let mut holds = Vec::new();
+        for (hash, reason) in reasons {
+            if !self.record.deletions.contains_key(&hash) {
+                holds.push(Change::Deletion(hash, Some(Verdict::timeless(State::Held(reason)))));
+            }
+        }
+        self.change(&holds);
+
         if !is_complete {
             self.record.since = Some(if is_new { 0 } else { seconds(now) });
             self.revision += 1;
         }
     }
 
-    /// Takes over what other principals have written, or what a restored API server has. `None`: the record is missing.
+    /// Replaces the record in memory with the one that was just read, and applies the unwritten changes of this process
+    /// on top. `read` is `None` if the stored record is missing.
     pub(crate) fn learn(&mut self, read: Option<Record>, now: Timestamp) {
-        // It was lost, or written by a principal of an earlier release, with decisions of others that this one never read.
-        let is_lost =
-            self.stored.since.is_some() && read.as_ref().is_none_or(|record| record.since.is_none());
+        // A record without `since` has no decisions: it was lost, or a principal of an earlier release has written it.
+        let has_decisions = read.as_ref().is_some_and(|record| record.since.is_some());
+        // Decisions of other principals that this one never read may be lost too, so the record is complete only from now.
+        let is_lost = self.stored.since.is_some() && !has_decisions;
+        let complete_since = if is_lost { Some(seconds(now)) } else { self.record.since };
+
+        // Everything that the API server has lost counts as unwritten again.
         if read.is_none() {
             self.stored = Record::default();
-        }
-        let read = read.unwrap_or_default();
-        if read.since.is_none() {
+        } else if !has_decisions {
             self.stored.deletions.clear();
         }
-        let ours = self.record.changes_since(&self.stored);
-        let known = std::mem::replace(&mut self.record, read.clone()).since;
-        let known = if is_lost { Some(seconds(now)) } else { known };
+        let unwritten = self.record.changes_since(&self.stored);
+
+        self.stored = read.unwrap_or_default();
+        self.record = self.stored.clone();
         self.written = self.revision;
-        if read.since.is_none() && known.is_some() {
-            self.record.since = known;
+        if !has_decisions && complete_since.is_some() {
+            self.record.since = complete_since;
             self.revision += 1;
         }
-        self.stored = read;
-        self.change(&ours);
+        self.change(&unwritten);
     }
 
+    /// Applies changes to the record in memory, which then has to be written.
     fn change(&mut self, changes: &[Change]) {
         self.record.apply(changes, |hash| self.seen.contains(hash));
-        self.revision += u64::from(!changes.is_empty());
+        if !changes.is_empty() {
+            self.revision += 1;
+        }
+    }
+
+    fn forget_verdict(&mut self, uid: &SourceUid) {
+        self.change(&[Change::Deletion(Hash::of(uid), None)]);
     }
 
     pub(crate) fn has_unwritten(&self) -> bool {
         self.revision != self.written
     }
 
-    /// True if the control plane has or had this original.
+    /// Returns true if the control plane has or had this original.
     pub(crate) fn knows(&self, uid: &SourceUid) -> bool {
         self.record.originals.contains(&Hash::of(uid))
     }
 
-    /// Called for each change of an original. `is_listing`: it is missing in a list, so nobody has seen its deletion.
+    /// Updates the record after a change of an original.
+    ///
+    /// `is_listing` tells that the change comes from a list and not from the watch. An original that `is_gone` from a
+    /// list was not seen to be deleted: the API server may have been restored from a backup.
     pub(crate) fn original_changed(
         &mut self,
         original: &Object,
@@ -234,23 +273,16 @@ impl Removals {
         is_listing: bool,
         now: Timestamp,
     ) {
+        // An original from another control plane has two UIDs, and copies may name either.
         let uids = [Some(original.origin_uid()), original.first_uid()];
         for hash in uids.iter().flatten().map(Hash::of) {
-            if is_gone && is_listing {
-                self.seen.remove(&hash);
-                if !self.stored.originals.contains(&hash) {
-                    self.record.originals.shift_remove(&hash);
-                }
-            } else if !is_gone {
-                if self.seen.insert(hash) {
-                    self.change(&[Change::Original(hash)]);
-                }
-                // It was restored, or returned to the agent.
-                if !original.is_deleting() && self.record.deletions.contains_key(&hash) {
-                    self.change(&[Change::Deletion(hash, None)]);
-                }
+            if !is_gone {
+                self.record_existing(hash, original);
+            } else if is_listing {
+                self.forget_vanished(hash);
             }
         }
+
         let hash = Hash::of(&original.origin_uid());
         if (is_gone || original.is_deleting())
             && !self.record.deletions.contains_key(&hash)
@@ -260,23 +292,40 @@ impl Removals {
         }
     }
 
-    /// See [`Self::hold_owned`].
-    fn verdict_about_owner(&self, original: &Object, now: Timestamp) -> Option<Verdict> {
-        let owners = original.metadata.owner_references.iter().flatten();
-        let verdicts =
-            owners.filter_map(|owner| self.record.deletions.get(&Hash::of(&SourceUid(owner.uid.clone()))));
-        let is_held = |verdict: &&Verdict| {
-            verdict.state == State::Held(Reason::DefinitionDeleted) && verdict.is_recent(now, ORPHAN_TIME)
-        };
-        verdicts.copied().find(|verdict| is_held(&verdict))
+    /// Records that an original exists. If it is not being deleted, any decision about its deletion ends.
+    fn record_existing(&mut self, hash: Hash, original: &Object) {
+        if self.seen.insert(hash) {
+            self.change(&[Change::Original(hash)]);
+        }
+        // The original was restored, or has returned to its agent.
+        if !original.is_deleting() && self.record.deletions.contains_key(&hash) {
+            self.change(&[Change::Deletion(hash, None)]);
+        }
     }
 
-    /// Holds the deletions of all originals that these objects own, whenever they come: the owners have vanished with their
-    /// CRD.
+    /// Forgets an original that a list lacks, unless the stored record has it. Its copies are then held as unknown.
+    fn forget_vanished(&mut self, hash: Hash) {
+        self.seen.remove(&hash);
+        if !self.stored.originals.contains(&hash) {
+            self.record.originals.shift_remove(&hash);
+        }
+    }
+
+    /// Returns the hold that [`Self::hold_owned`] has put on an owner of this original, unless it has expired.
+    fn verdict_about_owner(&self, original: &Object, now: Timestamp) -> Option<Verdict> {
+        let owners = original.metadata.owner_references.iter().flatten();
+        owners.filter_map(|owner| self.verdict(&SourceUid(owner.uid.clone()))).find(|verdict| {
+            verdict.state == State::Held(Reason::DefinitionDeleted) && verdict.is_recent(now, ORPHAN_TIME)
+        })
+    }
+
+    /// Holds the later deletions of all originals that these owners have. Call it when the owners have vanished with
+    /// their CRD, so that Kubernetes' garbage collector is about to delete those originals.
     pub(crate) fn hold_owned(&mut self, owners: BTreeSet<SourceUid>, now: Timestamp) {
         let held = Verdict::new(now, State::Held(Reason::DefinitionDeleted));
-        let held = owners.iter().map(|owner| Change::Deletion(Hash::of(owner), Some(held)));
-        self.change(&held.collect::<Vec<_>>());
+        let holds: Vec<Change> =
+            owners.iter().map(|owner| Change::Deletion(Hash::of(owner), Some(held))).collect();
+        self.change(&holds);
     }
 
     /// Queues the question whether an agent has to delete its copy.
@@ -287,13 +336,11 @@ impl Removals {
         }
     }
 
-    /// Queues questions about all held copies that `is_meant` selects.
+    /// Queues a new question about each of these held copies.
     pub(crate) fn ask_about(&mut self, held: Vec<(CopyId, HeldCopy)>) {
         for (copy, HeldCopy { uid, leaf, .. }) in held {
-            self.ask(
-                copy,
-                Question { uid: key_removal::original_of(&uid), leaf, is_seen: false, project: None },
-            );
+            let uid = key_removal::original_of(&uid);
+            self.ask(copy, Question { uid, leaf, is_seen: false, project: None });
         }
     }
 
@@ -301,17 +348,18 @@ impl Removals {
         std::mem::take(&mut self.questions)
     }
 
-    /// Returns questions that could not be answered. Newer ones replace them.
+    /// Queues questions again that could not be answered. A newer question about the same copy takes precedence.
     pub(crate) fn ask_again(&mut self, questions: BTreeMap<CopyId, Question>) {
         let newer = std::mem::replace(&mut self.questions, questions);
         self.questions.extend(newer);
     }
 
-    /// Keeps a question until [`Self::reconsider`].
+    /// Puts a question aside until [`Self::reconsider`] is called.
     pub(crate) fn defer(&mut self, copy: CopyId, question: Question) {
         self.deferred.insert(copy, question);
     }
 
+    /// Queues all deferred questions again.
     pub(crate) fn reconsider(&mut self) {
         for (copy, question) in std::mem::take(&mut self.deferred) {
             self.ask(copy, question);
@@ -326,49 +374,64 @@ impl Removals {
         self.state(uid) == Some(State::Released)
     }
 
-    /// Why the deletion of an original is held, unless a person has confirmed it for this agent.
+    /// Returns why the deletion of an original is held, or `None` if it is not, or is confirmed for this agent.
     pub(crate) fn held_for(&self, agent: &AgentName, uid: &SourceUid) -> Option<Reason> {
         match self.state(uid)? {
-            State::Held(reason) => Some(reason).filter(|reason| !self.is_confirmed(agent, uid, *reason)),
-            State::Released | State::Counted => None,
+            State::Held(reason) if !self.is_confirmed(agent, uid, reason) => Some(reason),
+            State::Held(_) | State::Released | State::Counted => None,
         }
+    }
+
+    fn verdict(&self, uid: &SourceUid) -> Option<Verdict> {
+        self.record.deletions.get(&Hash::of(uid)).copied()
     }
 
     fn state(&self, uid: &SourceUid) -> Option<State> {
-        self.record.deletions.get(&Hash::of(uid)).map(|verdict| verdict.state)
+        self.verdict(uid).map(|verdict| verdict.state)
     }
 
-    /// Releases the deletion of an original for all its copies, without counting it.
+    /// Releases the deletion of an original for all its copies, without counting it towards a limit.
     pub(crate) fn release(&mut self, uid: &SourceUid) {
         if !self.is_released(uid) {
-            let released = Verdict::new(Timestamp::UNIX_EPOCH, State::Released);
-            self.change(&[Change::Deletion(Hash::of(uid), Some(released))]);
+            self.change(&[Change::Deletion(Hash::of(uid), Some(Verdict::timeless(State::Released)))]);
         }
     }
 
-    /// Asks for a deletion. It waits for [`Self::decide`], unless there is a decision about its original.
+    /// Requests a deletion. It follows an earlier decision about its original, or else waits for [`Self::decide`].
     pub(crate) fn request(&mut self, removal: Removal, now: Timestamp) {
-        let verdict = self.record.deletions.get(&Hash::of(&removal.uid));
-        let is_covered = verdict.is_some_and(|verdict| verdict.covers(removal.cause.keys()));
-        match self.state(&removal.uid) {
-            _ if removal.cause == Cause::Moved => self.released.push(removal),
-            Some(State::Released) if removal.cause.ends_original() && is_covered => {
-                self.released.push(removal)
+        if removal.cause == Cause::Moved {
+            self.released.push(removal);
+            return;
+        }
+        let Some(verdict) = self.verdict(&removal.uid) else {
+            self.wait_for_decision(removal, now);
+            return;
+        };
+        match verdict.state {
+            State::Held(reason) => self.held.add(removal.copy, removal.uid, removal.leaf, reason, now),
+            State::Released if removal.cause.ends_original() && verdict.covers(removal.cause.keys()) => {
+                self.released.push(removal);
             }
-            Some(State::Held(reason)) => self.held.add(removal.copy, removal.uid, removal.leaf, reason, now),
-            Some(State::Released | State::Counted) | None => {
-                if removal.budget.is_some_and(|budget| is_shared(budget.project)) {
-                    self.burst.add(Hash::of(&removal.uid), now, self.waiting.is_empty());
-                }
-                if self.waiting.len() < MAX_COPIES {
-                    self.waiting.insert(removal.copy.clone(), removal);
-                    self.arrived = Some((self.arrived.map_or(now, |(first, _)| first), now));
-                }
-            }
+            State::Released | State::Counted => self.wait_for_decision(removal, now),
         }
     }
 
-    /// Holds the copy and returns true if the deletion of its original is held.
+    fn wait_for_decision(&mut self, removal: Removal, now: Timestamp) {
+        if removal.budget.is_some_and(|budget| is_shared(budget.project)) {
+            // While deletions wait, their burst goes on, however long the break was.
+            if self.waiting.is_empty() {
+                self.burst.expire(now);
+            }
+            self.burst.add(Hash::of(&removal.uid), now);
+        }
+        if self.waiting.len() < MAX_COPIES {
+            self.waiting.insert(removal.copy.clone(), removal);
+            let first = self.arrived.map_or(now, |arrived| arrived.first);
+            self.arrived = Some(Arrivals { first, last: now });
+        }
+    }
+
+    /// Holds this copy too if the deletion of its original is held. Returns true in that case.
     pub(crate) fn join_held(&mut self, removal: &Removal, now: Timestamp) -> bool {
         let is_held = self.is_held(&removal.uid);
         if is_held {
@@ -377,95 +440,133 @@ impl Removals {
         is_held
     }
 
-    /// The deletions to carry out. Their copies are no longer held.
+    /// Takes the deletions that the caller has to carry out, and removes their copies from the held ones.
     pub(crate) fn take_released(&mut self) -> Vec<Removal> {
-        self.released.iter().for_each(|removal| self.held.remove_copy_of(&removal.copy, &removal.uid));
-        std::mem::take(&mut self.released)
+        let released = std::mem::take(&mut self.released);
+        for removal in &released {
+            self.held.remove_copy_of(&removal.copy, &removal.uid);
+        }
+        released
     }
 
-    /// Decides about the deletions that wait. `is_defined` is false for a kind whose CRD is missing or is being
-    /// deleted, with all its resources. The result has no decisions before [`Self::due`].
-    pub(crate) fn decide(&self, now: Timestamp, is_defined: impl Fn(Kind) -> bool) -> Decided {
-        let mut decided =
-            Decided { record: self.record.clone(), revision: self.revision, ..Decided::default() };
-        decided.is_news = self.has_unwritten();
+    /// Decides for each waiting deletion whether it is released or held. Before [`Self::due`], it decides nothing.
+    ///
+    /// `has_crd` returns false for a kind whose CRD is missing or is being deleted, with all its resources.
+    pub(crate) fn decide(&self, now: Timestamp, has_crd: impl Fn(Kind) -> bool) -> Decided {
+        let mut decided = Decided {
+            record: self.record.clone(),
+            revision: self.revision,
+            is_news: self.has_unwritten(),
+            ..Decided::default()
+        };
         if self.due(now).is_none_or(|due| due > now) {
             return decided;
         }
-        let is_too_many = self.over_limit(now);
-        let decide = |removal: &Removal| {
-            // The CRD of the control plane says nothing about originals on a cluster.
-            let reason = if matches!(removal.cause, Cause::MapDeleted(keys) if self.fleet_maps.were_last(keys))
-            {
-                Some(Reason::LastKeys)
-            } else if self.repeats_held_edit(removal) {
-                Some(Reason::TooMany)
-            } else if removal.cause == Cause::AtControlPlane || is_defined(removal.copy.1.kind) {
-                is_too_many(removal).then_some(Reason::TooMany)
-            } else {
-                Some(Reason::DefinitionDeleted)
-            };
-            (removal.clone(), reason)
-        };
-        decided.removals = self.waiting.values().map(decide).collect();
-        let keys = most_keys(self.waiting_keys());
-        let verdict = |(removal, reason): &(Removal, Option<Reason>)| {
-            let state = match reason {
-                Some(reason) => State::Held(*reason),
-                None if removal.cause.ends_original() => State::Released,
-                None => State::Counted,
-            };
-            let (hash, mut verdict) = (Hash::of(&removal.uid), Verdict::new(now, state));
-            verdict.keys = keys.get(&hash).copied().unwrap_or_default();
-            verdict.project = removal.budget.map_or(0, |budget| budget.project);
-            Change::Deletion(hash, Some(verdict))
-        };
-        // Copies of one original share a decision, and one that is counted has the last word.
-        let (counted, others): (Vec<_>, Vec<_>) =
-            decided.removals.iter().partition(|(it, _)| it.budget.is_some());
-        decided.changes = others.into_iter().chain(counted).map(verdict).collect();
-        let held_edits = decided.removals.iter().filter_map(|(removal, reason)| {
-            let reason = reason.filter(|_| matches!(removal.cause, Cause::KeysRemoved(_)))?;
-            let mut held = Verdict::new(Timestamp::UNIX_EPOCH, State::Held(reason));
-            held.keys = keys.get(&Hash::of(&removal.uid)).copied().unwrap_or_default();
-            Some(Change::Deletion(Hash::of(&key_removal::id_of_edits(&removal.copy.1)), Some(held)))
-        });
-        decided.changes.extend(held_edits);
+
+        let totals = self.totals(now);
+        for removal in self.waiting.values() {
+            let reason = self.reason_to_hold(removal, &totals, &has_crd);
+            decided.removals.push((removal.clone(), reason));
+        }
+
+        decided.changes = self.changes_for(&decided.removals, now);
         decided.record.apply(&decided.changes, |hash| self.seen.contains(hash));
         decided.is_news |= !decided.changes.is_empty();
         decided
     }
 
-    /// True for a later version of a map whose edit is held, unless it lacks fewer keys: then somebody has corrected it.
+    /// Returns why a waiting deletion is held, or `None` if it is released.
+    fn reason_to_hold(
+        &self,
+        removal: &Removal,
+        totals: &limit::Totals,
+        has_crd: impl Fn(Kind) -> bool,
+    ) -> Option<Reason> {
+        if let Cause::MapDeleted(keys) = removal.cause
+            && self.fleet_maps.were_last(keys)
+        {
+            return Some(Reason::LastKeys);
+        }
+        if self.repeats_held_edit(removal) {
+            return Some(Reason::TooMany);
+        }
+        // The CRDs of the control plane say nothing about originals on an autonomous cluster.
+        if removal.cause != Cause::AtControlPlane && !has_crd(removal.key().kind) {
+            return Some(Reason::DefinitionDeleted);
+        }
+        self.is_over_limit(removal, totals).then_some(Reason::TooMany)
+    }
+
+    /// Returns true if an edit of this fleet map is held, and this later version removes at least as many keys. If it
+    /// removes fewer, somebody has corrected the map, and it is counted afresh.
     fn repeats_held_edit(&self, removal: &Removal) -> bool {
-        let held = self.record.deletions.get(&Hash::of(&key_removal::id_of_edits(&removal.copy.1)));
+        let held = self.verdict(&key_removal::id_of_edits(removal.key()));
         held.is_some_and(|held| removal.cause.keys() >= held.keys)
     }
 
-    /// Puts decisions into effect. `is_written` is false if this process may not write the record: then they are valid until
-    /// it ends.
+    /// Returns the changes that put these decisions into the record. A deletion with a reason is held.
+    fn changes_for(&self, removals: &[(Removal, Option<Reason>)], now: Timestamp) -> Vec<Change> {
+        let keys_by_original = most_keys(self.waiting_keys());
+        let keys_of =
+            |removal: &Removal| keys_by_original.get(&Hash::of(&removal.uid)).copied().unwrap_or_default();
+        let mut changes = Vec::new();
+
+        // The copies of one original share a verdict, and the last change wins. That must be one with a budget.
+        let (with_budget, without_budget): (Vec<_>, Vec<_>) =
+            removals.iter().partition(|(removal, _)| removal.budget.is_some());
+        for (removal, reason) in without_budget.into_iter().chain(with_budget) {
+            let state = match reason {
+                Some(reason) => State::Held(*reason),
+                None if removal.cause.ends_original() => State::Released,
+                None => State::Counted,
+            };
+            let mut verdict = Verdict::new(now, state);
+            verdict.keys = keys_of(removal);
+            verdict.project = removal.budget.map_or(0, |budget| budget.project);
+            changes.push(Change::Deletion(Hash::of(&removal.uid), Some(verdict)));
+        }
+
+        // Each version of a fleet map has another UID. A held edit is also recorded under the map's name, so that the
+        // next version cannot remove the same keys.
+        for (removal, reason) in removals {
+            if let (Cause::KeysRemoved(_), Some(reason)) = (removal.cause, reason) {
+                let mut verdict = Verdict::timeless(State::Held(*reason));
+                verdict.keys = keys_of(removal);
+                let edits = key_removal::id_of_edits(removal.key());
+                changes.push(Change::Deletion(Hash::of(&edits), Some(verdict)));
+            }
+        }
+        changes
+    }
+
+    /// Puts the decisions of [`Self::decide`] into effect: each deletion is released or held.
+    ///
+    /// `is_written` is false if this process may not write the record. The decisions then last until it ends.
     pub(crate) fn commit(&mut self, decided: Decided, is_written: bool, now: Timestamp) {
         let Decided { removals, changes, record, revision, .. } = decided;
-        let is_unchanged = self.revision == revision;
+        let has_changed_meanwhile = self.revision != revision;
         self.change(&changes);
         if is_written {
             self.stored = record;
-            self.written = if is_unchanged { self.revision } else { revision };
+            self.written = if has_changed_meanwhile { revision } else { self.revision };
         }
+
         for (removal, reason) in removals {
-            let waits = self.waiting.contains_key(&removal.copy);
+            let still_waits = self.waiting.contains_key(&removal.copy);
+            // A newer request about the same copy keeps waiting.
             if self.waiting.get(&removal.copy) == Some(&removal) {
                 self.waiting.remove(&removal.copy);
             }
             match reason {
-                // The agent has the next original since the decision began.
-                Some(_) if !waits => {}
-                Some(reason) => {
-                    // It was for an earlier deletion, which people could see.
-                    self.discard_confirmation(&removal.copy.0, &removal.uid);
+                None => self.released.push(removal),
+                Some(reason) if still_waits => {
+                    // A confirmation that exists already was given for an earlier deletion.
+                    let (agent, _) = &removal.copy;
+                    self.discard_confirmation(agent, &removal.uid);
                     self.held.add(removal.copy, removal.uid, removal.leaf, reason, now);
                 }
-                None => self.released.push(removal),
+                // The agent has got a new original with this name meanwhile, so no copy is left to hold.
+                Some(_) => {}
             }
         }
         if self.waiting.is_empty() {
@@ -473,139 +574,49 @@ impl Removals {
         }
     }
 
-    /// Holds the deletions of all originals that are missing now, unless there is a decision about them.
+    /// Holds the deletions of all known originals that are not among `existing`, unless they are decided already. Call it
+    /// when a CRD was deleted or replaced.
     pub(crate) fn hold_missing(&mut self, existing: &[Arc<Object>], now: Timestamp) {
         let existing: BTreeSet<Hash> = existing.iter().map(|object| Hash::of(&object.origin_uid())).collect();
-        let is_open = |hash: &&Hash| !existing.contains(*hash) && !self.record.deletions.contains_key(*hash);
         let held = Verdict::new(now, State::Held(Reason::DefinitionDeleted));
-        // The newest ones, because older decisions must not lose their place.
-        let missing = self.record.originals.iter().rev().filter(is_open).take(MAX_COPIES / 2);
-        let missing: Vec<Change> = missing.map(|hash| Change::Deletion(*hash, Some(held))).collect();
-        self.change(&missing);
+        // Only the newest ones are held, so that they do not push all older decisions out of the record.
+        let newest_first = self.record.originals.iter().rev();
+        let holds: Vec<Change> = newest_first
+            .filter(|hash| !existing.contains(*hash) && !self.record.deletions.contains_key(*hash))
+            .take(MAX_COPIES / 2)
+            .map(|hash| Change::Deletion(*hash, Some(held)))
+            .collect();
+        self.change(&holds);
     }
 
-    /// The agent has the original, or has deleted its copy. Returns true if the copy was held.
+    /// Forgets a waiting or held deletion, because the agent has the original again, or has deleted its copy. Returns
+    /// true if the copy was held.
     pub(crate) fn release_copy(&mut self, copy: &CopyId) -> bool {
         self.waiting.remove(copy);
         let Some(held) = self.held.remove(copy) else { return false };
-        // An agent that lost no keys by a state says nothing about the copies of others.
-        if self.is_held(&held.uid) && copy.1.kind.info().counted == Counted::Objects {
-            self.change(&[Change::Deletion(Hash::of(&held.uid), None)]);
+        let (_, key) = copy;
+        // The hold on a fleet map stays: that one agent loses no keys says nothing about the copies of others.
+        if self.is_held(&held.uid) && key.kind.info().counted == Counted::Objects {
+            self.forget_verdict(&held.uid);
         }
-        if self.is_held(&key_removal::id_of_edits(&copy.1))
-            && self.held.matching(|it, _| it.1 == copy.1).is_empty()
+        // The hold on the edits of a fleet map ends with its last held copy.
+        if self.is_held(&key_removal::id_of_edits(key))
+            && self.held.matching(|(_, other), _| other == key).is_empty()
         {
-            self.release_edits(&copy.1);
+            self.release_edits(key);
         }
         true
     }
 
-    /// The next edit of this map is counted afresh.
+    /// Ends the hold on the edits of a fleet map, so that its next edit is counted afresh.
     fn release_edits(&mut self, map: &ResourceKey) {
         let edits = key_removal::id_of_edits(map);
         if self.is_held(&edits) {
-            self.change(&[Change::Deletion(Hash::of(&edits), None)]);
+            self.forget_verdict(&edits);
         }
     }
 
-    /// Takes over the confirmations in the ConfigMap. People confirm what is `listed`, so a confirmation is not valid for a
-    /// later deletion, which is held for another reason.
-    pub(crate) fn set_confirmed(&mut self, stored: &Confirmed, listed: &[HeldDeletion]) {
-        self.used_confirmations.retain(|it| stored.contains_key(it));
-        let (shown, known) = (possible(listed), std::mem::take(&mut self.confirmed));
-        for (it, stored) in stored.iter().filter(|(it, _)| !self.used_confirmations.contains(*it)) {
-            let stored = Some(stored).filter(|reasons| !reasons.is_empty());
-            // They have to be stored.
-            self.held.is_changed |= stored.is_none();
-            let valid = stored.or_else(|| shown.get(it)).or_else(|| known.get(it));
-            self.confirmed.insert(it.clone(), valid.cloned().unwrap_or_default());
-        }
-        let unlisted: Vec<_> =
-            self.confirmed.extract_if(.., |_, reasons| reasons.is_empty()).map(|(it, _)| it).collect();
-        self.used_confirmations.extend(unlisted);
-    }
-
-    /// The entry of the ConfigMap without the confirmations that are not valid any more.
-    pub(crate) fn update_confirmed(&self, mut stored: Confirmed) -> Confirmed {
-        stored.retain(|it, _| !self.used_confirmations.contains(it));
-        for (it, reasons) in &mut stored {
-            reasons.extend(self.confirmed.get(it).into_iter().flatten());
-        }
-        stored
-    }
-
-    /// True for a listed deletion about which nobody has decided yet.
-    pub(crate) fn is_open(&self, held: &HeldDeletion) -> bool {
-        !self.is_confirmed(&held.agent, &held.uid, held.reason)
-            && (!held.reason.is_decision() || self.is_held(&held.uid))
-    }
-
-    pub(crate) fn is_confirmed(&self, agent: &AgentName, uid: &SourceUid, reason: Reason) -> bool {
-        let confirmations = Confirmation::of_copy(uid, agent);
-        confirmations.iter().any(|it| self.confirmed.get(it).is_some_and(|reasons| reasons.contains(&reason)))
-    }
-
-    /// True if the agent may hear of the original's deletion.
-    pub(crate) fn is_released_for(&self, agent: &AgentName, uid: &SourceUid) -> bool {
-        self.is_released(uid)
-            || matches!(self.state(uid), Some(State::Held(reason)) if self.is_confirmed(agent, uid, reason))
-    }
-
-    /// The originals with a held copy that nobody has confirmed. An Application has one workload, so its deletion is not divided.
-    pub(crate) fn with_unconfirmed_copies(&self) -> BTreeSet<SourceUid> {
-        let is_open = |(agent, key): &CopyId, held: &HeldCopy| {
-            key.kind != Kind::Application && !self.is_confirmed(agent, &held.uid, held.reason)
-        };
-        self.held.matching(is_open).into_iter().map(|(_, held)| held.uid).collect()
-    }
-
-    /// The held copies whose deletion a person has confirmed.
-    pub(crate) fn confirmed(&self) -> Vec<(CopyId, HeldCopy)> {
-        self.held.matching(|(agent, _), held| self.is_confirmed(agent, &held.uid, held.reason))
-    }
-
-    /// An agent was accepted. If its cluster has its own copies, a refusal about them was due to a mistake that is corrected,
-    /// so a confirmation of that time is not valid any more.
-    pub(crate) fn end_refusals(
-        &mut self,
-        agent: &AgentName,
-        copies: &[SourceUid],
-        are_own: bool,
-        is_connected: impl Fn(&AgentName) -> bool,
-    ) {
-        self.held.remove_refusals(agent, copies, is_connected);
-        let is_about_refusal =
-            |uid| [Reason::OtherAgent, Reason::OtherMode].iter().any(|it| self.is_confirmed(agent, uid, *it));
-        let outdated: Vec<&SourceUid> =
-            copies.iter().filter(|uid| are_own && is_about_refusal(uid)).collect();
-        outdated.into_iter().for_each(|uid| self.discard_confirmation(agent, uid));
-    }
-
-    /// Call when the deletion was carried out: the confirmation does not apply to later ones.
-    pub(crate) fn discard_confirmation(&mut self, agent: &AgentName, uid: &SourceUid) {
-        for confirmation in Confirmation::of_copy(uid, agent) {
-            if self.confirmed.remove(&confirmation).is_some() {
-                self.used_confirmations.insert(confirmation);
-                self.held.is_changed = true;
-            }
-        }
-    }
-
-    /// Releases the confirmed deletion of a held copy. It is not counted. `is_for_all`: the decision about the original
-    /// changes, too, so that clusters which are off follow.
-    pub(crate) fn release_confirmed(&mut self, removal: Removal, is_for_all: bool) {
-        self.held.remove(&removal.copy);
-        if is_for_all {
-            self.release_edits(&removal.copy.1);
-            match removal.cause.ends_original() {
-                true => self.release(&removal.uid),
-                false => self.change(&[Change::Deletion(Hash::of(&removal.uid), None)]),
-            }
-        }
-        self.released.push(removal);
-    }
-
-    /// True if the caller has something to do.
+    /// Returns true if the worker has something to answer, decide, carry out or write.
     pub(crate) fn has_work(&self) -> bool {
         !self.questions.is_empty()
             || !self.released.is_empty()

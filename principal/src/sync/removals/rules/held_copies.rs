@@ -11,10 +11,11 @@ use tiphys_sync::protocol::resync::tree::Leaf;
 
 use super::CopyId;
 
-/// Most copies that are kept in memory, because an agent can invent names to use it up. Later comparisons report the
-/// others again.
+/// The most copies, questions or waiting deletions in memory. Without a bound, an agent could exhaust the memory with
+/// invented names. Later comparisons report the dropped ones again.
 pub(super) const MAX_COPIES: usize = 32 * 1024;
 
+/// A copy that is kept until its original is back, or a person confirms its deletion.
 #[derive(Clone, Debug)]
 pub(crate) struct HeldCopy {
     pub(crate) uid: SourceUid,
@@ -22,24 +23,23 @@ pub(crate) struct HeldCopy {
     since: Timestamp,
     /// The copy as its agent reported it. Comparisons count it as correct; otherwise they would report it each time.
     pub(crate) leaf: Option<Leaf>,
-    /// Digest of the status that the agent reported, for the same purpose.
+    /// The digest of the status that the agent reported. Comparisons of statuses count it as correct.
     status: Option<Digest>,
 }
 
 /// Where an agent is connected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Place {
-    /// It has not connected to any principal since this process started.
+    /// The agent has not connected to any principal since this process started.
     Unknown,
-    Here {
-        is_autonomous: bool,
-    },
-    /// Another principal is responsible for it.
+    /// This principal is responsible for the agent.
+    Here { is_autonomous: bool },
+    /// Another principal is responsible for the agent.
     Elsewhere,
 }
 
 impl Place {
-    /// True if the agent's cluster owns resources of this kind, so that their copies are at the control plane.
+    /// Returns true if the agent's cluster owns resources of this kind, so that their copies are at the control plane.
     pub(crate) fn has_original(self, kind: Kind) -> bool {
         self == (Self::Here { is_autonomous: true }) && !kind.info().goes_to_autonomous
     }
@@ -51,13 +51,14 @@ pub(crate) type Counts = BTreeMap<(AgentName, Reason), usize>;
 #[derive(Debug, Default)]
 pub(crate) struct HeldCopies {
     copies: BTreeMap<CopyId, HeldCopy>,
-    /// The published list is outdated.
+    /// Whether the list in the ConfigMap is outdated.
     pub(crate) is_changed: bool,
-    /// Copies that are held since this was last emptied, or for another reason.
+    /// The copies that were added, or got another reason, since the worker last took these entries to log them.
     pub(crate) news: Vec<(CopyId, Reason)>,
 }
 
 impl HeldCopies {
+    /// Holds a copy. If it is held already for the same original, it keeps its time and the state that its agent reported.
     pub(crate) fn add(
         &mut self,
         copy: CopyId,
@@ -86,15 +87,17 @@ impl HeldCopies {
         removed
     }
 
-    /// A copy of another original with this name stays.
+    /// Removes a held copy if it was made from the original with this UID.
     pub(super) fn remove_copy_of(&mut self, copy: &CopyId, uid: &SourceUid) {
         if self.copies.get(copy).is_some_and(|held| held.uid == *uid) {
             self.remove(copy);
         }
     }
 
-    /// Removes copies that were listed because their agent was refused: this agent, or another one with the same
-    /// copies. Comparisons list the copies of other agents again when these connect.
+    /// Removes the copies that were listed because an agent was refused. Call it when `agent` is accepted with `copies`.
+    ///
+    /// This removes the entries of that agent, of other agents with the same copies, and of disconnected agents. The
+    /// latter are listed again when those connect.
     pub(super) fn remove_refusals(
         &mut self,
         agent: &AgentName,
@@ -104,26 +107,29 @@ impl HeldCopies {
         let before = self.copies.len();
         self.copies.retain(|(name, _), held| {
             let is_refusal = matches!(held.reason, Reason::OtherMode | Reason::OtherAgent);
-            let is_refused = held.leaf.is_none() && (name == agent || copies.contains(&held.uid));
-            !is_refusal || !(is_refused || (name != agent && !is_connected(name)))
+            // An entry with a leaf comes from a comparison, not from a refused connection.
+            let is_settled = held.leaf.is_none() && (name == agent || copies.contains(&held.uid));
+            let is_obsolete = is_refusal && (is_settled || (name != agent && !is_connected(name)));
+            !is_obsolete
         });
         self.is_changed |= self.copies.len() < before;
     }
 
-    /// Forgets copies that the agent has not reported. Its comparisons find those again that exist.
+    /// Forgets the copies that were held on the assumption that the agent has them. Its comparisons find those that exist.
     pub(crate) fn forget_unreported(&mut self, agent: &AgentName) {
         self.copies
             .retain(|(name, _), held| name != agent || held.leaf.is_some() || !held.reason.is_decision());
         self.is_changed = true;
     }
 
-    /// The held copies that this change of an original may affect. A repository depends on its project, and a project
-    /// is held while Applications use it.
+    /// Returns the held copies that a change of this original may affect: its own copies, all repositories if it is an
+    /// AppProject, and all copies that are held as in use if it is an Application.
     pub(crate) fn affected_by(&self, kind: Kind, original: &Object) -> Vec<(CopyId, HeldCopy)> {
         if self.copies.is_empty() {
             return Vec::new();
         }
-        let (key, uid) = (original.key(kind), original.origin_uid());
+        let key = original.key(kind);
+        let uid = original.origin_uid();
         self.matching(|(_, about), held| {
             *about == key
                 || held.uid == uid
@@ -147,7 +153,7 @@ impl HeldCopies {
         }
     }
 
-    /// The copies of an agent as it reported them, for this scope of a comparison.
+    /// Returns the held copies of an agent as it reported them, for this scope of a comparison.
     pub(crate) fn leaves(&self, agent: &AgentName, scope: Scope) -> Vec<Leaf> {
         let first = (agent.clone(), ResourceKey::new(Kind::ALL[0], "", ""));
         let of_agent = self.copies.range(first..).take_while(|((name, _), _)| name == agent);
@@ -158,17 +164,47 @@ impl HeldCopies {
         of_agent.filter_map(|(_, held)| leaf(held)).collect()
     }
 
-    /// The list for people, and the number of copies for which this principal is responsible. `present` is the last list:
-    /// it has the copies of other principals' agents, and of those that have not connected since this process started.
-    /// Agents that were refused may never connect, and are listed again if they do.
+    /// Returns the new list of held deletions, and the numbers of those for which this principal is responsible.
+    ///
+    /// All principals share the list, so entries of the `present` one stay unless this principal knows better. `is_open`
+    /// tells whether such an entry still waits for a person.
     pub(crate) fn listing(
         &self,
         present: Listing,
         place: impl Fn(&AgentName) -> Place,
         is_open: impl Fn(&HeldDeletion) -> bool,
     ) -> (Listing, Counts) {
+        let mut all = self.own_entries(&place);
+        for held in present.held {
+            let stays = match place(&held.agent) {
+                Place::Here { .. } => false,
+                Place::Elsewhere => true,
+                Place::Unknown => {
+                    // An agent that was refused may never connect, and is listed again if it does.
+                    let is_refusal = matches!(held.reason, Reason::OtherAgent | Reason::OtherMode);
+                    let key = ResourceKey::new(held.kind, &*held.namespace, &*held.name);
+                    !is_refusal && !self.copies.contains_key(&(held.agent.clone(), key)) && is_open(&held)
+                }
+            };
+            if stays {
+                all.push(held);
+            }
+        }
+
+        let mut counts = Counts::new();
+        for held in all.iter().filter(|held| place(&held.agent) != Place::Elsewhere) {
+            *counts.entry((held.agent.clone(), held.reason)).or_default() += 1;
+        }
+        all.sort_by(|one, other| (&one.agent, one.kind).cmp(&(&other.agent, other.kind)));
+        let total = all.len();
+        all.truncate(MAX_LISTED);
+        (Listing { total, held: all }, counts)
+    }
+
+    /// Returns the entries for the copies in memory, except those of agents that another principal serves.
+    fn own_entries(&self, place: impl Fn(&AgentName) -> Place) -> Vec<HeldDeletion> {
         let own = self.copies.iter().filter(|((agent, _), _)| place(agent) != Place::Elsewhere);
-        let own = own.map(|((agent, key), held)| HeldDeletion {
+        own.map(|((agent, key), held)| HeldDeletion {
             agent: agent.clone(),
             kind: key.kind,
             namespace: key.namespace.clone(),
@@ -178,25 +214,7 @@ impl HeldCopies {
             since: held.since,
             at_control_plane: place(agent).has_original(key.kind) || held.reason == Reason::OtherMode,
             decision: None,
-        });
-        let others = present.held.into_iter().filter(|held| match place(&held.agent) {
-            Place::Unknown => {
-                let key = ResourceKey::new(held.kind, &*held.namespace, &*held.name);
-                !matches!(held.reason, Reason::OtherAgent | Reason::OtherMode)
-                    && !self.copies.contains_key(&(held.agent.clone(), key))
-                    && is_open(held)
-            }
-            Place::Here { .. } => false,
-            Place::Elsewhere => true,
-        });
-        let mut all: Vec<HeldDeletion> = own.chain(others).collect();
-        let mut counts = Counts::new();
-        for held in all.iter().filter(|held| place(&held.agent) != Place::Elsewhere) {
-            *counts.entry((held.agent.clone(), held.reason)).or_default() += 1;
-        }
-        all.sort_by(|one, other| (&one.agent, one.kind).cmp(&(&other.agent, other.kind)));
-        let total = all.len();
-        all.truncate(MAX_LISTED);
-        (Listing { total, held: all }, counts)
+        })
+        .collect()
     }
 }

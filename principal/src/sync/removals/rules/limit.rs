@@ -1,8 +1,9 @@
 //! The deletion limit for workloads and credentials.
 //!
-//! Each AppProject has the limit for itself, so one team's mistake or clean-up holds up no other. A wrong `kubectl delete --all`
-//! may stay below it in each project, so projects also share the limit: for a burst, in which deletions follow each other without a
-//! break, and for all that is destroyed within a minute.
+//! Each AppProject is counted separately, so one team's mistake or clean-up holds up no other. A wrong
+//! `kubectl delete --all` may stay below the limit in each project, so the same limit also applies to all projects
+//! together, in two ways: to a burst, in which deletions follow each other without a break, and to all that is destroyed
+//! within a minute.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,38 +17,58 @@ use super::{Removal, Removals};
 pub(super) const WINDOW: SignedDuration = SignedDuration::from_secs(60);
 /// This many deletions within [`WINDOW`] are released immediately.
 pub(super) const UNDELAYED: usize = 5;
-/// Further deletions wait until none has arrived for this long, so that they can be counted.
+/// Beyond [`UNDELAYED`], deletions wait until none has arrived for this long, so that they are counted together.
 const QUIET_PERIOD: SignedDuration = SignedDuration::from_secs(1);
-/// Longest wait for that, even if more deletions arrive.
+/// The longest time that deletions wait for a [`QUIET_PERIOD`], even if more keep arriving.
 const MAX_DELAY: SignedDuration = SignedDuration::from_secs(10);
-/// A longer break ends a burst.
+/// A [`Burst`] ends when no deletion has arrived for longer than this.
 const BREAK: SignedDuration = SignedDuration::from_secs(2);
+/// The bit in [`Budget::project`] that is set if the project also counts towards the limit over all projects.
+const SHARED_BIT: u32 = 1;
 
-/// The count to which a deletion adds.
+/// The AppProject that a deletion counts towards, and that project's limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Budget {
-    /// Hash of the AppProject's name; never 0. Its lowest bit is [`is_shared`].
+    /// A hash of the AppProject's name, which is never 0. Its lowest bit is [`SHARED_BIT`].
     pub(super) project: u32,
     pub(super) limit: usize,
 }
 
-/// False for a [`Budget::project`] that allows more than the principal's limit, and so has no part in the limit over all.
+/// Returns true if this [`Budget::project`] also counts towards the limit over all projects. A project whose own limit
+/// is higher than the principal's does not.
 pub(super) fn is_shared(project: u32) -> bool {
-    project & 1 == 1
+    project & SHARED_BIT != 0
 }
 
 impl Budget {
-    /// `own` is the project's annotation, in which 0 means no limit; `default` is that of the principal. `None` without a limit.
+    /// Returns the budget of an AppProject, or `None` if it has no limit.
+    ///
+    /// `own` is the project's annotation, in which 0 means no limit. Without it, the principal's `default` applies.
     pub(crate) fn new(project: &str, own: Option<usize>, default: Option<usize>) -> Option<Self> {
-        let limit = own.map_or(default, |own| Some(own).filter(|own| *own > 0))?;
-        let project =
-            Sha256::digest(project).iter().take(4).fold(0, |number, byte| number << 8 | u32::from(*byte));
-        let is_shared = default.is_some_and(|default| limit <= default);
-        Some(Self { project: project.max(1 << 1) & !1 | u32::from(is_shared), limit })
+        let limit = match own {
+            Some(0) => return None,
+            Some(own) => own,
+            None => default?,
+        };
+        let digest = Sha256::digest(project);
+        let hash = u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]]);
+        // The record uses 0 for deletions without a budget.
+        let mut project = hash.max(2) & !SHARED_BIT;
+        if default.is_some_and(|default| limit <= default) {
+            project |= SHARED_BIT;
+        }
+        Some(Self { project, limit })
     }
 }
 
-/// The originals of the present burst. After a restart, the recent ones and those that still wait arrive as one.
+/// When the first and the last of the waiting deletions have arrived.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Arrivals {
+    pub(super) first: Timestamp,
+    pub(super) last: Timestamp,
+}
+
+/// The originals whose deletions have followed each other without a [`BREAK`], in any project that shares the limit.
 #[derive(Debug, Default)]
 pub(super) struct Burst {
     arrivals: BTreeMap<Hash, Timestamp>,
@@ -55,13 +76,16 @@ pub(super) struct Burst {
 }
 
 impl Burst {
-    /// `is_decided`: no earlier deletion waits.
-    pub(super) fn add(&mut self, original: Hash, now: Timestamp, is_decided: bool) {
-        if is_decided && now.duration_since(self.last) > BREAK {
+    /// Ends the burst if a [`BREAK`] has passed. Otherwise forgets the deletions from before the [`WINDOW`].
+    pub(super) fn expire(&mut self, now: Timestamp) {
+        if now.duration_since(self.last) > BREAK {
             self.arrivals.clear();
-        } else if is_decided {
+        } else {
             self.arrivals.retain(|_, at| now.duration_since(*at) <= WINDOW);
         }
+    }
+
+    pub(super) fn add(&mut self, original: Hash, now: Timestamp) {
         self.arrivals.insert(original, now);
         self.last = now;
     }
@@ -71,91 +95,135 @@ impl Burst {
     }
 }
 
+/// The numbers of waiting and recent deletions that are compared with the limits.
+pub(super) struct Totals {
+    /// The number of originals for each [`Budget::project`].
+    by_project: BTreeMap<u32, usize>,
+    /// The number of originals that would be destroyed in all projects that share the limit.
+    destroyed: usize,
+    has_too_many_keys: bool,
+}
+
 impl Removals {
-    /// Tells for each deletion that waits whether it is one too many.
-    pub(super) fn over_limit(&self, now: Timestamp) -> impl Fn(&Removal) -> bool {
-        let (counts, has_too_many_keys) = (self.count_by_project(now), self.has_too_many_keys(now));
-        let destroyed = self.count_destroyed(now);
-        move |removal: &Removal| match removal.budget {
-            Some(budget) => {
-                let own = counts.get(&budget.project).copied().unwrap_or_default();
-                own > budget.limit
-                    || self.exceeds_shared(budget, self.burst.len())
-                    || (own > UNDELAYED && self.exceeds_shared(budget, destroyed))
-            }
-            None => has_too_many_keys && removal.cause.keys() > 0,
+    /// Puts the recent deletions of the record into the burst, so that a restart does not split a mass deletion.
+    pub(super) fn resume_burst(&mut self, now: Timestamp) {
+        let shared = self.recent(now).filter(|(_, verdict)| is_shared(verdict.project));
+        let originals: Vec<Hash> = shared.map(|(hash, _)| *hash).collect();
+        for original in originals {
+            self.burst.add(original, now);
         }
     }
 
-    /// Earliest time at which [`Self::decide`] has a result; `None` if nothing waits.
+    pub(super) fn totals(&self, now: Timestamp) -> Totals {
+        Totals {
+            by_project: self.count_by_project(now),
+            destroyed: self.count_destroyed(now),
+            has_too_many_keys: self.has_too_many_keys(now),
+        }
+    }
+
+    /// Returns true if a waiting deletion exceeds the limit of its project, the limit over all projects, or that for keys.
+    pub(super) fn is_over_limit(&self, removal: &Removal, totals: &Totals) -> bool {
+        let Some(budget) = removal.budget else {
+            return totals.has_too_many_keys && removal.cause.keys() > 0;
+        };
+        let in_project = totals.by_project.get(&budget.project).copied().unwrap_or_default();
+        // A project with only a few deletions is not held for those of others, unless all came in one burst.
+        in_project > budget.limit
+            || self.exceeds_shared(budget, self.burst.len())
+            || (in_project > UNDELAYED && self.exceeds_shared(budget, totals.destroyed))
+    }
+
+    /// Returns the earliest time at which [`Self::decide`] has a result, or `None` if no deletion waits.
     pub(crate) fn due(&self, now: Timestamp) -> Option<Timestamp> {
-        let (first, last) = self.arrived?;
-        // Before that, some deletions may not be counted.
+        let Arrivals { first, last } = self.arrived?;
+
+        // A record that has just begun lacks earlier deletions, so counts are reliable only after a whole window.
         let since = Timestamp::from_second(self.record.since.unwrap_or_default().into()).unwrap_or_default();
         if (since..since + WINDOW).contains(&now) {
             return Some(since + WINDOW);
         }
-        // Waiting longer would not change the decision.
-        let all: usize = self.count_by_project(now).values().sum();
-        let is_clear = |removal: &Removal| {
-            removal.budget.is_none_or(|budget| {
-                all <= UNDELAYED.min(budget.limit) || self.exceeds_shared(budget, self.burst.len())
-            })
-        };
-        // Keys are missing for clients at once, and only the end of a series shows whether they were the last.
-        let has_keys = self.waiting.values().any(|removal| removal.cause.keys() > 0);
-        let is_clear = self.waiting.values().all(is_clear) && (!has_keys || self.has_too_many_keys(now));
-        // The clock may have been set back.
-        let is_due = is_clear || now < last;
-        Some(if is_due { now } else { (last + QUIET_PERIOD).min(first + MAX_DELAY) })
+
+        let is_clock_set_back = now < last;
+        if self.can_decide_at_once(now) || is_clock_set_back {
+            return Some(now);
+        }
+        Some((last + QUIET_PERIOD).min(first + MAX_DELAY))
     }
 
-    /// The decisions within [`WINDOW`]. Held ones count as well: otherwise the rest of a mass deletion would be released.
-    pub(super) fn recent(&self, now: Timestamp) -> impl Iterator<Item = (&Hash, &Verdict)> {
+    /// Returns true if the waiting deletions need not wait for more: they are very few, or already too many.
+    fn can_decide_at_once(&self, now: Timestamp) -> bool {
+        let total: usize = self.count_by_project(now).values().sum();
+        let mut budgets = self.waiting.values().filter_map(|removal| removal.budget);
+        let are_objects_clear = budgets.all(|budget| {
+            total <= UNDELAYED.min(budget.limit) || self.exceeds_shared(budget, self.burst.len())
+        });
+
+        // Even a few keys wait: clients miss them at once, and only the end of a series shows whether they were the last.
+        let has_keys = self.waiting.values().any(|removal| removal.cause.keys() > 0);
+        are_objects_clear && (!has_keys || self.has_too_many_keys(now))
+    }
+
+    /// Returns the decisions within [`WINDOW`]. Those that the limit has held count as well: otherwise the rest of a mass
+    /// deletion would be released.
+    fn recent(&self, now: Timestamp) -> impl Iterator<Item = (&Hash, &Verdict)> {
         self.record.deletions.iter().filter(move |(_, verdict)| verdict.counts(now, WINDOW))
     }
 
-    /// The number of originals whose deletions wait or are recent, by [`Budget::project`].
+    /// Returns the number of originals whose deletions wait or are recent, for each [`Budget::project`].
     fn count_by_project(&self, now: Timestamp) -> BTreeMap<u32, usize> {
-        let recent = self.recent(now).map(|(hash, verdict)| (*hash, verdict.project));
-        let waiting = self.waiting.values().filter_map(|it| Some((Hash::of(&it.uid), it.budget?.project)));
+        let mut project_by_original: BTreeMap<Hash, u32> =
+            self.recent(now).map(|(hash, verdict)| (*hash, verdict.project)).collect();
+        for removal in self.waiting.values() {
+            if let Some(budget) = removal.budget {
+                project_by_original.insert(Hash::of(&removal.uid), budget.project);
+            }
+        }
+
         let mut counts = BTreeMap::new();
-        for project in recent.chain(waiting).collect::<BTreeMap<_, _>>().into_values().filter(|it| *it > 0) {
+        for project in project_by_original.into_values().filter(|project| *project != 0) {
             *counts.entry(project).or_default() += 1;
         }
         counts
     }
 
-    /// The originals of the projects that share the limit whose deletions wait, or were carried out recently. Held ones do not count:
-    /// one team's mistake must not hold up the others.
+    /// Returns the number of originals whose deletions wait or were released recently, in the projects that share the
+    /// limit. Held deletions do not count: one team's mistake must not hold up the others.
     fn count_destroyed(&self, now: Timestamp) -> usize {
-        let released =
-            self.recent(now).filter(|(_, it)| it.state == State::Released && is_shared(it.project));
-        let waiting = self.waiting.values().filter(|it| it.budget.is_some_and(|it| is_shared(it.project)));
-        released
-            .map(|(hash, _)| *hash)
-            .chain(waiting.map(|it| Hash::of(&it.uid)))
-            .collect::<BTreeSet<_>>()
-            .len()
+        let mut originals = BTreeSet::new();
+        for (hash, verdict) in self.recent(now) {
+            if verdict.state == State::Released && is_shared(verdict.project) {
+                originals.insert(*hash);
+            }
+        }
+        for removal in self.waiting.values() {
+            if removal.budget.is_some_and(|budget| is_shared(budget.project)) {
+                originals.insert(Hash::of(&removal.uid));
+            }
+        }
+        originals.len()
     }
 
+    /// Returns true if the limit over all projects applies to this budget, and `count` is above it.
     fn exceeds_shared(&self, budget: Budget, count: usize) -> bool {
         is_shared(budget.project) && self.limit.is_some_and(|limit| count > limit)
     }
 
+    /// Returns true if the recent and the waiting deletions together remove more keys of fleet maps than the limit allows.
     fn has_too_many_keys(&self, now: Timestamp) -> bool {
-        let all = most_keys(
-            self.recent(now).map(|(hash, verdict)| (*hash, verdict.keys)).chain(self.waiting_keys()),
-        );
-        self.limit.is_some_and(|limit| all.into_values().map(u64::from).sum::<u64>() > limit as u64)
+        let recent = self.recent(now).map(|(hash, verdict)| (*hash, verdict.keys));
+        let keys_by_original = most_keys(recent.chain(self.waiting_keys()));
+        let total: u64 = keys_by_original.into_values().map(u64::from).sum();
+        self.limit.is_some_and(|limit| total > limit as u64)
     }
 
+    /// Returns the original of each waiting deletion, with the number of keys that the deletion removes.
     pub(super) fn waiting_keys(&self) -> impl Iterator<Item = (Hash, u32)> {
         self.waiting.values().map(|removal| (Hash::of(&removal.uid), removal.cause.keys()))
     }
 }
 
-/// The largest number for each decision.
+/// Returns the largest number of keys that is given for each original.
 pub(super) fn most_keys(all: impl Iterator<Item = (Hash, u32)>) -> BTreeMap<Hash, u32> {
     let mut most = BTreeMap::new();
     for (hash, keys) in all {

@@ -13,26 +13,28 @@ use sha2::{Digest as _, Sha256};
 use tiphys_admin::held_deletion::Reason;
 use tiphys_core::model::SourceUid;
 
-/// Entry with the originals. It was the only one in earlier releases.
+/// The ConfigMap's entry with the hashes of the originals. Earlier releases read and write only this one.
 const ORIGINALS: &str = "uids";
-/// Entries with the deletions of each [`State`]. Those that are held have the name of the reason.
+/// The entry with the released deletions. Held deletions are in entries that are named after their reasons.
 const RELEASED: &str = "released";
+/// The entry with the deletions that are [`State::Counted`].
 const COUNTED: &str = "counted";
-/// Entry with [`Record::since`].
+/// The entry with [`Record::since`].
 const SINCE: &str = "since";
-/// Entry with [`Verdict::keys`] of the newest [`MAX_WITH_KEYS`] decisions. The others are made again if they released keys.
+/// The entry with [`Verdict::keys`] of the newest decisions. An older release of keys has to be decided again.
 const KEYS: &str = "keys";
-/// The same for [`Verdict::project`].
+/// The entry with [`Verdict::project`] of the newest decisions.
 const PROJECTS: &str = "projects";
-const MAX_WITH_KEYS: usize = 1024;
-/// The entries with a number of some decisions.
-const NUMBERS: [(&str, Field); 2] = [(KEYS, |it| &mut it.keys), (PROJECTS, |it| &mut it.project)];
-type Field = fn(&mut Verdict) -> &mut u32;
-/// Most originals and deletions of each kind. The oldest are removed first. Together they fit into a ConfigMap.
+/// The most decisions in each of the entries [`KEYS`] and [`PROJECTS`].
+const MAX_WITH_NUMBER: usize = 1024;
+/// The most originals in the record. With the two limits for deletions, this makes the record fit into a ConfigMap.
 const MAX_ORIGINALS: usize = 64 * 1024;
+/// The most held deletions in the record. The oldest are dropped first.
 const MAX_HELD: usize = 32 * 1024;
+/// The most deletions in the record that are not held. The oldest are dropped first.
 const MAX_OTHERS: usize = 8 * 1024;
 
+/// The first 8 bytes of the SHA-256 of an original's UID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Hash(u64);
 
@@ -42,12 +44,14 @@ impl Hash {
     }
 }
 
-/// A decision about the deletion of an original. It applies to all its copies.
+/// The result of a decision about the deletion of an original. It applies to all copies of that original.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
+    /// Agents may delete their copies.
     Released,
-    /// Copies were deleted although the original exists.
+    /// Copies were deleted although the original exists. The deletion of a further copy needs a new decision.
     Counted,
+    /// Agents keep their copies until a person confirms the deletion, or the original is back.
     Held(Reason),
 }
 
@@ -66,18 +70,20 @@ impl State {
     }
 }
 
+/// Returns a time as the record stores it, in seconds since 1970.
 pub(super) fn seconds(time: Timestamp) -> u32 {
     u32::try_from(time.as_second()).unwrap_or_default()
 }
 
+/// A decision about the deletion of an original, with the numbers by which it counts towards the limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Verdict {
-    /// In seconds since 1970.
+    /// When the decision was made, in seconds since 1970. It is zero for a [timeless](Self::timeless) one.
     at: u32,
     pub(super) state: State,
-    /// Most keys that a copy loses by it. Zero for kinds without keys.
+    /// The most keys that one copy of a fleet map loses by the deletion. It is zero for other kinds.
     pub(super) keys: u32,
-    /// The budget to which it counts; zero for none.
+    /// The hash of the AppProject whose limit the deletion counts towards, or zero if it has no limit.
     pub(super) project: u32,
 }
 
@@ -86,140 +92,196 @@ impl Verdict {
         Self { at: seconds(at), state, keys: 0, project: 0 }
     }
 
-    /// True if a copy may lose this many keys by it. Confirmed deletions have no time, and no limit.
+    /// Returns a verdict that is never recent, so that it counts towards no limit.
+    pub(super) fn timeless(state: State) -> Self {
+        Self::new(Timestamp::UNIX_EPOCH, state)
+    }
+
+    /// Returns true if this release lets a copy lose this many keys. A confirmed one is timeless, and covers any number.
     pub(super) fn covers(&self, keys: u32) -> bool {
         keys <= self.keys || self.at == 0
     }
 
-    /// True if it is one of the deletions that are counted at this time. The clocks of principals differ a little.
+    /// Returns true if the deletion counts towards the limit now: it is recent, and was released or held by the limit.
     pub(super) fn counts(&self, now: Timestamp, window: SignedDuration) -> bool {
         let is_deletion =
             matches!(self.state, State::Released | State::Counted | State::Held(Reason::TooMany));
         is_deletion && self.is_recent(now, window)
     }
 
+    /// Returns true if the decision was made within `window` of now, before or after: the clocks of principals differ.
     pub(super) fn is_recent(&self, now: Timestamp, window: SignedDuration) -> bool {
         (now.as_second() - i64::from(self.at)).abs() <= window.as_secs()
     }
 }
 
-/// Binary entries by name, as in a ConfigMap.
+/// The binary entries of a ConfigMap, by name.
 pub(crate) type Entries = BTreeMap<String, Vec<u8>>;
 
+/// The originals that a control plane has or had, and the decisions about their deletions, each with the oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Record {
     pub(super) originals: IndexSet<Hash>,
     pub(super) deletions: IndexMap<Hash, Verdict>,
-    /// Earlier deletions may be missing, in seconds since 1970. `None` if all may be missing, as in the records of earlier
-    /// releases.
+    /// Since when the record has all decisions, in seconds since 1970. It is `None` if any decision may be missing, as
+    /// in a record that an earlier release has written.
     pub(super) since: Option<u32>,
 }
 
+/// One edit of a [`Record`].
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Change {
+    /// Adds an original.
     Original(Hash),
-    /// `None`: the original exists again.
+    /// Sets the verdict about the deletion of an original, or removes it with `None`.
     Deletion(Hash, Option<Verdict>),
 }
 
 impl Record {
+    /// Decodes the entries that [`Self::entries`] has written. Unknown entries and incomplete rows are ignored.
     pub(crate) fn read(entries: &Entries) -> Self {
-        let originals = entries.get(ORIGINALS).map(|bytes| bytes.as_chunks::<8>().0).unwrap_or_default();
+        let entry = |name: &str| entries.get(name).map(Vec::as_slice).unwrap_or_default();
+
         let mut deletions = IndexMap::new();
         for (name, bytes) in entries {
             let Some(state) = State::parse(name) else { continue };
-            for [hash @ .., a, b, c, d] in bytes.as_chunks::<12>().0 {
-                let at = u32::from_be_bytes([*a, *b, *c, *d]);
-                deletions.insert(Hash(u64::from_be_bytes(*hash)), Verdict { at, state, keys: 0, project: 0 });
+            for (hash, at) in read_rows(bytes) {
+                deletions.insert(hash, Verdict { at, state, keys: 0, project: 0 });
             }
         }
-        for (name, field) in NUMBERS {
-            for [hash @ .., a, b, c, d] in
-                entries.get(name).map(|bytes| bytes.as_chunks::<12>().0).unwrap_or_default()
-            {
-                if let Some(verdict) = deletions.get_mut(&Hash(u64::from_be_bytes(*hash))) {
-                    *field(verdict) = u32::from_be_bytes([*a, *b, *c, *d]);
-                }
+        for (hash, keys) in read_rows(entry(KEYS)) {
+            if let Some(verdict) = deletions.get_mut(&hash) {
+                verdict.keys = keys;
             }
         }
+        for (hash, project) in read_rows(entry(PROJECTS)) {
+            if let Some(verdict) = deletions.get_mut(&hash) {
+                verdict.project = project;
+            }
+        }
+
+        let (originals, _) = entry(ORIGINALS).as_chunks::<8>();
         Self {
             originals: originals.iter().map(|bytes| Hash(u64::from_be_bytes(*bytes))).collect(),
             deletions,
-            since: entries.get(SINCE).and_then(|since| Some(u32::from_be_bytes(*since.first_chunk()?))),
+            since: entry(SINCE).first_chunk().map(|bytes| u32::from_be_bytes(*bytes)),
         }
     }
 
+    /// Encodes the record as the binary entries of a ConfigMap.
     pub(crate) fn entries(&self) -> Entries {
         let originals = self.originals.iter().flat_map(|hash| hash.0.to_be_bytes()).collect();
         let mut entries = Entries::from([(ORIGINALS.to_owned(), originals)]);
-        entries.extend(self.since.map(|since| (SINCE.to_owned(), since.to_be_bytes().into())));
+        if let Some(since) = self.since {
+            entries.insert(SINCE.to_owned(), since.to_be_bytes().into());
+        }
         for (hash, verdict) in &self.deletions {
-            let entry = entries.entry(verdict.state.name().to_owned()).or_default();
-            entry.extend(hash.0.to_be_bytes());
-            entry.extend(verdict.at.to_be_bytes());
+            append_row(&mut entries, verdict.state.name(), *hash, verdict.at);
         }
-        for (name, field) in NUMBERS {
-            let numbers =
-                self.deletions.iter().map(|(hash, verdict)| (verdict.at, hash, *field(&mut { *verdict })));
-            let mut numbers: Vec<_> = numbers.filter(|(_, _, number)| *number > 0).collect();
-            numbers.sort_by_key(|(at, ..)| *at);
-            for (_, hash, number) in numbers.into_iter().rev().take(MAX_WITH_KEYS) {
-                let entry = entries.entry(name.to_owned()).or_default();
-                entry.extend(hash.0.to_be_bytes());
-                entry.extend(number.to_be_bytes());
-            }
-        }
+        self.append_numbers(&mut entries, KEYS, |verdict| verdict.keys);
+        self.append_numbers(&mut entries, PROJECTS, |verdict| verdict.project);
         entries
     }
 
-    /// The record for a site that was on standby: meanwhile the other one has decided about deletions.
+    /// Writes one number of the newest verdicts into the entry `name`. Zeros are left out.
+    fn append_numbers(&self, entries: &mut Entries, name: &str, number: fn(&Verdict) -> u32) {
+        let mut verdicts: Vec<_> = self.deletions.iter().filter(|(_, verdict)| number(verdict) > 0).collect();
+        verdicts.sort_by_key(|(_, verdict)| verdict.at);
+        for (hash, verdict) in verdicts.into_iter().rev().take(MAX_WITH_NUMBER) {
+            append_row(entries, name, *hash, number(verdict));
+        }
+    }
+
+    /// Returns the record without its decisions, for a site that was on standby while the other one decided.
     #[must_use]
     pub(crate) fn without_deletions(self) -> Self {
         Self { originals: self.originals, ..Self::default() }
     }
 
-    /// The changes that lead from `base` to this record. Originals are never removed by them.
+    /// Returns the changes that lead from `base` to this record, except that they never remove an original.
     pub(super) fn changes_since(&self, base: &Self) -> Vec<Change> {
-        let added = self.originals.iter().filter(|hash| !base.originals.contains(*hash));
-        let decided =
-            self.deletions.iter().filter(|(hash, verdict)| base.deletions.get(*hash) != Some(*verdict));
-        let withdrawn = base.deletions.keys().filter(|hash| !self.deletions.contains_key(*hash));
-        let added = added.map(|hash| Change::Original(*hash));
-        let decided = decided.map(|(hash, verdict)| Change::Deletion(*hash, Some(*verdict)));
-        added.chain(decided).chain(withdrawn.map(|hash| Change::Deletion(*hash, None))).collect()
+        let mut changes: Vec<Change> =
+            self.originals.difference(&base.originals).copied().map(Change::Original).collect();
+        for (hash, verdict) in &self.deletions {
+            if base.deletions.get(hash) != Some(verdict) {
+                changes.push(Change::Deletion(*hash, Some(*verdict)));
+            }
+        }
+        for hash in base.deletions.keys() {
+            if !self.deletions.contains_key(hash) {
+                changes.push(Change::Deletion(*hash, None));
+            }
+        }
+        changes
     }
 
-    /// `is_seen` is true for originals that exist, which are removed last if there are too many.
+    /// Applies changes, and then drops the oldest entries if the record is too large. Originals for which `is_seen`
+    /// returns true are dropped last.
     pub(super) fn apply(&mut self, changes: &[Change], is_seen: impl Fn(&Hash) -> bool) {
         for change in changes {
             match *change {
-                Change::Original(hash) => _ = self.originals.insert(hash),
-                Change::Deletion(hash, Some(verdict)) => _ = self.deletions.insert(hash, verdict),
-                Change::Deletion(hash, None) => _ = self.deletions.shift_remove(&hash),
+                Change::Original(hash) => {
+                    self.originals.insert(hash);
+                }
+                Change::Deletion(hash, Some(verdict)) => {
+                    self.deletions.insert(hash, verdict);
+                }
+                Change::Deletion(hash, None) => {
+                    self.deletions.shift_remove(&hash);
+                }
             }
         }
+        self.drop_surplus_originals(is_seen);
+        self.drop_surplus_deletions();
+    }
+
+    fn drop_surplus_originals(&mut self, is_seen: impl Fn(&Hash) -> bool) {
         let mut surplus = self.originals.len().saturating_sub(MAX_ORIGINALS);
         if surplus > 0 {
             self.originals.retain(|hash| is_seen(hash) || !take_one(&mut surplus));
+            // If the unseen ones were not enough, the oldest of the others go too.
             self.originals.drain(..surplus);
         }
-        if self.deletions.len() > MAX_OTHERS {
-            let is_held = |verdict: &Verdict| matches!(verdict.state, State::Held(_));
-            let held = self.deletions.values().filter(|verdict| is_held(verdict)).count();
-            let mut held_surplus = held.saturating_sub(MAX_HELD);
-            let mut surplus = (self.deletions.len() - held).saturating_sub(MAX_OTHERS);
-            self.deletions.retain(|_, verdict| {
-                !take_one(if is_held(verdict) { &mut held_surplus } else { &mut surplus })
-            });
+    }
+
+    /// Drops the oldest decisions. Held ones have a limit of their own, so that releases cannot push them out.
+    fn drop_surplus_deletions(&mut self) {
+        if self.deletions.len() <= MAX_OTHERS {
+            return;
         }
+        let is_held = |verdict: &Verdict| matches!(verdict.state, State::Held(_));
+        let held = self.deletions.values().filter(|verdict| is_held(verdict)).count();
+        let mut held_surplus = held.saturating_sub(MAX_HELD);
+        let mut other_surplus = (self.deletions.len() - held).saturating_sub(MAX_OTHERS);
+        self.deletions.retain(|_, verdict| {
+            let surplus = if is_held(verdict) { &mut held_surplus } else { &mut other_surplus };
+            !take_one(surplus)
+        });
     }
 }
 
-/// Returns false if nothing is left.
+/// Decodes an entry that consists of rows of 12 bytes: a hash and a number, both big-endian.
+fn read_rows(entry: &[u8]) -> impl Iterator<Item = (Hash, u32)> {
+    let (rows, _) = entry.as_chunks::<12>();
+    rows.iter().map(|[hash @ .., a, b, c, d]| {
+        (Hash(u64::from_be_bytes(*hash)), u32::from_be_bytes([*a, *b, *c, *d]))
+    })
+}
+
+/// Appends a row for [`read_rows`] to the entry `name`.
+fn append_row(entries: &mut Entries, name: &str, hash: Hash, number: u32) {
+    let entry = entries.entry(name.to_owned()).or_default();
+    entry.extend(hash.0.to_be_bytes());
+    entry.extend(number.to_be_bytes());
+}
+
+/// Decrements `number` and returns true, or returns false if it is zero already.
 fn take_one(number: &mut usize) -> bool {
-    let is_left = *number > 0;
-    *number -= usize::from(is_left);
-    is_left
+    if *number == 0 {
+        return false;
+    }
+    *number -= 1;
+    true
 }
 
 #[cfg(test)]
