@@ -472,6 +472,22 @@ pub(crate) fn is_project_of(shown: &Object, agent: &str) -> bool {
 }
 
 #[cfg(test)]
+impl Mapping {
+    /// Returns a mapping by namespace for Argo CD in `argocd`, without any cluster Secret or allowed namespace.
+    pub(crate) fn for_tests() -> Self {
+        Self {
+            namespace: "argocd".to_owned(),
+            allowed: Vec::new(),
+            by_destination: false,
+            ignores_destinations: false,
+            clusters: Clusters::default(),
+            used_urls: None,
+            rendered: Vec::new(),
+        }
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
 
@@ -501,13 +517,8 @@ mod tests {
         };
         let own = "https://proxy:9090?agentName=edge-1";
         let mapping = Mapping {
-            namespace: "argocd".to_owned(),
-            allowed: Vec::new(),
-            by_destination: false,
-            ignores_destinations: false,
-            used_urls: None,
-            rendered: Vec::new(),
             clusters: Clusters::from_secrets(&[secret("edge-1", own), secret("office", "https://office")]),
+            ..Mapping::for_tests()
         };
         let leads_to_agent = |destination: Value| {
             let application = json!({"metadata": {"name": "shop", "namespace": "edge-1"}, "spec": {"destination": destination}});
@@ -538,13 +549,9 @@ mod tests {
             }
         };
         let mapping = Mapping {
-            namespace: "argocd".to_owned(),
-            allowed: Vec::new(),
             by_destination: true,
-            ignores_destinations: false,
-            used_urls: None,
-            rendered: Vec::new(),
             clusters: Clusters::from_secrets(&[secret("a-copy", ""), secret("first", "shop")]),
+            ..Mapping::for_tests()
         };
         let edge = AgentName::new("edge").unwrap();
         // The destinations on the cluster, if it gets the project.
@@ -580,15 +587,7 @@ mod tests {
         let own = "https://kubernetes.default.svc";
         let account = |server: &str, name: &str| json!({"server": server, "namespace": "*", "defaultServiceAccount": name});
         let sent = |is_called_in_cluster: bool, windows: Value, accounts: Value| {
-            let mapping = Mapping {
-                namespace: "argocd".to_owned(),
-                allowed: Vec::new(),
-                by_destination: false,
-                ignores_destinations: false,
-                used_urls: None,
-                rendered: Vec::new(),
-                clusters: clusters.clone(),
-            };
+            let mapping = Mapping { clusters: clusters.clone(), ..Mapping::for_tests() };
             let spec = json!({"syncWindows": windows, "destinationServiceAccounts": accounts});
             let project = json!({"metadata": {"name": "shop", "namespace": "argocd"}, "spec": spec});
             let project: Object = serde_json::from_value(project).unwrap();
@@ -636,13 +635,10 @@ mod tests {
         };
         let destination = |by_destination: bool, ignores_destinations: bool| {
             let mapping = Mapping {
-                used_urls: None,
-                rendered: Vec::new(),
-                namespace: "argocd".to_owned(),
-                allowed: Vec::new(),
                 by_destination,
                 ignores_destinations,
                 clusters: Clusters::from_secrets([&secret]),
+                ..Mapping::for_tests()
             };
             let metadata = json!({"name": "shop", "namespace": "edge-1"});
             let spec = json!({"destination": {"name": "site-2"}});
@@ -658,15 +654,7 @@ mod tests {
     fn application_in_namespace_of_agent_is_left_out() {
         let (agent, clusters) = (AgentName::new("edge").unwrap(), Clusters::default());
         clusters.set_namespace(&agent, "team-x");
-        let mapping = Mapping {
-            namespace: "argocd".to_owned(),
-            allowed: Vec::new(),
-            by_destination: true,
-            ignores_destinations: false,
-            used_urls: None,
-            rendered: Vec::new(),
-            clusters,
-        };
+        let mapping = Mapping { by_destination: true, clusters, ..Mapping::for_tests() };
         let is_its = |namespace: &str| {
             let metadata = json!({"name": "shop", "namespace": namespace});
             let spec = json!({"destination": {"name": "edge"}});

@@ -95,7 +95,6 @@ mod tests {
     use tiphys_core::model::argocd::annotation;
 
     use super::*;
-    use crate::routing::clusters::Clusters;
 
     fn agent() -> AgentName {
         AgentName::new("agent-a").unwrap()
@@ -103,13 +102,8 @@ mod tests {
 
     fn mapping() -> Mapping {
         Mapping {
-            namespace: "argocd".into(),
             allowed: vec![tiphys_core::process::options::NamePattern::new("agent-*").unwrap()],
-            by_destination: false,
-            ignores_destinations: false,
-            used_urls: None,
-            rendered: Vec::new(),
-            clusters: Clusters::default(),
+            ..Mapping::for_tests()
         }
     }
 

@@ -149,15 +149,7 @@ mod tests {
 
     /// True if a project with this destination reached the agent `edge` by one of the names.
     fn reached(known: &KnownNames, destination: serde_json::Value) -> bool {
-        let present = Mapping {
-            namespace: "argocd".to_owned(),
-            allowed: Vec::new(),
-            by_destination: false,
-            ignores_destinations: false,
-            used_urls: None,
-            rendered: Vec::new(),
-            clusters: Clusters::default(),
-        };
+        let present = Mapping::for_tests();
         let project: Object = serde_json::from_value(json!({
             "metadata": {"name": "shop", "namespace": "argocd"},
             "spec": {"sourceNamespaces": ["*"], "destinations": [destination]},
@@ -181,15 +173,7 @@ mod tests {
         };
         let mappings = |agent: &str| {
             let clusters = Clusters::from_secrets([&secret(agent)]);
-            let present = Mapping {
-                namespace: "argocd".to_owned(),
-                allowed: Vec::new(),
-                by_destination: false,
-                ignores_destinations: false,
-                used_urls: None,
-                rendered: Vec::new(),
-                clusters,
-            };
+            let present = Mapping { clusters, ..Mapping::for_tests() };
             known.mappings(&edge, &present).len()
         };
         assert_eq!((mappings("edge"), mappings("edge-2")), (1, 0));
