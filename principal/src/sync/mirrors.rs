@@ -16,7 +16,7 @@ use tiphys_sync::protocol::resync::digest::{self, Scope};
 use tiphys_sync::reconciler::Cause;
 use tokio_util::sync::CancellationToken;
 
-use super::outbound::Outbound;
+use super::outbound::{Outbound, SendAs};
 use crate::agents::{Agent, SessionHandle};
 use crate::component::{Component, ResourceChange};
 use crate::metrics::Verb;
@@ -177,7 +177,7 @@ impl Mirrors {
         // argocd-agent can add a refresh only to existing annotations. Otherwise it would never acknowledge the
         // request, and all later ones would wait.
         if agent.is_tiphys() || has_annotations_on_cluster(application) {
-            self.outbound.send(agent, Kind::Application, application, false);
+            self.outbound.send(agent, Kind::Application, application, SendAs::Update);
         } else {
             tracing::warn!(
                 agent = %agent.name, application = application.name(),

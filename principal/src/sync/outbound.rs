@@ -26,6 +26,15 @@ use crate::sync::inventory::Inventory;
 use crate::sync::operation_ids::OperationIds;
 use crate::sync::removals::Removals;
 
+/// The kind of event in which the state of an object is sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SendAs {
+    /// The agent may not have a copy yet.
+    Create,
+    /// The agent is expected to have a copy.
+    Update,
+}
+
 /// The component that turns changes at the control plane into messages for agents.
 #[derive(Debug)]
 pub(crate) struct Outbound {
@@ -68,7 +77,7 @@ impl Component for Outbound {
         let is_routed = self.inventory.mapping.by_destination && self.destinations.registry.is_known(name);
         if is_routed && let Some(agent) = self.inventory.managed(name) {
             for application in self.inventory.originals_of_kind(Kind::Application, name) {
-                self.send(&agent, Kind::Application, &application, true);
+                self.send(&agent, Kind::Application, &application, SendAs::Create);
             }
         }
     }
@@ -76,7 +85,8 @@ impl Component for Outbound {
     fn on_hold(&self, name: &AgentName, key: &ResourceKey, was_withheld: bool) {
         let Some(agent) = self.inventory.managed(name) else { return };
         let Some(original) = self.inventory.original_for(&agent, key) else { return };
-        self.send(&agent, key.kind, &original, was_withheld);
+        let send_as = if was_withheld { SendAs::Create } else { SendAs::Update };
+        self.send(&agent, key.kind, &original, send_as);
         if was_withheld {
             self.resend_requests(&agent, &original);
         }
@@ -158,7 +168,7 @@ impl Outbound {
         for project in before.into_iter().chain(after).filter_map(|(name, _)| self.inventory.project(&name)) {
             for agent in self.affected_agents(Kind::AppProject, &project) {
                 if self.inventory.mapping.renders_for(&agent.name) {
-                    self.send(&agent, Kind::AppProject, &project, false);
+                    self.send(&agent, Kind::AppProject, &project, SendAs::Update);
                 }
             }
         }
@@ -170,7 +180,7 @@ impl Outbound {
         let Change::Applied { old, new } = change else { return };
         if old.as_ref().is_none_or(|old| projection::differs(kind, old, new)) {
             for agent in self.affected_agents(kind, new) {
-                self.send(&agent, kind, new, false);
+                self.send(&agent, kind, new, SendAs::Update);
             }
         }
     }
@@ -188,7 +198,7 @@ impl Outbound {
             if used_urls::is_for_any(&repository, urls.iter())
                 && self.inventory.concerns(Kind::Repository, &repository, &agent.name)
             {
-                self.send(&agent, Kind::Repository, &repository, true);
+                self.send(&agent, Kind::Repository, &repository, SendAs::Create);
             }
         }
     }
@@ -272,9 +282,9 @@ impl Outbound {
         after: Option<&Arc<Object>>,
     ) {
         match (before, after) {
-            (None, Some(new)) => self.send(agent, kind, new, true),
+            (None, Some(new)) => self.send(agent, kind, new, SendAs::Create),
             (Some(old), Some(new)) if projection::differs(kind, old, new) => {
-                self.send(agent, kind, new, false);
+                self.send(agent, kind, new, SendAs::Update);
             }
             (Some(old), None) => {
                 agent.outbox.fill(|outbox| outbox.retract(&old.key(kind)));
@@ -286,7 +296,7 @@ impl Outbound {
 
     /// Sends an original to a managed agent, or the requests on a copy to an autonomous one. An original Application that is
     /// being deleted is sent only after its deletion was released.
-    pub(crate) fn send(&self, agent: &Agent, kind: Kind, original: &Arc<Object>, created: bool) {
+    pub(crate) fn send(&self, agent: &Agent, kind: Kind, original: &Arc<Object>, send_as: SendAs) {
         if agent.mode == Mode::Managed
             && kind == Kind::Application
             && original.is_deleting()
@@ -295,7 +305,7 @@ impl Outbound {
             self.removals.ask_about_seen(&agent.name, original, kind);
             return;
         }
-        put(agent, kind, original, created);
+        put(agent, kind, original, send_as);
     }
 }
 
@@ -309,12 +319,12 @@ fn count_gpg_keys(change: &Change) -> usize {
 
 /// Queues the state of an object for an agent, without checking whether its deletion is released. A queued deletion of
 /// the same object is cancelled.
-pub(crate) fn put(agent: &Agent, kind: Kind, object: &Arc<Object>, created: bool) {
+pub(crate) fn put(agent: &Agent, kind: Kind, object: &Arc<Object>, send_as: SendAs) {
     let key = object.key(kind);
     let uid = object.origin_uid();
     agent.outbox.fill(|outbox| {
         outbox
             .cancel_deletion(&key, |last| matches!(last, Outgoing::Object(last) if last.origin_uid() == uid));
-        outbox.put(key, Outgoing::Object(Arc::clone(object)), created);
+        outbox.put(key, Outgoing::Object(Arc::clone(object)), send_as == SendAs::Create);
     });
 }

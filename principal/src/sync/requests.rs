@@ -19,7 +19,7 @@ use tiphys_sync::session::pump::Outgoing;
 use tokio_util::sync::CancellationToken;
 
 use super::inbound::status::has_unreported_request;
-use super::outbound::Outbound;
+use super::outbound::{Outbound, SendAs};
 use crate::agents::Agent;
 use crate::component::Component;
 use crate::sync::inventory::Inventory;
@@ -91,7 +91,7 @@ impl Requests {
                 request_state(&self.inventory, agent, key.kind, &application);
             } else if !annotations::requests(&application).is_empty() {
                 // Repeating the refresh makes argocd-agent send a status.
-                self.outbound.send(agent, key.kind, &application, false);
+                self.outbound.send(agent, key.kind, &application, SendAs::Update);
             }
         }
         true

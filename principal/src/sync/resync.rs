@@ -16,7 +16,7 @@ use tiphys_sync::protocol::resync::tree::{Leaf, LeafName, Prefix, Tree};
 use tiphys_sync::protocol::{annotations, checksum};
 use tiphys_sync::session::features::{Feature, Features};
 
-use super::outbound::Outbound;
+use super::outbound::{Outbound, SendAs};
 use crate::agents::Agent;
 use crate::sync::SyncState;
 use crate::sync::inventory::Inventory;
@@ -207,7 +207,7 @@ impl Resync {
 
         // The tree may be outdated, so the current originals decide.
         if let Some(original) = self.inventory.original_for(agent, &key) {
-            self.outbound.send(agent, key.kind, &original, true);
+            self.outbound.send(agent, key.kind, &original, SendAs::Create);
             return true;
         }
         // Clusters keep merged entries when their original is gone.
@@ -240,7 +240,7 @@ impl Resync {
             return;
         }
         for (kind, object) in originals {
-            self.outbound.send(agent, kind, &object, true);
+            self.outbound.send(agent, kind, &object, SendAs::Create);
         }
     }
 
@@ -262,9 +262,9 @@ impl Resync {
 
         let wanted = self.inventory.seen_by(agent, kind, &original);
         if original.origin_uid() != reported_uid {
-            self.outbound.send(agent, kind, &original, true);
+            self.outbound.send(agent, kind, &original, SendAs::Create);
         } else if original.is_deleting() || checksum::content(kind, &wanted) != request.checksum {
-            self.outbound.send(agent, kind, &original, false);
+            self.outbound.send(agent, kind, &original, SendAs::Update);
         }
     }
 

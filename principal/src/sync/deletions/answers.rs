@@ -20,7 +20,7 @@ use super::config_maps::LoggedProblems;
 use super::delivery::stand_in;
 use super::observations::QuestionedCopy;
 use super::verdict::{self, CopyVerdict, OriginalState, Search};
-use crate::sync::outbound::put;
+use crate::sync::outbound::{SendAs, put};
 use crate::sync::removals::rules::{Cause, CopyId, Question, Removal};
 
 /// UIDs that were listed from the API server, to check whether originals that the informers lack are really gone.
@@ -183,7 +183,9 @@ impl QuestionedCopy<'_> {
                 self.hold_closed(project);
             }
 
-            (CopyVerdict::Send, Some(original)) => deletions.outbound.send(agent, key.kind, original, false),
+            (CopyVerdict::Send, Some(original)) => {
+                deletions.outbound.send(agent, key.kind, original, SendAs::Update)
+            }
             (CopyVerdict::HoldMisrouted, Some(original)) => {
                 deletions.destinations.report_kept(agent, key, original);
                 self.hold(Reason::NotServed, question.leaf.clone());
@@ -224,7 +226,7 @@ impl QuestionedCopy<'_> {
         let kind = self.key.kind;
         let closed = inventory.leaf(kind, &project, inventory.spec_digest(self.agent, kind, &project));
         if self.question.leaf.as_ref() != Some(&closed) {
-            put(self.agent, kind, &Arc::new(project), false);
+            put(self.agent, kind, &Arc::new(project), SendAs::Update);
         }
         self.hold(Reason::InUse, Some(closed));
     }
@@ -252,7 +254,7 @@ impl QuestionedCopy<'_> {
         let mut last = original.clone();
         last.metadata.finalizers = None;
         last.metadata.namespace = Some(self.key.namespace.clone());
-        put(self.agent, self.key.kind, &Arc::new(last), false);
+        put(self.agent, self.key.kind, &Arc::new(last), SendAs::Update);
     }
 }
 

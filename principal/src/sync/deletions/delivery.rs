@@ -16,7 +16,7 @@ use super::observations::place;
 use super::verdict::{OriginalState, cause_of_confirmed};
 use crate::agents::Agent;
 use crate::sync::keys;
-use crate::sync::outbound::put;
+use crate::sync::outbound::{SendAs, put};
 use crate::sync::removals::rules::{Cause, Place, Removal};
 
 impl Deletions {
@@ -66,7 +66,7 @@ impl Deletions {
         if key.kind.info().counted == Counted::Keys
             && let Some(original) = self.inventory.original_for(&agent, &key)
         {
-            put(&agent, key.kind, &original, false);
+            put(&agent, key.kind, &original, SendAs::Update);
             return;
         }
 
@@ -75,7 +75,7 @@ impl Deletions {
                 // The deletion timestamp makes the agent delete its copy. If the original is gone by now, the event
                 // about that asks about the copy again.
                 if let Some(original) = self.stored_original(&key, &uid) {
-                    put(&agent, key.kind, &original, false);
+                    put(&agent, key.kind, &original, SendAs::Update);
                 }
             }
             Cause::OriginalDeleted | Cause::MapDeleted(_) | Cause::Released | Cause::Moved => {

@@ -12,7 +12,7 @@ use tiphys_sync::protocol::outbox::Outbox;
 use tiphys_sync::session::features::{Feature, Features};
 use tiphys_sync::session::pump::Outgoing;
 
-use super::Outbound;
+use super::{Outbound, SendAs};
 use crate::agents::Agent;
 
 impl Outbound {
@@ -33,7 +33,7 @@ impl Outbound {
     fn resend_applications_with_operations(&self, agent: &Agent) {
         for key in agent.outbox.read(Outbox::operations) {
             if let Some(original) = self.inventory.original_for(agent, &key) {
-                self.send(agent, key.kind, &original, false);
+                self.send(agent, key.kind, &original, SendAs::Update);
             }
         }
     }
@@ -50,7 +50,7 @@ impl Outbound {
         for (kind, object) in originals {
             // argocd-agent only compares resources that it has, so it would never get missing ones.
             if !peer.has(Feature::Resync) {
-                self.send(agent, kind, &object, true);
+                self.send(agent, kind, &object, SendAs::Create);
             }
             if kind == Kind::Application {
                 self.resend_requests(agent, &object);
@@ -95,7 +95,7 @@ impl Outbound {
         let may_approve =
             agent.mode == Mode::Autonomous && application.annotation(annotation::DELETION_APPROVED).is_some();
         if may_approve || !annotations::requests(application).is_empty() {
-            self.send(agent, Kind::Application, application, false);
+            self.send(agent, Kind::Application, application, SendAs::Update);
         }
     }
 }

@@ -9,7 +9,7 @@ use tiphys_sync::protocol::operations::{self, Requested};
 use tiphys_sync::session::features::Feature;
 use tiphys_sync::session::pump::Outgoing;
 
-use super::Outbound;
+use super::{Outbound, SendAs};
 use crate::agents::Agent;
 
 impl Outbound {
@@ -29,7 +29,7 @@ impl Outbound {
                 if old.is_none_or(|old| operations::requested(old) != request) {
                     // An agent that was disconnected may lack the Application, and could not run the operation.
                     if agent.mode == Mode::Managed {
-                        self.send(agent, Kind::Application, new, false);
+                        self.send(agent, Kind::Application, new, SendAs::Update);
                     }
                     agent.outbox.fill(|outbox| {
                         outbox.start_operation(key.clone(), Outgoing::Object(Arc::clone(new)));

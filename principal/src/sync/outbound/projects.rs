@@ -10,7 +10,7 @@ use tiphys_core::model::{AgentName, Kind, Mode, Object};
 use tiphys_kube::informer::Change;
 use tiphys_sync::session::features::Feature;
 
-use super::Outbound;
+use super::{Outbound, SendAs};
 use crate::agents::Agent;
 use crate::metrics::Verb;
 use crate::pause::agent_pauses::Pauses;
@@ -60,7 +60,7 @@ impl Outbound {
             && let Some(project) = self.inventory.project(project_of(new))
             && self.inventory.concerns(Kind::AppProject, &project, &agent.name)
         {
-            self.send(agent, Kind::AppProject, &project, false);
+            self.send(agent, Kind::AppProject, &project, SendAs::Update);
         }
     }
 
@@ -176,7 +176,7 @@ impl Outbound {
         let Some(agent) = self.inventory.managed(name) else { return };
         let projects = self.inventory.originals_of_kind(Kind::AppProject, name);
         for project in &projects {
-            self.send(&agent, Kind::AppProject, project, false);
+            self.send(&agent, Kind::AppProject, project, SendAs::Update);
         }
 
         // A pause cannot reach Applications through a project that is not sent, so it is told of those projects.
