@@ -21,7 +21,7 @@ pub const MACHINE: &str = "machine";
 
 /// Names and server URLs from the cluster Secrets. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct Clusters(Arc<RwLock<Known>>);
+pub struct Clusters(Arc<RwLock<ClusterTable>>);
 
 /// Identifies a cluster Secret. The order keeps the Secrets of one agent together.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,7 +40,7 @@ pub(crate) struct ClusterSecret {
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct ClusterTable {
     clusters: BTreeMap<SecretKey, Arc<Cluster>>,
     /// The Secrets by each name, server URL and AppProject that they contain.
     index: BTreeMap<String, BTreeSet<SecretKey>>,
@@ -74,7 +74,7 @@ impl Destination {
     }
 }
 
-impl Known {
+impl ClusterTable {
     fn insert(&mut self, ClusterSecret { key, cluster }: ClusterSecret) {
         for text in cluster.texts() {
             self.index.entry(text.to_owned()).or_default().insert(key.clone());
@@ -194,7 +194,7 @@ impl Clusters {
 
     /// Creates an instance in which every destination is [`Destination::Unread`], until [`Self::apply`] is called.
     pub(crate) fn unread() -> Self {
-        Self(Arc::new(RwLock::new(Known { is_unread: true, ..Known::default() })))
+        Self(Arc::new(RwLock::new(ClusterTable { is_unread: true, ..ClusterTable::default() })))
     }
 
     /// Finds the cluster of an Application's destination as Argo CD does (`GetDestinationCluster`). In addition, an agent's

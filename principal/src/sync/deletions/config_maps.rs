@@ -29,7 +29,7 @@ use crate::sync::inventory::Inventory;
 use crate::sync::removals::Removals;
 use crate::sync::removals::cluster_names::{self, shorten};
 use crate::sync::removals::crds::{APPLICATION_SETS, Crds, crds};
-use crate::sync::removals::rules::{self, Counts, Decided, Record};
+use crate::sync::removals::rules::{self, Counts, Decided, DeletionRecord};
 
 const LIST_UNAVAILABLE: &str = "ConfigMap tiphys-held-deletions cannot be read or written, so held deletions can be neither listed \
      nor confirmed: allow this principal to get, list, watch and update it";
@@ -165,7 +165,7 @@ impl DeletionStore {
         let (mut record, data) = map.as_ref().and_then(read_record).unzip();
         let data = data.unwrap_or_default();
         if data.get(TERM) != term.as_ref() {
-            record = record.map(Record::without_deletions);
+            record = record.map(DeletionRecord::without_deletions);
         }
 
         let list = maps.get_opt(CONFIG_MAP).await.ok().flatten().unwrap_or_default();
@@ -388,15 +388,15 @@ async fn get_or_create(maps: &Api<ConfigMap>) -> Result<ConfigMap, kube::Error> 
 }
 
 /// Returns the record in a ConfigMap and its text entries, or `None` if it is empty or from another control plane.
-fn read_record(map: &ConfigMap) -> Option<(Record, TextEntries)> {
+fn read_record(map: &ConfigMap) -> Option<(DeletionRecord, TextEntries)> {
     let data = map.data.clone().filter(|data| data.get(OWN_UID) == map.metadata.uid.as_ref())?;
     let entries = map.binary_data.iter().flatten();
     let entries = entries.map(|(name, bytes)| (name.clone(), bytes.0.clone())).collect();
-    Some((Record::read(&entries), data))
+    Some((DeletionRecord::read(&entries), data))
 }
 
 /// Returns the ConfigMap with this record and these text entries. Cluster names are cut off if they do not fit.
-fn with_record(mut map: ConfigMap, record: &Record, mut data: TextEntries) -> ConfigMap {
+fn with_record(mut map: ConfigMap, record: &DeletionRecord, mut data: TextEntries) -> ConfigMap {
     data.insert(OWN_UID.to_owned(), map.metadata.uid.clone().unwrap_or_default());
     let entries = record.entries();
     if let Some(names) = data.get_mut(cluster_names::KEY) {
@@ -427,7 +427,7 @@ mod tests {
         let mut map = ConfigMap::default();
         map.metadata.uid = Some("here".to_owned());
         assert_eq!(read_record(&map), None);
-        let mut written = with_record(map, &Record::default(), BTreeMap::new());
+        let mut written = with_record(map, &DeletionRecord::default(), BTreeMap::new());
         assert!(read_record(&written).is_some());
         written.metadata.uid = Some("restored elsewhere".to_owned());
         assert_eq!(read_record(&written), None);

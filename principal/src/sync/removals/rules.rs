@@ -5,7 +5,7 @@
 //!                                └─▶ held, until a person confirms it or the original is back
 //! ```
 //!
-//! Decisions are kept in the [`Record`], where other and later principals find them. If the record was lost, deletions
+//! Decisions are kept in the [`DeletionRecord`], where other and later principals find them. If the record was lost, deletions
 //! from before the loss are held.
 
 mod confirmations;
@@ -30,8 +30,8 @@ use self::held_copies::MAX_COPIES;
 pub(crate) use self::held_copies::{Counts, HeldCopies, HeldCopy, Place};
 pub(crate) use self::limit::Budget;
 use self::limit::{Arrivals, Burst, is_shared, most_keys};
-pub(crate) use self::record::Record;
-use self::record::{Change, Hash, State, Verdict, seconds};
+pub(crate) use self::record::DeletionRecord;
+use self::record::{RecordChange, Ruling, UidHash, Verdict, seconds};
 
 /// The time within which Kubernetes deletes the objects of a vanished owner. Those that outlast it have another owner.
 const ORPHAN_TIME: SignedDuration = SignedDuration::from_hours(24);
@@ -124,9 +124,9 @@ impl Removal {
 pub(crate) struct Decided {
     /// Each decided deletion, with the reason for which it is held, or `None` if it is released.
     removals: Vec<(Removal, Option<Reason>)>,
-    changes: Vec<Change>,
+    changes: Vec<RecordChange>,
     /// The record with these decisions, which the caller writes.
-    pub(crate) record: Record,
+    pub(crate) record: DeletionRecord,
     /// The revision of the record in memory that the decisions are based on.
     revision: u64,
     /// Whether `record` differs from the stored one, and so has to be written.
@@ -145,15 +145,15 @@ pub(crate) struct Removals {
     /// Which fleet maps the control plane still has. The caller sets this before [`Self::decide`].
     pub(crate) fleet_maps: Remaining,
     /// The stored record, with the changes that this process has made since.
-    record: Record,
+    record: DeletionRecord,
     /// The record as it was last read or written.
-    stored: Record,
+    stored: DeletionRecord,
     /// Counts the changes of `record`.
     revision: u64,
     /// The last `revision` that is stored.
     written: u64,
     /// The originals that exist, or whose deletion this process has watched.
-    seen: BTreeSet<Hash>,
+    seen: BTreeSet<UidHash>,
     /// The questions that the worker has yet to answer.
     questions: BTreeMap<CopyId, Question>,
     /// The questions that wait for an acknowledgement, or for a change of an Application.
@@ -182,7 +182,7 @@ impl Removals {
     /// `is_new` tells that the control plane has not served agents before.
     pub(crate) fn load(
         &mut self,
-        read: Option<Record>,
+        read: Option<DeletionRecord>,
         listed: &[HeldDeletion],
         deleting: &[SourceUid],
         is_new: bool,
@@ -195,15 +195,15 @@ impl Removals {
         let is_complete = self.record.since.is_some();
         let mut reasons = BTreeMap::new();
         if !is_complete {
-            reasons.extend(deleting.iter().map(|uid| (Hash::of(uid), Reason::Unrecorded)));
+            reasons.extend(deleting.iter().map(|uid| (UidHash::of(uid), Reason::Unrecorded)));
         }
-        reasons.extend(listed.iter().map(|held| (Hash::of(&held.uid), held.reason)));
+        reasons.extend(listed.iter().map(|held| (UidHash::of(&held.uid), held.reason)));
 
         // A decision in the record takes precedence over the list.
         let mut holds = Vec::new();
         for (hash, reason) in reasons {
             if !self.record.deletions.contains_key(&hash) {
-                holds.push(Change::Deletion(hash, Some(Verdict::timeless(State::Held(reason)))));
+                holds.push(RecordChange::Deletion(hash, Some(Verdict::timeless(Ruling::Held(reason)))));
             }
         }
         self.change(&holds);
@@ -216,7 +216,7 @@ impl Removals {
 
     /// Replaces the record in memory with the one that was just read, and applies the unwritten changes of this process
     /// on top. `read` is `None` if the stored record is missing.
-    pub(crate) fn learn(&mut self, read: Option<Record>, now: Timestamp) {
+    pub(crate) fn learn(&mut self, read: Option<DeletionRecord>, now: Timestamp) {
         // A record without `since` has no decisions: it was lost, or a principal of an earlier release has written it.
         let has_decisions = read.as_ref().is_some_and(|record| record.since.is_some());
         // Decisions of other principals that this one never read may be lost too, so the record is complete only from now.
@@ -225,7 +225,7 @@ impl Removals {
 
         // Everything that the API server has lost counts as unwritten again.
         if read.is_none() {
-            self.stored = Record::default();
+            self.stored = DeletionRecord::default();
         } else if !has_decisions {
             self.stored.deletions.clear();
         }
@@ -242,7 +242,7 @@ impl Removals {
     }
 
     /// Applies changes to the record in memory, which then has to be written.
-    fn change(&mut self, changes: &[Change]) {
+    fn change(&mut self, changes: &[RecordChange]) {
         self.record.apply(changes, |hash| self.seen.contains(hash));
         if !changes.is_empty() {
             self.revision += 1;
@@ -250,7 +250,7 @@ impl Removals {
     }
 
     fn forget_verdict(&mut self, uid: &SourceUid) {
-        self.change(&[Change::Deletion(Hash::of(uid), None)]);
+        self.change(&[RecordChange::Deletion(UidHash::of(uid), None)]);
     }
 
     pub(crate) fn has_unwritten(&self) -> bool {
@@ -259,7 +259,7 @@ impl Removals {
 
     /// Returns true if the control plane has or had this original.
     pub(crate) fn knows(&self, uid: &SourceUid) -> bool {
-        self.record.originals.contains(&Hash::of(uid))
+        self.record.originals.contains(&UidHash::of(uid))
     }
 
     /// Updates the record after a change of an original.
@@ -275,7 +275,7 @@ impl Removals {
     ) {
         // An original from another control plane has two UIDs, and copies may name either.
         let uids = [Some(original.origin_uid()), original.first_uid()];
-        for hash in uids.iter().flatten().map(Hash::of) {
+        for hash in uids.iter().flatten().map(UidHash::of) {
             if !is_gone {
                 self.record_existing(hash, original);
             } else if is_listing {
@@ -283,28 +283,28 @@ impl Removals {
             }
         }
 
-        let hash = Hash::of(&original.origin_uid());
+        let hash = UidHash::of(&original.origin_uid());
         if (is_gone || original.is_deleting())
             && !self.record.deletions.contains_key(&hash)
             && let Some(held) = self.verdict_about_owner(original, now)
         {
-            self.change(&[Change::Deletion(hash, Some(held))]);
+            self.change(&[RecordChange::Deletion(hash, Some(held))]);
         }
     }
 
     /// Records that an original exists. If it is not being deleted, any decision about its deletion ends.
-    fn record_existing(&mut self, hash: Hash, original: &Object) {
+    fn record_existing(&mut self, hash: UidHash, original: &Object) {
         if self.seen.insert(hash) {
-            self.change(&[Change::Original(hash)]);
+            self.change(&[RecordChange::Original(hash)]);
         }
         // The original was restored, or has returned to its agent.
         if !original.is_deleting() && self.record.deletions.contains_key(&hash) {
-            self.change(&[Change::Deletion(hash, None)]);
+            self.change(&[RecordChange::Deletion(hash, None)]);
         }
     }
 
     /// Forgets an original that a list lacks, unless the stored record has it. Its copies are then held as unknown.
-    fn forget_vanished(&mut self, hash: Hash) {
+    fn forget_vanished(&mut self, hash: UidHash) {
         self.seen.remove(&hash);
         if !self.stored.originals.contains(&hash) {
             self.record.originals.shift_remove(&hash);
@@ -315,16 +315,16 @@ impl Removals {
     fn verdict_about_owner(&self, original: &Object, now: Timestamp) -> Option<Verdict> {
         let owners = original.metadata.owner_references.iter().flatten();
         owners.filter_map(|owner| self.verdict(&SourceUid(owner.uid.clone()))).find(|verdict| {
-            verdict.state == State::Held(Reason::DefinitionDeleted) && verdict.is_recent(now, ORPHAN_TIME)
+            verdict.state == Ruling::Held(Reason::DefinitionDeleted) && verdict.is_recent(now, ORPHAN_TIME)
         })
     }
 
     /// Holds the later deletions of all originals that these owners have. Call it when the owners have vanished with
     /// their CRD, so that Kubernetes' garbage collector is about to delete those originals.
     pub(crate) fn hold_owned(&mut self, owners: BTreeSet<SourceUid>, now: Timestamp) {
-        let held = Verdict::new(now, State::Held(Reason::DefinitionDeleted));
-        let holds: Vec<Change> =
-            owners.iter().map(|owner| Change::Deletion(Hash::of(owner), Some(held))).collect();
+        let held = Verdict::new(now, Ruling::Held(Reason::DefinitionDeleted));
+        let holds: Vec<RecordChange> =
+            owners.iter().map(|owner| RecordChange::Deletion(UidHash::of(owner), Some(held))).collect();
         self.change(&holds);
     }
 
@@ -367,33 +367,36 @@ impl Removals {
     }
 
     pub(crate) fn is_held(&self, uid: &SourceUid) -> bool {
-        matches!(self.state(uid), Some(State::Held(_)))
+        matches!(self.state(uid), Some(Ruling::Held(_)))
     }
 
     pub(crate) fn is_released(&self, uid: &SourceUid) -> bool {
-        self.state(uid) == Some(State::Released)
+        self.state(uid) == Some(Ruling::Released)
     }
 
     /// Returns why the deletion of an original is held, or `None` if it is not, or is confirmed for this agent.
     pub(crate) fn held_for(&self, agent: &AgentName, uid: &SourceUid) -> Option<Reason> {
         match self.state(uid)? {
-            State::Held(reason) if !self.is_confirmed(agent, uid, reason) => Some(reason),
-            State::Held(_) | State::Released | State::Counted => None,
+            Ruling::Held(reason) if !self.is_confirmed(agent, uid, reason) => Some(reason),
+            Ruling::Held(_) | Ruling::Released | Ruling::Counted => None,
         }
     }
 
     fn verdict(&self, uid: &SourceUid) -> Option<Verdict> {
-        self.record.deletions.get(&Hash::of(uid)).copied()
+        self.record.deletions.get(&UidHash::of(uid)).copied()
     }
 
-    fn state(&self, uid: &SourceUid) -> Option<State> {
+    fn state(&self, uid: &SourceUid) -> Option<Ruling> {
         self.verdict(uid).map(|verdict| verdict.state)
     }
 
     /// Releases the deletion of an original for all its copies, without counting it towards a limit.
     pub(crate) fn release(&mut self, uid: &SourceUid) {
         if !self.is_released(uid) {
-            self.change(&[Change::Deletion(Hash::of(uid), Some(Verdict::timeless(State::Released)))]);
+            self.change(&[RecordChange::Deletion(
+                UidHash::of(uid),
+                Some(Verdict::timeless(Ruling::Released)),
+            )]);
         }
     }
 
@@ -408,11 +411,11 @@ impl Removals {
             return;
         };
         match verdict.state {
-            State::Held(reason) => self.held.add(removal.copy, removal.uid, removal.leaf, reason, now),
-            State::Released if removal.cause.ends_original() && verdict.covers(removal.cause.keys()) => {
+            Ruling::Held(reason) => self.held.add(removal.copy, removal.uid, removal.leaf, reason, now),
+            Ruling::Released if removal.cause.ends_original() && verdict.covers(removal.cause.keys()) => {
                 self.released.push(removal);
             }
-            State::Released | State::Counted => self.wait_for_decision(removal, now),
+            Ruling::Released | Ruling::Counted => self.wait_for_decision(removal, now),
         }
     }
 
@@ -422,7 +425,7 @@ impl Removals {
             if self.waiting.is_empty() {
                 self.burst.expire(now);
             }
-            self.burst.add(Hash::of(&removal.uid), now);
+            self.burst.add(UidHash::of(&removal.uid), now);
         }
         if self.waiting.len() < MAX_COPIES {
             self.waiting.insert(removal.copy.clone(), removal);
@@ -505,10 +508,10 @@ impl Removals {
     }
 
     /// Returns the changes that put these decisions into the record. A deletion with a reason is held.
-    fn changes_for(&self, removals: &[(Removal, Option<Reason>)], now: Timestamp) -> Vec<Change> {
+    fn changes_for(&self, removals: &[(Removal, Option<Reason>)], now: Timestamp) -> Vec<RecordChange> {
         let keys_by_original = most_keys(self.waiting_keys());
         let keys_of =
-            |removal: &Removal| keys_by_original.get(&Hash::of(&removal.uid)).copied().unwrap_or_default();
+            |removal: &Removal| keys_by_original.get(&UidHash::of(&removal.uid)).copied().unwrap_or_default();
         let mut changes = Vec::new();
 
         // The copies of one original share a verdict, and the last change wins. That must be one with a budget.
@@ -516,24 +519,24 @@ impl Removals {
             removals.iter().partition(|(removal, _)| removal.budget.is_some());
         for (removal, reason) in without_budget.into_iter().chain(with_budget) {
             let state = match reason {
-                Some(reason) => State::Held(*reason),
-                None if removal.cause.ends_original() => State::Released,
-                None => State::Counted,
+                Some(reason) => Ruling::Held(*reason),
+                None if removal.cause.ends_original() => Ruling::Released,
+                None => Ruling::Counted,
             };
             let mut verdict = Verdict::new(now, state);
             verdict.keys = keys_of(removal);
             verdict.project = removal.budget.map_or(0, |budget| budget.project);
-            changes.push(Change::Deletion(Hash::of(&removal.uid), Some(verdict)));
+            changes.push(RecordChange::Deletion(UidHash::of(&removal.uid), Some(verdict)));
         }
 
         // Each version of a fleet map has another UID. A held edit is also recorded under the map's name, so that the
         // next version cannot remove the same keys.
         for (removal, reason) in removals {
             if let (Cause::KeysRemoved(_), Some(reason)) = (removal.cause, reason) {
-                let mut verdict = Verdict::timeless(State::Held(*reason));
+                let mut verdict = Verdict::timeless(Ruling::Held(*reason));
                 verdict.keys = keys_of(removal);
                 let edits = key_removal::id_of_edits(removal.key());
-                changes.push(Change::Deletion(Hash::of(&edits), Some(verdict)));
+                changes.push(RecordChange::Deletion(UidHash::of(&edits), Some(verdict)));
             }
         }
         changes
@@ -577,14 +580,15 @@ impl Removals {
     /// Holds the deletions of all known originals that are not among `existing`, unless they are decided already. Call it
     /// when a CRD was deleted or replaced.
     pub(crate) fn hold_missing(&mut self, existing: &[Arc<Object>], now: Timestamp) {
-        let existing: BTreeSet<Hash> = existing.iter().map(|object| Hash::of(&object.origin_uid())).collect();
-        let held = Verdict::new(now, State::Held(Reason::DefinitionDeleted));
+        let existing: BTreeSet<UidHash> =
+            existing.iter().map(|object| UidHash::of(&object.origin_uid())).collect();
+        let held = Verdict::new(now, Ruling::Held(Reason::DefinitionDeleted));
         // Only the newest ones are held, so that they do not push all older decisions out of the record.
         let newest_first = self.record.originals.iter().rev();
-        let holds: Vec<Change> = newest_first
+        let holds: Vec<RecordChange> = newest_first
             .filter(|hash| !existing.contains(*hash) && !self.record.deletions.contains_key(*hash))
             .take(MAX_COPIES / 2)
-            .map(|hash| Change::Deletion(*hash, Some(held)))
+            .map(|hash| RecordChange::Deletion(*hash, Some(held)))
             .collect();
         self.change(&holds);
     }

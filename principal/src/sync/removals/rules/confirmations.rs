@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use tiphys_admin::held_deletion::{Confirmation, Confirmed, HeldDeletion, Reason, possible};
 use tiphys_core::model::{AgentName, Kind, SourceUid};
 
-use super::record::State;
+use super::record::Ruling;
 use super::{CopyId, HeldCopy, Removal, Removals};
 
 impl Removals {
@@ -66,9 +66,9 @@ impl Removals {
     /// Returns true if the agent may be told of the original's deletion: that is released, or confirmed for this agent.
     pub(crate) fn is_released_for(&self, agent: &AgentName, uid: &SourceUid) -> bool {
         match self.state(uid) {
-            Some(State::Released) => true,
-            Some(State::Held(reason)) => self.is_confirmed(agent, uid, reason),
-            Some(State::Counted) | None => false,
+            Some(Ruling::Released) => true,
+            Some(Ruling::Held(reason)) => self.is_confirmed(agent, uid, reason),
+            Some(Ruling::Counted) | None => false,
         }
     }
 

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::{SignedDuration, Timestamp};
 use sha2::{Digest as _, Sha256};
 
-use super::record::{Hash, State, Verdict};
+use super::record::{Ruling, UidHash, Verdict};
 use super::{Removal, Removals};
 
 /// Deletions within this time are counted together.
@@ -71,7 +71,7 @@ pub(super) struct Arrivals {
 /// The originals whose deletions have followed each other without a [`BREAK`], in any project that shares the limit.
 #[derive(Debug, Default)]
 pub(super) struct Burst {
-    arrivals: BTreeMap<Hash, Timestamp>,
+    arrivals: BTreeMap<UidHash, Timestamp>,
     last: Timestamp,
 }
 
@@ -85,7 +85,7 @@ impl Burst {
         }
     }
 
-    pub(super) fn add(&mut self, original: Hash, now: Timestamp) {
+    pub(super) fn add(&mut self, original: UidHash, now: Timestamp) {
         self.arrivals.insert(original, now);
         self.last = now;
     }
@@ -108,7 +108,7 @@ impl Removals {
     /// Puts the recent deletions of the record into the burst, so that a restart does not split a mass deletion.
     pub(super) fn resume_burst(&mut self, now: Timestamp) {
         let shared = self.recent(now).filter(|(_, verdict)| is_shared(verdict.project));
-        let originals: Vec<Hash> = shared.map(|(hash, _)| *hash).collect();
+        let originals: Vec<UidHash> = shared.map(|(hash, _)| *hash).collect();
         for original in originals {
             self.burst.add(original, now);
         }
@@ -166,17 +166,17 @@ impl Removals {
 
     /// Returns the decisions within [`WINDOW`]. Those that the limit has held count as well: otherwise the rest of a mass
     /// deletion would be released.
-    fn recent(&self, now: Timestamp) -> impl Iterator<Item = (&Hash, &Verdict)> {
+    fn recent(&self, now: Timestamp) -> impl Iterator<Item = (&UidHash, &Verdict)> {
         self.record.deletions.iter().filter(move |(_, verdict)| verdict.counts(now, WINDOW))
     }
 
     /// Returns the number of originals whose deletions wait or are recent, for each [`Budget::project`].
     fn count_by_project(&self, now: Timestamp) -> BTreeMap<u32, usize> {
-        let mut project_by_original: BTreeMap<Hash, u32> =
+        let mut project_by_original: BTreeMap<UidHash, u32> =
             self.recent(now).map(|(hash, verdict)| (*hash, verdict.project)).collect();
         for removal in self.waiting.values() {
             if let Some(budget) = removal.budget {
-                project_by_original.insert(Hash::of(&removal.uid), budget.project);
+                project_by_original.insert(UidHash::of(&removal.uid), budget.project);
             }
         }
 
@@ -192,13 +192,13 @@ impl Removals {
     fn count_destroyed(&self, now: Timestamp) -> usize {
         let mut originals = BTreeSet::new();
         for (hash, verdict) in self.recent(now) {
-            if verdict.state == State::Released && is_shared(verdict.project) {
+            if verdict.state == Ruling::Released && is_shared(verdict.project) {
                 originals.insert(*hash);
             }
         }
         for removal in self.waiting.values() {
             if removal.budget.is_some_and(|budget| is_shared(budget.project)) {
-                originals.insert(Hash::of(&removal.uid));
+                originals.insert(UidHash::of(&removal.uid));
             }
         }
         originals.len()
@@ -218,13 +218,13 @@ impl Removals {
     }
 
     /// Returns the original of each waiting deletion, with the number of keys that the deletion removes.
-    pub(super) fn waiting_keys(&self) -> impl Iterator<Item = (Hash, u32)> {
-        self.waiting.values().map(|removal| (Hash::of(&removal.uid), removal.cause.keys()))
+    pub(super) fn waiting_keys(&self) -> impl Iterator<Item = (UidHash, u32)> {
+        self.waiting.values().map(|removal| (UidHash::of(&removal.uid), removal.cause.keys()))
     }
 }
 
 /// Returns the largest number of keys that is given for each original.
-pub(super) fn most_keys(all: impl Iterator<Item = (Hash, u32)>) -> BTreeMap<Hash, u32> {
+pub(super) fn most_keys(all: impl Iterator<Item = (UidHash, u32)>) -> BTreeMap<UidHash, u32> {
     let mut most = BTreeMap::new();
     for (hash, keys) in all {
         let known = most.entry(hash).or_default();

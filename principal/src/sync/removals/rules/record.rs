@@ -17,9 +17,9 @@ use tiphys_core::model::SourceUid;
 const ORIGINALS: &str = "uids";
 /// The entry with the released deletions. Held deletions are in entries that are named after their reasons.
 const RELEASED: &str = "released";
-/// The entry with the deletions that are [`State::Counted`].
+/// The entry with the deletions that are [`Ruling::Counted`].
 const COUNTED: &str = "counted";
-/// The entry with [`Record::since`].
+/// The entry with [`DeletionRecord::since`].
 const SINCE: &str = "since";
 /// The entry with [`Verdict::keys`] of the newest decisions. An older release of keys has to be decided again.
 const KEYS: &str = "keys";
@@ -36,9 +36,9 @@ const MAX_OTHERS: usize = 8 * 1024;
 
 /// The first 8 bytes of the SHA-256 of an original's UID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) struct Hash(u64);
+pub(super) struct UidHash(u64);
 
-impl Hash {
+impl UidHash {
     pub(super) fn of(uid: &SourceUid) -> Self {
         Self(Sha256::digest(&uid.0).iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte)))
     }
@@ -46,7 +46,7 @@ impl Hash {
 
 /// The result of a decision about the deletion of an original. It applies to all copies of that original.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum State {
+pub(super) enum Ruling {
     /// Agents may delete their copies.
     Released,
     /// Copies were deleted although the original exists. The deletion of a further copy needs a new decision.
@@ -55,7 +55,7 @@ pub(super) enum State {
     Held(Reason),
 }
 
-impl State {
+impl Ruling {
     fn name(self) -> &'static str {
         match self {
             Self::Released => RELEASED,
@@ -80,7 +80,7 @@ pub(super) fn seconds(time: Timestamp) -> u32 {
 pub(super) struct Verdict {
     /// When the decision was made, in seconds since 1970. It is zero for a [timeless](Self::timeless) one.
     at: u32,
-    pub(super) state: State,
+    pub(super) state: Ruling,
     /// The most keys that one copy of a fleet map loses by the deletion. It is zero for other kinds.
     pub(super) keys: u32,
     /// The hash of the AppProject whose limit the deletion counts towards, or zero if it has no limit.
@@ -88,12 +88,12 @@ pub(super) struct Verdict {
 }
 
 impl Verdict {
-    pub(super) fn new(at: Timestamp, state: State) -> Self {
+    pub(super) fn new(at: Timestamp, state: Ruling) -> Self {
         Self { at: seconds(at), state, keys: 0, project: 0 }
     }
 
     /// Returns a verdict that is never recent, so that it counts towards no limit.
-    pub(super) fn timeless(state: State) -> Self {
+    pub(super) fn timeless(state: Ruling) -> Self {
         Self::new(Timestamp::UNIX_EPOCH, state)
     }
 
@@ -105,7 +105,7 @@ impl Verdict {
     /// Returns true if the deletion counts towards the limit now: it is recent, and was released or held by the limit.
     pub(super) fn counts(&self, now: Timestamp, window: SignedDuration) -> bool {
         let is_deletion =
-            matches!(self.state, State::Released | State::Counted | State::Held(Reason::TooMany));
+            matches!(self.state, Ruling::Released | Ruling::Counted | Ruling::Held(Reason::TooMany));
         is_deletion && self.is_recent(now, window)
     }
 
@@ -120,31 +120,31 @@ pub(crate) type Entries = BTreeMap<String, Vec<u8>>;
 
 /// The originals that a control plane has or had, and the decisions about their deletions, each with the oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Record {
-    pub(super) originals: IndexSet<Hash>,
-    pub(super) deletions: IndexMap<Hash, Verdict>,
+pub(crate) struct DeletionRecord {
+    pub(super) originals: IndexSet<UidHash>,
+    pub(super) deletions: IndexMap<UidHash, Verdict>,
     /// Since when the record has all decisions, in seconds since 1970. It is `None` if any decision may be missing, as
     /// in a record that an earlier release has written.
     pub(super) since: Option<u32>,
 }
 
-/// One edit of a [`Record`].
+/// One edit of a [`DeletionRecord`].
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Change {
+pub(super) enum RecordChange {
     /// Adds an original.
-    Original(Hash),
+    Original(UidHash),
     /// Sets the verdict about the deletion of an original, or removes it with `None`.
-    Deletion(Hash, Option<Verdict>),
+    Deletion(UidHash, Option<Verdict>),
 }
 
-impl Record {
+impl DeletionRecord {
     /// Decodes the entries that [`Self::entries`] has written. Unknown entries and incomplete rows are ignored.
     pub(crate) fn read(entries: &Entries) -> Self {
         let entry = |name: &str| entries.get(name).map(Vec::as_slice).unwrap_or_default();
 
         let mut deletions = IndexMap::new();
         for (name, bytes) in entries {
-            let Some(state) = State::parse(name) else { continue };
+            let Some(state) = Ruling::parse(name) else { continue };
             for (hash, at) in read_rows(bytes) {
                 deletions.insert(hash, Verdict { at, state, keys: 0, project: 0 });
             }
@@ -162,7 +162,7 @@ impl Record {
 
         let (originals, _) = entry(ORIGINALS).as_chunks::<8>();
         Self {
-            originals: originals.iter().map(|bytes| Hash(u64::from_be_bytes(*bytes))).collect(),
+            originals: originals.iter().map(|bytes| UidHash(u64::from_be_bytes(*bytes))).collect(),
             deletions,
             since: entry(SINCE).first_chunk().map(|bytes| u32::from_be_bytes(*bytes)),
         }
@@ -199,17 +199,17 @@ impl Record {
     }
 
     /// Returns the changes that lead from `base` to this record, except that they never remove an original.
-    pub(super) fn changes_since(&self, base: &Self) -> Vec<Change> {
-        let mut changes: Vec<Change> =
-            self.originals.difference(&base.originals).copied().map(Change::Original).collect();
+    pub(super) fn changes_since(&self, base: &Self) -> Vec<RecordChange> {
+        let mut changes: Vec<RecordChange> =
+            self.originals.difference(&base.originals).copied().map(RecordChange::Original).collect();
         for (hash, verdict) in &self.deletions {
             if base.deletions.get(hash) != Some(verdict) {
-                changes.push(Change::Deletion(*hash, Some(*verdict)));
+                changes.push(RecordChange::Deletion(*hash, Some(*verdict)));
             }
         }
         for hash in base.deletions.keys() {
             if !self.deletions.contains_key(hash) {
-                changes.push(Change::Deletion(*hash, None));
+                changes.push(RecordChange::Deletion(*hash, None));
             }
         }
         changes
@@ -217,16 +217,16 @@ impl Record {
 
     /// Applies changes, and then drops the oldest entries if the record is too large. Originals for which `is_seen`
     /// returns true are dropped last.
-    pub(super) fn apply(&mut self, changes: &[Change], is_seen: impl Fn(&Hash) -> bool) {
+    pub(super) fn apply(&mut self, changes: &[RecordChange], is_seen: impl Fn(&UidHash) -> bool) {
         for change in changes {
             match *change {
-                Change::Original(hash) => {
+                RecordChange::Original(hash) => {
                     self.originals.insert(hash);
                 }
-                Change::Deletion(hash, Some(verdict)) => {
+                RecordChange::Deletion(hash, Some(verdict)) => {
                     self.deletions.insert(hash, verdict);
                 }
-                Change::Deletion(hash, None) => {
+                RecordChange::Deletion(hash, None) => {
                     self.deletions.shift_remove(&hash);
                 }
             }
@@ -235,7 +235,7 @@ impl Record {
         self.drop_surplus_deletions();
     }
 
-    fn drop_surplus_originals(&mut self, is_seen: impl Fn(&Hash) -> bool) {
+    fn drop_surplus_originals(&mut self, is_seen: impl Fn(&UidHash) -> bool) {
         let mut surplus = self.originals.len().saturating_sub(MAX_ORIGINALS);
         if surplus > 0 {
             self.originals.retain(|hash| is_seen(hash) || !take_one(&mut surplus));
@@ -249,7 +249,7 @@ impl Record {
         if self.deletions.len() <= MAX_OTHERS {
             return;
         }
-        let is_held = |verdict: &Verdict| matches!(verdict.state, State::Held(_));
+        let is_held = |verdict: &Verdict| matches!(verdict.state, Ruling::Held(_));
         let held = self.deletions.values().filter(|verdict| is_held(verdict)).count();
         let mut held_surplus = held.saturating_sub(MAX_HELD);
         let mut other_surplus = (self.deletions.len() - held).saturating_sub(MAX_OTHERS);
@@ -261,15 +261,15 @@ impl Record {
 }
 
 /// Decodes an entry that consists of rows of 12 bytes: a hash and a number, both big-endian.
-fn read_rows(entry: &[u8]) -> impl Iterator<Item = (Hash, u32)> {
+fn read_rows(entry: &[u8]) -> impl Iterator<Item = (UidHash, u32)> {
     let (rows, _) = entry.as_chunks::<12>();
     rows.iter().map(|[hash @ .., a, b, c, d]| {
-        (Hash(u64::from_be_bytes(*hash)), u32::from_be_bytes([*a, *b, *c, *d]))
+        (UidHash(u64::from_be_bytes(*hash)), u32::from_be_bytes([*a, *b, *c, *d]))
     })
 }
 
 /// Appends a row for [`read_rows`] to the entry `name`.
-fn append_row(entries: &mut Entries, name: &str, hash: Hash, number: u32) {
+fn append_row(entries: &mut Entries, name: &str, hash: UidHash, number: u32) {
     let entry = entries.entry(name.to_owned()).or_default();
     entry.extend(hash.0.to_be_bytes());
     entry.extend(number.to_be_bytes());
@@ -291,42 +291,46 @@ mod tests {
     #[test]
     fn record_survives_config_map() {
         let verdict = |at: u32, state| Some(Verdict { at, state, keys: at - 7, project: at % 2 });
-        let held = State::Held(Reason::TooMany);
-        let mut record = Record { since: Some(7), ..Record::default() };
+        let held = Ruling::Held(Reason::TooMany);
+        let mut record = DeletionRecord { since: Some(7), ..DeletionRecord::default() };
         record.apply(
             &[
-                Change::Original(Hash(1)),
-                Change::Original(Hash(2)),
-                Change::Deletion(Hash(1), verdict(7, State::Released)),
-                Change::Deletion(Hash(2), verdict(8, held)),
-                Change::Deletion(Hash(3), verdict(9, State::Counted)),
-                Change::Deletion(Hash(3), None),
+                RecordChange::Original(UidHash(1)),
+                RecordChange::Original(UidHash(2)),
+                RecordChange::Deletion(UidHash(1), verdict(7, Ruling::Released)),
+                RecordChange::Deletion(UidHash(2), verdict(8, held)),
+                RecordChange::Deletion(UidHash(3), verdict(9, Ruling::Counted)),
+                RecordChange::Deletion(UidHash(3), None),
             ],
             |_| true,
         );
         assert_eq!(record.deletions.len(), 2);
-        assert_eq!(Record::read(&record.entries()), record);
-        let earlier = Record::read(&[(ORIGINALS.to_owned(), vec![0; 16])].into());
+        assert_eq!(DeletionRecord::read(&record.entries()), record);
+        let earlier = DeletionRecord::read(&[(ORIGINALS.to_owned(), vec![0; 16])].into());
         assert!(earlier.since.is_none() && earlier.originals.len() == 1);
     }
 
     #[test]
     fn oldest_entries_are_dropped_to_fit_config_map() {
-        let mut record = Record::default();
-        let state = |n: u64| if n.is_multiple_of(2) { State::Released } else { State::Held(Reason::TooMany) };
-        let changes: Vec<Change> = (0..3 * MAX_ORIGINALS as u64)
+        let mut record = DeletionRecord::default();
+        let state =
+            |n: u64| if n.is_multiple_of(2) { Ruling::Released } else { Ruling::Held(Reason::TooMany) };
+        let changes: Vec<RecordChange> = (0..3 * MAX_ORIGINALS as u64)
             .flat_map(|n| {
                 [
-                    Change::Original(Hash(n)),
-                    Change::Deletion(Hash(n), Some(Verdict { at: 0, state: state(n), keys: 1, project: 0 })),
+                    RecordChange::Original(UidHash(n)),
+                    RecordChange::Deletion(
+                        UidHash(n),
+                        Some(Verdict { at: 0, state: state(n), keys: 1, project: 0 }),
+                    ),
                 ]
             })
             .collect();
         record.apply(&changes, |hash| hash.0 < 5);
         let size: usize = record.entries().values().map(Vec::len).sum();
         assert!((900_000..1 << 20).contains(&size), "{size}");
-        let kept: Vec<Option<&Hash>> = [0, 4, 5].map(|place| record.originals.get_index(place)).into();
-        let oldest = Hash(2 * MAX_ORIGINALS as u64 + 5);
-        assert_eq!(kept, [Some(&Hash(0)), Some(&Hash(4)), Some(&oldest)]);
+        let kept: Vec<Option<&UidHash>> = [0, 4, 5].map(|place| record.originals.get_index(place)).into();
+        let oldest = UidHash(2 * MAX_ORIGINALS as u64 + 5);
+        assert_eq!(kept, [Some(&UidHash(0)), Some(&UidHash(4)), Some(&oldest)]);
     }
 }

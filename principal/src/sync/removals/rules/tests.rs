@@ -86,7 +86,7 @@ fn keys_count_once_for_all_agents_and_after_restart() {
     ["one", "two"].into_iter().for_each(|agent| first.delete(map(agent, "a", 20), second(0)));
     assert_eq!(decide(&mut first, second(1)), 2);
     let mut next = Removals { fleet_maps: Remaining::Keys, ..Removals::new(Some(25)) };
-    next.load(Some(Record::read(&first.record.entries())), &[], &[], false, second(2));
+    next.load(Some(DeletionRecord::read(&first.record.entries())), &[], &[], false, second(2));
     next.delete(map("one", "b", 5), second(2));
     assert_eq!(decide(&mut next, second(3)), 1);
     next.delete(map("one", "c", 1), second(3));
@@ -128,7 +128,7 @@ fn held_edit_stays_held_in_later_versions_until_it_is_settled() {
     ["a", "b"].into_iter().for_each(|name| first.delete(edit(name, 1), second(0)));
     assert_eq!(decide(&mut first, second(1)), 0);
     let mut next = Removals::new(Some(25));
-    next.load(Some(Record::read(&first.record.entries())), &[], &[], false, second(2));
+    next.load(Some(DeletionRecord::read(&first.record.entries())), &[], &[], false, second(2));
     let try_edit = |rules: &mut Removals, name, version: u32| {
         rules.delete(edit(name, version), second(i64::from(version) * 100));
         decide(rules, second(i64::from(version) * 100 + 1))
@@ -190,7 +190,7 @@ fn project_over_its_limit_holds_up_no_other() {
     first.delete_in("a", None, 30, second(0));
     assert_eq!(decide(&mut first, second(1)), 0);
     let mut restarted = Removals::new(Some(25));
-    restarted.load(Some(Record::read(&first.record.entries())), &[], &[], false, second(2));
+    restarted.load(Some(DeletionRecord::read(&first.record.entries())), &[], &[], false, second(2));
     for mut rules in [first, restarted] {
         rules.delete_in("b", None, 20, second(5));
         rules.delete_in("a", None, 1, second(5));
@@ -216,7 +216,7 @@ fn burst_goes_on_after_a_restart() {
     (0..30).for_each(|n| first.delete_in(&n.to_string(), None, 1, second(0)));
     assert_eq!(decide(&mut first, second(1)), 0);
     let mut next = Removals::new(Some(25));
-    next.load(Some(Record::read(&first.record.entries())), &[], &[], false, second(10));
+    next.load(Some(DeletionRecord::read(&first.record.entries())), &[], &[], false, second(10));
     (30..50).for_each(|n| next.delete_in(&n.to_string(), None, 1, second(10)));
     assert_eq!(decide(&mut next, second(11)), 0);
 }
@@ -452,14 +452,14 @@ impl World {
         }
         let deleting = self.originals.iter().filter(|(_, exists)| !**exists);
         let deleting: Vec<SourceUid> = deleting.map(|(original, _)| uid(original)).collect();
-        let stored = self.stored.as_ref().map(Record::read);
+        let stored = self.stored.as_ref().map(DeletionRecord::read);
         rules.load(stored, &[], &deleting, self.released.is_empty(), self.now);
         rules
     }
 
     fn decide(&mut self, principal: usize, crash: Option<bool>) {
         let rules = &mut self.principals[principal];
-        rules.learn(self.stored.as_ref().map(Record::read), self.now);
+        rules.learn(self.stored.as_ref().map(DeletionRecord::read), self.now);
         let decided = rules.decide(self.now, |_| true);
         if crash != Some(false) {
             self.stored = Some(decided.record.entries());
