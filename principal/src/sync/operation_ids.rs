@@ -92,7 +92,9 @@ mod tests {
         };
         let (ids, key) = (OperationIds::default(), at("1").key(Kind::Application));
         // The state in the store gives a conflict, before and after the write.
-        ["304", "322", "304"].into_iter().for_each(|version| ids.begin_removal(&at(version)));
+        for version in ["304", "322", "304"] {
+            ids.begin_removal(&at(version));
+        }
         ids.end_removal(&key, Some(&at("304")));
         assert!(ids.take_removal(&at("322")));
         ids.begin_removal(&at("330"));

@@ -184,14 +184,14 @@ impl QuestionedCopy<'_> {
             }
 
             (CopyVerdict::Send, Some(original)) => {
-                deletions.outbound.send(agent, key.kind, original, SendAs::Update)
+                deletions.outbound.send(agent, key.kind, original, SendAs::Update);
             }
             (CopyVerdict::HoldMisrouted, Some(original)) => {
                 deletions.destinations.report_kept(agent, key, original);
                 self.hold(Reason::NotServed, question.leaf.clone());
             }
             (CopyVerdict::CloseExcludingProject, Some(original)) => {
-                self.hold_closed(without_destinations(original))
+                self.hold_closed(without_destinations(original));
             }
             (CopyVerdict::StripFinalizers, Some(original)) => {
                 self.send_without_finalizers(original);

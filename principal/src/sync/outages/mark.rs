@@ -60,7 +60,7 @@ pub(super) fn mark(existing: &Object, cause: &str, now: Timestamp) -> Object {
         (Some("hard"), None | Some("normal")) => set_owed_refresh(&mut next, "hard", now),
         (Some(_), None) => set_owed_refresh(&mut next, "normal", now),
         (None, None) if known.is_none() && may_gate_a_rollout(existing) => {
-            set_owed_refresh(&mut next, "normal", now)
+            set_owed_refresh(&mut next, "normal", now);
         }
         (None, _) | (_, Some(_)) => {}
     }

@@ -186,7 +186,7 @@ impl Outbound {
             let mut unsent: BTreeSet<&str> =
                 applications.iter().map(|application| project_of(application)).collect();
             unsent.retain(|used| projects.iter().all(|project| project.name() != *used));
-            pauses.set_unsent(unsent.into_iter());
+            pauses.set_unsent(unsent);
         }
     }
 

@@ -36,7 +36,7 @@ impl Removals {
     fn delete_in(&mut self, project: &str, own: Option<usize>, count: usize, now: Timestamp) {
         let budget = Budget::new(project, own, self.limit);
         (0..count).for_each(|n| {
-            self.request(Removal { budget, ..removal("edge", format!("{project}-{n}-{now}")) }, now)
+            self.request(Removal { budget, ..removal("edge", format!("{project}-{n}-{now}")) }, now);
         });
     }
 }
@@ -83,7 +83,9 @@ fn first_keys_wait_and_last_stay_even_without_limit() {
 #[test]
 fn keys_count_once_for_all_agents_and_after_restart() {
     let mut first = with_other_maps(Some(25));
-    ["one", "two"].into_iter().for_each(|agent| first.delete(map(agent, "a", 20), second(0)));
+    for agent in ["one", "two"] {
+        first.delete(map(agent, "a", 20), second(0));
+    }
     assert_eq!(decide(&mut first, second(1)), 2);
     let mut next = Removals { fleet_maps: Remaining::Keys, ..Removals::new(Some(25)) };
     next.load(Some(DeletionRecord::read(&first.record.entries())), &[], &[], false, second(2));
@@ -125,7 +127,9 @@ fn held_edit_stays_held_in_later_versions_until_it_is_settled() {
         ..map("edge", name, 0)
     };
     let mut first = with_other_maps(Some(25));
-    ["a", "b"].into_iter().for_each(|name| first.delete(edit(name, 1), second(0)));
+    for name in ["a", "b"] {
+        first.delete(edit(name, 1), second(0));
+    }
     assert_eq!(decide(&mut first, second(1)), 0);
     let mut next = Removals::new(Some(25));
     next.load(Some(DeletionRecord::read(&first.record.entries())), &[], &[], false, second(2));
@@ -252,7 +256,9 @@ fn project_with_own_limit_counts_for_itself() {
 fn copy_that_follows_during_the_decision_is_not_held() {
     let mut rules = rules(Some(0));
     let (followed, other) = (removal("edge", 1), removal("edge", 2));
-    [&followed, &other].into_iter().for_each(|removal| rules.delete(removal.clone(), second(0)));
+    for removal in [&followed, &other] {
+        rules.delete(removal.clone(), second(0));
+    }
     let decided = rules.decide(second(0), |_| true);
     rules.release_copy(&followed.copy);
     rules.commit(decided, true, second(0));
@@ -386,7 +392,9 @@ fn confirmation_for_one_agent_leaves_other_copies() {
         removal.copy.1 = ResourceKey::new(Kind::Repository, "argocd", "git");
         removal
     };
-    ["edge", "other"].into_iter().for_each(|agent| rules.delete(repository(agent), second(0)));
+    for agent in ["edge", "other"] {
+        rules.delete(repository(agent), second(0));
+    }
     assert_eq!(decide(&mut rules, second(1)), 0);
     rules.set_confirmed(&parse_confirmed("1 agent=edge too-many\n1 agent=Mistyped! too-many"), &[]);
     assert_eq!(rules.confirmed().into_iter().map(|(copy, _)| copy.0).collect::<Vec<_>>(), [edge()]);
