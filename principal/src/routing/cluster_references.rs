@@ -168,8 +168,8 @@ impl ClusterNames {
     }
 }
 
-/// Rewrites a project's spec for another Argo CD. The cluster named `from` in it is named `to` there; rules about other
-/// clusters are removed.
+/// Rewrites an AppProject's spec for another Argo CD. Rules about the cluster with the names `from` get the names `to`,
+/// and rules about other clusters are removed.
 pub fn translate(spec: &mut Map<String, Value>, from: &ClusterNames, to: &ClusterNames) {
     if spec.contains_key("destinations") {
         let destinations = take(spec, "destinations").into_iter();

@@ -331,7 +331,8 @@ impl Clusters {
         labels
     }
 
-    /// Returns the agent's clusters, one for each Secret. The oldest comes first, so that a further one renames nothing.
+    /// Returns the agent's clusters, one for each Secret. The oldest comes first, so that adding a Secret does not
+    /// rename the cluster.
     fn secrets_of(&self, agent: &AgentName) -> Vec<Cluster> {
         let mut own: Vec<Cluster> = self.0.read().of_agent(agent).cloned().collect();
         own.sort_by(|one, other| one.created.cmp(&other.created));
@@ -349,7 +350,7 @@ impl Clusters {
         !self.0.read().is_unread
     }
 
-    /// Applies all changes at once. Returns the agents whose clusters have changed in more than their labels.
+    /// Applies a batch of changed Secrets atomically. Returns the agents whose clusters have changed in more than their labels.
     pub(crate) fn apply(&self, changes: &[Change<ClusterSecret>]) -> BTreeSet<AgentName> {
         let mut known = self.0.write();
         let mut changed = BTreeSet::new();

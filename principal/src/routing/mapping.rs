@@ -55,7 +55,7 @@ pub enum Rule {
     /// The agent may have the repository's AppProject. If the repository has none and [`Mapping::used_urls`] is set, an
     /// Application of the agent uses it.
     ProjectOfRepository,
-    /// The resource is not a copy of an autonomous agent's.
+    /// The resource is an original, and not a copy from an autonomous agent.
     Original,
     /// The fleet map is not empty.
     HasKeys,
@@ -252,6 +252,7 @@ impl Mapping {
         }
     }
 
+    /// Returns the cluster that an Application's destination names, unless its copy could collide with another one there.
     fn route_by_destination(&self, application: &Object) -> Destination {
         let found = self.clusters.resolve(Application::of(application).spec().destination().json());
         // On a cluster, the agent's namespace gets the Applications of the principal's namespace. If it also got those of

@@ -54,6 +54,7 @@ impl Component for Outbound {
         tokio::join!(self.operation_ids.run(&self.inventory.reconciler, cancel.clone()), global_projects);
     }
 
+    /// Sends the change of a resource to the agents that it affects. Changes of copies are left to the mirrors.
     fn on_resource(&self, &ResourceChange { kind, change, is_mirror }: &ResourceChange<'_>) {
         if kind.merged_entries().is_some() {
             self.send_merged(kind, change);
@@ -294,8 +295,10 @@ impl Outbound {
         }
     }
 
-    /// Sends an original to a managed agent, or the requests on a copy to an autonomous one. An original Application that is
-    /// being deleted is sent only after its deletion was released.
+    /// Queues an object for an agent: an original for a managed one, or a copy with a user's request for an autonomous one.
+    ///
+    /// An original Application with a deletion timestamp makes the agent delete its copy. So it is sent only if its deletion
+    /// is released, and otherwise the deletions are asked about it.
     pub(crate) fn send(&self, agent: &Agent, kind: Kind, original: &Arc<Object>, send_as: SendAs) {
         if agent.mode == Mode::Managed
             && kind == Kind::Application

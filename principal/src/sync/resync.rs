@@ -244,8 +244,8 @@ impl Resync {
         }
     }
 
-    /// Compares one resource of argocd-agent, at its request. If the original is missing, `removals` decides whether
-    /// the copy is deleted.
+    /// Compares one resource of argocd-agent, at its request. If the original is missing, the deletions decide
+    /// whether the copy is deleted.
     pub(crate) fn compare_resource(&self, agent: &Agent, request: &RequestUpdate) {
         let Some(kind) = Kind::parse(&request.kind).filter(|kind| !kind.is_optional()) else {
             tracing::debug!(agent = %agent.name, kind = request.kind, "agent asks about a kind that is not synchronised");

@@ -33,6 +33,7 @@ pub(crate) struct ResourceWatch {
 
 #[tonic::async_trait]
 impl Component for ResourceWatch {
+    /// Runs all informers side by side. Each change goes to all components, with whether it is about a copy.
     async fn watch(&self, all: &Components) {
         let informers = std::mem::take(&mut *self.informers.lock());
         let run = |mut informer: Informer| {

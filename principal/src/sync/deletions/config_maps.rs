@@ -35,12 +35,13 @@ const LIST_UNAVAILABLE: &str = "ConfigMap tiphys-held-deletions cannot be read o
      nor confirmed: allow this principal to get, list, watch and update it";
 const RECORD_UNAVAILABLE: &str = "ConfigMap tiphys-known-originals cannot be read or written, so after a restart deletions will wait \
      for a confirmation: allow this principal to get and update it";
-/// Key of the ConfigMap's own UID. After a copy of the ConfigMap was restored into another control plane, the UIDs
-/// differ, and the record is ignored.
+/// The key under which the record's ConfigMap stores its own UID. If the ConfigMap is restored into another control
+/// plane, it gets a new UID that differs from the stored one, and the record is ignored.
 const OWN_UID: &str = "config-map-uid";
-/// Key of the site's term, if there are two sites. In another term, the other site has decided about deletions.
+/// The key under which the record's ConfigMap stores the failover term, if there are two sites. If the term has changed,
+/// the other site has been active, so the stored decisions are outdated.
 const TERM: &str = "term";
-/// A new control plane gets its identity and its record within this time.
+/// A record that was created within this time after the control plane's identity counts as complete from the beginning.
 const START_TIME: SignedDuration = SignedDuration::from_secs(30);
 /// The most bytes of the list of held deletions. A ConfigMap has room for 1 MiB, and also holds the confirmations.
 const MAX_LISTING: usize = 900 << 10;

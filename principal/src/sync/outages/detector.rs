@@ -17,7 +17,7 @@ const MAX_GAP: Duration = Duration::from_secs(10);
 pub(super) enum Cause {
     /// The agent is not connected. The time is the end of its last session, if this principal has seen one.
     Disconnected(Option<Timestamp>),
-    /// The agent cannot use its API server, for this reason.
+    /// The agent cannot use its API server. The text is the error that it has reported.
     ApiServer(String),
     /// The agent does not answer, but its connection has not timed out yet.
     Silent,

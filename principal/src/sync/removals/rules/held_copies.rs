@@ -21,7 +21,7 @@ pub(crate) struct HeldCopy {
     pub(crate) uid: SourceUid,
     pub(crate) reason: Reason,
     since: Timestamp,
-    /// The copy as its agent reported it. Comparisons count it as correct; otherwise they would report it each time.
+    /// The copy as its agent reported it. Resyncs count this state as correct, so that they do not report it each time.
     pub(crate) leaf: Option<Leaf>,
     /// The digest of the status that the agent reported. Comparisons of statuses count it as correct.
     status: Option<Digest>,
