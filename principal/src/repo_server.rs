@@ -1,7 +1,8 @@
 //! Renders manifests for clusters without Git access, with the control plane's repo-server.
 //!
-//! No request of a cluster is forwarded, because requests can name repositories, proxies, binaries and files. An agent sends the name
-//! of an Application, and [`rule`] makes the requests from the original. Nothing is remembered: the agents store the answers.
+//! No request of a cluster is forwarded, because requests can name repositories, proxies, binaries and files. An agent sends
+//! the name of an Application, and [`rule`] builds the requests from the control plane's Application. The principal caches
+//! no manifests: the agents store the answers.
 
 mod client;
 mod credentials;
@@ -14,7 +15,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::Api;
 use parking_lot::{Mutex, RwLock};
-use tiphys_core::model::argocd::{SETTINGS, label, project_of};
+use tiphys_core::model::argocd::{Application, SETTINGS, label, project_of};
 use tiphys_core::model::cluster_claims::ClusterClaims;
 use tiphys_core::model::{AgentName, Kind, Mode, Object, ResourceKey};
 use tiphys_core::process::options::NamePattern;
@@ -36,33 +37,36 @@ use crate::metrics::Metrics;
 use crate::routing::applications::AgentApplications;
 use crate::routing::holds::{Hold, Holds};
 
-/// Applications of scouts whose branches are resolved at a time.
-const SCOUTS: usize = 4;
+/// How many Applications have their branches resolved at the same time, to confirm the revisions that the scout (the first
+/// cluster) of a rollout reports.
+const CONCURRENT_RESOLUTIONS: usize = 4;
 
+/// Settings for rendering manifests at the control plane.
 #[derive(Clone, Debug)]
 pub struct RepoServerConfig {
-    /// The agents without Git access.
+    /// Patterns for the names of the agents whose clusters have no Git access.
     pub agents: Vec<NamePattern>,
+    /// How to connect to the control plane's repo-server.
     pub dial: DialOptions,
 }
 
-/// Why an agent gets no manifests. The cluster sees the text.
+/// The reason why an agent gets no manifests. The text of the error is sent to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Error {
     #[error(
         "the principal renders no manifests for agent {0}: add it to the principal's --repo-server-agents"
     )]
     Disabled(AgentName),
-    /// The same for a missing Application and for that of another agent.
+    /// The Application does not exist, or belongs to another agent. One text for both hides the names of other agents' Applications.
     #[error(
         "the control plane has no such Application for agent {0}; one that was created on the cluster, as by an app of apps, cannot be \
          rendered there: create it at the control plane, or use an ApplicationSet"
     )]
     Unknown(AgentName),
-    /// By a rollout.
+    /// A rollout holds the Application back, and no spec can be rendered for it.
     #[error("{0}")]
     Held(&'static str),
-    /// By the AppProject.
+    /// The Application's AppProject does not permit its source, destination or namespace.
     #[error("{0}")]
     Refused(String),
     #[error("no user has requested a sync at the control plane")]
@@ -71,7 +75,7 @@ pub(crate) enum Error {
     Unsupported(String),
     #[error("{0}")]
     Failed(String),
-    /// An error of Git or of a template.
+    /// The repo-server has answered with an error, such as one of Git or of a template.
     #[error("{1}")]
     OfRepoServer(tonic::Code, String),
     #[error("{0}")]
@@ -79,40 +83,55 @@ pub(crate) enum Error {
 }
 
 impl Error {
-    /// Its kind on the wire, and its label in metrics.
-    fn classify(&self) -> (Cause, &'static str) {
+    /// Returns the kind of failure that is reported to the agent.
+    fn cause(&self) -> Cause {
         match self {
-            Self::Disabled(_) => (Cause::Refused, "disabled"),
-            Self::Unknown(_) => (Cause::Refused, "unknown"),
-            Self::Held(_) => (Cause::Refused, "held"),
-            Self::Refused(_) | Self::NoOperation => (Cause::Refused, "refused"),
-            Self::Unsupported(_) => (Cause::Unsupported, "unsupported"),
-            Self::Failed(_) | Self::OfRepoServer(..) => (Cause::Failed, "failed"),
-            Self::Unavailable(_) => (Cause::Unavailable, "unavailable"),
+            Self::Disabled(_) | Self::Unknown(_) | Self::Held(_) | Self::Refused(_) | Self::NoOperation => {
+                Cause::Refused
+            }
+            Self::Unsupported(_) => Cause::Unsupported,
+            Self::Failed(_) | Self::OfRepoServer(..) => Cause::Failed,
+            Self::Unavailable(_) => Cause::Unavailable,
+        }
+    }
+
+    /// Returns the outcome under which the metric of renderings counts this error.
+    fn metric_label(&self) -> &'static str {
+        match self {
+            Self::Disabled(_) => "disabled",
+            Self::Unknown(_) => "unknown",
+            Self::Held(_) => "held",
+            Self::Refused(_) | Self::NoOperation => "refused",
+            Self::Unsupported(_) => "unsupported",
+            Self::Failed(_) | Self::OfRepoServer(..) => "failed",
+            Self::Unavailable(_) => "unavailable",
         }
     }
 }
 
-/// Finds an AppProject, with the restrictions of its global projects.
+/// A function that finds an AppProject by name, and adds the restrictions of its global projects.
 pub(crate) type Projects = Box<dyn Fn(&str) -> Option<Arc<Object>> + Send + Sync>;
 
-/// The control plane's resources, as the synchronisation knows them.
+/// The control plane's Applications, AppProjects and rollout holds, shared with the component that syncs them to agents.
 pub(crate) struct Originals {
     pub(crate) applications: Arc<AgentApplications>,
     pub(crate) projects: Projects,
     pub(crate) holds: Arc<Holds>,
 }
 
+/// The component that renders manifests for agents, by calling the control plane's repo-server.
 pub(crate) struct RepoServer {
     kube: kube::Client,
-    /// `None` if no agent is named.
+    /// The client of the repo-server, or `None` if `--repo-server-agents` names no agent.
     client: Option<Client>,
     originals: Originals,
-    /// `None` until they are read. The label selector of the synchronisation does not apply to them, as in Argo CD.
+    /// Argo CD's repository Secrets, or `None` until they have been listed. As in Argo CD, all of them count: the
+    /// principal's label selector does not apply.
     credentials: RwLock<Option<Arc<Credentials>>>,
-    /// The last known ones, because Argo CD does not work without its ConfigMap.
+    /// The settings from `argocd-cm`, or `None` until it has been read. If it is deleted, the last settings stay,
+    /// because Argo CD does not work without that ConfigMap.
     settings: RwLock<Option<Arc<Settings>>>,
-    /// The error of the last rendering, if the repo-server was unavailable.
+    /// The error of the last rendering, if that failed because the repo-server was unavailable.
     outage: Mutex<Option<String>>,
     agents: Arc<Agents>,
     metrics: Arc<Metrics>,
@@ -126,7 +145,8 @@ impl Component for RepoServer {
         }
     }
 
-    /// Resolves the branches of scouts by itself, so that no cluster can have another branch pinned.
+    /// Resolves the branches of the Applications whose revisions a rollout's scout has reported. The principal does not
+    /// take the cluster's word, because a cluster could otherwise have a commit of another branch pinned.
     async fn run(&self, cancel: CancellationToken) {
         let holds = &self.originals.holds;
         let work = |key: ResourceKey, agent: AgentName| async move {
@@ -134,7 +154,7 @@ impl Component for RepoServer {
             holds.set_resolved(&key, resolved);
             true
         };
-        holds.unconfirmed.run(SCOUTS, std::time::Duration::ZERO, cancel, work).await;
+        holds.unconfirmed.run(CONCURRENT_RESOLUTIONS, std::time::Duration::ZERO, cancel, work).await;
     }
 
     fn on_connect(&self, session: &SessionHandle, _: &ClusterClaims) {
@@ -170,6 +190,7 @@ impl RepoServer {
         &self.originals.applications.mapping.namespace
     }
 
+    /// Watches Argo CD's repository Secrets for ever, and keeps `self.credentials` up to date.
     async fn follow_credentials(&self) {
         let secrets: Api<Secret> = Api::namespaced(self.kube.clone(), self.namespace());
         let labels = format!("{} in (repository,repo-creds)", label::SECRET_TYPE);
@@ -183,6 +204,7 @@ impl RepoServer {
         }
     }
 
+    /// Watches `argocd-cm` for ever, and keeps `self.settings` up to date.
     async fn follow_settings(&self) {
         let maps: Api<ConfigMap> = Api::namespaced(self.kube.clone(), self.namespace());
         let mut states = Reflector::one(maps, SETTINGS)
@@ -194,10 +216,13 @@ impl RepoServer {
         }
     }
 
-    /// The remedy if only one of principal and agent has its option.
+    /// Returns a warning with its remedy if only one of the principal and this managed agent is configured for rendering
+    /// at the control plane. Returns `None` if they agree, or if the agent is unknown or autonomous.
     fn mismatch(&self, name: &AgentName) -> Option<&'static str> {
         let agent = self.agents.get(name).filter(|agent| agent.mode == Mode::Managed)?;
-        match (self.originals.applications.mapping.renders_for(name), agent.has(Feature::Manifests)) {
+        let principal_renders = self.originals.applications.mapping.renders_for(name);
+        let agent_serves_manifests = agent.has(Feature::Manifests);
+        match (principal_renders, agent_serves_manifests) {
             (true, false) => Some(
                 "--repo-server-agents names this agent, so it gets no repository Secrets, but it does not serve manifests: start it \
                  with --repo-server-port, or remove it from the principal's option",
@@ -210,19 +235,25 @@ impl RepoServer {
         }
     }
 
-    /// The agent's Application of this name, as its cluster's Argo CD calls it.
+    /// Finds the control plane's Application that the Argo CD on the agent's cluster calls `name`. Fails unless it belongs
+    /// to this agent, and the principal renders manifests for that agent.
     fn original(&self, agent: &AgentName, name: &str) -> Result<Arc<Object>, Error> {
         let AgentApplications { mapping, store, is_mirror } = &*self.originals.applications;
         if !mapping.renders_for(agent) {
             return Err(Error::Disabled(agent.clone()));
         }
-        let original = rule::key(mapping, agent, name).and_then(|key| store.get(&key));
-        let original =
-            original.filter(|it| !is_mirror(it) && mapping.owner_of_original(it).as_ref() == Some(agent));
-        original.ok_or_else(|| Error::Unknown(agent.clone()))
+        let found = rule::key(mapping, agent, name).and_then(|key| store.get(&key));
+        let Some(original) = found else {
+            return Err(Error::Unknown(agent.clone()));
+        };
+        if is_mirror(&original) || mapping.owner_of_original(&original).as_ref() != Some(agent) {
+            return Err(Error::Unknown(agent.clone()));
+        }
+        Ok(original)
     }
 
-    /// Calls `decide` with the rule for an Application of the agent.
+    /// Gathers the AppProject, credentials and settings for an Application into a [`Rule`], and calls `decide` with it.
+    /// Fails if the credentials or the settings have not been read yet.
     fn with_rule<T>(
         &self,
         agent: &AgentName,
@@ -245,6 +276,7 @@ impl RepoServer {
         })
     }
 
+    /// Builds the repo-server requests that answer an agent's query, for the spec that a rollout, if any, gives the cluster.
     fn plan(&self, agent: &AgentName, original: &Object, query: &Query) -> Result<Plan, Error> {
         let hold = self.originals.holds.without_hearsay(agent, original).ok_or(Error::Held(
             "a rollout holds this Application at a spec that only a cluster has reported; stored manifests serve it until the \
@@ -257,32 +289,43 @@ impl RepoServer {
         self.client.as_ref().ok_or_else(|| Error::Disabled(agent.clone()))
     }
 
-    /// The revisions that the branches of an original have at the moment.
+    /// Asks the repo-server for the current revision of each branch that an Application follows.
     async fn resolve(&self, agent: &AgentName, key: &ResourceKey) -> Result<Revisions, Error> {
-        let original =
-            self.original(agent, &rule::name_on_cluster(&self.originals.applications.mapping, key))?;
+        let name = rule::name_on_cluster(&self.originals.applications.mapping, key);
+        let original = self.original(agent, &name)?;
         let plan = self.with_rule(agent, &original, |rule| rule.plan(&Hold::Free, &Query::default()))?;
         let revisions = self.client(agent)?.resolve(&plan).await?;
-        let branches = Spec::of(&original.data["spec"]).branches().zip(revisions).collect::<Vec<_>>();
-        Ok(branches.into_iter().filter_map(|(branch, revision)| Some((branch?, revision))).collect())
+
+        // Both lists have an entry for each source. Sources that follow no branch are left out.
+        let spec = Spec::of(Application::of(&original).spec().json());
+        let by_source = spec.branches().zip(revisions);
+        Ok(by_source.filter_map(|(branch, revision)| Some((branch?, revision))).collect())
     }
 
-    /// Notes for `tiphys explain`.
+    /// Returns the notes that `tiphys explain` shows about rendering a resource for an agent: a mismatch of options, or
+    /// whether the Application can be rendered. The list is empty if rendering does not concern the resource.
     pub(crate) fn explain(&self, agent: &AgentName, key: &ResourceKey) -> Vec<String> {
         if let Some(mismatch) = self.mismatch(agent) {
             return vec![mismatch.to_owned()];
         }
-        let mapping = &self.originals.applications.mapping;
-        let original = self.original(agent, &rule::name_on_cluster(mapping, key)).ok();
-        let note = original.filter(|_| key.kind == Kind::Application).map(|original| {
-            let refusal = self.plan(agent, &original, &Query::default()).err().map(|error| error.to_string());
-            match refusal.or_else(|| self.outage.lock().clone()) {
-                None => {
-                    "its cluster has no Git access, and the control plane's repo-server renders it".to_owned()
-                }
-                Some(why) => format!("its cluster has no Git access, and it is not rendered: {why}"),
+        if key.kind != Kind::Application {
+            return Vec::new();
+        }
+        let name = rule::name_on_cluster(&self.originals.applications.mapping, key);
+        let Ok(original) = self.original(agent, &name) else {
+            return Vec::new();
+        };
+
+        let problem = match self.plan(agent, &original, &Query::default()) {
+            Err(refusal) => Some(refusal.to_string()),
+            Ok(_) => self.outage.lock().clone(),
+        };
+        let note = match problem {
+            None => {
+                "its cluster has no Git access, and the control plane's repo-server renders it".to_owned()
             }
-        });
-        note.into_iter().collect()
+            Some(why) => format!("its cluster has no Git access, and it is not rendered: {why}"),
+        };
+        vec![note]
     }
 }

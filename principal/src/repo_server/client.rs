@@ -14,17 +14,17 @@ use tonic::{Code, Status};
 use super::Error;
 use super::rule::{Plan, Resolver};
 
-/// Time for all sources of an Application. Controllers give up sooner, but their agents wait.
+/// Time limit for rendering all sources of an Application. Argo CD's controller gives up sooner, but its agent keeps waiting.
 const TIMEOUT: Duration = Duration::from_mins(5);
-/// Time for a response that has begun.
+/// Time limit for reading a response of the repo-server, once its headers have arrived.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// Responses that are in memory uncompressed at a time. Each of the others has at most [`WINDOW`] there.
+/// How many responses may be in memory uncompressed at a time. Each further one takes at most [`WINDOW`] bytes while it waits.
 const READERS: usize = 4;
-/// In bytes.
+/// HTTP/2 flow-control window of a call, in bytes. It limits the memory of a response that is not being read yet.
 const WINDOW: u32 = 256 << 10;
-/// Longest error of the repo-server that is passed on, in bytes. The controller gets it in a header.
+/// Errors of the repo-server are cut to this many bytes, because the cluster's controller gets them in a header.
 const MAX_ERROR: usize = 8 << 10;
-/// Renderings of an Application while the branch of one of its refs moves.
+/// How often rendering is tried if a branch that other sources refer to (`ref`) gets a new commit during each attempt.
 const ATTEMPTS: usize = 3;
 
 type Connection = RepoServerServiceClient<Channel>;
@@ -39,81 +39,77 @@ impl Client {
         Self { dial: DialOptions { stream_window: Some(WINDOW), ..dial }, readers: Semaphore::new(READERS) }
     }
 
-    /// Renders all sources. Manifests with a `known` digest are omitted.
+    /// Renders all sources of an Application. The answer omits the manifests whose digest is in `known`, because the agent
+    /// has them already.
     pub(super) async fn render(&self, plan: &Plan, known: &[Bytes]) -> Result<Answer, Error> {
         let render = async {
             let connection = self.connect().await?;
             for _ in 0..ATTEMPTS {
                 if let Some(sources) = self.render_once(&connection, plan, known).await? {
-                    let (namespace, installation) = (plan.namespace.clone(), plan.installation.clone());
-                    return Ok(Answer { failure: None, namespace, installation, sources });
+                    return Ok(Answer {
+                        failure: None,
+                        namespace: plan.namespace.clone(),
+                        installation: plan.installation.clone(),
+                        sources,
+                    });
                 }
             }
             Err(Status::unavailable("a branch has moved during each rendering"))
         };
-        self.finish(plan, render).await
+        self.run_with_timeout(plan, render).await
     }
 
-    /// The revision of each source.
+    /// Returns the exact revision of each source, in the order of the sources, without rendering them.
     pub(super) async fn resolve(&self, plan: &Plan) -> Result<Vec<String>, Error> {
         let resolve = async {
-            let (connection, mut revisions) = (self.connect().await?, Vec::new());
+            let connection = self.connect().await?;
+            let mut revisions = Vec::new();
             for source in &plan.sources {
                 revisions.push(self.revision(&connection, &source.resolver).await?);
             }
             Ok(revisions)
         };
-        self.finish(plan, resolve).await
+        self.run_with_timeout(plan, resolve).await
     }
 
-    /// A connection for each rendering spreads them over the repo-server's replicas, as Argo CD's controller does.
+    /// Opens a new connection to the repo-server. One connection for each rendering spreads the load over the repo-server's
+    /// replicas, as Argo CD's controller does.
     async fn connect(&self) -> Result<Connection, Status> {
         let channel =
             transport::dial(&self.dial).await.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(Connection::new(channel).max_decoding_message_size(MAX_SIZE))
     }
 
-    /// `None` if the sources are not of one moment.
+    /// Makes one attempt to render all sources. Returns `None` if a branch that other sources refer to has moved meanwhile,
+    /// so that the manifests would mix two commits.
     async fn render_once(
         &self,
         connection: &Connection,
         plan: &Plan,
         known: &[Bytes],
     ) -> Result<Option<Vec<Rendered>>, Status> {
-        // A response does not say from which commit it has taken the files of a ref.
-        let mut commits = Vec::new();
-        // The controller shows an error as one of the source that it has asked for, which is the first.
-        let of_source = |index: usize| {
-            move |status: Status| match index == 0 || is_unavailable(&status) {
-                true => status,
-                false => Status::new(
-                    status.code(),
-                    format!("in source {} of {}: {}", index + 1, plan.sources.len(), status.message()),
-                ),
-            }
-        };
-        for (index, source) in plan.sources.iter().enumerate() {
-            if let Some(name) = source.reference.as_ref().filter(|_| source.request.has_several_sources) {
-                commits.push((
-                    name,
-                    self.revision(connection, &source.resolver).await.map_err(of_source(index))?,
-                ));
-            }
-        }
+        let commits = self.resolve_refs(connection, plan).await?;
+
         let mut rendered = Vec::new();
         for (index, source) in plan.sources.iter().enumerate() {
+            // Only the refs get commits. The source's own revision stays a name, because the commit of a tag lacks the
+            // tag's signature.
             let mut request = source.request.clone();
             for (name, commit) in &commits {
-                request.refs.entry((*name).clone()).and_modify(|it| it.revision.clone_from(commit));
+                if let Some(reference) = request.refs.get_mut(*name) {
+                    reference.revision.clone_from(commit);
+                }
             }
-            // Its own revision stays a name: the commit of a tag lacks the tag's signature.
-            let (response, _reader) = self.generate(connection, request).await.map_err(of_source(index))?;
-            if commits
-                .iter()
-                .any(|(name, it)| source.reference.as_ref() == Some(name) && *it != response.revision)
-            {
+            let generated = self.generate(connection, request).await;
+            let (response, _reader) = generated.map_err(|status| name_source(status, index, plan))?;
+
+            let has_moved = commits.iter().any(|(name, commit)| {
+                source.reference.as_ref() == Some(*name) && *commit != response.revision
+            });
+            if has_moved {
                 return Ok(None);
             }
+
             let known = known.to_vec();
             let packed = tokio::task::spawn_blocking(move || packed::pack(response, &known)).await;
             let packed = packed.map_err(std::io::Error::from)??;
@@ -126,16 +122,46 @@ impl Client {
         Ok(Some(rendered))
     }
 
-    async fn revision(&self, connection: &Connection, resolver: &Resolver) -> Result<String, Status> {
-        Ok(match resolver.clone() {
-            Resolver::Git(request) => self.generate(connection, *request).await?.0.revision,
-            Resolver::Registry(request) => {
-                connection.clone().resolve_revision(request).await?.into_inner().revision
+    /// Returns the name (`$NAME`) and the current commit of each source from which other sources can take files.
+    ///
+    /// The commits are fixed before rendering, because a response does not say from which commit it has taken such files.
+    async fn resolve_refs<'a>(
+        &self,
+        connection: &Connection,
+        plan: &'a Plan,
+    ) -> Result<Vec<(&'a String, String)>, Status> {
+        let mut commits = Vec::new();
+        for (index, source) in plan.sources.iter().enumerate() {
+            if let Some(name) = &source.reference
+                && source.request.has_several_sources
+            {
+                let resolved = self.revision(connection, &source.resolver).await;
+                let commit = resolved.map_err(|status| name_source(status, index, plan))?;
+                commits.push((name, commit));
             }
-        })
+        }
+        Ok(commits)
     }
 
-    /// A slow rendering holds no permit, because the headers come with the response.
+    /// Asks the repo-server for the exact revision of one source.
+    async fn revision(&self, connection: &Connection, resolver: &Resolver) -> Result<String, Status> {
+        match resolver.clone() {
+            Resolver::Git(request) => {
+                let (response, _reader) = self.generate(connection, *request).await?;
+                Ok(response.revision)
+            }
+            Resolver::Registry(request) => {
+                let response = connection.clone().resolve_revision(request).await?;
+                Ok(response.into_inner().revision)
+            }
+        }
+    }
+
+    /// Calls the repo-server's `GenerateManifest`. Returns the response with one of the [`READERS`] permits, which the caller
+    /// keeps while the response is in memory.
+    ///
+    /// The permit is taken when the headers arrive. The repo-server sends those only with the result, so a slow rendering
+    /// holds no permit.
     async fn generate(
         &self,
         connection: &Connection,
@@ -145,39 +171,59 @@ impl Client {
         let reader = self.readers.acquire().await.map_err(|error| Status::unavailable(error.to_string()))?;
         let read = async {
             let response = responses.message().await?;
-            // Only the status at the end makes it a success.
+            // The call has succeeded only if the gRPC status in the trailers says so.
             responses.trailers().await?;
             response
-                .filter(|it| !it.revision.is_empty())
+                .filter(|response| !response.revision.is_empty())
                 .ok_or_else(|| Status::unavailable("its response is empty"))
         };
-        let response = tokio::time::timeout(READ_TIMEOUT, read).await;
-        Ok((response.map_err(|_| Status::unavailable("its response has stalled"))??, reader))
+        match tokio::time::timeout(READ_TIMEOUT, read).await {
+            Ok(response) => Ok((response?, reader)),
+            Err(_) => Err(Status::unavailable("its response has stalled")),
+        }
     }
 
-    async fn finish<T>(
+    /// Waits at most [`TIMEOUT`] for `calls`, and turns a failure into an error that the cluster may see.
+    async fn run_with_timeout<T>(
         &self,
         plan: &Plan,
         calls: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Error> {
-        let late = |_| Err(Status::unavailable(format!("it has not answered in {TIMEOUT:?}")));
-        tokio::time::timeout(TIMEOUT, calls).await.unwrap_or_else(late).map_err(|status| {
-            let mut message = plan.redact(status.message());
-            message.truncate(message.floor_char_boundary(MAX_ERROR));
-            match status.code() {
-                Code::OutOfRange => {
-                    Error::Unsupported(format!("the manifests of a source exceed {} MiB", MAX_SIZE >> 20))
-                }
-                _ if is_unavailable(&status) => {
-                    Error::Unavailable(format!("the control plane's repo-server is unavailable: {message}"))
-                }
-                code => Error::OfRepoServer(code, message),
-            }
-        })
+        let outcome = match tokio::time::timeout(TIMEOUT, calls).await {
+            Ok(outcome) => outcome,
+            Err(_) => Err(Status::unavailable(format!("it has not answered in {TIMEOUT:?}"))),
+        };
+        outcome.map_err(|status| error_for_cluster(&status, plan))
     }
 }
 
-/// The repo-server's own errors have no source, unlike those of the connection.
+/// Adds the number of the failed source to an error, unless it is the first source or the repo-server is unavailable.
+/// Without it, the cluster's controller would blame the source that it has asked for, which is the first.
+fn name_source(status: Status, index: usize, plan: &Plan) -> Status {
+    if index == 0 || is_unavailable(&status) {
+        return status;
+    }
+    let message = format!("in source {} of {}: {}", index + 1, plan.sources.len(), status.message());
+    Status::new(status.code(), message)
+}
+
+/// Classifies a failed call, hides the credentials in its message, and cuts that to [`MAX_ERROR`] bytes.
+fn error_for_cluster(status: &Status, plan: &Plan) -> Error {
+    let mut message = plan.redact(status.message());
+    message.truncate(message.floor_char_boundary(MAX_ERROR));
+    match status.code() {
+        Code::OutOfRange => {
+            Error::Unsupported(format!("the manifests of a source exceed {} MiB", MAX_SIZE >> 20))
+        }
+        _ if is_unavailable(status) => {
+            Error::Unavailable(format!("the control plane's repo-server is unavailable: {message}"))
+        }
+        code => Error::OfRepoServer(code, message),
+    }
+}
+
+/// Returns true if the repo-server could not be reached, or cannot serve the call. A failure of the connection has an
+/// underlying error (`Error::source`), which an error that the repo-server has sent lacks.
 fn is_unavailable(status: &Status) -> bool {
     std::error::Error::source(status).is_some()
         || matches!(status.code(), Code::Unavailable | Code::Unimplemented)

@@ -1,4 +1,4 @@
-//! Answers the queries of agents.
+//! The gRPC service at which agents ask for rendered manifests.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -19,17 +19,17 @@ use tonic::{Request, Response, Status};
 use super::{Error, RepoServer};
 use crate::agents::authenticator::Authenticator;
 
-/// In bytes. A cluster with 5,000 CRDs needs half of it.
+/// Size limit of a query, in bytes. A cluster with 5,000 CRDs needs half of it.
 const MAX_QUERY: usize = 1 << 20;
-/// In bytes.
+/// An answer is streamed in chunks of this many bytes.
 const CHUNK: usize = 64 << 10;
-/// Answers of one agent that are being rendered or sent. Argo CD's controller has 30 workers by default.
+/// How many answers may be rendered or sent for one agent at a time. Argo CD's controller has 30 workers by default.
 const ANSWERS: usize = 32;
-/// Memory for the queries of one agent, in bytes: 500 ordinary ones, or 40 from a cluster with 5,000 CRDs.
+/// Memory limit for the pending queries of one agent, in bytes: 500 ordinary ones, or 40 from a cluster with 5,000 CRDs.
 const QUERY_MEMORY: usize = 32 << 20;
-/// Least memory that a query is charged, in bytes.
+/// Each query counts as at least this many bytes against [`QUERY_MEMORY`].
 const MIN_QUERY: usize = 64 << 10;
-/// API versions and digests in a query. Each takes more memory than bytes on the wire.
+/// Limit on the number of API versions and digests in a query, because each takes more memory than bytes on the wire.
 const MAX_ITEMS: usize = 30_000;
 
 pub(crate) struct ManifestService {
@@ -37,23 +37,28 @@ pub(crate) struct ManifestService {
     repo_server: Arc<RepoServer>,
 }
 
-/// Bounds the load that one agent causes.
-struct Turns {
+/// Limits the memory and the repo-server's time that the queries of one agent can take.
+struct AgentLimits {
+    /// Has a permit for each of the [`ANSWERS`] that may be in progress.
     answers: Arc<Semaphore>,
-    /// A permit for each byte of [`QUERY_MEMORY`].
+    /// Has a permit for each byte of [`QUERY_MEMORY`].
     memory: Arc<Semaphore>,
-    /// An Application is rendered once at a time.
+    /// A lock for each Application with a pending query, so that no Application is rendered twice at the same time.
     applications: Mutex<BTreeMap<String, Weak<AsyncMutex<()>>>>,
 }
 
-impl Default for Turns {
+impl Default for AgentLimits {
     fn default() -> Self {
-        let [answers, memory] = [ANSWERS, QUERY_MEMORY].map(|permits| Arc::new(Semaphore::new(permits)));
-        Self { answers, memory, applications: Mutex::default() }
+        Self {
+            answers: Arc::new(Semaphore::new(ANSWERS)),
+            memory: Arc::new(Semaphore::new(QUERY_MEMORY)),
+            applications: Mutex::default(),
+        }
     }
 }
 
-impl Turns {
+impl AgentLimits {
+    /// Reserves memory for a query until the permit is dropped. Fails at once if the agent has used up its share.
     fn reserve(&self, bytes: u32) -> Result<OwnedSemaphorePermit, Status> {
         let reserved = Arc::clone(&self.memory).try_acquire_many_owned(bytes);
         reserved.map_err(|_| {
@@ -61,12 +66,13 @@ impl Turns {
         })
     }
 
-    fn of(&self, application: &str) -> Arc<AsyncMutex<()>> {
-        let mut all = self.applications.lock();
-        all.retain(|_, turn| turn.strong_count() > 0);
-        let turn = all.get(application).and_then(Weak::upgrade).unwrap_or_default();
-        all.insert(application.to_owned(), Arc::downgrade(&turn));
-        turn
+    /// Returns the lock that all pending queries for an Application share, and forgets the locks that are out of use.
+    fn lock_for(&self, application: &str) -> Arc<AsyncMutex<()>> {
+        let mut locks = self.applications.lock();
+        locks.retain(|_, lock| lock.strong_count() > 0);
+        let lock = locks.get(application).and_then(Weak::upgrade).unwrap_or_default();
+        locks.insert(application.to_owned(), Arc::downgrade(&lock));
+        lock
     }
 }
 
@@ -84,85 +90,107 @@ impl ManifestService {
 impl Manifests for ManifestService {
     type RenderStream = BoxStream<'static, Result<Chunk, Status>>;
 
+    /// Authenticates the agent, waits until its limits allow another rendering, and streams the answer.
     async fn render(&self, request: Request<Query>) -> Result<Response<Self::RenderStream>, Status> {
         let size = size_in_memory(request.get_ref())?;
         // Only an agent with a session has passed admission.
-        let agent =
-            self.repo_server.agents.wait_for_session(&self.authenticator.identify(&request)?.agent).await?;
+        let identity = self.authenticator.identify(&request)?;
+        let agent = self.repo_server.agents.wait_for_session(&identity.agent).await?;
         if agent.mode != Mode::Managed {
             return Err(Status::permission_denied(
                 "an autonomous agent writes its own specs, and gets no manifests",
             ));
         }
-        let (query, turns, repo_server) =
-            (request.into_inner(), agent.state::<Turns>(), Arc::clone(&self.repo_server));
-        let memory = turns.reserve(size)?;
-        let turn = turns.of(&query.application).lock_owned().await;
-        let permit = Arc::clone(&turns.answers)
+
+        let query = request.into_inner();
+        let limits = agent.state::<AgentLimits>();
+        let memory = limits.reserve(size)?;
+        let application_lock = limits.lock_for(&query.application).lock_owned().await;
+        let permit = Arc::clone(&limits.answers)
             .acquire_owned()
             .await
             .map_err(|error| Status::internal(error.to_string()))?;
-        // The repo-server goes on when a call is cancelled, so the turn has to outlast the call.
+
+        // The repo-server keeps rendering when a call is cancelled. A task keeps the lock and the permits until it is done.
+        let repo_server = Arc::clone(&self.repo_server);
         let rendering = tasks::spawn(async move {
             let answer = repo_server.answer(&agent.name, &query).await;
-            drop((turn, memory));
+            drop(application_lock);
+            drop(memory);
             chunks(&answer, permit)
         });
         rendering.await.map(Response::new).map_err(|_| Status::unavailable("this principal stops"))
     }
 }
 
+/// Estimates the memory that a query takes, in bytes. Fails if it has more than [`MAX_ITEMS`] API versions and digests.
 fn size_in_memory(query: &Query) -> Result<u32, Status> {
-    let items = query.known.len() + query.cluster.as_ref().map_or(0, |cluster| cluster.api_versions.len());
-    let size = u32::try_from(MIN_QUERY.max(query.encoded_len() + items * size_of::<Bytes>())).ok();
-    size.filter(|_| items <= MAX_ITEMS).ok_or_else(|| {
-        Status::invalid_argument(format!("the cluster has more than {MAX_ITEMS} API versions"))
-    })
+    let api_versions = query.cluster.as_ref().map_or(0, |cluster| cluster.api_versions.len());
+    let items = query.known.len() + api_versions;
+    let size = MIN_QUERY.max(query.encoded_len() + items * size_of::<Bytes>());
+    match u32::try_from(size) {
+        Ok(size) if items <= MAX_ITEMS => Ok(size),
+        _ => Err(Status::invalid_argument(format!("the cluster has more than {MAX_ITEMS} API versions"))),
+    }
 }
 
+/// Encodes an answer as a stream of chunks, which holds `permit` until it has ended or is dropped.
 fn chunks(answer: &Answer, permit: OwnedSemaphorePermit) -> BoxStream<'static, Result<Chunk, Status>> {
     let next = |(mut rest, permit): (Bytes, _)| async move {
+        if rest.is_empty() {
+            return None;
+        }
         let data = rest.split_to(CHUNK.min(rest.len()));
-        (!data.is_empty()).then_some((Ok(Chunk { data }), (rest, permit)))
+        Some((Ok(Chunk { data }), (rest, permit)))
     };
     stream::unfold((answer.encode_to_vec().into(), permit), next).boxed()
 }
 
+/// Returns the outcome under which the metrics count a query, or `None` if it is not counted.
+fn outcome_label(rendered: &Result<Answer, Error>) -> Option<&'static str> {
+    match rendered {
+        Ok(answer) if answer.sources.iter().all(|source| source.manifests.is_empty()) => Some("unchanged"),
+        Ok(_) => Some("rendered"),
+        // This is routine: an agent asks for the revisions of an operation whenever those of the spec have not helped.
+        Err(Error::NoOperation) => None,
+        Err(error) => Some(error.metric_label()),
+    }
+}
+
 impl RepoServer {
+    /// Renders the Application that a query names, and counts the outcome. An error is reported, and sent as the answer.
     async fn answer(&self, agent: &AgentName, query: &Query) -> Answer {
         let original = self.original(agent, &query.application);
         let rendered = match &original {
             Ok(original) => self.render(agent, original, query).await,
             Err(error) => Err(error.clone()),
         };
-        let outcome = match &rendered {
-            Ok(answer) if answer.sources.iter().all(|source| source.manifests.is_empty()) => {
-                Some("unchanged")
-            }
-            Ok(_) => Some("rendered"),
-            // An agent asks for the operation whenever the spec has not helped.
-            Err(Error::NoOperation) => None,
-            Err(error) => Some(error.classify().1),
-        };
-        if let Some(outcome) = outcome {
+        if let Some(outcome) = outcome_label(&rendered) {
             self.metrics.renderings.with_label_values(&[agent.as_str(), outcome]).inc();
         }
-        rendered.unwrap_or_else(|error| {
-            self.report(agent, original.ok().as_deref(), &error);
-            let code = if let Error::OfRepoServer(code, _) = error { code.into() } else { 0 };
-            let failure = Failure { kind: error.classify().0.into(), message: error.to_string(), code };
-            Answer { failure: Some(failure), ..Answer::default() }
-        })
+
+        let error = match rendered {
+            Ok(answer) => return answer,
+            Err(error) => error,
+        };
+        self.report(agent, original.ok().as_deref(), &error);
+        let code = if let Error::OfRepoServer(code, _) = error { code.into() } else { 0 };
+        let failure = Failure { kind: error.cause().into(), message: error.to_string(), code };
+        Answer { failure: Some(failure), ..Answer::default() }
     }
 
+    /// Renders an Application with the repo-server, and logs when an outage of the repo-server begins or ends.
     async fn render(&self, agent: &AgentName, original: &Object, query: &Query) -> Result<Answer, Error> {
-        let (plan, began) = (self.plan(agent, original, query)?, Instant::now());
+        let plan = self.plan(agent, original, query)?;
+        let began = Instant::now();
         let answer = self.client(agent)?.render(&plan, &query.known).await;
         self.metrics.render_duration.observe(began.elapsed().as_secs_f64());
+
         let outage = if let Err(Error::Unavailable(why)) = &answer { Some(why.clone()) } else { None };
-        match (std::mem::replace(&mut *self.outage.lock(), outage.clone()), outage) {
+        let previous_outage = std::mem::replace(&mut *self.outage.lock(), outage.clone());
+        match (previous_outage, outage) {
             (None, Some(why)) => {
-                tracing::warn!(error = why, "clusters without Git access get no new commits")
+                tracing::warn!(error = why, "clusters without Git access get no new commits");
             }
             (Some(_), None) => tracing::info!("the repo-server answers again"),
             (None, None) | (Some(_), Some(_)) => {}
@@ -170,20 +198,20 @@ impl RepoServer {
         answer
     }
 
-    /// The Application shows errors by itself, except those after which the cluster goes on with stored manifests.
+    /// Logs an error, and records a Kubernetes Event if the cluster hides the error by using its stored manifests. Other
+    /// errors need no Event, because they appear in the Application's status.
     fn report(&self, agent: &AgentName, original: Option<&Object>, error: &Error) {
         tracing::debug!(%agent, %error, "no manifests are rendered");
-        match error {
-            Error::NoOperation | Error::Unsupported(_) | Error::Failed(_) | Error::OfRepoServer(..) => {}
+        let is_hidden_by_cluster = match error {
+            Error::NoOperation | Error::Unsupported(_) | Error::Failed(_) | Error::OfRepoServer(..) => false,
             Error::Disabled(_)
             | Error::Unknown(_)
             | Error::Held(_)
             | Error::Refused(_)
-            | Error::Unavailable(_) => {
-                original
-                    .iter()
-                    .for_each(|it| self.agents.event_recorder.not_rendered(agent, it, &error.to_string()));
-            }
+            | Error::Unavailable(_) => true,
+        };
+        if is_hidden_by_cluster && let Some(original) = original {
+            self.agents.event_recorder.not_rendered(agent, original, &error.to_string());
         }
         if let Error::Unavailable(why) = error {
             self.agents.recent_errors.record(None, why);
@@ -198,9 +226,9 @@ mod tests {
     #[test]
     fn waiting_queries_of_an_agent_are_bounded_in_bytes() {
         let admitted = |digests: usize| {
-            let (turns, query) =
-                (Turns::default(), Query { known: vec![Bytes::new(); digests], ..Query::default() });
-            let reserve = || turns.reserve(size_in_memory(&query).ok()?).ok();
+            let limits = AgentLimits::default();
+            let query = Query { known: vec![Bytes::new(); digests], ..Query::default() };
+            let reserve = || limits.reserve(size_in_memory(&query).ok()?).ok();
             Vec::from_iter(std::iter::from_fn(reserve)).len()
         };
         assert_eq!([4, MAX_ITEMS, MAX_ITEMS + 1].map(admitted), [512, 32, 0]);

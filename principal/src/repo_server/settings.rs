@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use tiphys_proto::repository::{HelmOptions, KustomizeOptions, KustomizeVersion};
 
-/// Source types, and the keys that turn them off.
+/// Argo CD's source types that can be turned off, each with its key in `argocd-cm`.
 const SWITCHES: [(&str, &str); 3] =
     [("Kustomize", "kustomize.enable"), ("Helm", "helm.enable"), ("Directory", "jsonnet.enable")];
 
@@ -16,35 +16,44 @@ pub(super) struct Settings {
 }
 
 impl Settings {
+    /// Reads the data of `argocd-cm`, with Argo CD's defaults for missing keys.
     pub(super) fn read(data: &BTreeMap<String, String>) -> Self {
-        let text = |key: &str| data.get(key).cloned().unwrap_or_default();
-        let version = |(key, path): (&String, &String)| {
-            let name =
-                key.strip_prefix("kustomize.path.").or_else(|| key.strip_prefix("kustomize.version."))?;
-            let build_options = text(&format!("kustomize.buildOptions.{name}"));
-            Some(KustomizeVersion { name: name.to_owned(), path: path.clone(), build_options })
-        };
-        let schemes = data.get("helm.valuesFileSchemes").map_or("https,http", String::as_str).split(',');
-        let switches = SWITCHES.map(|(kind, key)| (kind, matches!(&*text(key), "" | "true")));
         Self {
-            kustomize: KustomizeOptions {
-                build_options: text("kustomize.buildOptions"),
-                versions: data.iter().filter_map(version).collect(),
-            },
-            helm: HelmOptions {
-                value_file_schemes: schemes
-                    .map(str::trim)
-                    .filter(|it| !it.is_empty())
-                    .map(str::to_owned)
-                    .collect(),
-            },
-            source_types: switches
-                .into_iter()
-                .chain([("Plugin", true)])
-                .map(|(kind, is_on)| (kind.to_owned(), is_on))
-                .collect(),
+            kustomize: kustomize_options(data),
+            helm: helm_options(data),
+            source_types: source_types(data),
         }
     }
+}
+
+/// Reads Kustomize's build options, and the path and options of each additional version of Kustomize.
+fn kustomize_options(data: &BTreeMap<String, String>) -> KustomizeOptions {
+    let text = |key: &str| data.get(key).cloned().unwrap_or_default();
+    let mut versions = Vec::new();
+    for (key, path) in data {
+        let name = key.strip_prefix("kustomize.path.").or_else(|| key.strip_prefix("kustomize.version."));
+        if let Some(name) = name {
+            let build_options = text(&format!("kustomize.buildOptions.{name}"));
+            versions.push(KustomizeVersion { name: name.to_owned(), path: path.clone(), build_options });
+        }
+    }
+    KustomizeOptions { build_options: text("kustomize.buildOptions"), versions }
+}
+
+fn helm_options(data: &BTreeMap<String, String>) -> HelmOptions {
+    let list = data.get("helm.valuesFileSchemes").map_or("https,http", String::as_str);
+    let schemes = list.split(',').map(str::trim).filter(|scheme| !scheme.is_empty());
+    HelmOptions { value_file_schemes: schemes.map(str::to_owned).collect() }
+}
+
+/// Returns whether each source type is turned on. Plugins always are.
+fn source_types(data: &BTreeMap<String, String>) -> BTreeMap<String, bool> {
+    let mut types = BTreeMap::from([("Plugin".to_owned(), true)]);
+    for (source_type, key) in SWITCHES {
+        let is_on = data.get(key).is_none_or(|value| matches!(value.as_str(), "" | "true"));
+        types.insert(source_type.to_owned(), is_on);
+    }
+    types
 }
 
 #[cfg(test)]

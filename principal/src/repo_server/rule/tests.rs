@@ -161,7 +161,8 @@ fn users_sync_names_a_revision_and_a_rollback_a_commit() {
     assert_eq!(["secret", "20260101", &COMMIT[..7]].map(|it| sync(it, "apply")), [None, None, None]);
     let chart = json!({"chart": "shop"});
     assert_eq!(
-        ["1.2.3-rc.1", "v1.2", "*", ">=0.0.0-0", "1.x", "vX"].map(|it| is_exact(&chart, it)),
+        ["1.2.3-rc.1", "v1.2", "*", ">=0.0.0-0", "1.x", "vX"]
+            .map(|it| is_exact(super::Source::new(&chart), it)),
         [true, true, false, false, false, false]
     );
 }
@@ -256,7 +257,7 @@ proptest! {
         statuses in proptest::collection::vec((forged_copy(), any::<bool>()), 0..4),
     ) {
         let mut original = shop();
-        statuses.iter().for_each(|(copy, gets_id)| show(&mut original, copy, *gets_id));
+        for (copy, gets_id) in &statuses { show(&mut original, copy, *gets_id); }
         let Ok(planned) = plan(&original, &query) else { return Ok(()) };
         let request = &planned[0].request;
         prop_assert_eq!(&request.revision, "main");
