@@ -1,12 +1,12 @@
 //! Issues client certificates to agents: the first for a join token, each later one for the current certificate.
 //!
 //! ```text
-//! tiphys-join (no certificate) ─▶ joining ─▶ ticket ─▶ authority ─▶ cluster Secret
-//! agent's connection ───────────▶ renewal ───────────▶ authority
-//!                       cluster_certificates ────────▶ authority ─▶ cluster Secret
+//! tiphys-join (no certificate) ─▶ join ─▶ join token ─▶ authority ─▶ cluster Secret
+//! agent's connection ───────────▶ renewal ────────────▶ authority
+//!                       cluster_certificates ─────────▶ authority ─▶ cluster Secret
 //! ```
 //!
-//! A token is removed before its certificate is sent, so only one of several simultaneous requests succeeds.
+//! A join token is deleted before the certificate is sent, so only one of several simultaneous requests with it succeeds.
 
 mod authority;
 pub(crate) mod cluster_certificates;
@@ -35,26 +35,26 @@ use self::join_tokens::JoinTokens;
 use crate::agents::authenticator::Authenticator;
 use crate::metrics::Metrics;
 
-/// Maximum age of a connection without client certificate.
+/// A connection without a client certificate is closed after this time, so that strangers cannot occupy the port.
 const MAX_CONNECTION_AGE: Duration = Duration::from_secs(60);
-/// Largest message in a request for a certificate, in bytes.
+/// Size limit of a request for a certificate, in bytes.
 const MAX_MESSAGE_SIZE: usize = 32 * 1024;
 
 /// Settings for issuing client certificates.
 #[derive(Clone)]
 pub struct EnrolmentConfig {
-    /// Also writes join tokens and cluster Secrets.
+    /// Reads the CA. Its client is also used to delete join tokens and to create cluster Secrets.
     pub reader: Reader,
-    /// The Secret with the CA's certificate and key.
+    /// The name of the Secret with the CA's certificate and key.
     pub ca_secret: String,
     /// The CA certificates that agents use to verify the principal.
     pub ca_certificates: FileOrSecret,
     /// Lifetime of issued certificates.
     pub lifetime: Duration,
-    /// Host and port of the resource proxy, as Argo CD reaches it. `None`: no cluster Secrets are created.
+    /// Host and port at which Argo CD reaches the resource proxy. If this is `None`, no cluster Secrets are created.
     pub proxy: Option<String>,
-    /// Limit on open connections without client certificate. As many again may wait; agents beyond that are refused and
-    /// retry.
+    /// Limit on the open connections without a client certificate. The same number may wait for their turn. Agents beyond
+    /// that are refused, and retry.
     pub max_connections: usize,
 }
 
@@ -63,7 +63,7 @@ impl EnrolmentConfig {
     pub const DEFAULT_MAX_CONNECTIONS: usize = 256;
 }
 
-/// Issues client certificates. Its gRPC service is for agents that have none.
+/// Issues the first client certificate to agents that present a join token. It is the gRPC service `Join`.
 pub(crate) struct Enrolment {
     authority: Arc<Authority>,
     join_tokens: JoinTokens,
@@ -82,7 +82,7 @@ impl Enrolment {
         Self { authority: Arc::new(authority), join_tokens }
     }
 
-    /// Number of further connections that may wait until another one ends.
+    /// Returns how many connections may wait while the limit of open connections is reached.
     pub(crate) fn max_waiting(&self) -> usize {
         self.authority.config.max_connections
     }
@@ -91,21 +91,22 @@ impl Enrolment {
         Arc::clone(&self.authority)
     }
 
-    /// The service for agents that have a certificate.
+    /// Returns the gRPC service at which agents renew the certificate that they have.
     pub(crate) fn renewal(&self) -> RenewalServer<Authority> {
         RenewalServer::from_arc(Arc::clone(&self.authority)).max_decoding_message_size(MAX_MESSAGE_SIZE)
     }
 
-    /// Serves agents without certificate until `cancel`.
+    /// Serves the connections of agents that have no certificate, at most `max_connections` at a time. After `cancel`, it
+    /// accepts no more, and waits until the open ones have closed.
     pub(crate) async fn serve(self, mut connections: mpsc::Receiver<Connection>, cancel: CancellationToken) {
-        let places = Arc::new(Semaphore::new(self.authority.config.max_connections));
+        let permits = Arc::new(Semaphore::new(self.authority.config.max_connections));
         let routes = Routes::new(JoinServer::new(self).max_decoding_message_size(MAX_MESSAGE_SIZE)).prepare();
         let open = Tasks::default();
         let accepting = async {
-            while let Ok(place) = Arc::clone(&places).acquire_owned().await
+            while let Ok(permit) = Arc::clone(&permits).acquire_owned().await
                 && let Some(connection) = connections.recv().await
             {
-                let connection = connection.with_permit(place);
+                let connection = connection.with_permit(permit);
                 open.spawn(serve_grpc_briefly(
                     connection,
                     routes.clone(),

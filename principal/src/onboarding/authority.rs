@@ -16,6 +16,7 @@ use super::EnrolmentConfig;
 use super::refusal::Refusal;
 use crate::metrics::Metrics;
 
+/// Signs client certificates with the CA from its Secret, for agents and for Argo CD.
 pub(crate) struct Authority {
     pub(super) config: EnrolmentConfig,
     pub(super) rule: AuthRule,
@@ -24,7 +25,7 @@ pub(crate) struct Authority {
 }
 
 impl Authority {
-    /// The CA certificates that agents use to verify the principal, in PEM.
+    /// Reads the CA certificates that agents use to verify the principal, and returns them in PEM.
     pub(super) async fn read_ca_certificates(&self) -> Result<String, Refusal> {
         let pem = self.config.reader.read(&self.config.ca_certificates).await?;
         String::from_utf8(pem).map_err(|_| {
@@ -32,12 +33,12 @@ impl Authority {
         })
     }
 
-    /// Reads the CA for each request, so that its private key does not stay in memory.
+    /// Reads the CA from its Secret. This happens for each request, so that the private key does not stay in memory.
     pub(super) async fn read_ca(&self) -> Result<Ca, Refusal> {
         let name = &self.config.ca_secret;
-        let kept =
-            self.config.reader.read_all(&CredentialSources::of(&KeyPair::Secret(name.clone()), None)).await?;
-        Ca::from_pem(&kept.chain, kept.key.expose()).map_err(|error| {
+        let sources = CredentialSources::of(&KeyPair::Secret(name.clone()), None);
+        let credentials = self.config.reader.read_all(&sources).await?;
+        Ca::from_pem(&credentials.chain, credentials.key.expose()).map_err(|error| {
             Refusal::Authority(Problem::new(
                 format!("the CA in Secret {name} cannot be used: {error}"),
                 "replace it with a CA certificate and its key",
@@ -45,8 +46,10 @@ impl Authority {
         })
     }
 
-    /// Signs a request for `name`, and checks that the certificate authenticates `agent` here. `uris` are further names, and
-    /// its purpose.
+    /// Signs a certificate signing request with the common name `name`, and returns the certificate in PEM and parsed.
+    /// `uris` become its alternative names, which also record its purpose.
+    ///
+    /// If the principal authenticates by mTLS, this fails unless the new certificate would log in as `agent`.
     pub(super) fn sign(
         &self,
         ca: &Ca,
@@ -68,17 +71,22 @@ impl Authority {
         Ok((pem, signed))
     }
 
-    /// Issues Argo CD's client certificate for an agent's cluster. Its key stays at the control plane.
+    /// Issues the certificate and key with which Argo CD reaches an agent's cluster through the resource proxy. The
+    /// certificate does not outlive the CA, and the key stays at the control plane.
     pub(super) fn issue_for_argo_cd(&self, ca: &Ca, agent: &AgentName) -> Result<TlsCredentials, pki::Error> {
         let now = clock::now();
-        let lifetime = Duration::try_from(ca.certificate().not_after.duration_since(now));
-        let lifetime = lifetime.unwrap_or_default().min(self.config.lifetime);
+        let ca_time_left = Duration::try_from(ca.certificate().not_after.duration_since(now));
+        let lifetime = ca_time_left.unwrap_or_default().min(self.config.lifetime);
         let mark = Purpose::Cluster.since(now).renewed_by_principal();
         ca.issue_client(agent.as_str(), &[mark.to_string()], now, lifetime)
     }
 
+    /// Counts a request for a certificate in the metrics, as issued or by the reason for its refusal.
     pub(super) fn count<T>(&self, kind: &str, outcome: &Result<T, Refusal>) {
-        let outcome = outcome.as_ref().err().map_or("issued", Refusal::reason);
+        let outcome = match outcome {
+            Ok(_) => "issued",
+            Err(refusal) => refusal.reason(),
+        };
         self.metrics.enrolments.with_label_values(&[kind, outcome]).inc();
     }
 }

@@ -1,4 +1,4 @@
-//! Follows Argo CD's client certificates in the cluster Secrets of agents, and renews those from joining.
+//! Watches Argo CD's client certificates in the cluster Secrets of agents, and renews those that were issued at a join.
 //!
 //! Every principal does this. Each reads a Secret again before it renews the certificate, and only the first of several
 //! simultaneous writes succeeds.
@@ -24,26 +24,42 @@ use tokio_util::sync::CancellationToken;
 use super::authority::Authority;
 use super::refusal::Refusal;
 
-/// Longest sleep, because the system clock may change.
+/// The renewal times are checked at least this often, because the system clock may change.
 const MAX_SLEEP: Duration = Duration::from_secs(3600);
-/// Shortest time before another attempt.
+/// Shortest delay before a failed renewal is tried again.
 const MIN_RETRY: Duration = Duration::from_secs(5);
 
-/// Argo CD's client certificates. Clones share them.
+/// Tracks when Argo CD's client certificates in cluster Secrets expire, and renews them. Clones share their state.
 #[derive(Clone)]
 pub(crate) struct ClusterCertificates {
     secrets: Api<Secret>,
+    /// The times of each certificate, by the name of its Secret.
     known: Arc<Mutex<BTreeMap<String, Known>>>,
 }
 
-/// The certificate in a Secret.
+/// When the certificate in a cluster Secret expires, and when it is renewed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Known {
-    end: Timestamp,
-    /// See [`Certificate::due`].
-    late: Timestamp,
-    /// `None`: somebody else renews it.
+    expiry: Timestamp,
+    /// From this time on, it is reported as a problem that the certificate has not been renewed.
+    overdue_at: Timestamp,
+    /// When the principal renews the certificate, or `None` if that is left to somebody else.
     renew_at: Option<Timestamp>,
+}
+
+/// The CA, as it was read for one round of renewals.
+struct Signer {
+    ca: Ca,
+    /// The CA certificates, in PEM, one of which must have signed a certificate that is renewed.
+    trusted: String,
+}
+
+impl Signer {
+    async fn read(authority: &Authority) -> Result<Self, Refusal> {
+        let ca = authority.read_ca().await?;
+        let trusted = authority.read_ca_certificates().await?;
+        Ok(Self { ca, trusted })
+    }
 }
 
 impl Known {
@@ -57,136 +73,139 @@ impl ClusterCertificates {
         Self { secrets: Api::namespaced(client, namespace), known: Arc::default() }
     }
 
-    /// When the first of the certificates expires.
+    /// Returns the earliest times at which one of the certificates expires, and at which one is overdue for renewal.
     pub(crate) fn validity(&self) -> Validity {
         let known = self.known.lock();
-        let first = |time: fn(&Known) -> Timestamp| known.values().map(time).min();
         Validity {
-            certificate: first(|known| known.end),
-            due: first(|known| known.late),
+            certificate: known.values().map(|times| times.expiry).min(),
+            due: known.values().map(|times| times.overdue_at).min(),
             ..Validity::default()
         }
     }
 
-    /// Follows the certificates until `cancel`. Without `authority`, none is renewed.
+    /// Watches and renews the certificates until `cancel`. Without `authority`, they are only watched.
     pub(crate) async fn run(self, authority: Option<Arc<Authority>>, cancel: CancellationToken) {
-        _ = cancel.run_until_cancelled(self.follow(authority.as_deref())).await;
+        cancel.run_until_cancelled(self.follow(authority.as_deref())).await;
     }
 
+    /// Keeps the known times up to date with the cluster Secrets, and wakes up whenever a certificate has to be renewed.
     async fn follow(&self, authority: Option<&Authority>) {
         let lifetime = authority.map(|authority| authority.config.lifetime);
         let labels = format!("{}=cluster", label::SECRET_TYPE);
-        let read = |secret| Some(read(&secret, lifetime)?.1);
+        let read = |secret| read(&secret, lifetime);
         let mut secrets = Reflector::new(self.secrets.clone(), Select::Labels(&labels), read)
             .warning("the certificates in cluster Secrets are not renewed");
         loop {
-            let next = self.known.lock().values().filter_map(|known| known.renew_at).min();
-            let sleep = next.map_or(MAX_SLEEP, |next| clock::until(next).min(MAX_SLEEP));
+            let next_renewal = self.known.lock().values().filter_map(|times| times.renew_at).min();
+            let delay = next_renewal.map_or(MAX_SLEEP, |next| clock::until(next).min(MAX_SLEEP));
             tokio::select! {
                 biased;
                 changes = secrets.changed() => {
                     let mut known = self.known.lock();
                     for Change { name, new, .. } in changes.unwrap_or_default() {
                         match new {
-                            Some(certificate) => known.insert(name, certificate),
+                            Some(times) => known.insert(name, times),
                             None => known.remove(&name),
                         };
                     }
                 }
-                () = tokio::time::sleep(sleep) => if let Some(authority) = authority {
+                () = tokio::time::sleep(delay) => if let Some(authority) = authority {
                     self.renew_due(authority).await;
                 }
             }
         }
     }
 
+    /// Renews each certificate whose time has come, and schedules another attempt in case that has no effect.
     async fn renew_due(&self, authority: &Authority) {
         let now = clock::now();
         let mut due = self.known.lock().clone();
-        due.retain(|_, known| known.is_due(now));
+        due.retain(|_, times| times.is_due(now));
         if due.is_empty() {
             return;
         }
-        let ca =
-            async { Ok::<_, Refusal>((authority.read_ca().await?, authority.read_ca_certificates().await?)) };
-        let ca = ca.await;
-        if let Err(refusal) = &ca {
+
+        let signer = Signer::read(authority).await;
+        if let Err(refusal) = &signer {
             tracing::warn!(secrets = due.len(), reason = %refusal, "certificates in cluster Secrets cannot be renewed");
         }
-        let retry = (authority.config.lifetime / 100).clamp(MIN_RETRY, MAX_SLEEP);
-        for (name, Known { end, .. }) in due {
-            if let Ok((ca, trusted)) = &ca {
-                let outcome = self.renew(&name, ca, trusted, authority).await;
-                if !matches!(outcome, Ok(false)) {
+
+        let retry_delay = (authority.config.lifetime / 100).clamp(MIN_RETRY, MAX_SLEEP);
+        for (name, times) in due {
+            if let Ok(signer) = &signer {
+                let outcome = self.renew(&name, signer, authority).await;
+                let was_needless = matches!(outcome, Ok(false));
+                if !was_needless {
                     authority.count("cluster", &outcome);
                 }
                 if let Err(refusal) = outcome {
-                    tracing::warn!(secret = name, %end, reason = %refusal, "the certificate in a cluster Secret cannot be renewed");
+                    tracing::warn!(secret = name, end = %times.expiry, reason = %refusal, "the certificate in a cluster Secret cannot be renewed");
                 }
             }
-            // The watch reports the new certificate. Without one, this is the time of the next attempt.
-            if let Some(known) = self.known.lock().get_mut(&name) {
-                known.renew_at = clock::now().checked_add(retry).ok();
+            // After a renewal, the watch replaces this time with that of the new certificate.
+            if let Some(times) = self.known.lock().get_mut(&name) {
+                times.renew_at = clock::now().checked_add(retry_delay).ok();
             }
         }
     }
 
-    /// Returns false if there is nothing to renew any more. `trusted` are the CA certificates for the present one.
-    async fn renew(
-        &self,
-        name: &str,
-        ca: &Ca,
-        trusted: &str,
-        authority: &Authority,
-    ) -> Result<bool, Refusal> {
+    /// Reads a cluster Secret again, and replaces its certificate if that is still due. Returns true if it did, and false
+    /// if there was nothing to do, for example because another principal was faster.
+    async fn renew(&self, name: &str, signer: &Signer, authority: &Authority) -> Result<bool, Refusal> {
         let Some(mut secret) = self.secrets.get_opt(name).await? else { return Ok(false) };
-        let known = read(&secret, Some(authority.config.lifetime)).map(|(_, known)| known);
-        let Some(known) = known.filter(|known| known.is_due(clock::now())) else { return Ok(false) };
-        let (Some(agent), Ok(mut cluster)) = (cluster_secret::agent(&secret), Cluster::read(&secret)) else {
+        let Some(times) = read(&secret, Some(authority.config.lifetime)) else { return Ok(false) };
+        if !times.is_due(clock::now()) {
             return Ok(false);
-        };
-        if !gives_access(&cluster, &agent, trusted, clock::now().min(known.end)) {
+        }
+        let Some(agent) = cluster_secret::agent(&secret) else { return Ok(false) };
+        let Ok(mut cluster) = Cluster::read(&secret) else { return Ok(false) };
+        // A certificate that has expired is checked as of its last moment, so that it can still be renewed.
+        if !gives_access(&cluster, &agent, &signer.trusted, clock::now().min(times.expiry)) {
             return Err(Refusal::NoAccess);
         }
-        let issued = authority.issue_for_argo_cd(ca, &agent).map_err(Refusal::Request)?;
-        let end = issued.validity().certificate.unwrap_or(known.end);
-        if end <= known.end {
-            // The CA ends as soon. Its own expiry is reported.
+
+        let issued = authority.issue_for_argo_cd(&signer.ca, &agent).map_err(Refusal::Request)?;
+        let end = issued.validity().certificate.unwrap_or(times.expiry);
+        if end <= times.expiry {
+            // The CA expires first, so a new certificate would last no longer. The CA's expiry is reported elsewhere.
             return Ok(false);
         }
-        // The CA of the resource proxy stays: the proxy may have a certificate from elsewhere.
+
+        // The Secret's CA for the resource proxy stays, because the proxy's certificate may come from another CA.
         cluster.set_certificate(&issued);
         cluster.write_to(&mut secret);
         match self.secrets.replace(name, &PostParams::default(), &secret).await {
-            // Another principal or a user was first, and the watch reports the result.
-            Err(kube::Error::Api(status)) if [404, 409].contains(&status.code) => Ok(false),
-            written => {
-                written?;
+            Ok(_) => {
                 tracing::info!(%agent, secret = name, %end, "Argo CD's certificate for the cluster renewed");
                 Ok(true)
             }
+            // Another principal or a user was first, and the watch reports the result.
+            Err(kube::Error::Api(status)) if status.is_not_found() || status.is_conflict() => Ok(false),
+            Err(error) => Err(error.into()),
         }
     }
 }
 
-/// Whether the present certificate gives access to the agent's cluster. Some of Argo CD's users may create cluster Secrets, and a
-/// renewal must not give them another agent's cluster.
+/// Returns true if the certificate in a cluster Secret already gives access to the agent's cluster: a trusted CA has signed
+/// it for this agent and this purpose, and the Secret has its key.
+///
+/// Some of Argo CD's users may create cluster Secrets, and a renewal must not hand them another agent's cluster.
 fn gives_access(cluster: &Cluster, agent: &AgentName, trusted: &str, now: Timestamp) -> bool {
     let part = |field| cluster.tls_part(field).unwrap_or_default();
     let material = TlsCredentials::new(part("certData"), part("keyData"), trusted);
-    let is_signed =
-        verify_chain(&material.chain, &material.ca, Usage::Client, now).is_ok_and(|it| it.is_ok());
-    let certificate = cluster.certificate();
-    let is_of_agent = certificate.is_some_and(|certificate| {
+    let is_signed = matches!(verify_chain(&material.chain, &material.ca, Usage::Client, now), Ok(Ok(_)));
+    let is_of_agent = cluster.certificate().is_some_and(|certificate| {
         certificate.common_name.as_deref() == Some(agent.as_str())
             && certificate.check_purpose(Purpose::Cluster).is_ok()
     });
+    // Building a TLS client fails unless the key belongs to the certificate.
     is_signed && is_of_agent && ClientTls::new(&material, Policy::default(), false).is_ok()
 }
 
-/// Returns `None` if the Secret is of no agent, or has no client certificate. `lifetime` is that of certificates from
-/// joining; `None`: none are renewed.
-fn read(secret: &Secret, lifetime: Option<Duration>) -> Option<(String, Known)> {
+/// Returns the times of the client certificate in a cluster Secret, or `None` if it has none or belongs to no agent.
+///
+/// `lifetime` is that of the certificates which this principal issues. If it is `None`, the principal renews none.
+fn read(secret: &Secret, lifetime: Option<Duration>) -> Option<Known> {
     let agent = cluster_secret::agent(secret)?;
     let certificate = Cluster::read(secret).ok()?.certificate()?;
     let is_renewed = lifetime.is_some_and(|lifetime| match secret.labels().get(label::RENEW) {
@@ -194,18 +213,20 @@ fn read(secret: &Secret, lifetime: Option<Duration>) -> Option<(String, Known)> 
         None => is_from_joining(&certificate, &agent, lifetime),
     });
     let renew_at = is_renewed.then(|| certificate.renew_at());
-    Some((secret.name_any(), Known { end: certificate.not_after, late: certificate.due(), renew_at }))
+    Some(Known { expiry: certificate.not_after, overdue_at: certificate.due(), renew_at })
 }
 
-/// The certificate itself says so, because Argo CD's users replace labels and annotations. Those of earlier releases have no
-/// purpose, and exactly the lifetime of certificates from joining.
+/// Returns true if a principal issued this certificate when the agent joined, or has renewed it since.
+///
+/// The mark for that is in the certificate itself, because Argo CD's users replace the labels and annotations of a Secret.
+/// Certificates from earlier releases have no mark, and are recognised by their name and their exact lifetime.
 fn is_from_joining(certificate: &Certificate, agent: &AgentName, lifetime: Duration) -> bool {
-    let is_earlier = || {
-        certificate.lifetime() == lifetime
-            && certificate.common_name.as_deref() == Some(agent.as_str())
-            && !certificate.has_purpose()
-    };
-    certificate.is_renewed_by_principal() || is_earlier()
+    if certificate.is_renewed_by_principal() {
+        return true;
+    }
+    certificate.lifetime() == lifetime
+        && certificate.common_name.as_deref() == Some(agent.as_str())
+        && !certificate.has_purpose()
 }
 
 #[cfg(test)]
@@ -226,8 +247,8 @@ mod tests {
         let mut secret = Cluster::new(&agent, server, &material).into_secret(&agent, BTreeMap::new());
         let labels = labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
         secret.metadata.labels = Some(labels.collect());
-        let (name, known) = read(&secret, Some(90 * DAY)).unwrap();
-        assert_eq!((name.as_str(), known.end), ("cluster-edge-1", now() + lifetime));
+        let known = read(&secret, Some(90 * DAY)).unwrap();
+        assert_eq!((secret.name_any().as_str(), known.expiry), ("cluster-edge-1", now() + lifetime));
         known.renew_at
     }
 

@@ -7,7 +7,7 @@ use kube::api::PostParams;
 use tiphys_core::model::AgentName;
 use tiphys_core::process::clock;
 use tiphys_core::process::retry::retry;
-use tiphys_core::security::pki::{Ca, Purpose};
+use tiphys_core::security::pki::{self, Ca, Purpose};
 use tiphys_core::security::tls::TlsCredentials;
 use tiphys_kube::client;
 use tiphys_kube::cluster_secret::{self, Cluster};
@@ -19,62 +19,79 @@ use tonic::{Request, Response, Status};
 use super::Enrolment;
 use super::refusal::Refusal;
 
-/// Delay of each refusal, which slows down guessing.
+/// Each refusal is delayed by this time, to slow down the guessing of tokens.
 const REFUSAL_DELAY: Duration = Duration::from_millis(200);
-/// Time during which writing the cluster Secret is retried.
+/// How long the creation of a cluster Secret is retried after transient errors.
 const CLUSTER_SECRET_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The reason why an agent that has joined gets no cluster Secret.
+#[derive(Debug, thiserror::Error)]
+enum ClusterSecretError {
+    #[error(transparent)]
+    Certificate(#[from] pki::Error),
+    #[error(transparent)]
+    Write(#[from] kube::Error),
+}
+
 impl Enrolment {
+    /// Exchanges a join token for a client certificate, and creates the agent's cluster Secret. If only that last step
+    /// fails, the agent still gets its certificate, with a warning.
     async fn enrol(&self, request: &JoinRequest) -> Result<CertificateResponse, Refusal> {
         let JoinRequest { agent, id, secret, request } = request;
-        let ticket = self.join_tokens.find_valid(id, secret, agent, clock::now()).await?;
-        // The token is used up last, so that it is still valid after an error.
+        let token = self.join_tokens.find_valid(id, secret, agent, clock::now()).await?;
         let ca = self.authority.read_ca().await?;
         let authorities = self.authority.read_ca_certificates().await?;
-        let name = ticket.agent.as_str();
-        // With a clock that is behind, a revocation of earlier certificates would include this one.
-        let revoked = self.authority.blocklist.revoked_until(&ticket.agent);
-        let earliest = revoked.and_then(|until| until.checked_add(Duration::from_millis(1)).ok());
+
+        // The certificate is dated after the last revocation of this agent. If this principal's clock were behind, that
+        // revocation would otherwise cover the new certificate, too.
+        let revoked_until = self.authority.blocklist.revoked_until(&token.agent);
+        let earliest = revoked_until.and_then(|until| until.checked_add(Duration::from_millis(1)).ok());
         let mark = Purpose::Agent.since(earliest.unwrap_or_default().max(clock::now()));
+        let name = token.agent.as_str();
         let (certificate, signed) = self.authority.sign(&ca, request, name, &[mark.to_string()], name)?;
-        self.join_tokens.consume(&ticket).await?;
+
+        // The token is used up only here, so that it is still valid after an error above.
+        self.join_tokens.consume(&token).await?;
         tracing::info!(
-            agent = %ticket.agent, token = id, fingerprint = signed.fingerprint, until = %signed.not_after,
+            agent = %token.agent, token = id, fingerprint = signed.fingerprint, until = %signed.not_after,
             "agent joined"
         );
-        let warning = match self.create_cluster_secret(&ticket.agent, &ca, &authorities).await {
+
+        let warning = match self.create_cluster_secret(&token.agent, &ca, &authorities).await {
             Ok(()) => String::new(),
-            Err(reason) => {
-                tracing::error!(agent = %ticket.agent, reason, "the agent has joined, but has no cluster Secret");
+            Err(error) => {
+                let reason = error.to_string();
+                tracing::error!(agent = %token.agent, reason, "the agent has joined, but has no cluster Secret");
                 format!("Argo CD does not know this cluster yet: {reason}; make its cluster Secret by hand")
             }
         };
         Ok(CertificateResponse { certificate, authorities, warning })
     }
 
-    /// Creates the agent's cluster Secret, with a client certificate for the resource proxy. An existing Secret is kept.
+    /// Creates the agent's cluster Secret, with a client certificate for the resource proxy. An existing Secret is kept,
+    /// and nothing is created if the proxy's address is not configured.
     async fn create_cluster_secret(
         &self,
         agent: &AgentName,
         ca: &Ca,
         authorities: &str,
-    ) -> Result<(), String> {
+    ) -> Result<(), ClusterSecretError> {
         let Some(proxy) = &self.authority.config.proxy else { return Ok(()) };
-        let own = self.authority.issue_for_argo_cd(ca, agent).map_err(|error| error.to_string())?;
-        let material = TlsCredentials { ca: authorities.as_bytes().to_vec(), ..own };
+        let issued = self.authority.issue_for_argo_cd(ca, agent)?;
+        let material = TlsCredentials { ca: authorities.as_bytes().to_vec(), ..issued };
         let server = cluster_secret::server(proxy, agent);
-        let made = Cluster::new(agent, server, &material).into_secret(agent, BTreeMap::new());
-        let secrets = &self.join_tokens.secrets;
-        let written = retry(CLUSTER_SECRET_TIMEOUT, client::is_transient, || async {
-            match secrets.create(&PostParams::default(), &made).await {
-                Err(kube::Error::Api(status)) if status.code == 409 => Ok(false),
-                outcome => outcome.map(|_| true),
+        let secret = Cluster::new(agent, server, &material).into_secret(agent, BTreeMap::new());
+
+        let params = PostParams::default();
+        let create = || self.join_tokens.secrets.create(&params, &secret);
+        match retry(CLUSTER_SECRET_TIMEOUT, client::is_transient, create).await {
+            Ok(_) => Ok(()),
+            Err(kube::Error::Api(status)) if status.is_already_exists() || status.is_conflict() => {
+                tracing::info!(%agent, secret = cluster_secret::name(agent), "existing cluster Secret kept");
+                Ok(())
             }
-        });
-        if !written.await.map_err(|error| error.to_string())? {
-            tracing::info!(%agent, secret = cluster_secret::name(agent), "existing cluster Secret kept");
+            Err(error) => Err(error.into()),
         }
-        Ok(())
     }
 }
 

@@ -11,10 +11,11 @@ use tokio::sync::Mutex;
 
 use super::refusal::Refusal;
 
+/// Checks join tokens against their Secrets, and uses them up.
 pub(super) struct JoinTokens {
     pub(super) secrets: Api<Secret>,
-    /// One lock per Secret with join tokens, because a thousand clusters may join at once and would cause write
-    /// conflicts.
+    /// A lock for each of the Secrets over which the tokens are spread. A thousand clusters may join at once, and their
+    /// writes would otherwise conflict.
     locks: [Mutex<()>; join_secret::COUNT],
 }
 
@@ -22,6 +23,7 @@ pub(super) struct JoinTokens {
 pub(super) struct ValidToken {
     pub(super) agent: AgentName,
     id: String,
+    /// The token's value in its Secret. The token is deleted only if it still has this value.
     entry: ByteString,
 }
 
@@ -30,7 +32,7 @@ impl JoinTokens {
         Self { secrets, locks: Default::default() }
     }
 
-    /// Finds a token, and checks its secret, expiry and agent.
+    /// Finds the token with this ID, and checks that the secret matches, that it has not expired, and that it is for this agent.
     pub(super) async fn find_valid(
         &self,
         id: &str,
@@ -42,8 +44,9 @@ impl JoinTokens {
             return Err(Refusal::Malformed("its token has no valid id"));
         }
         let name = join_secret::name(id);
-        let tokens = self.secrets.get_opt(&name).await?.and_then(|found| found.data).unwrap_or_default();
-        let entry = tokens.get(id).ok_or(Refusal::Unknown)?;
+        let stored_tokens =
+            self.secrets.get_opt(&name).await?.and_then(|found| found.data).unwrap_or_default();
+        let entry = stored_tokens.get(id).ok_or(Refusal::Unknown)?;
         let stored = join_secret::read(id, entry).map_err(|error| {
             tracing::warn!(secret = name, key = id, %error, "unreadable join token");
             Refusal::Unknown
@@ -51,22 +54,23 @@ impl JoinTokens {
         if !join_token::is_same_hash(&stored.hash, &join_token::hash_secret(secret.as_bytes())) {
             return Err(Refusal::WrongSecret);
         }
-        let ticket = ValidToken { agent: stored.agent, id: id.to_owned(), entry: entry.clone() };
+
+        let token = ValidToken { agent: stored.agent, id: id.to_owned(), entry: entry.clone() };
         if stored.expires <= now {
-            // Removes the expired token. An error does not matter: the next attempt removes it.
-            _ = self.consume(&ticket).await;
+            // The expired token is deleted. If that fails, the next attempt to use it tries again.
+            let _ = self.consume(&token).await;
             return Err(Refusal::Expired);
         }
-        if ticket.agent.as_str() != agent {
+        if token.agent.as_str() != agent {
             return Err(Refusal::OtherAgent);
         }
-        Ok(ticket)
+        Ok(token)
     }
 
-    /// Removes a token. Only one of several simultaneous requests succeeds.
-    pub(super) async fn consume(&self, ticket: &ValidToken) -> Result<(), Refusal> {
-        let _turn = self.locks[join_secret::number(&ticket.id)].lock().await;
-        let is_first = join_secret::remove_entry(&self.secrets, &ticket.id, &ticket.entry).await?;
+    /// Deletes a token from its Secret. Of several simultaneous requests with the same token, only one succeeds.
+    pub(super) async fn consume(&self, token: &ValidToken) -> Result<(), Refusal> {
+        let _guard = self.locks[join_secret::number(&token.id)].lock().await;
+        let is_first = join_secret::remove_entry(&self.secrets, &token.id, &token.entry).await?;
         if is_first { Ok(()) } else { Err(Refusal::UsedConcurrently) }
     }
 }

@@ -20,20 +20,24 @@ use crate::agents::authenticator::Authenticator;
 use crate::agents::{Agents, Login};
 use crate::onboarding::registration::Registration;
 
+/// Each refused login is delayed by this time, to slow down the guessing of credentials.
+const REFUSAL_DELAY: Duration = Duration::from_millis(200);
+
+/// The gRPC service at which agents log in, and get the JWTs for their other calls.
 pub(crate) struct AuthService {
     pub(crate) authenticator: Authenticator,
     /// Users and passwords for the authentication method `userpass`.
     pub(crate) passwords: Option<Passwords>,
-    /// For the authentication method `spiffe-jwt`.
+    /// Verifies the agents' JWT-SVIDs for the authentication method `spiffe-jwt`.
     pub(crate) svids: Option<TokenVerifier>,
     pub(crate) namespace: String,
     pub(crate) agents: Arc<Agents>,
-    /// Creates cluster Secrets for agents that log in. `None`: turned off.
+    /// Creates cluster Secrets for agents that log in, or is `None` if self-registration is turned off.
     pub(crate) registration: Option<Arc<Registration>>,
 }
 
 impl AuthService {
-    /// Returns the agent that the credentials belong to. A refusal is reported, and takes a while.
+    /// Returns the agent that the credentials belong to. A refusal is logged, added to the recent errors, and delayed.
     pub(crate) async fn check_credentials<T: Sync>(
         &self,
         request: &Request<T>,
@@ -55,11 +59,12 @@ impl AuthService {
         self.agents
             .recent_errors
             .record(None, &format!("login refused from {address}: {}", status.message()));
-        // Slows down guessing.
-        tokio::time::sleep(Duration::from_millis(200)).await;
+        tokio::time::sleep(REFUSAL_DELAY).await;
         Err(status)
     }
 
+    /// Verifies the credentials with the principal's one authentication method, and returns the agent's name. Fails if the
+    /// agent asks for another method.
     async fn authenticate_agent<T>(
         &self,
         request: &Request<T>,
@@ -81,9 +86,10 @@ impl AuthService {
             AuthRule::SpiffeJwt { .. } => {
                 let svids =
                     self.svids.as_ref().ok_or_else(|| Status::internal("no JWT bundle was loaded"))?;
-                let id = svids.verify(credential(spire::TOKEN));
-                id.map_err(|error| Status::unauthenticated(error.to_string()))
-                    .and_then(|id| rule.name_in_spiffe_id(&id).map_err(refused))
+                match svids.verify(credential(spire::TOKEN)) {
+                    Ok(spiffe_id) => rule.name_in_spiffe_id(&spiffe_id).map_err(refused),
+                    Err(error) => Err(Status::unauthenticated(error.to_string())),
+                }
             }
             AuthRule::Mtls { .. } => {
                 let peer = request.extensions().get::<Peer>();
@@ -105,9 +111,10 @@ impl AuthService {
         proven.inspect_err(|_| self.authenticator.count_refusal("credentials"))
     }
 
-    /// Checks the mode and name of an authenticated agent.
+    /// Parses the mode of an authenticated agent, and checks its name. An agent that is named like the control plane's
+    /// namespace is refused in autonomous mode, and causes a warning in managed mode.
     #[allow(clippy::result_large_err, reason = "tonic's own error type")]
-    fn check(&self, agent: AgentName, body: &AuthRequest) -> Result<Subject, Status> {
+    fn check_mode_and_name(&self, agent: AgentName, body: &AuthRequest) -> Result<Subject, Status> {
         let mode: Mode = body.mode.parse().map_err(|error| {
             self.authenticator.count_refusal("mode");
             Status::invalid_argument(format!("{error}"))
@@ -131,14 +138,14 @@ impl AuthService {
     /// Runs the remaining checks on an authenticated agent, and registers its cluster if that is turned on.
     async fn admit(&self, request: &Request<AuthRequest>, agent: AgentName) -> Result<Subject, Status> {
         self.authenticator.check_certificate(request, &agent)?;
-        let subject = self.check(agent, request.get_ref())?;
+        let subject = self.check_mode_and_name(agent, request.get_ref())?;
         if let Some(registration) = &self.registration {
             registration.admit(&subject.agent, &self.authenticator).await?;
         }
         Ok(subject)
     }
 
-    /// Reports an authenticated agent that was refused.
+    /// Reports the refusal of an authenticated agent as a recent error and a Kubernetes Event, and returns `status` again.
     fn report_refusal(&self, agent: &AgentName, status: Status) -> Status {
         let error = format!("its login was refused: {}", status.message());
         self.agents.recent_errors.record(Some(agent), &error);
@@ -146,6 +153,29 @@ impl AuthService {
         status
     }
 
+    /// Issues the tokens for a login. Tiphys agents get tokens with an HMAC, and argocd-agent gets signed ones.
+    async fn issue_tokens(
+        &self,
+        request: &Request<AuthRequest>,
+        subject: &Subject,
+    ) -> Result<TokenPair, Status> {
+        let issuer = self.authenticator.issuer.clone();
+        let failed =
+            |error: &dyn std::fmt::Display| Status::internal(format!("no token could be issued: {error}"));
+        let is_tiphys = request.metadata().contains_key(METADATA_KEY);
+        let pair = if is_tiphys {
+            issuer.issue_hmac(subject, clock::now())
+        } else {
+            // These signatures take milliseconds of CPU time. On this thread, a thousand logins at once would delay
+            // connected agents.
+            let subject = subject.clone();
+            let signing = tokio::task::spawn_blocking(move || issuer.issue(&subject, clock::now()));
+            signing.await.map_err(|error| failed(&error))?
+        };
+        pair.map_err(|error| failed(&error))
+    }
+
+    /// Builds the answer to a login or a refresh. `refresh_token` is sent back if `pair` has no new one.
     fn response(&self, pair: TokenPair, refresh_token: String, version: String) -> Response<AuthResponse> {
         Response::new(AuthResponse {
             access_token: pair.access,
@@ -156,7 +186,7 @@ impl AuthService {
     }
 }
 
-/// The start of a peer's text, for logs and messages.
+/// Cuts a text that a client has sent to 64 bytes, so that it cannot flood logs and messages.
 fn shorten(text: &str) -> &str {
     &text[..text.floor_char_boundary(64)]
 }
@@ -169,19 +199,8 @@ impl Authentication for AuthService {
         let agent = self.check_credentials(&request, &body.method, &body.credentials).await?;
         let admitted = self.admit(&request, agent.clone()).await;
         let subject = admitted.map_err(|status| self.report_refusal(&agent, status))?;
-        let issuer = self.authenticator.issuer.clone();
-        let failed =
-            |error: &dyn std::fmt::Display| Status::internal(format!("no token could be issued: {error}"));
-        let pair = if request.metadata().contains_key(METADATA_KEY) {
-            issuer.issue_hmac(&subject, clock::now())
-        } else {
-            // These signatures take milliseconds of CPU time. On this thread, a thousand logins at once would delay
-            // connected agents.
-            let of = subject.clone();
-            let signing = tokio::task::spawn_blocking(move || issuer.issue(&of, clock::now()));
-            signing.await.map_err(|error| failed(&error))?
-        };
-        let pair = pair.map_err(|error| failed(&error))?;
+        let pair = self.issue_tokens(&request, &subject).await?;
+
         // argocd-agent sends its version from v0.8 on.
         let version = if body.version.is_empty() { "unknown" } else { shorten(&body.version) };
         self.agents.record_login(&subject.agent, Login::new(version, &peer));

@@ -4,6 +4,7 @@ use tiphys_core::process::options::Problem;
 use tiphys_core::security::{auth_rule, pki};
 use tonic::{Code, Status};
 
+/// The reason why a certificate is not issued or renewed. An agent that has asked for it gets the text.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Refusal {
     #[error("the request is malformed: {0}")]
@@ -33,7 +34,7 @@ pub(super) enum Refusal {
     /// The current certificate does not name a valid agent.
     #[error("the client certificate cannot be renewed: {0}")]
     NoAgentName(auth_rule::Error),
-    /// The certificate in a cluster Secret.
+    /// The certificate in a cluster Secret is not renewed, because it gives no access to that cluster.
     #[error(
         "the present one gives no access to the cluster: it is not for this agent, or no CA in ca.crt has signed it; \
          replace it with `tiphys agent reconfigure NAME --reissue-client-cert`"
@@ -49,11 +50,13 @@ pub(super) enum Refusal {
 }
 
 impl Refusal {
-    /// Label for metrics and logs.
+    /// Returns a short name of the reason, for metrics and logs.
     pub(super) fn reason(&self) -> &'static str {
-        self.reason_and_code().0
+        let (reason, _) = self.reason_and_code();
+        reason
     }
 
+    /// Returns the short name of the reason, and the gRPC code that the agent gets.
     fn reason_and_code(&self) -> (&'static str, Code) {
         match self {
             Self::Malformed(_) => ("malformed", Code::InvalidArgument),
@@ -76,6 +79,7 @@ impl Refusal {
 
 impl From<Refusal> for Status {
     fn from(refusal: Refusal) -> Self {
-        Self::new(refusal.reason_and_code().1, refusal.to_string())
+        let (_, code) = refusal.reason_and_code();
+        Self::new(code, refusal.to_string())
     }
 }

@@ -1,4 +1,5 @@
-//! Creates and renews cluster Secrets of agents that log in. All share one client certificate; each has its own token.
+//! Self-registration: creates and renews the cluster Secrets of agents that log in. All these Secrets have the same client
+//! certificate for the resource proxy, and each has a bearer token of its own.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -18,9 +19,9 @@ use tonic::Status;
 
 use crate::agents::authenticator::Authenticator;
 
-/// Attempts to write a Secret that another client changes at the same time.
+/// How often writing a Secret is tried while another client changes it at the same time.
 const ATTEMPTS: usize = 5;
-/// Secrets per list request.
+/// How many Secrets are read with one list request.
 const PAGE: u32 = 100;
 
 /// Settings for the cluster Secrets of agents that log in.
@@ -29,9 +30,9 @@ pub struct RegistrationConfig {
     pub reader: Reader,
     /// Host and port of the resource proxy, as Argo CD reaches it.
     pub proxy: String,
-    /// The Secret with the client certificate, its key and the resource proxy's CA.
+    /// The name of the Secret with the client certificate, its key and the resource proxy's CA.
     pub certificate: String,
-    /// The Secret with the resource proxy's CA, if the other one has no `ca.crt`.
+    /// The name of the Secret from which the resource proxy's CA is read if the Secret `certificate` has no `ca.crt`.
     pub ca_secret: String,
 }
 
@@ -49,53 +50,66 @@ pub(crate) enum Error {
     Contended,
 }
 
+/// Writes the cluster Secrets of agents that register themselves by logging in.
 pub(crate) struct Registration {
     pub(crate) issuer: Issuer,
     pub(crate) config: RegistrationConfig,
 }
 
 impl Registration {
-    /// Creates an agent's cluster Secret, or renews its token if that is not valid. Secrets that users created are not
-    /// changed.
+    /// Creates an agent's cluster Secret, or brings its certificate and token up to date. Secrets that users created are
+    /// not changed. After a conflict with another writer, it starts again, at most [`ATTEMPTS`] times in all.
     pub(crate) async fn register(&self, agent: &AgentName) -> Result<(), Error> {
         let secrets = self.secrets();
         let name = cluster_secret::name(agent);
         for _ in 0..ATTEMPTS {
-            let (written, action) = match secrets.get_opt(&name).await? {
+            let existing = secrets.get_opt(&name).await?;
+            let written = match &existing {
                 None => {
-                    let made = self.desired_secret(agent, None).await?;
-                    (secrets.create(&PostParams::default(), &made).await, "created")
+                    let secret = self.desired_secret(agent, None).await?;
+                    secrets.create(&PostParams::default(), &secret).await
                 }
-                Some(existing) if !is_self_registered(&existing) => return Ok(()),
+                Some(existing) if !is_self_registered(existing) => return Ok(()),
                 Some(existing) => {
-                    // A Secret with unreadable content is written again.
-                    let known = Cluster::read(&existing).ok();
-                    let valid = known.as_ref().and_then(Cluster::token).filter(|token| {
-                        let of = self.issuer.verify_resource_proxy(token, clock::now());
-                        of.is_ok_and(|of| of == *agent) && self.issuer.is_signed_by_current_key(token)
-                    });
-                    let made = self.desired_secret(agent, valid.map(str::to_owned)).await?;
-                    let mut next = existing.clone();
-                    next.data.get_or_insert_default().extend(made.data.unwrap_or_default());
-                    if next.data == existing.data {
+                    let renewed = self.renewed_secret(agent, existing).await?;
+                    if renewed.data == existing.data {
                         return Ok(());
                     }
-                    (secrets.replace(&name, &PostParams::default(), &next).await, "renewed")
+                    secrets.replace(&name, &PostParams::default(), &renewed).await
                 }
             };
             match written {
-                Err(kube::Error::Api(status)) if status.code == 409 => {}
-                outcome => {
-                    outcome?;
+                Ok(_) => {
+                    let action = if existing.is_some() { "renewed" } else { "created" };
                     tracing::info!(%agent, secret = name, "cluster Secret {action}");
                     return Ok(());
                 }
+                Err(kube::Error::Api(status)) if status.is_conflict() || status.is_already_exists() => {}
+                Err(error) => return Err(error.into()),
             }
         }
         Err(Error::Contended)
     }
 
-    /// Registers an agent that connects.
+    /// Returns `existing` with the current client certificate. It keeps its token if that is still valid, and gets a new
+    /// one otherwise, for example if its content is unreadable.
+    async fn renewed_secret(&self, agent: &AgentName, existing: &Secret) -> Result<Secret, Error> {
+        let cluster = Cluster::read(existing).ok();
+        let token = cluster.as_ref().and_then(Cluster::token).filter(|token| self.is_current(token, agent));
+        let desired = self.desired_secret(agent, token.map(str::to_owned)).await?;
+
+        let mut renewed = existing.clone();
+        renewed.data.get_or_insert_default().extend(desired.data.unwrap_or_default());
+        Ok(renewed)
+    }
+
+    /// Returns true if a token for the resource proxy is valid for this agent, and signed with the newest key.
+    fn is_current(&self, token: &str, agent: &AgentName) -> bool {
+        let owner = self.issuer.verify_resource_proxy(token, clock::now());
+        owner.is_ok_and(|owner| owner == *agent) && self.issuer.is_signed_by_current_key(token)
+    }
+
+    /// Registers an agent that is logging in or connecting. A failure is logged, and counted as a refusal.
     ///
     /// # Errors
     /// If the agent must try again later.
@@ -107,8 +121,8 @@ impl Registration {
         })
     }
 
-    /// Renews all cluster Secrets whenever the signing key or the client certificate changes, until `cancel`. Agents may
-    /// stay connected for longer than either is valid.
+    /// Renews all cluster Secrets whenever the signing key or the client certificate changes, until `cancel`. Renewing them
+    /// at login is not enough, because agents may stay connected for longer than either is valid.
     pub(crate) async fn renew_on_change(self: Arc<Self>, cancel: CancellationToken) {
         let mut rotations = self.issuer.rotations();
         let replaced = Arc::new(Notify::new());
@@ -132,13 +146,13 @@ impl Registration {
         }
     }
 
+    /// Renews each self-registered cluster Secret. A Secret that cannot be renewed is logged and skipped.
     async fn renew_all(&self) -> Result<(), kube::Error> {
         let mut page = ListParams::default().labels(&format!("{}=cluster", label::SECRET_TYPE)).limit(PAGE);
         loop {
             let found = self.secrets().list(&page).await?;
-            for agent in
-                found.items.iter().filter(|it| is_self_registered(it)).filter_map(cluster_secret::agent)
-            {
+            let self_registered = found.items.iter().filter(|secret| is_self_registered(secret));
+            for agent in self_registered.filter_map(cluster_secret::agent) {
                 if let Err(error) = self.register(&agent).await {
                     tracing::warn!(%agent, %error, "cluster Secret cannot be renewed");
                 }
@@ -150,13 +164,14 @@ impl Registration {
         }
     }
 
-    /// Returns the desired Secret, with a new token if `token` is `None`.
+    /// Builds the cluster Secret that an agent should have. It gets `token`, or a newly issued one if that is `None`.
     async fn desired_secret(&self, agent: &AgentName, token: Option<String>) -> Result<Secret, Error> {
         let material = self.config.reader.read_all(&self.certificate().await).await?;
         let token = match token {
             Some(token) => token,
             None => {
-                let (issuer, agent) = (self.issuer.clone(), agent.clone());
+                let issuer = self.issuer.clone();
+                let agent = agent.clone();
                 tokio::task::spawn_blocking(move || issuer.issue_resource_proxy(&agent, clock::now()))
                     .await??
             }
@@ -166,12 +181,13 @@ impl Registration {
         Ok(Cluster::new(agent, server, &material).with_token(token).into_secret(agent, mark.into()))
     }
 
+    /// Returns where the shared client certificate, its key and the resource proxy's CA are read from.
     async fn certificate(&self) -> CredentialSources {
         let RegistrationConfig { reader, certificate, ca_secret, .. } = &self.config;
         let own = FileOrSecret::Secret { name: certificate.clone(), keys: &["ca.crt"] };
         let ca = match reader.read(&own).await {
             Ok(_) => own,
-            // An unreadable Secret is reported with its certificate.
+            // If the whole Secret is unreadable, the error comes up when the certificate is read from it.
             Err(_) => FileOrSecret::Secret { name: ca_secret.clone(), keys: &["ca.crt", "tls.crt"] },
         };
         CredentialSources::of(&KeyPair::Secret(certificate.clone()), Some(ca))

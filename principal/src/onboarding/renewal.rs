@@ -1,9 +1,9 @@
-//! Issues an agent's next certificate for its current one.
+//! Renews an agent's client certificate. The agent authenticates with its current one.
 
 use tiphys_core::model::AgentName;
 use tiphys_core::process::clock;
 use tiphys_core::security::auth_rule::{self, AuthRule};
-use tiphys_core::security::pki::Purpose;
+use tiphys_core::security::pki::{Certificate, Purpose};
 use tiphys_net::transport::Peer;
 use tiphys_proto::join::renewal_server::Renewal;
 use tiphys_proto::join::{CertificateResponse, RenewRequest};
@@ -13,20 +13,15 @@ use super::authority::Authority;
 use super::refusal::Refusal;
 
 impl Authority {
+    /// Signs a certificate signing request with the names of the valid certificate that `peer` has connected with.
     async fn issue_next(&self, peer: Option<&Peer>, request: &[u8]) -> Result<CertificateResponse, Refusal> {
         let current = peer.and_then(|peer| peer.certificate.as_deref()).ok_or(Refusal::NoCertificate)?;
         if !current.is_valid_at(clock::now()) {
             return Err(Refusal::CertificateExpired);
         }
+        let agent = self.agent_of(current).map_err(Refusal::NoAgentName)?;
+
         let name = current.common_name.clone().unwrap_or_default();
-        let agent = match &self.rule {
-            rule @ AuthRule::Mtls { .. } => rule.name_in_certificate(Some(current)),
-            _ => current
-                .check_purpose(Purpose::Agent)
-                .map_err(auth_rule::Error::from)
-                .and_then(|()| Ok(AgentName::new(name.as_str())?)),
-        };
-        let agent = agent.map_err(Refusal::NoAgentName)?;
         let ca = self.read_ca().await?;
         let authorities = self.read_ca_certificates().await?;
         let (certificate, signed) =
@@ -36,6 +31,16 @@ impl Authority {
             "certificate renewed"
         );
         Ok(CertificateResponse { certificate, authorities, warning: String::new() })
+    }
+
+    /// Returns the agent that a certificate belongs to: by the rule of `--auth` if that is mTLS, and otherwise by the
+    /// common name. Fails for a certificate that was not issued for an agent.
+    fn agent_of(&self, certificate: &Certificate) -> Result<AgentName, auth_rule::Error> {
+        if matches!(self.rule, AuthRule::Mtls { .. }) {
+            return self.rule.name_in_certificate(Some(certificate));
+        }
+        certificate.check_purpose(Purpose::Agent)?;
+        Ok(AgentName::new(certificate.common_name.as_deref().unwrap_or_default())?)
     }
 }
 
