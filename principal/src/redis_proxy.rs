@@ -35,18 +35,20 @@ use self::subscriptions::Subscriptions;
 use self::trees::Trees;
 use crate::servers::{Port, Principal, Server};
 
-/// Connections that are served at once.
+/// How many connections are served at once. Further clients get an error.
 const CONNECTIONS: usize = 4096;
 
 #[derive(Clone, Debug)]
 pub struct RedisProxyConfig {
     /// Address that Argo CD connects to.
     pub listen: SocketAddr,
-    /// `None` for plaintext.
+    /// The certificate of the proxy's port, or `None` for plaintext.
     pub tls: Option<ServerTls>,
+    /// How to connect to the control plane's own Redis.
     pub redis: redis::Config,
 }
 
+/// The state that all connections to the proxy use.
 struct Shared {
     redis: redis::Config,
     principal: Arc<Principal>,
@@ -66,18 +68,19 @@ impl Server for RedisProxyConfig {
         }
     }
 
+    /// Serves each client in a task of its own, beside the tasks for subscriptions and the cache, until the principal stops.
     async fn run(self: Box<Self>, listener: TcpListener, principal: Arc<Principal>) {
         let subscriptions = Arc::new(Subscriptions::new(self.redis.clone(), Arc::clone(&principal)));
         let trees = Arc::new(Trees::new(Arc::clone(&subscriptions)));
         let shared = Arc::new(Shared { redis: self.redis, principal, subscriptions, trees });
+
         let failures = shared.principal.metrics.redis_proxy_refused.clone();
-        let limits = Limits {
-            on_failure: Some(Arc::new(move |failure: &transport::HandshakeFailure| {
-                failures.with_label_values(&[failure.error.reason()]).inc();
-            })),
-            ..Limits::default()
+        let count_failure = move |failure: &transport::HandshakeFailure| {
+            failures.with_label_values(&[failure.error.reason()]).inc();
         };
+        let limits = Limits { on_failure: Some(Arc::new(count_failure)), ..Limits::default() };
         let mut incoming = transport::listen(listener, self.tls, limits);
+
         let slots = Arc::new(Semaphore::new(CONNECTIONS));
         // Dropping this set closes the connections.
         let mut connections = JoinSet::new();

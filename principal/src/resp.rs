@@ -1,4 +1,4 @@
-//! Redis' protocol, as far as the Redis proxy must read it. No I/O.
+//! Parses the Redis protocol (RESP) as far as the Redis proxy needs it, without I/O.
 
 pub mod command;
 pub mod reply_markers;

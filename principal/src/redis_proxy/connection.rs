@@ -21,21 +21,23 @@ use crate::agents::pending_requests::NoAnswer;
 use crate::resp::command::{CommandParser, Malformed, Step};
 use crate::resp::reply_markers::{Found, ReplyMarkers};
 
-/// Bytes that are read at once.
+/// How many bytes are read from a socket at once.
 const CHUNK: usize = 32 * 1024;
-/// Most markers that may be expected. Then no more commands are read until one arrives.
+/// Limit on the markers that one connection awaits in the replies of Redis. At the limit, no more commands are read from
+/// the client until a marker arrives.
 const MAX_MARKERS: usize = 128;
-/// How long Redis may take to send one of these markers.
+/// A connection that stays at [`MAX_MARKERS`] for this long is closed.
 const MARKER_LIMIT: Duration = Duration::from_secs(60);
-/// Most channels that one connection may follow.
+/// Limit on the channels of clusters that one connection may subscribe to.
 const MAX_CHANNELS: usize = 1024;
 /// Time limit for telling the client why its connection is closed.
 const CLOSE_LIMIT: Duration = Duration::from_secs(2);
-/// Most bytes that are read from the client meanwhile.
+/// Limit on the bytes that are read and discarded from a client while its connection is being closed.
 const MAX_DRAINED: u64 = 1 << 20;
-/// Longest time without data in either direction.
+/// A connection without data in either direction for at least this long is closed.
 const IDLE: Duration = Duration::from_secs(3600);
 
+/// The reason why a connection ends, other than a regular close by either side.
 #[derive(Debug, thiserror::Error)]
 enum End {
     #[error("Protocol error: {0}")]
@@ -59,43 +61,50 @@ impl End {
     }
 }
 
-/// Action for a marker in the replies.
+/// The action that is due when a marker appears in the replies of Redis.
 enum MarkerAction {
-    /// An agent's answer replaces the marker.
+    /// The agent is asked for the key, and its answer replaces the marker.
     Ask { agent: AgentName, key: String },
-    /// Redis has confirmed the subscription to a channel.
+    /// Redis has confirmed the subscription to this channel, so the principal subscribes on the cluster, too.
     Follow(String),
-    /// From here on, replies use version 3 of the protocol if true, otherwise version 2.
+    /// Redis has confirmed a protocol version. Later replies use version 3 if this is true, and otherwise version 2.
     Version3(bool),
 }
 
 type Markers = ReplyMarkers<MarkerAction>;
 
+/// The state that the two directions of one client's connection share.
 struct Session<'a> {
     shared: &'a Shared,
     markers: Mutex<Markers>,
+    /// Notified when a marker has arrived, so that there is room for another one.
     marker_found: Notify,
+    /// The client's subscriptions on clusters, by channel.
     followed: Mutex<BTreeMap<String, Follower>>,
+    /// True if the client uses version 3 of the protocol, which encodes a missing value differently.
     version3: AtomicBool,
+    /// A counter that grows with each transfer of data, by which an idle connection is recognised.
     activity: AtomicU64,
 }
 
-/// Serves one connection until either side closes it. Without a slot it is refused.
+/// Connects a client to the control plane's Redis until either side closes. The client gets an error instead if `slot` is
+/// `None`, which means that the proxy has too many connections, or if Redis is unreachable.
 pub(super) async fn serve(mut client: Connection, shared: &Shared, slot: Option<OwnedSemaphorePermit>) {
     let address = client.peer().address.map(tracing::field::display);
     let refused = &shared.principal.metrics.redis_proxy_refused;
     if slot.is_none() {
         refused.with_label_values(&["connections"]).inc();
         tracing::warn!(address, "too many connections to the redis proxy");
-        return close(&mut client, "max number of clients reached").await;
+        close(&mut client, "max number of clients reached").await;
+        return;
     }
     let mut redis = match shared.redis.dial().await {
         Ok(redis) => redis,
         Err(error) => {
             refused.with_label_values(&["redis"]).inc();
             tracing::warn!(address, redis = %shared.redis.address, %error, "the control plane's redis cannot be reached");
-            return close(&mut client, &format!("the control plane's redis cannot be reached: {error}"))
-                .await;
+            close(&mut client, &format!("the control plane's redis cannot be reached: {error}")).await;
+            return;
         }
     };
     let session = Session {
@@ -118,6 +127,7 @@ pub(super) async fn serve(mut client: Connection, shared: &Shared, slot: Option<
     }
 }
 
+/// Sends `reason` to the client as a Redis error, and closes the connection.
 async fn close(client: &mut (impl AsyncRead + AsyncWrite + Unpin), reason: &str) {
     let closing = async {
         client.write_all(&error_reply(reason)).await?;
@@ -126,15 +136,17 @@ async fn close(client: &mut (impl AsyncRead + AsyncWrite + Unpin), reason: &str)
         tokio::io::copy(&mut client.take(MAX_DRAINED), &mut tokio::io::sink()).await
     };
     // A client that does not read in time does not get the reason.
-    _ = tokio::time::timeout(CLOSE_LIMIT, closing).await;
+    let _ = tokio::time::timeout(CLOSE_LIMIT, closing).await;
 }
 
+/// Encodes a Redis error. Control characters become spaces, because a line break would end the reply early.
 fn error_reply(text: &str) -> Vec<u8> {
     let line: String = text.chars().map(|char| if char.is_control() { ' ' } else { char }).collect();
     format!("-ERR {line}\r\n").into_bytes()
 }
 
 impl Session<'_> {
+    /// Forwards commands and replies at the same time, until Redis closes its side, an error occurs, or the connection is idle.
     async fn run(
         &self,
         client: &mut (impl AsyncRead + AsyncWrite + Unpin),
@@ -144,7 +156,7 @@ impl Session<'_> {
         let (from_redis, to_redis) = tokio::io::split(redis);
         let commands = async {
             match self.commands(from_client, to_redis).await {
-                // The client may still read replies.
+                // The client has sent its last command, but may still read replies.
                 Ok(()) => std::future::pending().await,
                 end => end,
             }
@@ -157,7 +169,7 @@ impl Session<'_> {
         }
     }
 
-    /// Returns when no data was transferred for [`IDLE`] to twice [`IDLE`].
+    /// Returns when no data has been transferred for a time between [`IDLE`] and twice that.
     async fn idle(&self) {
         loop {
             let before = self.activity.load(Ordering::Relaxed);
@@ -168,6 +180,8 @@ impl Session<'_> {
         }
     }
 
+    /// Forwards the client's commands to Redis, with their replacements, until the client stops sending. After a malformed
+    /// command, those before it are still forwarded, and then the error is returned.
     async fn commands(
         &self,
         mut client: impl AsyncRead + Unpin,
@@ -184,47 +198,39 @@ impl Session<'_> {
                 redis.write_all(&arrived).await?;
                 return Ok(redis.shutdown().await?);
             }
-            let mut next = BytesMut::new();
-            let end = loop {
+
+            let mut outgoing = BytesMut::new();
+            let parsed = loop {
                 match commands.next(&arrived) {
                     Ok(Step::Incomplete) => break Ok(()),
-                    Ok(Step::Pass(len)) => next.unsplit(arrived.split_to(len)),
+                    Ok(Step::Pass(len)) => outgoing.unsplit(arrived.split_to(len)),
                     Ok(Step::Command { len, words }) => {
                         let command = arrived.split_to(len);
                         let words: Vec<&[u8]> = words.into_iter().map(|word| &command[word]).collect();
-                        match self.replacement(&words).await? {
-                            Some(other) => next.extend_from_slice(&other),
-                            None => next.extend_from_slice(&command),
+                        match self.intercept(&words).await? {
+                            Some(replacement) => outgoing.extend_from_slice(&replacement),
+                            None => outgoing.extend_from_slice(&command),
                         }
                     }
                     Err(malformed) => break Err(malformed),
                 }
             };
-            redis.write_all(&next).await?;
+            redis.write_all(&outgoing).await?;
             redis.flush().await?;
-            end?;
+            parsed?;
         }
     }
 
-    /// Returns the command that Redis gets instead, if this one has to be replaced.
-    async fn replacement(&self, words: &[&[u8]]) -> Result<Option<Vec<u8>>, End> {
+    /// Takes note of a command that concerns agents, subscriptions or the protocol version. Returns the command that Redis
+    /// gets in its place, or `None` if it is forwarded unchanged.
+    async fn intercept(&self, words: &[&[u8]]) -> Result<Option<Vec<u8>>, End> {
         let Some((verb, arguments)) = words.split_first() else { return Ok(None) };
         match (verb.to_ascii_uppercase().as_slice(), arguments) {
-            (b"GET", [key]) => {
-                let Ok(key) = std::str::from_utf8(key) else { return Ok(None) };
-                let parsed = CacheKey::parse(key);
-                let Some(agent) = parsed.and_then(|key| agent_of(&self.shared.principal, &key)) else {
-                    return Ok(None);
-                };
-                // Must not be guessable: values in Redis could contain it.
-                let marker = Markers::bulk_string(uuid::Uuid::new_v4().to_string().as_bytes());
-                let echo = [b"*2\r\n$4\r\nECHO\r\n".as_slice(), &marker].concat();
-                self.expect(marker, MarkerAction::Ask { agent, key: key.to_owned() }).await?;
-                return Ok(Some(echo));
-            }
+            (b"GET", [key]) => return self.intercept_get(key).await,
             (b"SUBSCRIBE", channels) => {
                 for channel in channels.iter().filter_map(|channel| std::str::from_utf8(channel).ok()) {
                     if CacheKey::parse(channel).is_some() {
+                        // Redis confirms each subscription with these two strings.
                         let strings = [b"subscribe".as_slice(), channel.as_bytes()].map(Markers::bulk_string);
                         self.expect(strings.concat(), MarkerAction::Follow(channel.to_owned())).await?;
                     }
@@ -239,6 +245,7 @@ impl Session<'_> {
                 self.version3.store(false, Ordering::Relaxed);
             }
             (b"HELLO", [version @ (b"2" | b"3"), ..]) => {
+                // If Redis accepts the version, its reply has it in the field `proto`.
                 let marker = [b"$5\r\nproto\r\n:".as_slice(), version, b"\r\n"].concat();
                 self.expect(marker, MarkerAction::Version3(*version == b"3")).await?;
             }
@@ -247,18 +254,33 @@ impl Session<'_> {
         Ok(None)
     }
 
-    /// Waits until there is room for another marker in the replies, and adds it.
-    async fn expect(&self, marker: Vec<u8>, then: MarkerAction) -> Result<(), End> {
+    /// Returns an `ECHO` of a new marker to replace the `GET` of a key that is on an agent's cluster. Returns `None` for
+    /// any other key.
+    async fn intercept_get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, End> {
+        let Ok(key) = std::str::from_utf8(key) else { return Ok(None) };
+        let Some(cache_key) = CacheKey::parse(key) else { return Ok(None) };
+        let Some(agent) = agent_of(&self.shared.principal, &cache_key) else { return Ok(None) };
+
+        // The marker is random, so that no value in Redis can contain it.
+        let marker = Markers::bulk_string(uuid::Uuid::new_v4().to_string().as_bytes());
+        let echo = [b"*2\r\n$4\r\nECHO\r\n".as_slice(), &marker].concat();
+        self.expect(marker, MarkerAction::Ask { agent, key: key.to_owned() }).await?;
+        Ok(Some(echo))
+    }
+
+    /// Registers a marker to look for in the replies. If too many are awaited already, this first waits for one to arrive.
+    async fn expect(&self, marker: Vec<u8>, action: MarkerAction) -> Result<(), End> {
         let room = async {
             while self.markers.lock().len() >= MAX_MARKERS {
                 self.marker_found.notified().await;
             }
         };
         tokio::time::timeout(MARKER_LIMIT, room).await.map_err(|_| End::Stuck)?;
-        self.markers.lock().expect_marker(marker, then);
+        self.markers.lock().expect_marker(marker, action);
         Ok(())
     }
 
+    /// Forwards the replies of Redis to the client, and acts on each marker in them, until Redis closes the connection.
     async fn replies(
         &self,
         mut redis: impl AsyncRead + Unpin,
@@ -276,24 +298,14 @@ impl Session<'_> {
             loop {
                 let found = self.markers.lock().find(&arrived);
                 match found {
+                    // The buffer is empty, or has only bytes that may be the start of a marker.
                     Found::Pass(0) => break,
                     Found::Pass(len) => client.write_all(&arrived.split_to(len)).await?,
                     Found::Marker { before, len, tag: action } => {
                         client.write_all(&arrived.split_to(before)).await?;
                         let marker = arrived.split_to(len);
                         self.marker_found.notify_one();
-                        match action {
-                            MarkerAction::Ask { agent, key } => {
-                                client.flush().await?;
-                                self.answer(&agent, &key, &mut client).await?;
-                                continue;
-                            }
-                            MarkerAction::Follow(channel) => self.follow(channel),
-                            MarkerAction::Version3(version3) => {
-                                self.version3.store(version3, Ordering::Relaxed);
-                            }
-                        }
-                        client.write_all(&marker).await?;
+                        self.on_marker(action, &marker, &mut client).await?;
                     }
                 }
             }
@@ -301,6 +313,27 @@ impl Session<'_> {
         }
     }
 
+    /// Performs the action of a marker. The client gets the agent's answer in the place of an echoed marker. Other markers
+    /// are part of a genuine reply, and are passed on.
+    async fn on_marker(
+        &self,
+        action: MarkerAction,
+        marker: &[u8],
+        client: &mut (impl AsyncWrite + Unpin),
+    ) -> io::Result<()> {
+        match action {
+            MarkerAction::Ask { agent, key } => {
+                // Earlier replies do not wait for the agent.
+                client.flush().await?;
+                return self.answer(&agent, &key, client).await;
+            }
+            MarkerAction::Follow(channel) => self.follow(channel),
+            MarkerAction::Version3(version3) => self.version3.store(version3, Ordering::Relaxed),
+        }
+        client.write_all(marker).await
+    }
+
+    /// Subscribes to a channel on its cluster for this client, unless it is subscribed already or a limit is reached.
     fn follow(&self, channel: String) {
         let mut followed = self.followed.lock();
         if followed.len() < MAX_CHANNELS
@@ -311,7 +344,8 @@ impl Session<'_> {
         }
     }
 
-    /// Writes the value of a key on an agent's cluster.
+    /// Reads a key from the Redis of an agent's cluster, and writes the reply to the client: the value, a null in the
+    /// client's protocol version, or an error.
     async fn answer(
         &self,
         agent: &AgentName,

@@ -1,4 +1,4 @@
-//! Requests to the Redis of clusters whose agents are connected to another principal. Both ends.
+//! Forwards Redis requests to the principal that an agent is connected to, and answers such requests of other principals.
 
 use std::sync::Arc;
 
@@ -19,21 +19,25 @@ use crate::agents::pending_requests::NoAnswer;
 use crate::agents::remote_sessions::RemoteSession;
 use crate::servers::ForwardedHandler;
 
-/// Host of these requests.
+/// The host name that marks a request between principals as one for a cluster's Redis.
 const HOST: &str = "redis";
+/// Handles the Redis requests that other principals forward to this one.
 pub(crate) const HANDLER: (&str, ForwardedHandler) =
     (HOST, |_, agent, request| Box::pin(answer(agent, request.into_body())));
-/// Largest answer, in bytes. Agents send no larger messages.
+/// Size limit of an answer, in bytes. Agents send no larger messages.
 const MAX_ANSWER: usize = 256 << 20;
-/// Largest command, in bytes.
+/// Size limit of a forwarded command, and of the text of its refusal, in bytes.
 const MAX_COMMAND: usize = 64 << 10;
 
+/// Sends a command to the principal that has the agent's session. Any status but 200 is a failure, with the body as its text.
 async fn send(session: &RemoteSession, command: &RedisCommand) -> Result<Response<Incoming>, Failure> {
     let command = serde_json::to_vec(command).map_err(|_| Failure::UnexpectedAnswer)?;
     let request = Request::post(format!("http://{HOST}/")).body(body::full(command));
     let request = request.map_err(|_| Failure::UnexpectedAnswer)?;
     let sent = session.cancel.run_until_cancelled(session.requester.send(request)).await;
-    let response = sent.and_then(Result::ok).ok_or(NoAnswer::Ended)?;
+    let Some(Ok(response)) = sent else {
+        return Err(NoAnswer::Ended.into());
+    };
     if response.status() == StatusCode::OK {
         return Ok(response);
     }
@@ -41,13 +45,15 @@ async fn send(session: &RemoteSession, command: &RedisCommand) -> Result<Respons
     Err(Failure::Refused(String::from_utf8_lossy(&text).into_owned()))
 }
 
+/// Sends a command to an agent through the principal that has its session, and returns the agent's answer.
 pub(super) async fn ask(session: &RemoteSession, command: &RedisCommand) -> Result<RedisAnswer, Failure> {
     let response = send(session, command).await?;
     let answer = body::read_limited(body::boxed(response.into_body()), MAX_ANSWER).await;
-    serde_json::from_slice(&answer.map_err(|_| NoAnswer::Ended)?).map_err(|_| Failure::UnexpectedAnswer)
+    let answer = answer.map_err(|_| NoAnswer::Ended)?;
+    serde_json::from_slice(&answer).map_err(|_| Failure::UnexpectedAnswer)
 }
 
-/// Messages on a channel of an agent's cluster.
+/// The response body in which another principal signals each message on a channel of an agent's cluster.
 pub(super) struct Messages(Incoming);
 
 pub(super) async fn subscribe(session: &RemoteSession, command: &RedisCommand) -> Result<Messages, Failure> {
@@ -67,7 +73,7 @@ impl Messages {
     }
 }
 
-/// Answers another principal, for an agent that is connected here.
+/// Executes a `GET` or `SUBSCRIBE` that another principal has forwarded, for an agent that is connected to this one.
 async fn answer(agent: Arc<Agent>, command: Incoming) -> Result<Response<Body>, Refusal> {
     let failed = |failure: Failure| Refusal::new(StatusCode::BAD_GATEWAY, "redis", failure.to_string());
     let invalid = |error: String| Refusal::new(StatusCode::BAD_REQUEST, "bad_request", error);
@@ -91,7 +97,8 @@ async fn answer(agent: Arc<Agent>, command: Incoming) -> Result<Response<Body>, 
     }
 }
 
-/// Sends one byte for each message, until the subscription ends or the body is dropped.
+/// Returns a response body that has one byte for each message on the channel. A task keeps the subscription alive until
+/// that fails or the body is dropped.
 fn stream_messages(subscription: Subscription) -> Body {
     let (sender, messages) = mpsc::channel(1);
     tasks::spawn(async move {

@@ -23,9 +23,10 @@ use crate::agents::pending_requests::{NoAnswer, PendingRequests};
 
 /// How often a subscription is renewed. The agent ends it after ten times this period.
 const PING_INTERVAL: Duration = Duration::from_secs(60);
-/// Most pending requests of one agent.
+/// Limit on the Redis requests to one agent that wait for their answer.
 const MAX_PENDING: usize = 512;
 
+/// The reason why a request to the Redis of a cluster has failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Failure {
     #[error(transparent)]
@@ -36,10 +37,11 @@ pub(crate) enum Failure {
     UnexpectedAnswer,
 }
 
-/// Requests and subscriptions of one agent that wait for messages from it.
+/// The Redis requests and subscriptions that wait for messages from one agent.
 #[derive(Debug, Default)]
 pub(crate) struct PendingRedisRequests {
     answers: PendingRequests<RedisAnswer>,
+    /// The subscriber to notify of messages, by the ID of the subscription's connection.
     subscriptions: Mutex<HashMap<String, Arc<Notify>>>,
 }
 
@@ -80,22 +82,24 @@ impl Topic for RedisTopic {
     }
 }
 
-/// Sends a command to an agent that is connected here.
+/// Sends a command to an agent that is connected to this principal, and waits for the answer. `connection` is an ID by which
+/// the agent tells its clients apart.
 async fn ask(agent: &Agent, connection: String, command: RedisCommand) -> Result<RedisAnswer, Failure> {
     let pending = agent.state::<PendingRedisRequests>();
     let payload = |uuid| Payload::RedisRequest(RedisRequest { uuid, connection, body: command });
     Ok(pending.answers.ask(agent, MAX_PENDING, Target::Redis, EventKind::RedisRequest, payload).await?)
 }
 
-/// An empty text means success. A long error is cut.
+/// Turns the error text in an agent's answer into a failure with at most 300 characters. An empty text means success.
 fn check_error(error: &str) -> Result<(), Failure> {
     if error.is_empty() { Ok(()) } else { Err(Failure::Refused(error.chars().take(300).collect())) }
 }
 
-/// Reads a key from the Redis of the agent's cluster. The key has the control plane's names.
+/// Reads a key from the Redis of the agent's cluster, and returns `None` if it does not exist there. The key names the
+/// Application as the control plane does, and the agent translates it.
 ///
 /// # Errors
-/// [`Failure`] if the agent does not send it.
+/// If the agent does not answer, or answers with an error.
 pub(crate) async fn get(agent: &Agent, key: &str) -> Result<Option<Vec<u8>>, Failure> {
     let command = RedisCommand::Get { key: key.to_owned() };
     let answer = match agent.remote_session() {
@@ -111,32 +115,36 @@ pub(crate) async fn get(agent: &Agent, key: &str) -> Result<Option<Vec<u8>>, Fai
     }
 }
 
-/// An agent's subscription to a channel on its cluster. The channel has the control plane's names.
+/// A subscription to a channel in the Redis of an agent's cluster. The channel names the Application as the control plane does.
 #[derive(Debug)]
 pub(crate) struct Subscription {
     agent: Arc<Agent>,
+    /// Cancelled when the agent's session ends, and the subscription with it.
     session: CancellationToken,
+    /// The ID under which the agent knows the subscription. It is empty if another principal has subscribed for this one.
     connection: String,
     /// Notified of each message on the channel.
     pub(super) published: Arc<Notify>,
-    /// Reads the messages from another principal, which keeps the agent subscribed.
+    /// The task that reads the messages from another principal, if the agent is connected to that one.
     reader: Option<AbortOnDropHandle<()>>,
 }
 
 impl Subscription {
-    /// Lets an agent subscribe.
+    /// Asks an agent to subscribe to a channel, through another principal if the agent is connected to that one.
     ///
     /// # Errors
-    /// [`Failure`] if the agent does not subscribe.
+    /// If the agent does not answer, or answers with an error.
     pub(crate) async fn begin(agent: Arc<Agent>, channel: &str) -> Result<Self, Failure> {
         let command = RedisCommand::Subscribe { channel: channel.to_owned() };
         if let Some(remote) = agent.remote_session() {
             let messages = other_principal::subscribe(&remote, &command).await?;
-            let (session, published) = (remote.cancel.child_token(), Arc::new(Notify::new()));
-            let reader = tasks::spawn(messages.notify(Arc::clone(&published), session.clone()));
-            let (connection, reader) = (String::new(), Some(AbortOnDropHandle::new(reader)));
-            return Ok(Self { agent, session, connection, published, reader });
+            let session = remote.cancel.child_token();
+            let published = Arc::new(Notify::new());
+            let task = tasks::spawn(messages.notify(Arc::clone(&published), session.clone()));
+            let reader = Some(AbortOnDropHandle::new(task));
+            return Ok(Self { agent, session, connection: String::new(), published, reader });
         }
+
         let session = agent.session_token().ok_or(NoAnswer::NotConnected)?;
         // Each subscription needs its own connection: it can only be ended by not pinging the connection any more.
         let connection = random_uuid();
@@ -150,8 +158,9 @@ impl Subscription {
         }
     }
 
-    /// Renews the subscription until it ends, and returns the reason.
+    /// Pings the agent periodically, so that it keeps the subscription. Returns the reason when the subscription has ended.
     pub(crate) async fn keep_alive(&self) -> Failure {
+        // If another principal has subscribed for this one, that principal sends the pings.
         if self.reader.is_some() {
             self.session.cancelled().await;
             return NoAnswer::Ended.into();

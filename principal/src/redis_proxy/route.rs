@@ -8,17 +8,19 @@ use tiphys_core::model::{AgentName, Kind, Object, ResourceKey};
 use crate::routing::mapping::Mapping;
 use crate::servers::Principal;
 
-/// The agent whose cluster has the key. `None` unless the key's Application exists here and belongs to an agent that
-/// has connected since this process started, or that has a cluster Secret.
+/// Returns the agent on whose cluster a key is stored, or `None` if the control plane's Redis is responsible.
+///
+/// A key is on a cluster if its Application exists at the control plane, and belongs to an agent that has a cluster Secret
+/// or has connected since this process started.
 pub(super) fn agent_of(principal: &Principal, key: &CacheKey<'_>) -> Option<AgentName> {
     let mapping = &principal.applications.mapping;
     let agent = owner(mapping, key, |key| principal.applications.find(key))?;
-    // Other namespaces may just look like the name of an agent.
+    // The name may come from a namespace that only looks like the name of an agent.
     (principal.agents.get(&agent).is_some() || mapping.clusters.has(&agent)).then_some(agent)
 }
 
-/// The agent that a key's Application belongs to. `find` returns the Application, and true if it is a copy from an
-/// autonomous agent.
+/// Returns the agent that runs the Application in a key. `find` looks up an Application, and also tells whether that is a
+/// copy from an autonomous agent.
 fn owner(
     mapping: &Mapping,
     key: &CacheKey<'_>,

@@ -1,7 +1,8 @@
 //! Subscriptions of Argo CD to changes on agents' clusters. One task for each channel keeps the agent subscribed, even
 //! if the agent, its connection or the Application's agent changes.
 //!
-//! Followers have subscribed to the control plane's Redis. Messages from the cluster are published there.
+//! A follower is a client of the proxy, or the cache of trees, that wants the messages of a channel. Clients have also
+//! subscribed to the control plane's Redis, so a message from a cluster reaches them by being published there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -24,28 +25,30 @@ use crate::agents::Agent;
 use crate::agents::pending_requests::NoAnswer;
 use crate::servers::Principal;
 
-/// Most channels that are followed at once.
+/// Limit on the channels that are followed at once, over all clients.
 const CHANNELS: usize = 16 * 1024;
 
+/// Keeps agents subscribed to the channels that have followers, and republishes their messages at the control plane.
 pub(super) struct Subscriptions {
     pub(super) principal: Arc<Principal>,
     redis: redis::Config,
     /// Number of followers of each channel.
     followers: Mutex<BTreeMap<String, usize>>,
     followers_changed: Notify,
-    /// Channels whose followers have to be notified.
+    /// The channels on which a message still has to be published in the control plane's Redis.
     updates: Mutex<BTreeSet<String>>,
     update_added: Notify,
-    /// The latest message on each channel that an agent is subscribed to.
+    /// The number of the latest message on each channel that an agent is subscribed to.
     latest: Mutex<BTreeMap<String, MessageNumber>>,
+    /// The counter from which all channels take their message numbers.
     messages: AtomicU64,
 }
 
-/// Number of the latest message on a channel. If it is unchanged, nothing was published in between.
+/// Identifies the latest message on a channel. While the number stays the same, the cluster has published nothing new.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct MessageNumber(u64);
 
-/// Follows a channel until it is dropped.
+/// A guard that keeps the responsible agent subscribed to a channel. The subscription ends when the last one is dropped.
 pub(super) struct Follower {
     channel: String,
     subscriptions: Arc<Subscriptions>,
@@ -64,7 +67,8 @@ impl Drop for Follower {
     }
 }
 
-/// An agent's subscription to a channel. It is counted until it is dropped.
+/// A guard for the time in which an agent is subscribed to a channel. Dropping it lowers the gauge of subscriptions, and
+/// forgets the channel's latest message.
 struct ActiveSubscription<'a> {
     subscriptions: &'a Subscriptions,
     channel: &'a str,
@@ -91,7 +95,7 @@ impl Subscriptions {
         }
     }
 
-    /// Returns `None` if too many channels are followed already.
+    /// Adds a follower to a channel. Returns `None` if the channel is new and too many are followed already.
     pub(super) fn follow(self: &Arc<Self>, channel: &str) -> Option<Follower> {
         let mut wanted = self.followers.lock();
         if wanted.len() >= CHANNELS && !wanted.contains_key(channel) {
@@ -106,7 +110,7 @@ impl Subscriptions {
         Some(Follower { channel: channel.to_owned(), subscriptions: Arc::clone(self) })
     }
 
-    /// The latest message on a channel. `None` while no agent is subscribed to it.
+    /// Returns the number of the latest message on a channel, or `None` while no agent is subscribed to it.
     pub(super) fn latest_message(&self, channel: &str) -> Option<MessageNumber> {
         self.latest.lock().get(channel).copied()
     }
@@ -115,7 +119,7 @@ impl Subscriptions {
         MessageNumber(self.messages.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Called when the channel's data may have changed.
+    /// Records that the data behind a channel may have changed, which outdates its cached tree, and notifies the clients.
     fn record_message(&self, channel: &str) {
         if let Some(latest) = self.latest.lock().get_mut(channel) {
             *latest = self.next_message();
@@ -123,7 +127,7 @@ impl Subscriptions {
         self.notify(channel);
     }
 
-    /// Notifies followers of a channel, also if the cluster has published nothing.
+    /// Queues a message on a channel for the clients, so that they read its data again. The cached tree stays current.
     pub(super) fn notify(&self, channel: &str) {
         self.updates.lock().insert(channel.to_owned());
         self.update_added.notify_one();
@@ -134,6 +138,7 @@ impl Subscriptions {
         tokio::join!(self.supervise(), self.publish());
     }
 
+    /// Keeps one task running for each channel that has followers, and aborts the tasks of the other channels.
     async fn supervise(self: &Arc<Self>) {
         let mut tasks: BTreeMap<String, AbortOnDropHandle<()>> = BTreeMap::new();
         loop {
@@ -151,7 +156,7 @@ impl Subscriptions {
         }
     }
 
-    /// Notifies followers. Repeats this while Redis is unavailable.
+    /// Publishes the queued messages in the control plane's Redis, for ever. Each is retried until Redis accepts it.
     async fn publish(&self) {
         let redis = Redis::new(self.redis.clone());
         loop {
@@ -164,76 +169,85 @@ impl Subscriptions {
         }
     }
 
-    /// Keeps the agent that a channel belongs to subscribed to it.
+    /// Keeps the agent that a channel belongs to subscribed to it. Subscribes again after a failure, after a reconnect, and
+    /// when the Application moves to another agent.
     async fn keep_subscribed(self: Arc<Self>, channel: String) {
         let metrics = &self.principal.metrics;
-        let mut moves = self.principal.agents.routing_changes();
+        let mut routing = self.principal.agents.routing_changes();
         let mut backoff = Backoff::random(Schedule::default());
-        let mut missed = false;
-        let mut warned = false;
+        let mut may_have_missed_messages = false;
+        let mut has_warned = false;
         loop {
-            moves.borrow_and_update();
+            routing.borrow_and_update();
             let Some(agent) = self.connected_agent(&channel) else {
-                missed = true;
-                if moves.changed().await.is_err() {
+                may_have_missed_messages = true;
+                if routing.changed().await.is_err() {
                     return;
                 }
                 continue;
             };
+
             let labels = [agent.name.as_str(), "subscribe"];
-            let mut worked = Duration::ZERO;
             metrics.redis_proxy_requests.with_label_values(&labels).inc();
+            let mut subscribed_for = Duration::ZERO;
             let failure = match Subscription::begin(Arc::clone(&agent), &channel).await {
                 Err(failure) => failure,
                 Ok(subscription) => {
-                    // Messages may have been missed. On its first subscription, a Tiphys agent reports that itself.
-                    if std::mem::replace(&mut missed, true) || !agent.is_tiphys() {
+                    // The data may have changed before the subscription began. For the very first subscription, a
+                    // Tiphys agent reports that itself.
+                    if may_have_missed_messages || !agent.is_tiphys() {
                         self.record_message(&channel);
                     }
-                    if std::mem::take(&mut warned) {
+                    may_have_missed_messages = true;
+                    if has_warned {
                         tracing::info!(agent = %agent.name, channel, "the agent is subscribed again");
+                        has_warned = false;
                     }
-                    let subscribed = Instant::now();
-                    let Some(failure) = self.forward(&channel, &agent, subscription, &mut moves).await else {
+                    let began = Instant::now();
+                    let Some(failure) = self.forward(&channel, &agent, subscription, &mut routing).await
+                    else {
                         continue;
                     };
-                    worked = subscribed.elapsed();
+                    subscribed_for = began.elapsed();
                     failure
                 }
             };
-            missed = true;
+
+            may_have_missed_messages = true;
             metrics.redis_proxy_errors.with_label_values(&labels).inc();
-            if !std::mem::replace(&mut warned, true) {
+            if !has_warned {
                 tracing::warn!(
                     agent = %agent.name, channel, reason = %failure,
                     "the agent does not subscribe to a channel; retrying"
                 );
+                has_warned = true;
             }
-            let pause = match failure {
-                // `moves` reports the next connection.
+            let delay = match failure {
+                // The agent has disconnected, and `routing` reports its next connection.
                 Failure::NoAnswer(NoAnswer::NotConnected | NoAnswer::Ended) => Duration::MAX,
-                _ => backoff.next_delay(worked),
+                _ => backoff.next_delay(subscribed_for),
             };
-            if let Ok(Err(_)) = tokio::time::timeout(pause, moves.changed()).await {
+            // A change of the routing cuts the delay short. An error means that the principal is stopping.
+            if let Ok(Err(_)) = tokio::time::timeout(delay, routing.changed()).await {
                 return;
             }
         }
     }
 
-    /// The agent that a channel belongs to, if it is connected.
+    /// Returns the agent that a channel belongs to, if it is connected.
     fn connected_agent(&self, channel: &str) -> Option<Arc<Agent>> {
         let name = agent_of(&self.principal, &CacheKey::parse(channel)?)?;
         self.principal.agents.get_connected(&name)
     }
 
-    /// Forwards messages until the agent's subscription ends. Returns `None` if the channel belongs to another agent
-    /// now.
+    /// Passes the messages of an agent's subscription to the followers. Returns the failure that ends the subscription, or
+    /// `None` as soon as this agent is no longer the connected owner of the channel.
     async fn forward(
         &self,
         channel: &str,
         agent: &Arc<Agent>,
         subscription: Subscription,
-        moves: &mut watch::Receiver<u64>,
+        routing: &mut watch::Receiver<u64>,
     ) -> Option<Failure> {
         self.principal.metrics.redis_proxy_listening.inc();
         self.latest.lock().insert(channel.to_owned(), self.next_message());
@@ -244,9 +258,9 @@ impl Subscriptions {
                 biased;
                 failure = &mut lost => return Some(failure),
                 () = subscription.published.notified() => self.record_message(channel),
-                changed = moves.changed() => {
-                    let same = self.connected_agent(channel).is_some_and(|now| Arc::ptr_eq(&now, agent));
-                    if changed.is_err() || !same {
+                changed = routing.changed() => {
+                    let is_still_owner = self.connected_agent(channel).is_some_and(|owner| Arc::ptr_eq(&owner, agent));
+                    if changed.is_err() || !is_still_owner {
                         return None;
                     }
                 }

@@ -26,40 +26,57 @@ use crate::agents::pending_requests::NoAnswer;
 const REFRESH_WAIT: Duration = Duration::from_millis(200);
 /// Trees that were not read for this long are dropped.
 const IDLE: Duration = Duration::from_secs(600);
-/// Most bytes of all cached trees.
+/// Size limit of all cached trees together, in bytes. Beyond it, those that were read least recently are dropped.
 const MAX_BYTES: usize = 64 << 20;
 
+/// The value of a key, or `None` if it does not exist. The failure is shared among all readers of one request.
 type Answer = Result<Option<Bytes>, Arc<Failure>>;
 
+/// The cache of resource trees, by their Redis key.
 pub(super) struct Trees {
     entries: Mutex<HashMap<String, Entry>>,
     subscriptions: Arc<Subscriptions>,
 }
 
+/// The cached resource tree of one Application, and the request for a newer one.
 struct Entry {
     agent: AgentName,
+    /// The channel on which the cluster announces changes of the tree.
     channel: String,
     value: Option<Bytes>,
-    /// The latest message on `channel` when the value was requested.
+    /// The latest message on `channel` at the time when `value` was requested.
     message: Option<MessageNumber>,
     request: Option<TreeRequest>,
     last_read: Instant,
-    /// A reader got an older tree, and must be notified when the new one arrives.
+    /// True if a reader may have got an outdated tree, and must be notified when the new one arrives.
     must_notify: bool,
     /// Keeps the agent subscribed to changes of the tree.
     _follower: Option<Follower>,
 }
 
-/// A running request for a tree.
+/// A running request for a tree, which all readers of that tree share.
 #[derive(Clone)]
 struct TreeRequest {
     answer: Shared<BoxFuture<'static, Answer>>,
+    /// The latest message on the tree's channel at the time when the request was sent.
     message: Option<MessageNumber>,
-    /// Until then, readers wait even if an older tree is cached.
+    /// Until this time, readers wait for the answer even if an older tree is cached.
     until: Instant,
 }
 
+/// The result of looking for a tree in the cache.
+enum Lookup {
+    Current(Option<Bytes>),
+    /// The tree is being requested from the cluster. `older` is the outdated one in the cache, if any.
+    Requested {
+        request: TreeRequest,
+        older: Option<Bytes>,
+    },
+}
+
 impl Entry {
+    /// Returns true if a tree is cached, the agent is subscribed to its changes, and `message`, the latest of them, is the
+    /// same as when the tree was requested.
     fn is_current(&self, message: Option<MessageNumber>) -> bool {
         self.value.is_some() && message.is_some() && self.message == message
     }
@@ -74,54 +91,65 @@ impl Trees {
         Self { entries: Mutex::default(), subscriptions }
     }
 
-    /// Reads a key from the Redis of an agent's cluster. Only trees are cached.
+    /// Reads a key from the Redis of an agent's cluster. Resource trees come from the cache while they are current. If the
+    /// cluster is slow to send a newer tree, the reader gets the outdated one, and a notification later.
     ///
     /// # Errors
-    /// [`Failure`] if the agent does not send it.
+    /// If the agent does not answer, or answers with an error.
     pub(super) async fn get(self: &Arc<Self>, agent: &Arc<Agent>, key: &str) -> Answer {
         let Some(channel) = CacheKey::parse(key).and_then(|key| key.tree_channel()) else {
             return self.read(agent, key).await;
         };
-        let (older, answer, until) = {
-            let message = self.subscriptions.latest_message(&channel);
-            let mut entries = self.entries.lock();
-            // The Application may have moved to another agent.
-            if entries.get(key).is_some_and(|entry| entry.agent != agent.name) {
-                entries.remove(key);
+        match self.look_up(agent, key, channel) {
+            Lookup::Current(tree) => Ok(tree),
+            Lookup::Requested { request, older: None } => request.answer.await,
+            Lookup::Requested { request, older } => {
+                if let Ok(answer) = tokio::time::timeout_at(request.until, request.answer).await {
+                    return answer;
+                }
+                if let Some(entry) = self.entries.lock().get_mut(key)
+                    && entry.request.is_some()
+                {
+                    entry.must_notify = true;
+                }
+                Ok(older)
             }
-            let entry = entries.entry(key.to_owned()).or_insert_with(|| Entry {
-                agent: agent.name.clone(),
-                value: None,
-                message: None,
-                request: None,
-                last_read: Instant::now(),
-                must_notify: false,
-                _follower: self.subscriptions.follow(&channel),
-                channel,
-            });
-            entry.last_read = Instant::now();
-            if entry.is_current(message) {
-                return Ok(entry.value.clone());
-            }
-            let request = match &entry.request {
-                Some(request) => request.clone(),
-                None => self.start_request(agent, key, message),
-            };
-            // The tree may have changed after the request was sent, and the answer may lack the change.
-            entry.must_notify |= request.message != message;
-            entry.request = Some(request.clone());
-            (entry.value.clone(), request.answer, request.until)
+        }
+    }
+
+    /// Returns the cached tree if it is current. Otherwise joins the running request for it, or starts one.
+    fn look_up(self: &Arc<Self>, agent: &Arc<Agent>, key: &str, channel: String) -> Lookup {
+        let message = self.subscriptions.latest_message(&channel);
+        let mut entries = self.entries.lock();
+        // The Application may have moved to another agent.
+        if entries.get(key).is_some_and(|entry| entry.agent != agent.name) {
+            entries.remove(key);
+        }
+        let entry = entries.entry(key.to_owned()).or_insert_with(|| Entry {
+            agent: agent.name.clone(),
+            value: None,
+            message: None,
+            request: None,
+            last_read: Instant::now(),
+            must_notify: false,
+            _follower: self.subscriptions.follow(&channel),
+            channel,
+        });
+        entry.last_read = Instant::now();
+        if entry.is_current(message) {
+            return Lookup::Current(entry.value.clone());
+        }
+
+        let request = match &entry.request {
+            Some(request) => request.clone(),
+            None => self.start_request(agent, key, message),
         };
-        if older.is_none() {
-            return answer.await;
-        }
-        if let Ok(answer) = tokio::time::timeout_at(until, answer).await {
-            return answer;
-        }
-        if let Some(entry) = self.entries.lock().get_mut(key).filter(|entry| entry.request.is_some()) {
+        // If the tree has changed since the request was sent, the answer may lack that change.
+        if request.message != message {
             entry.must_notify = true;
         }
-        Ok(older)
+        entry.request = Some(request.clone());
+        Lookup::Requested { request, older: entry.value.clone() }
     }
 
     /// Reads a tree in its own task, because the reader may give up before the tree arrives.
@@ -131,7 +159,9 @@ impl Trees {
         key: &str,
         message: Option<MessageNumber>,
     ) -> TreeRequest {
-        let (trees, agent, key) = (Arc::clone(self), Arc::clone(agent), key.to_owned());
+        let trees = Arc::clone(self);
+        let agent = Arc::clone(agent);
+        let key = key.to_owned();
         let task = tasks::spawn(async move {
             let answer = trees.read(&agent, &key).await;
             trees.store(&key, &answer, message);
@@ -148,6 +178,8 @@ impl Trees {
         Ok(value.map(Bytes::from))
     }
 
+    /// Caches the answer to a request for a tree. Readers that got an outdated tree are notified if the new one differs, or
+    /// if the cluster has reported yet another change. `message` was the latest one when the request was sent.
     fn store(&self, key: &str, answer: &Answer, message: Option<MessageNumber>) {
         let mut entries = self.entries.lock();
         let Some(entry) = entries.get_mut(key) else { return };
@@ -155,26 +187,34 @@ impl Trees {
         // A failed read does not replace the cached tree. A missing tree is not cached, because it may appear at any
         // time.
         let Ok(value) = answer else { return };
-        let is_news = entry.value != *value;
-        (entry.value, entry.message) = (value.clone(), message);
-        if std::mem::take(&mut entry.must_notify)
-            && (is_news || self.subscriptions.latest_message(&entry.channel) != message)
-        {
+
+        let has_changed = entry.value != *value;
+        entry.value.clone_from(value);
+        entry.message = message;
+        let must_notify = std::mem::take(&mut entry.must_notify);
+        if must_notify && (has_changed || self.subscriptions.latest_message(&entry.channel) != message) {
             self.subscriptions.notify(&entry.channel);
         }
-        let mut size: usize = entries.values().map(Entry::size).sum();
-        while size > MAX_BYTES {
-            let oldest =
-                entries.iter().filter(|(_, entry)| entry.size() > 0).min_by_key(|(_, it)| it.last_read);
-            let Some(oldest) = oldest.map(|(key, _)| key.clone()) else { return };
-            size -= entries.remove(&oldest).map_or(0, |entry| entry.size());
-        }
+        evict_least_recently_read(&mut entries);
     }
 
+    /// Periodically drops the trees that have not been read for [`IDLE`]. Never returns.
     pub(super) async fn run(&self) {
         loop {
             tokio::time::sleep(IDLE / 10).await;
             self.entries.lock().retain(|_, entry| entry.last_read.elapsed() < IDLE);
         }
+    }
+}
+
+/// Drops trees, the least recently read first, until all together take at most [`MAX_BYTES`].
+fn evict_least_recently_read(entries: &mut HashMap<String, Entry>) {
+    let mut size: usize = entries.values().map(Entry::size).sum();
+    while size > MAX_BYTES {
+        let with_tree = entries.iter().filter(|(_, entry)| entry.size() > 0);
+        let Some((key, oldest)) = with_tree.min_by_key(|(_, entry)| entry.last_read) else { return };
+        size -= oldest.size();
+        let key = key.clone();
+        entries.remove(&key);
     }
 }

@@ -5,14 +5,15 @@
 
 use std::ops::Range;
 
-/// Longest command that is parsed, in bytes.
+/// Commands up to this many bytes are parsed. Longer ones are passed on unparsed, because none of them concerns the proxy.
 pub const MAX_COMMAND_BYTES: usize = 8 * 1024;
-/// Limit of Redis for one string, in bytes.
+/// Redis's own size limit for one string, in bytes.
 const MAX_STRING_BYTES: usize = 512 << 20;
-/// Limit of Redis for the number of strings in a command.
+/// Redis's own limit on the number of strings in a command.
 const MAX_STRINGS: usize = 1 << 20;
-/// Longest line that declares a length: a type byte, ten digits and the line end.
+/// Size limit of a header, the line that declares a length: a type byte, ten digits and the line end.
 const MAX_HEADER_BYTES: usize = 13;
+const LINE_END: &[u8] = b"\r\n";
 
 /// Result of parsing the start of the buffer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,10 +22,12 @@ pub enum Step {
     Incomplete,
     /// This many bytes, at least one, belong to a command that is too long to parse.
     Pass(usize),
+    /// The buffer begins with a complete command.
     Command {
-        /// In bytes.
+        /// The length of the whole command, in bytes.
         len: usize,
-        /// Positions of the strings. Empty for an inline command with quotes or escapes, which only Redis interprets.
+        /// The position of each word of the command in the buffer. The list is empty for an inline command with quotes
+        /// or escapes, which only Redis interprets.
         words: Vec<Range<usize>>,
     },
 }
@@ -53,12 +56,12 @@ impl Malformed {
     }
 }
 
-/// Remaining part of a command that is passed on in pieces.
+/// The part of an overlong command that has not been passed on yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Remaining {
-    /// Bytes of the current string, including its line end.
+    /// The bytes that are left of the current string, including its line end.
     bytes: usize,
-    /// Strings after the current one.
+    /// The number of strings that follow the current one.
     words: usize,
 }
 
@@ -81,43 +84,45 @@ impl CommandParser {
             Some(byte)
                 if byte.is_ascii_alphabetic() || byte.is_ascii_whitespace() || b"\"'".contains(byte) =>
             {
-                line(arrived)
+                inline_command(arrived)
             }
             Some(_) => Err(Malformed::Unknown),
         }
     }
 
+    /// Parses a command in the usual form: `*COUNT`, and then `$LENGTH` and the bytes of each string, each on a line. If it
+    /// turns out to be longer than [`MAX_COMMAND_BYTES`], the parser changes to passing it on in pieces.
     fn array(&mut self, arrived: &[u8]) -> Result<Step, Malformed> {
-        let Some((count, mut at)) = length(arrived, MAX_STRINGS)? else { return Ok(Step::Incomplete) };
+        let Some(array) = header(arrived, MAX_STRINGS)? else { return Ok(Step::Incomplete) };
+        let mut position = array.size;
         let mut words = Vec::new();
-        for seen in 0..count {
-            let rest = &arrived[at..];
-            if at >= MAX_COMMAND_BYTES {
-                self.rest = Remaining { bytes: 0, words: count - seen };
-                return Ok(Step::Pass(at));
+        for seen in 0..array.declared {
+            let words_left = array.declared - seen;
+            if position >= MAX_COMMAND_BYTES {
+                self.rest = Remaining { bytes: 0, words: words_left };
+                return Ok(Step::Pass(position));
             }
-            match rest.first() {
-                None => return Ok(Step::Incomplete),
-                Some(b'$') => {}
-                Some(_) => return Err(Malformed::Length),
-            }
-            let Some((bytes, header)) = length(rest, MAX_STRING_BYTES)? else { return Ok(Step::Incomplete) };
-            let (start, end) = (at + header, at + header + bytes);
-            if end + 2 > MAX_COMMAND_BYTES {
-                self.rest = Remaining { bytes: bytes + 2, words: count - seen - 1 };
+
+            let Some(string) = string_header(&arrived[position..])? else { return Ok(Step::Incomplete) };
+            let start = position + string.size;
+            let end = start + string.declared;
+            if end + LINE_END.len() > MAX_COMMAND_BYTES {
+                self.rest = Remaining { bytes: string.declared + LINE_END.len(), words: words_left - 1 };
                 return Ok(Step::Pass(start));
             }
-            match arrived.get(end..end + 2) {
+
+            match arrived.get(end..end + LINE_END.len()) {
                 None => return Ok(Step::Incomplete),
-                Some(b"\r\n") => {}
+                Some(LINE_END) => {}
                 Some(_) => return Err(Malformed::End),
             }
             words.push(start..end);
-            at = end + 2;
+            position = end + LINE_END.len();
         }
-        Ok(Step::Command { len: at, words })
+        Ok(Step::Command { len: position, words })
     }
 
+    /// Passes on the next piece of an overlong command: bytes of the current string, or the header of the next one.
     fn pass(&mut self, arrived: &[u8]) -> Result<Step, Malformed> {
         if arrived.is_empty() {
             return Ok(Step::Incomplete);
@@ -127,54 +132,82 @@ impl CommandParser {
             self.rest.bytes -= passed;
             return Ok(Step::Pass(passed));
         }
-        if arrived[0] != b'$' {
-            return Err(Malformed::Length);
-        }
-        let Some((bytes, header)) = length(arrived, MAX_STRING_BYTES)? else { return Ok(Step::Incomplete) };
-        self.rest = Remaining { bytes: bytes + 2, words: self.rest.words - 1 };
-        Ok(Step::Pass(header))
+        let Some(string) = string_header(arrived)? else { return Ok(Step::Incomplete) };
+        self.rest = Remaining { bytes: string.declared + LINE_END.len(), words: self.rest.words - 1 };
+        Ok(Step::Pass(string.size))
     }
 }
 
-/// Reads a line that declares a length. Returns that length and the size of the line.
-fn length(arrived: &[u8], most: usize) -> Result<Option<(usize, usize)>, Malformed> {
-    let is_string = arrived.first() == Some(&b'$');
-    let line = &arrived[..arrived.len().min(MAX_HEADER_BYTES)];
-    let Some(end) = line.iter().position(|byte| *byte == b'\n') else {
-        return if line.len() < MAX_HEADER_BYTES { Ok(None) } else { Err(Malformed::Length) };
+/// The line in front of an array (`*3`) or a string (`$5`).
+struct Header {
+    /// The number of strings in the array, or of bytes in the string.
+    declared: usize,
+    /// The size of the line itself, in bytes.
+    size: usize,
+}
+
+/// Reads the header of a string, and fails for any other type. Returns `None` if the line is not complete yet.
+fn string_header(arrived: &[u8]) -> Result<Option<Header>, Malformed> {
+    match arrived.first() {
+        None => Ok(None),
+        Some(b'$') => header(arrived, MAX_STRING_BYTES),
+        Some(_) => Err(Malformed::Length),
+    }
+}
+
+/// Reads the header at the start of `arrived`, which may declare at most `limit`. Returns `None` if the line is not
+/// complete yet.
+fn header(arrived: &[u8], limit: usize) -> Result<Option<Header>, Malformed> {
+    let window = &arrived[..arrived.len().min(MAX_HEADER_BYTES)];
+    let Some(end) = window.iter().position(|byte| *byte == b'\n') else {
+        return if window.len() < MAX_HEADER_BYTES { Ok(None) } else { Err(Malformed::Length) };
     };
-    let digits = line.get(1..end.saturating_sub(1)).filter(|_| line[end - 1] == b'\r');
-    let digits = digits.and_then(|digits| std::str::from_utf8(digits).ok()).filter(|it| !it.starts_with('+'));
-    let number: i64 = digits.and_then(|digits| digits.parse().ok()).ok_or(Malformed::Length)?;
+    let line = &window[..=end];
+    let number = number_in_header(line).ok_or(Malformed::Length)?;
+
     // Redis takes an array of negative length for an empty one, and refuses a string of negative length.
+    let is_string = line.starts_with(b"$");
     match usize::try_from(number) {
-        Ok(number) if number <= most => Ok(Some((number, end + 1))),
-        Err(_) if !is_string => Ok(Some((0, end + 1))),
+        Ok(declared) if declared <= limit => Ok(Some(Header { declared, size: line.len() })),
+        Err(_) if !is_string => Ok(Some(Header { declared: 0, size: line.len() })),
         _ => Err(Malformed::Length),
     }
 }
 
-fn line(arrived: &[u8]) -> Result<Step, Malformed> {
+/// Parses the number between the type byte and the line end. Unlike Rust, Redis accepts no plus sign.
+fn number_in_header(line: &[u8]) -> Option<i64> {
+    let digits = line.get(1..)?.strip_suffix(LINE_END)?;
+    let digits = std::str::from_utf8(digits).ok()?;
+    if digits.starts_with('+') {
+        return None;
+    }
+    digits.parse().ok()
+}
+
+/// Parses a command in the inline form, which is one line of words.
+fn inline_command(arrived: &[u8]) -> Result<Step, Malformed> {
     let Some(end) = arrived.iter().take(MAX_COMMAND_BYTES).position(|byte| *byte == b'\n') else {
         return if arrived.len() < MAX_COMMAND_BYTES { Ok(Step::Incomplete) } else { Err(Malformed::Line) };
     };
-    let text = &arrived[..end];
-    let mut words = Vec::new();
+    let line = &arrived[..=end];
     // Only Redis interprets quotes and escapes.
-    if !text.iter().any(|byte| b"\"'\\".contains(byte)) {
-        let mut start = None;
-        for (at, byte) in text.iter().chain(b"\n").enumerate() {
-            match (byte.is_ascii_whitespace(), start) {
-                (false, None) => start = Some(at),
-                (true, Some(from)) => {
-                    words.push(from..at);
-                    start = None;
-                }
-                _ => {}
-            }
+    let has_quotes = line.iter().any(|byte| b"\"'\\".contains(byte));
+    let words = if has_quotes { Vec::new() } else { word_positions(line) };
+    Ok(Step::Command { len: line.len(), words })
+}
+
+/// Returns the positions of the words in a line that ends with whitespace.
+fn word_positions(line: &[u8]) -> Vec<Range<usize>> {
+    let mut words = Vec::new();
+    let mut word_start = None;
+    for (position, byte) in line.iter().enumerate() {
+        if !byte.is_ascii_whitespace() {
+            word_start.get_or_insert(position);
+        } else if let Some(start) = word_start.take() {
+            words.push(start..position);
         }
     }
-    Ok(Step::Command { len: end + 1, words })
+    words
 }
 
 #[cfg(test)]

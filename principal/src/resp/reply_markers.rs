@@ -5,8 +5,8 @@
 
 use std::collections::VecDeque;
 
-/// Expected markers, in order. A marker that never arrives, because Redis refused the command, is dropped when a later
-/// one is found.
+/// The markers that are expected in the replies of Redis, in order, each with a tag of type `T`. A marker that never
+/// arrives, because Redis refused the command, is dropped when a later one is found.
 #[derive(Debug)]
 pub struct ReplyMarkers<T> {
     expected: VecDeque<(Vec<u8>, T)>,
@@ -15,10 +15,11 @@ pub struct ReplyMarkers<T> {
 /// Result of searching the start of the buffer.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Found<T> {
-    /// Bytes without a marker, to be passed on. The rest may be the start of a marker.
+    /// This many bytes have no marker, and can be passed on. Any bytes after them may be the start of a marker.
     Pass(usize),
+    /// A marker was found, and is no longer expected.
     Marker {
-        /// Bytes before the marker, to be passed on.
+        /// The number of bytes before the marker, which can be passed on.
         before: usize,
         /// Length of the marker in bytes.
         len: usize,
@@ -34,15 +35,15 @@ impl<T> Default for ReplyMarkers<T> {
 }
 
 impl<T> ReplyMarkers<T> {
-    /// The form in which Redis writes a string.
+    /// Encodes a text as a bulk string, the form in which Redis writes it in a reply.
     pub fn bulk_string(text: &[u8]) -> Vec<u8> {
         [format!("${}\r\n", text.len()).as_bytes(), text, b"\r\n"].concat()
     }
 
     /// Adds a marker after all others. `bytes` must begin with `$`, because only those positions are searched.
-    pub fn expect_marker(&mut self, bytes: Vec<u8>, what: T) {
+    pub fn expect_marker(&mut self, bytes: Vec<u8>, tag: T) {
         debug_assert!(bytes.starts_with(b"$"));
-        self.expected.push_back((bytes, what));
+        self.expected.push_back((bytes, tag));
     }
 
     pub fn len(&self) -> usize {
@@ -53,20 +54,22 @@ impl<T> ReplyMarkers<T> {
         self.expected.is_empty()
     }
 
-    /// Searches the bytes that have arrived and were not passed on yet.
+    /// Looks for the first expected marker in the bytes that have arrived and were not passed on yet.
     pub fn find(&mut self, arrived: &[u8]) -> Found<T> {
         if self.expected.is_empty() {
             return Found::Pass(arrived.len());
         }
-        let signs = arrived.iter().enumerate().filter(|(_, byte)| **byte == b'$');
-        for (before, _) in signs {
-            let here = &arrived[before..];
-            if let Some(nth) = self.expected.iter().position(|(bytes, _)| here.starts_with(bytes))
-                && let Some((bytes, tag)) = self.expected.drain(..=nth).next_back()
+        let dollar_signs = arrived.iter().enumerate().filter(|(_, byte)| **byte == b'$');
+        for (before, _) in dollar_signs {
+            let rest = &arrived[before..];
+            // Markers that were expected before the one that is found will never come, so they are drained with it.
+            if let Some(index) = self.expected.iter().position(|(marker, _)| rest.starts_with(marker))
+                && let Some((marker, tag)) = self.expected.drain(..=index).next_back()
             {
-                return Found::Marker { before, len: bytes.len(), tag };
+                return Found::Marker { before, len: marker.len(), tag };
             }
-            if self.expected.iter().any(|(bytes, _)| bytes.starts_with(here)) {
+            let may_become_marker = self.expected.iter().any(|(marker, _)| marker.starts_with(rest));
+            if may_become_marker {
                 return Found::Pass(before);
             }
         }
