@@ -41,18 +41,20 @@ use crate::agents::authenticator::Authenticator;
 use crate::agents::{Agent, Agents};
 use crate::servers::{Port, Principal, Server};
 
-/// Most open connections. With HTTP/1.1, each watch needs its own.
+/// Limit on the open connections of clients. It is high because each watch needs its own with HTTP/1.1.
 const MAX_CONNECTIONS: usize = 10_000;
 
+/// Settings of the resource proxy.
 #[derive(Clone)]
 pub struct ProxyConfig {
     pub listen: SocketAddr,
-    /// Its certificate, and the CA of its clients.
+    /// The proxy's certificate, and the CA that has signed the certificates of its clients.
     pub tls: ServerTls,
-    /// Clients that may reach more than one agent.
+    /// The clients that may reach more than one agent.
     pub operators: Vec<Operator>,
 }
 
+/// Answers the HTTP requests of clients by forwarding them to agents.
 struct Proxy {
     operators: Vec<Operator>,
     principal: Arc<Principal>,
@@ -70,19 +72,21 @@ impl Server for ProxyConfig {
         }
     }
 
+    /// Serves HTTPS on `listener` until the principal stops, and counts failed handshakes in the metrics.
     async fn run(self: Box<Self>, listener: TcpListener, principal: Arc<Principal>) {
         let proxy = Arc::new(Proxy { operators: self.operators, principal: Arc::clone(&principal) });
         let errors = principal.metrics.proxy_errors.clone();
-        let count = move |failure: &HandshakeFailure| {
+        let count_failure = move |failure: &HandshakeFailure| {
             let reason = match &failure.error {
                 HandshakeError::TooMany => "too_many_connections",
                 error => error.reason(),
             };
+            // The label of the agent is empty, because no request has named one yet.
             errors.with_label_values(&["", reason]).inc();
         };
         let server = HttpServer {
             max_connections: MAX_CONNECTIONS,
-            on_failure: Some(Arc::new(count)),
+            on_failure: Some(Arc::new(count_failure)),
             ..HttpServer::new(listener, Some(self.tls))
         };
         let service = tower::service_fn(move |request: Request<Incoming>| {
@@ -93,7 +97,7 @@ impl Server for ProxyConfig {
     }
 }
 
-/// The gRPC services on which agents answer requests.
+/// The gRPC services at which agents open streams for the proxy: tunnels, and argocd-agent's logs and terminals.
 #[derive(Clone)]
 struct AgentStreams {
     authenticator: Authenticator,
@@ -102,8 +106,8 @@ struct AgentStreams {
 }
 
 impl AgentStreams {
-    /// The agent that opens a stream. It must have a session. If that is with another principal, this one may learn of it
-    /// a moment later.
+    /// Returns the agent that has sent a gRPC request. The agent must have a session, and this waits briefly for one,
+    /// because a session with another principal may become known here a moment later.
     fn agent<'a, T>(
         &'a self,
         request: &tonic::Request<T>,
@@ -113,14 +117,18 @@ impl AgentStreams {
     }
 }
 
+/// Adds the gRPC services for tunnels, logs and terminals to the port for agents.
 pub(crate) fn add_services(
     routes: &mut RoutesBuilder,
     authenticator: &Authenticator,
     agents: &Arc<Agents>,
     tasks: &Tasks,
 ) {
-    let (authenticator, agents) = (authenticator.clone(), Arc::clone(agents));
-    let streams = AgentStreams { authenticator, agents, tasks: tasks.clone() };
+    let streams = AgentStreams {
+        authenticator: authenticator.clone(),
+        agents: Arc::clone(agents),
+        tasks: tasks.clone(),
+    };
     let logs = LogStreamServiceServer::new(streams.clone())
         .max_decoding_message_size(MAX_MESSAGE)
         .accept_compressed(CompressionEncoding::Gzip);

@@ -16,7 +16,7 @@ mod translate;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Method, Response, StatusCode, request};
 use hyper::body::Incoming;
-use tiphys_core::model::api_request::{ApiRequest, Target as Asked};
+use tiphys_core::model::api_request::{ApiRequest, Target as ApiTarget};
 use tiphys_core::model::event::{ResourceRequest, ResourceResponse};
 use tiphys_core::model::{EventKind, Payload, Target};
 use tiphys_net::body::{self, ReadError};
@@ -31,59 +31,65 @@ use super::{Proxy, bad_request};
 use crate::agents::Agent;
 use crate::agents::pending_requests::PendingRequests;
 
-/// Largest body of a request, the same as for API servers.
+/// Size limit of a request's body, in bytes. Kubernetes' API server has the same.
 const MAX_BODY: usize = 3 << 20;
 
 impl Proxy {
+    /// Serves a Kubernetes API request for a cluster with argocd-agent. Logs and `exec` get a stream of their own, and the
+    /// principal answers `/version` itself. Every other request becomes one event, and its answer another.
     pub(super) async fn forward_as_event(
         &self,
         record: &AuditRecord,
         agent: &Agent,
         query: Option<&str>,
-        asked: &ApiRequest,
+        api_request: &ApiRequest,
         parts: request::Parts,
         incoming: Incoming,
     ) -> Result<ProxyAnswer, Refusal> {
-        match &asked.target {
-            Asked::Resource(path) if path.group.is_empty() && path.resource == "pods" => {
-                match path.subresource.as_str() {
-                    "log" if parts.method == Method::GET => {
-                        return self.log(record, agent, asked, path, query).await;
-                    }
-                    "exec" => return self.terminal(record, agent, asked, path, query, parts).await,
-                    _ => {}
+        match &api_request.target {
+            ApiTarget::Resource(path) if path.group.is_empty() && path.resource == "pods" => {
+                if path.subresource == "log" && parts.method == Method::GET {
+                    return self.log(record, agent, api_request, path, query).await;
+                }
+                if path.subresource == "exec" {
+                    return self.terminal(record, agent, api_request, path, query, parts).await;
                 }
             }
-            Asked::Other { path } if path == "/version" && parts.method == Method::GET => {
-                return Ok(answer(StatusCode::OK, translate::version()));
+            ApiTarget::Other { path } if path == "/version" && parts.method == Method::GET => {
+                return Ok(json_answer(StatusCode::OK, translate::version()));
             }
             _ => {}
         }
+
         let content_type = parts.headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
-        let mut request = translate::plan(&parts.method, asked, query, content_type)?;
-        let body =
-            body::read_limited(body::boxed(incoming), MAX_BODY).await.map_err(|error| match error {
-                ReadError::TooLarge(most) => {
-                    let why = format!("the request's body has more than {most} bytes");
-                    Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, "bad_request", why)
-                }
-                ReadError::Broken(_) => bad_request(format!("the request's body cannot be read: {error}")),
-            })?;
-        request.take_body(&body)?;
-        let AgentRequest { request, form } = request;
+        let mut translated = translate::plan(&parts.method, api_request, query, content_type)?;
+        let body = body::read_limited(body::boxed(incoming), MAX_BODY).await.map_err(unreadable_body)?;
+        translated.take_body(&body)?;
+
+        let AgentRequest { request, form } = translated;
         let kind = EventKind::Verb(request.method.clone());
         let payload = |uuid| Payload::ResourceRequest(ResourceRequest { uuid, ..request });
-        let awaited = agent.state::<PendingRequests<ResourceResponse>>();
-        let response = pending_requests::ask(agent, &awaited, Target::Resource, kind, payload).await?;
+        let pending = agent.state::<PendingRequests<ResourceResponse>>();
+        let response = pending_requests::ask(agent, &pending, Target::Resource, kind, payload).await?;
         if response.status >= 500 {
             self.count_error(record, "agent_error");
         }
-        let (status, text) = translate::answer(form, response, asked);
-        Ok(answer(status, text))
+        let (status, text) = translate::answer(form, response, api_request);
+        Ok(json_answer(status, text))
     }
 }
 
-fn answer(status: StatusCode, text: String) -> ProxyAnswer {
+fn unreadable_body(error: ReadError) -> Refusal {
+    match error {
+        ReadError::TooLarge(limit) => {
+            let why = format!("the request's body has more than {limit} bytes");
+            Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, "bad_request", why)
+        }
+        ReadError::Broken(_) => bad_request(format!("the request's body cannot be read: {error}")),
+    }
+}
+
+fn json_answer(status: StatusCode, text: String) -> ProxyAnswer {
     let mut response = Response::new(body::full(text));
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));

@@ -1,4 +1,4 @@
-//! Authenticates a client, and finds the agent whose cluster it requests. Pure.
+//! Authenticates a client of the resource proxy, and finds the agent whose cluster it requests, without I/O.
 //!
 //! | credential | may reach | agent is named by |
 //! |---|---|---|
@@ -23,13 +23,15 @@ use tiphys_net::http::refusal::Refusal;
 
 use super::bad_request;
 
+/// A client can name the agent by beginning the path with this prefix and the name.
 const PREFIX: &str = "/agents/";
+/// A client can also name the agent in this query parameter, as Argo CD's cluster Secrets do.
 const PARAMETER: &str = "agentName";
 
-/// A client that may reach more than one agent.
+/// A client of the resource proxy that may reach more than one agent.
 #[derive(Clone, Debug)]
 pub struct Operator {
-    /// Common name of the certificate.
+    /// The common name of the client's certificate.
     pub name: String,
     pub agents: NamePattern,
 }
@@ -49,7 +51,7 @@ pub(super) struct Caller {
     pub(super) user: String,
     pub(super) groups: Vec<String>,
     pub(super) agent: AgentName,
-    /// Path on the cluster, without the agent's name.
+    /// The path that is requested from the cluster's API server, without the prefix that names the agent.
     pub(super) path: String,
     pub(super) query: Option<String>,
 }
@@ -60,8 +62,37 @@ enum Reach<'a> {
     Operator(&'a NamePattern),
 }
 
+/// A client whose credentials are valid.
+struct Authenticated<'a> {
+    user: String,
+    groups: Vec<String>,
+    reach: Reach<'a>,
+}
+
+impl Authenticated<'_> {
+    /// Returns the agent that a request goes to, if this client may reach it. `named` is the agent that the request names.
+    /// An operator has to name one, whereas the credentials of other clients imply it.
+    fn authorize(&self, named: Option<AgentName>) -> Result<AgentName, Refusal> {
+        let user = &self.user;
+        let wrong_agent = |why: String| Refusal::new(StatusCode::FORBIDDEN, "wrong_agent", why);
+        match (&self.reach, named) {
+            (Reach::Agent(own), Some(named)) if *own != named => {
+                Err(wrong_agent(format!("the credentials of {user} are for agent {own}, not for {named}")))
+            }
+            (Reach::Agent(own), _) => Ok(own.clone()),
+            (Reach::Operator(_), None) => Err(bad_request(format!(
+                "{user} may reach more than one agent, and the request names none: begin its path with {PREFIX}NAME"
+            ))),
+            (Reach::Operator(agents), Some(named)) if !agents.matches(named.as_str()) => {
+                Err(wrong_agent(format!("{user} may not reach agent {named} (--resource-proxy-operators)")))
+            }
+            (Reach::Operator(_), Some(named)) => Ok(named),
+        }
+    }
+}
+
 impl UnverifiedRequest<'_> {
-    /// Authenticates the client and finds its agent.
+    /// Authenticates the client, finds the agent that it asks for, and checks that it may reach that agent.
     ///
     /// # Errors
     /// A refusal that says which credential or name is wrong.
@@ -71,76 +102,75 @@ impl UnverifiedRequest<'_> {
         operators: &[Operator],
         now: Timestamp,
     ) -> Result<Caller, Refusal> {
-        let (user, groups, reach) = self.authenticate(issuer, operators, now)?;
-        let (by_path, path) = split_path(self.path)?;
-        let (by_query, query) = split_query(self.query)?;
-        let named = match (by_path, by_query) {
-            (Some(one), Some(other)) if one != other => {
-                return Err(bad_request(format!("the path names agent {one}, the query {other}")));
-            }
-            (one, other) => one.or(other),
-        };
-        let wrong_agent = |why: String| Refusal::new(StatusCode::FORBIDDEN, "wrong_agent", why);
-        let agent = match (reach, named) {
-            (Reach::Agent(own), Some(named)) if own != named => {
-                Err(wrong_agent(format!("the credentials of {user} are for agent {own}, not for {named}")))
-            }
-            (Reach::Agent(own), _) => Ok(own),
-            (Reach::Operator(_), None) => Err(bad_request(format!(
-                "{user} may reach more than one agent, and the request names none: begin its path with {PREFIX}NAME"
-            ))),
-            (Reach::Operator(agents), Some(named)) if !agents.matches(named.as_str()) => {
-                Err(wrong_agent(format!("{user} may not reach agent {named} (--resource-proxy-operators)")))
-            }
-            (Reach::Operator(_), Some(named)) => Ok(named),
-        }?;
-        Ok(Caller { user, groups, agent, path, query })
+        let client = self.authenticate(issuer, operators, now)?;
+        let (agent_in_path, path) = split_path(self.path)?;
+        let (agent_in_query, query) = split_query(self.query)?;
+        if let (Some(one), Some(other)) = (&agent_in_path, &agent_in_query)
+            && one != other
+        {
+            return Err(bad_request(format!("the path names agent {one}, the query {other}")));
+        }
+        let agent = client.authorize(agent_in_path.or(agent_in_query))?;
+        Ok(Caller { user: client.user, groups: client.groups, agent, path, query })
     }
 
-    /// Returns the client's name and groups, and the agents that it may reach.
+    /// Verifies the client's bearer token or, if it has sent none, its certificate.
     fn authenticate<'a>(
         &self,
         issuer: &Issuer,
         operators: &'a [Operator],
         now: Timestamp,
-    ) -> Result<(String, Vec<String>, Reach<'a>), Refusal> {
+    ) -> Result<Authenticated<'a>, Refusal> {
         if let Some(token) = self.authorization.and_then(bearer) {
             let token =
                 std::str::from_utf8(token).map_err(|_| unauthenticated("the bearer token is not text"))?;
             let agent = issuer
                 .verify_resource_proxy(token, now)
                 .map_err(|error| unauthenticated(format!("the bearer token is refused: {error}")))?;
-            return Ok((agent.to_string(), Vec::new(), Reach::Agent(agent)));
+            return Ok(Authenticated {
+                user: agent.to_string(),
+                groups: Vec::new(),
+                reach: Reach::Agent(agent),
+            });
         }
+
         let certificate = self
             .certificate
             .ok_or_else(|| unauthenticated("there is neither a bearer token nor a client certificate"))?;
         let name = certificate.common_name.as_deref().filter(|name| !name.is_empty()).ok_or_else(|| {
             unauthenticated("the client certificate has no common name, which would name the agent")
         })?;
-        let operator = operators.iter().find(|operator| operator.name == name);
-        let reach = match operator.filter(|_| certificate.check_purpose(Purpose::Operator).is_ok()) {
-            Some(operator) => Reach::Operator(&operator.agents),
-            None => {
-                let purpose = certificate.check_purpose(Purpose::Cluster);
-                purpose.map_err(|error| unauthenticated(error.to_string()))?;
-                Reach::Agent(AgentName::new(name).map_err(|error| {
-                    unauthenticated(format!(
-                        "the client certificate is neither an agent's nor an operator's: {error}"
-                    ))
-                })?)
-            }
-        };
-        Ok((name.to_owned(), certificate.organizations.clone(), reach))
+        let reach = reach_of(certificate, name, operators)?;
+        Ok(Authenticated { user: name.to_owned(), groups: certificate.organizations.clone(), reach })
     }
 }
 
+/// Returns the agents that a certificate with the common name `name` may reach: those of the operator with that name, or
+/// else the agent with that name. In both cases, the certificate must have been issued for that purpose.
+fn reach_of<'a>(
+    certificate: &Certificate,
+    name: &str,
+    operators: &'a [Operator],
+) -> Result<Reach<'a>, Refusal> {
+    if let Some(operator) = operators.iter().find(|operator| operator.name == name)
+        && certificate.check_purpose(Purpose::Operator).is_ok()
+    {
+        return Ok(Reach::Operator(&operator.agents));
+    }
+    certificate.check_purpose(Purpose::Cluster).map_err(|error| unauthenticated(error.to_string()))?;
+    let agent = AgentName::new(name).map_err(|error| {
+        unauthenticated(format!("the client certificate is neither an agent's nor an operator's: {error}"))
+    })?;
+    Ok(Reach::Agent(agent))
+}
+
+/// Returns the token in an `Authorization` header, or `None` if its scheme is not `Bearer`.
 fn bearer(header: &[u8]) -> Option<&[u8]> {
-    let (scheme, token) = header.split_at_checked(7)?;
+    let (scheme, token) = header.split_at_checked("Bearer ".len())?;
     scheme.eq_ignore_ascii_case(b"Bearer ").then_some(token)
 }
 
-/// Splits a path into the agent's name and the path on its cluster.
+/// Splits a path into the agent that it names, if any, and the path on that agent's cluster.
 fn split_path(path: &str) -> Result<(Option<AgentName>, String), Refusal> {
     let Some(rest) = path.strip_prefix(PREFIX) else { return Ok((None, path.to_owned())) };
     let (name, rest) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
@@ -148,7 +178,7 @@ fn split_path(path: &str) -> Result<(Option<AgentName>, String), Refusal> {
     Ok((Some(agent(name)?), rest.to_owned()))
 }
 
-/// Splits a query into the agent's name and the other parameters.
+/// Splits a query into the agent that it names, if any, and the other parameters. Fails if it names two different agents.
 fn split_query(query: Option<&str>) -> Result<(Option<AgentName>, Option<String>), Refusal> {
     let mut named: Option<AgentName> = None;
     let mut rest = Vec::new();

@@ -25,13 +25,16 @@ use super::{Proxy, bad_request};
 use crate::agents::{Agent, Unavailable};
 use crate::pause::agent_pauses::Pauses;
 
-/// How long an API server may take to begin an answer. Its own limit for requests is 60 s.
+/// How long a cluster's API server may take to begin its answer, except to long-running requests. This is a little more
+/// than its own limit of 60 seconds.
 const TIMEOUT: Duration = Duration::from_secs(70);
-/// Host of the requests to agents.
+/// The host name that marks a request in a tunnel as one for the cluster's API server.
 pub(super) const CLUSTER_HOST: &str = "cluster";
 const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
 impl Proxy {
+    /// Answers one request of a client with the cluster's response or a refusal. Each request gets an ID, an entry in the
+    /// audit log, and is counted in the metrics.
     pub(super) async fn serve(&self, mut request: Request<Incoming>) -> Response<Body> {
         let began = Instant::now();
         let peer = request.extensions_mut().remove::<Peer>().unwrap_or_default();
@@ -43,9 +46,10 @@ impl Proxy {
             Err(refusal) => {
                 self.count_error(&record, refusal.label);
                 record.finish_refused(&refusal);
-                let is_readable =
-                    !is_discovery || !matches!(refusal.code, StatusCode::BAD_GATEWAY | StatusCode::FORBIDDEN);
-                if is_readable { refusal.into_response() } else { refusal.into_plain_response() }
+                // During discovery, kubectl does not read a `Status` object, but it shows a plain text.
+                let needs_plain_text =
+                    is_discovery && matches!(refusal.code, StatusCode::BAD_GATEWAY | StatusCode::FORBIDDEN);
+                if needs_plain_text { refusal.into_plain_response() } else { refusal.into_response() }
             }
         };
         self.principal.metrics.record_response_time(response.status(), began.elapsed());
@@ -55,15 +59,17 @@ impl Proxy {
         response
     }
 
-    /// Only agents that have connected get their own metrics, because an operator can request any name.
+    /// Counts a failed request in the metrics. Only agents that have connected get their name as a label, because an
+    /// operator can request any name, and the number of labels must stay bounded.
     pub(super) fn count_error(&self, record: &AuditRecord, reason: &str) {
-        let known = AgentName::new(record.agent.as_str())
+        let is_known = AgentName::new(record.agent.as_str())
             .is_ok_and(|name| self.principal.agents.get(&name).is_some());
-        let agent = if known { record.agent.as_str() } else { "" };
+        let agent = if is_known { record.agent.as_str() } else { "" };
         self.principal.metrics.proxy_errors.with_label_values(&[agent, reason]).inc();
     }
 
-    /// Checks a request, and forwards it to the agent.
+    /// Authenticates and checks a request, and forwards it to the agent: through its tunnel, or as an event to argocd-agent.
+    /// The user, the agent and the verb are added to the audit `record` as soon as they are known.
     async fn answer(
         &self,
         record: &mut AuditRecord,
@@ -71,63 +77,70 @@ impl Proxy {
         peer: &Peer,
     ) -> Result<ProxyAnswer, Refusal> {
         let (mut parts, incoming) = request.into_parts();
-        let claims = UnverifiedRequest {
-            certificate: peer.certificate.as_deref(),
-            authorization: parts.headers.get(AUTHORIZATION).map(HeaderValue::as_bytes),
-            path: parts.uri.path(),
-            query: parts.uri.query(),
-        };
-        let caller = claims.admit(&self.principal.issuer, &self.operators, clock::now())?;
+        let caller = self.authenticate(&parts, peer)?;
         record.user.clone_from(&caller.user);
         record.agent = caller.agent.to_string();
         let agent = self.principal.agents.get(&caller.agent);
         if agent.is_some() {
             self.principal.metrics.proxy_requests.with_label_values(&[caller.agent.as_str()]).inc();
         }
-        let protocol = check_head(&parts, &incoming)?;
+
+        let upgrade_protocol = check_head(&parts, &incoming)?;
         let asked = ApiRequest::parse(&parts.method, &caller.path, caller.query.as_deref())?;
         record.verb = asked.verb;
-        if let Some(agent) = &agent {
-            check_pause(agent, &asked)?;
-        }
-        let tunnel = match &agent {
-            Some(agent) => agent.tunnel().await,
-            None => Err(Unavailable::Disconnected { since: None }),
+
+        let Some(agent) = agent else {
+            return Err(unavailable(&caller.agent, Unavailable::Disconnected { since: None }));
         };
-        if let Some(agent) = &agent {
-            check_identity(agent, &parts.headers)?;
-        }
-        let requester = match (tunnel, agent) {
-            (Ok(requester), _) => requester,
+        check_pause(&agent, &asked)?;
+        let tunnel = agent.tunnel().await;
+        // This check follows the wait for the tunnel, during which the agent may have been replaced by another version.
+        check_impersonation(&agent, &parts.headers)?;
+        let requester = match tunnel {
+            Ok(requester) => requester,
             // argocd-agent has no tunnel.
-            (Err(Unavailable::NoTunnel), Some(agent)) if !agent.is_tiphys() => {
+            Err(Unavailable::NoTunnel) if !agent.is_tiphys() => {
                 let query = caller.query.as_deref();
                 return self.forward_as_event(record, &agent, query, &asked, parts, incoming).await;
             }
-            (Err(away), _) => return Err(unavailable(&caller.agent, away)),
+            Err(reason) => return Err(unavailable(&caller.agent, reason)),
         };
+
         if requester.is_through_principal() {
             self.principal.metrics.forwarded.inc();
         }
         let slot = reserve(&requester, &caller.agent)?;
         rewrite(&mut parts, &caller, &record.id, peer)?;
-        if asked.long_running || protocol.is_some() {
+        if asked.long_running || upgrade_protocol.is_some() {
             record.log_start();
         }
         let request = Request::from_parts(parts, incoming);
-        self.forward(record, &asked, (requester, slot), request, protocol).await
+        self.forward(record, &asked, requester, slot, request, upgrade_protocol).await
     }
 
-    /// Forwards a request through a tunnel. `protocol`: the connection is upgraded to it.
+    fn authenticate(&self, parts: &request::Parts, peer: &Peer) -> Result<Caller, Refusal> {
+        let unverified = UnverifiedRequest {
+            certificate: peer.certificate.as_deref(),
+            authorization: parts.headers.get(AUTHORIZATION).map(HeaderValue::as_bytes),
+            path: parts.uri.path(),
+            query: parts.uri.query(),
+        };
+        unverified.admit(&self.principal.issuer, &self.operators, clock::now())
+    }
+
+    /// Sends a request through an agent's tunnel, and returns the cluster's response, which keeps `slot` until it has ended.
+    ///
+    /// `protocol` is set if the client asks to upgrade the connection, as for `kubectl exec`. If the cluster agrees, the
+    /// answer has a future that copies data between the two upgraded connections.
     pub(super) async fn forward(
         &self,
         record: &AuditRecord,
         asked: &ApiRequest,
-        (requester, slot): (Requester, RequestPermit),
+        requester: Requester,
+        slot: RequestPermit,
         mut request: Request<Incoming>,
         protocol: Option<String>,
     ) -> Result<ProxyAnswer, Refusal> {
-        let agent = &record.agent;
         let on_client = hyper::upgrade::on(&mut request);
         let (mut parts, incoming) = request.into_parts();
         let body = match &protocol {
@@ -137,49 +150,64 @@ impl Proxy {
             }
             None => body::boxed(incoming),
         };
-        let sending = requester.send(Request::from_parts(parts, body));
-        let answer =
-            if asked.long_running { Ok(sending.await) } else { tokio::time::timeout(TIMEOUT, sending).await };
-        let mut answer = match answer {
-            Ok(Ok(answer)) => answer,
-            Ok(Err(error)) => {
-                tracing::debug!(%error, "no answer through the tunnel");
-                let why = format!("the connection to agent {agent} broke: {error}");
-                return Err(Refusal::new(StatusCode::BAD_GATEWAY, "tunnel_broken", why));
-            }
-            Err(_) => {
-                let why = format!("the cluster of agent {agent} did not begin to answer within {TIMEOUT:?}");
-                return Err(Refusal::new(StatusCode::GATEWAY_TIMEOUT, "timeout", why));
-            }
-        };
+        let request = Request::from_parts(parts, body);
+        let mut answer = send(&requester, request, asked, &record.agent).await?;
         if answer.status().is_server_error() {
             self.count_error(record, "agent_error");
         }
+
         let on_cluster = hyper::upgrade::on(&mut answer);
         let (mut head, incoming) = answer.into_parts();
-        // The slot in the tunnel is held until the answer or the upgraded connection has ended.
         if protocol.is_some() && upgrade::unpack_answer(&mut head) {
-            let carried = join_upgraded(on_client, on_cluster, self.principal.stop.clone());
+            let copying = join_upgraded(on_client, on_cluster, self.principal.stop.clone());
             return Ok(ProxyAnswer {
                 response: Response::from_parts(head, body::empty()),
                 upgraded: Some(Box::pin(async move {
                     let _slot = slot;
-                    carried.await
+                    copying.await
                 })),
             });
         }
+
         headers::strip_hop_by_hop(&mut head.headers);
         let body = StrictBody::from(incoming).map_err(move |error| {
-            _ = &slot;
+            // The body owns this closure, and with it the slot.
+            let _slot = &slot;
             error
         });
-        // A restart of the agent ends a watch like one of an API server does. Other answers must not look complete.
+        // If the tunnel breaks, a watch ends without an error, as when an API server restarts. Any other body must fail,
+        // so that it does not look complete.
         let body = if asked.verb == "watch" { body::end_where_broken(body) } else { body::boxed(body) };
         Ok(Response::from_parts(head, body).into())
     }
 }
 
-/// True for the first requests of kubectl, about the API itself.
+/// Sends a request through a tunnel, and waits for the head of the response: at most [`TIMEOUT`], unless the request is a
+/// long-running one.
+async fn send(
+    requester: &Requester,
+    request: Request<Body>,
+    asked: &ApiRequest,
+    agent: &str,
+) -> Result<Response<Incoming>, Refusal> {
+    let sending = requester.send(request);
+    let answer =
+        if asked.long_running { Ok(sending.await) } else { tokio::time::timeout(TIMEOUT, sending).await };
+    match answer {
+        Ok(Ok(answer)) => Ok(answer),
+        Ok(Err(error)) => {
+            tracing::debug!(%error, "no answer through the tunnel");
+            let why = format!("the connection to agent {agent} broke: {error}");
+            Err(Refusal::new(StatusCode::BAD_GATEWAY, "tunnel_broken", why))
+        }
+        Err(_) => {
+            let why = format!("the cluster of agent {agent} did not begin to answer within {TIMEOUT:?}");
+            Err(Refusal::new(StatusCode::GATEWAY_TIMEOUT, "timeout", why))
+        }
+    }
+}
+
+/// Returns true for the paths with which kubectl first discovers the API, with or without the prefix `/agents/NAME`.
 fn is_discovery(path: &str) -> bool {
     let path = match path.strip_prefix("/agents/") {
         Some(named) => named.split_once('/').map_or("", |(_, path)| path),
@@ -188,7 +216,8 @@ fn is_discovery(path: &str) -> bool {
     matches!(path.trim_end_matches('/'), "api" | "apis" | "version") || path.starts_with("openapi/")
 }
 
-/// Refuses requests that another server could interpret differently. Returns the protocol of an upgrade.
+/// Refuses a request that the cluster's API server could interpret differently, which would allow request smuggling. Returns
+/// the protocol to which the request wants to upgrade its connection, if any.
 fn check_head(parts: &request::Parts, incoming: &Incoming) -> Result<Option<String>, Refusal> {
     let headers = &parts.headers;
     if headers.contains_key(CONTENT_LENGTH) && headers.contains_key(TRANSFER_ENCODING) {
@@ -204,10 +233,10 @@ fn check_head(parts: &request::Parts, incoming: &Incoming) -> Result<Option<Stri
     Ok(Some(protocol.to_owned()))
 }
 
-/// Refuses impersonation if the agent would ignore it and use its own identity.
-fn check_identity(agent: &Agent, headers: &HeaderMap) -> Result<(), Refusal> {
-    let asks = headers.keys().any(|name| name.as_str().starts_with("impersonate-"));
-    if !asks || agent.has(Feature::Impersonation) {
+/// Refuses a request with impersonation headers if the agent would ignore them, and act with its own permissions instead.
+fn check_impersonation(agent: &Agent, headers: &HeaderMap) -> Result<(), Refusal> {
+    let impersonates = headers.keys().any(|name| name.as_str().starts_with("impersonate-"));
+    if !impersonates || agent.has(Feature::Impersonation) {
         return Ok(());
     }
     let remedy = if agent.is_tiphys() { "update it" } else { "it is an argocd-agent" };
@@ -215,13 +244,15 @@ fn check_identity(agent: &Agent, headers: &HeaderMap) -> Result<(), Refusal> {
     Err(Refusal::new(StatusCode::FORBIDDEN, "impersonation", why))
 }
 
-/// Converts the head of a client's request to the one for the agent.
+/// Converts the head of a client's request to the one for the agent. The client's credentials, and all headers with which
+/// it could claim an identity, are replaced by the identity that the proxy has verified.
 fn rewrite(parts: &mut request::Parts, caller: &Caller, id: &str, peer: &Peer) -> Result<(), Refusal> {
     let query = caller.query.as_deref().map(|query| format!("?{query}")).unwrap_or_default();
     // HTTP/2 needs a host, but any name will do: the agent knows its API server.
     parts.uri = Uri::try_from(format!("http://{CLUSTER_HOST}{}{query}", caller.path))
         .map_err(|error| bad_request(error.to_string()))?;
     parts.version = http::Version::HTTP_2;
+
     let headers = &mut parts.headers;
     headers::strip_hop_by_hop(headers);
     for name in [AUTHORIZATION, COOKIE, HOST, FORWARDED, REQUEST_ID] {
@@ -230,20 +261,28 @@ fn rewrite(parts: &mut request::Parts, caller: &Caller, id: &str, peer: &Peer) -
     for prefix in [OURS, "x-forwarded-", "x-remote-"] {
         headers::strip_prefixed(headers, prefix);
     }
-    let address = peer.address.map(|address| address.ip().to_string());
-    let identity = [(REQUEST_ID, id), (USER, caller.user.as_str())];
-    let groups = caller.groups.iter().map(|group| (GROUP, group.as_str()));
-    let address = address.as_deref().map(|address| (X_FORWARDED_FOR, address));
-    for (name, text) in identity.into_iter().chain(groups).chain(address) {
-        let value = HeaderValue::from_bytes(text.as_bytes()).map_err(|_| {
-            bad_request("the client certificate's name has characters that are not allowed in headers")
-        })?;
-        headers.append(name, value);
+
+    append_header(headers, REQUEST_ID, id)?;
+    append_header(headers, USER, &caller.user)?;
+    for group in &caller.groups {
+        append_header(headers, GROUP, group)?;
+    }
+    if let Some(address) = peer.address {
+        append_header(headers, X_FORWARDED_FOR, &address.ip().to_string())?;
     }
     Ok(())
 }
 
-/// Refuses changes during a strict pause.
+/// Appends a header about the client. Only names from its certificate can have characters that make this fail.
+fn append_header(headers: &mut HeaderMap, name: HeaderName, text: &str) -> Result<(), Refusal> {
+    let value = HeaderValue::from_bytes(text.as_bytes()).map_err(|_| {
+        bad_request("the client certificate's name has characters that are not allowed in headers")
+    })?;
+    headers.append(name, value);
+    Ok(())
+}
+
+/// Refuses a request that could change the cluster while its agent is under a strict pause.
 pub(super) fn check_pause(agent: &Agent, asked: &ApiRequest) -> Result<(), Refusal> {
     if asked.is_read_only() || !agent.state::<Pauses>().is_strict() {
         return Ok(());
@@ -252,6 +291,7 @@ pub(super) fn check_pause(agent: &Agent, asked: &ApiRequest) -> Result<(), Refus
     Err(Refusal::new(StatusCode::FORBIDDEN, "paused", message))
 }
 
+/// Reserves one of the tunnel's slots for a request, or refuses the request if all are taken.
 pub(super) fn reserve(requester: &Requester, agent: &AgentName) -> Result<RequestPermit, Refusal> {
     requester.reserve().ok_or_else(|| {
         let why = format!("{MAX_REQUESTS} requests to agent {agent} are under way already");
@@ -259,8 +299,9 @@ pub(super) fn reserve(requester: &Requester, agent: &AgentName) -> Result<Reques
     })
 }
 
-pub(super) fn unavailable(agent: &AgentName, away: Unavailable) -> Refusal {
-    let (label, why) = match away {
+/// Returns the refusal for a request whose agent is disconnected, or has no tunnel.
+pub(super) fn unavailable(agent: &AgentName, reason: Unavailable) -> Refusal {
+    let (label, why) = match reason {
         Unavailable::Disconnected { since: Some(since) } => {
             ("agent_disconnected", format!("is not connected; it disconnected at {since:.0}"))
         }

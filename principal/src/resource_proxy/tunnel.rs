@@ -1,4 +1,5 @@
-//! Tunnels to the clusters of agents that have a session.
+//! The gRPC service at which a connected agent opens its tunnel: an HTTP/2 connection inside a gRPC stream, in which the
+//! principal is the client.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -31,11 +32,13 @@ impl Tunnel for AgentStreams {
     }
 }
 
-/// Serves a tunnel until it breaks or the agent's session ends. Then `cut` ends its stream and with it the running
-/// requests. Dropping only the connection would wait for them.
+/// Opens the HTTP/2 connection in a tunnel, and offers it for requests until it breaks or the agent's session ends.
+///
+/// `cut` is then cancelled, which ends the gRPC stream and with it the running requests. Dropping only the connection would
+/// wait for them.
 async fn serve_tunnel(agents: Arc<Agents>, agent: Arc<Agent>, io: ByteStream, cut: CancellationToken) {
     let _guard = cut.drop_guard();
-    let (requester, carried) = match tunnel::open(Box::new(io), None).await {
+    let (requester, connection) = match tunnel::open(Box::new(io), None).await {
         Ok(opened) => opened,
         Err(error) => {
             tracing::warn!(agent = %agent.name, %error, "tunnel could not be opened");
@@ -48,7 +51,7 @@ async fn serve_tunnel(agents: Arc<Agents>, agent: Arc<Agent>, io: ByteStream, cu
     tokio::select! {
         biased;
         () = cancel.cancelled() => tracing::info!(agent = %agent.name, "tunnel ended"),
-        outcome = carried => match outcome {
+        outcome = connection => match outcome {
             Ok(()) => tracing::info!(agent = %agent.name, "tunnel ended"),
             Err(error) => tracing::warn!(agent = %agent.name, %error, "tunnel broke"),
         },

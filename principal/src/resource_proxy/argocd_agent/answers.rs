@@ -10,6 +10,7 @@ use tiphys_sync::session::topic::{Outcome, Topic};
 use crate::agents::Agent;
 use crate::agents::pending_requests::PendingRequests;
 
+/// The topic that passes one agent's answers to the API requests that wait for them.
 pub(crate) struct ApiAnswers(pub(crate) Arc<Agent>);
 
 impl Topic for ApiAnswers {

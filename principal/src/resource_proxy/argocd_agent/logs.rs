@@ -1,7 +1,7 @@
 //! Container logs from argocd-agent: requested by an event, and received on a stream.
 //!
-//! argocd-agent handles no other event while it sends a log that is not followed. A client that does not read would
-//! block it, so such a log may take [`WHOLE`] at most.
+//! argocd-agent handles no other event while it sends a log without `follow`. A client that does not read would block it,
+//! so such a log may take [`WHOLE_LOG_TIMEOUT`] at most.
 
 use std::time::Duration;
 
@@ -34,16 +34,17 @@ use super::timestamps::TimestampRemover;
 use super::translate::{is_on, parameters, unsupported_request};
 use crate::agents::Agent;
 
-/// Time limit for a log that is not followed. argocd-agent's principal has the same limit.
-const WHOLE: Duration = Duration::from_secs(180);
-/// How long the answer of a followed log is delayed, in case the agent refuses the request. After that the answer
-/// begins without data, because a container may be silent for hours.
+/// Time limit for sending a whole log that is requested without `follow`. argocd-agent's principal has the same limit.
+const WHOLE_LOG_TIMEOUT: Duration = Duration::from_secs(180);
+/// How long the response to a request with `follow` is held back, in case the agent refuses the request. After that the
+/// response begins without data, because a container may be silent for hours.
 const FIRST_DATA_WAIT: Duration = Duration::from_secs(2);
-/// Longest error text of an agent that is passed on, in characters.
+/// An agent's error text is cut to this many characters before the client gets it.
 const MAX_ERROR_TEXT: usize = 1024;
 
 impl Proxy {
-    /// Requests a log, and waits for its first data or a refusal.
+    /// Asks argocd-agent for a container's log, and returns a response that streams it. The response is held back until the
+    /// first data arrives, so that an error of the agent can still become an HTTP status.
     pub(super) async fn log(
         &self,
         record: &AuditRecord,
@@ -52,78 +53,99 @@ impl Proxy {
         path: &ResourcePath,
         query: Option<&str>,
     ) -> Result<ProxyAnswer, Refusal> {
-        let (request, remaining) = read_options(asked, path, query)?;
+        let (request, bytes_left) = read_options(asked, path, query)?;
         let follows = request.follow;
-        let lines = (!request.timestamps).then(TimestampRemover::default);
-        let until = Instant::now() + WHOLE;
+        let timestamp_remover = (!request.timestamps).then(TimestampRemover::default);
+        let deadline = Instant::now() + WHOLE_LOG_TIMEOUT;
+
         let streams = agent.state::<Streams>();
-        let place = streams.reserve()?;
+        let permit = streams.reserve()?;
         let session = pending_requests::session(agent)?;
         let kind = EventKind::Verb("GET".into());
         let payload = |uuid| Payload::LogRequest(LogRequest { uuid, ..request });
         let LogStream { first, messages, end, cut } =
             pending_requests::ask(agent, &streams.logs, Target::ContainerLog, kind, payload).await?;
+
         // The body cannot enforce the time limit if the client does not read it, so a task does.
-        let limit_task = (!follows).then(|| {
-            let cut = cut.clone();
-            AbortOnDropHandle::new(tasks::spawn(async move {
-                tokio::time::sleep_until(until).await;
-                cut.cancel();
-            }))
-        });
+        let timer = if follows { None } else { Some(cancel_at(deadline, cut.clone())) };
         let mut log = Log {
             agent: agent.name.clone(),
             uuid: first.request_uuid.clone(),
             first: Some(first),
             messages,
             end: Some(end),
-            lines,
-            remaining,
+            timestamp_remover,
+            bytes_left,
             session,
             stop: self.principal.stop.clone(),
             cut,
-            _limit: limit_task,
-            _place: place,
+            _timer: timer,
+            _permit: permit,
         };
-        let wait = if follows { FIRST_DATA_WAIT } else { WHOLE };
-        let first = tokio::time::timeout(wait, log.next()).await.ok().flatten().transpose()?;
+
+        let wait = if follows { FIRST_DATA_WAIT } else { WHOLE_LOG_TIMEOUT };
+        let first_piece = match tokio::time::timeout(wait, log.next()).await {
+            Ok(Some(piece)) => Some(piece?),
+            // The log is empty, or the container is silent so far.
+            Ok(None) | Err(_) => None,
+        };
         if asked.long_running {
             record.log_start();
         }
-        let rest = futures::stream::unfold(log, async |mut log| Some((log.next().await?, log)));
-        let pieces = futures::stream::iter(first.map(Ok)).chain(rest);
+        Ok(log.into_response(first_piece).into())
+    }
+}
+
+/// Starts a task that cancels `token` at `deadline`, unless the returned handle is dropped before.
+fn cancel_at(deadline: Instant, token: CancellationToken) -> AbortOnDropHandle<()> {
+    AbortOnDropHandle::new(tasks::spawn(async move {
+        tokio::time::sleep_until(deadline).await;
+        token.cancel();
+    }))
+}
+
+/// A container log that is being passed from argocd-agent to a client.
+struct Log {
+    agent: AgentName,
+    /// The UUID of the request, which each message of the agent must have.
+    uuid: String,
+    /// The message that opened the stream, until it has been passed on.
+    first: Option<LogStreamData>,
+    messages: Streaming<LogStreamData>,
+    /// Ends the agent's gRPC call with a status. It is `None` when the log has ended.
+    end: Option<oneshot::Sender<Result<(), Status>>>,
+    /// Removes the timestamps that argocd-agent always sends, or is `None` if the client has asked for them.
+    timestamp_remover: Option<TimestampRemover>,
+    /// How many more bytes the client may get, if it has set `limitBytes`.
+    bytes_left: Option<u64>,
+    /// Cancelled when the agent disconnects.
+    session: CancellationToken,
+    /// Cancelled when the principal stops.
+    stop: CancellationToken,
+    /// Cancelled when a log without `follow` takes too long.
+    cut: CancellationToken,
+    _timer: Option<AbortOnDropHandle<()>>,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Log {
+    /// Returns the HTTP response whose body is `first_piece`, which was read already, followed by the rest of the log.
+    fn into_response(self, first_piece: Option<Bytes>) -> Response<body::Body> {
+        let rest = futures::stream::unfold(self, async |mut log| Some((log.next().await?, log)));
+        let pieces = futures::stream::iter(first_piece.map(Ok)).chain(rest);
         let frames = pieces.map(|piece| piece.map(Frame::data).map_err(|refusal: Refusal| refusal.message));
+
         let mut response = Response::new(body::boxed(StreamBody::new(frames)));
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache, private"));
-        Ok(response.into())
+        response
     }
-}
 
-struct Log {
-    agent: AgentName,
-    uuid: String,
-    first: Option<LogStreamData>,
-    messages: Streaming<LogStreamData>,
-    /// `None` after the end.
-    end: Option<oneshot::Sender<Result<(), Status>>>,
-    /// `None` if the client wants the timestamps.
-    lines: Option<TimestampRemover>,
-    /// Bytes that the client may still get.
-    remaining: Option<u64>,
-    session: CancellationToken,
-    stop: CancellationToken,
-    /// Cancelled when a log that is not followed takes too long.
-    cut: CancellationToken,
-    _limit: Option<AbortOnDropHandle<()>>,
-    _place: OwnedSemaphorePermit,
-}
-
-impl Log {
-    /// The next piece. Cancel safe.
+    /// Returns the next non-empty piece of the log, or `None` after its end, an error, or the client's `limitBytes`.
+    /// Cancelling this future loses no data.
     async fn next(&mut self) -> Option<Result<Bytes, Refusal>> {
-        while self.end.is_some() && self.remaining != Some(0) {
+        while self.end.is_some() && self.bytes_left != Some(0) {
             match self.piece().await {
                 Ok(piece) if piece.is_empty() => {}
                 Ok(piece) => return Some(Ok(piece)),
@@ -137,7 +159,8 @@ impl Log {
         None
     }
 
-    /// The text of the next message, which may be empty.
+    /// Reads the agent's next message, and returns the text that the client gets of it, which may be empty. An error or the
+    /// end of the log in the message ends the agent's call.
     async fn piece(&mut self) -> Result<Bytes, Refusal> {
         let message = self.message().await?;
         if message.request_uuid != self.uuid {
@@ -150,23 +173,26 @@ impl Log {
             // The agent passes on only the text of its API server's answer.
             return Err(Refusal::new(status_of(&text), "agent_error", text));
         }
-        let mut piece = match &mut self.lines {
-            Some(lines) => lines.push(&message.data),
+
+        let mut piece = match &mut self.timestamp_remover {
+            Some(remover) => remover.push(&message.data),
             None => message.data,
         };
         if message.eof {
-            if let Some(lines) = &mut self.lines {
-                piece = [piece, lines.end()].concat().into();
+            if let Some(remover) = &mut self.timestamp_remover {
+                piece = [piece, remover.end()].concat().into();
             }
             self.finish(Ok(()));
         }
-        if let Some(left) = &mut self.remaining {
+        if let Some(left) = &mut self.bytes_left {
             piece.truncate(usize::try_from(*left).unwrap_or(usize::MAX));
             *left -= piece.len() as u64;
         }
         Ok(piece)
     }
 
+    /// Waits for the agent's next message. Fails if the stream ends first, the agent disconnects, the time limit passes, or
+    /// the principal stops.
     async fn message(&mut self) -> Result<LogStreamData, Refusal> {
         if let Some(first) = self.first.take() {
             return Ok(first);
@@ -178,7 +204,7 @@ impl Log {
             }
             () = self.session.cancelled() => Err(pending_requests::disconnected(&self.agent)),
             () = self.cut.cancelled() => {
-                let why = format!("a log that is not followed may take {WHOLE:?} at most");
+                let why = format!("a log that is not followed may take {WHOLE_LOG_TIMEOUT:?} at most");
                 Err(Refusal::new(StatusCode::GATEWAY_TIMEOUT, "timeout", why))
             }
             message = self.messages.message() => match message {
@@ -191,10 +217,11 @@ impl Log {
         }
     }
 
+    /// Ends the agent's gRPC call with this outcome.
     fn finish(&mut self, outcome: Result<(), Status>) {
         if let Some(end) = self.end.take() {
-            // Fails if the agent has disconnected.
-            _ = end.send(outcome);
+            // Sending fails only if the agent has disconnected, and then the call has ended already.
+            let _ = end.send(outcome);
         }
     }
 }
@@ -204,7 +231,7 @@ fn ended_early(why: &str) -> Refusal {
     Refusal::new(StatusCode::BAD_GATEWAY, "tunnel_broken", why)
 }
 
-/// Returns the request, and the number of bytes that the client gets at most.
+/// Translates the query of a request for a log. Returns the request for argocd-agent, and the client's `limitBytes`.
 fn read_options(
     asked: &ApiRequest,
     path: &ResourcePath,
@@ -240,13 +267,13 @@ fn read_options(
         timestamps,
         previous: is_on("previous"),
         insecure_skip_tls_verify_backend: is_on("insecureSkipTLSVerifyBackend"),
-        // The agent would count the timestamps too, which are removed here.
-        limit_bytes: limit.filter(|_| timestamps),
+        // If the timestamps are removed here, the limit is applied here too, because the agent would count them.
+        limit_bytes: if timestamps { limit } else { None },
     };
     Ok((request, limit.map(i64::unsigned_abs)))
 }
 
-/// The status that an API server uses with this text.
+/// Guesses the HTTP status of an API server's error from its text, because argocd-agent passes on only the text.
 fn status_of(text: &str) -> StatusCode {
     let of_container = ["container ", "a container name must", "previous terminated container "];
     if of_container.iter().any(|start| text.starts_with(start)) {

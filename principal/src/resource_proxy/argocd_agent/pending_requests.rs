@@ -10,20 +10,22 @@ use super::super::bad_request;
 use crate::agents::Agent;
 use crate::agents::pending_requests::{ANSWER_TIMEOUT, NoAnswer, PendingRequests};
 
-/// Most pending requests of one type and agent. Each answer may be as large as a message.
-const AWAITED: usize = 64;
+/// Limit on the requests of one type that wait for one agent. It is low because each answer may be as large as a message.
+const MAX_PENDING: usize = 64;
 
+/// Returns the token that is cancelled when the agent's session ends. Fails if the agent is not connected.
 pub(super) fn session(agent: &Agent) -> Result<CancellationToken, Refusal> {
     agent.session_token().ok_or_else(|| disconnected(&agent.name))
 }
 
-/// The refusal for a request whose agent has disconnected.
+/// Returns the refusal for a request whose agent has disconnected.
 pub(super) fn disconnected(agent: &AgentName) -> Refusal {
     let why = format!("the connection of agent {agent} ended before it answered");
     Refusal::new(StatusCode::BAD_GATEWAY, "tunnel_broken", why)
 }
 
-/// Sends a request, and waits for its answer. `payload` gets the UUID of the request.
+/// Sends a request to an agent as an event, and waits for the answer. `payload` builds the event's content from the UUID
+/// by which the answer is recognised.
 pub(super) async fn ask<T>(
     agent: &Agent,
     awaited: &PendingRequests<T>,
@@ -31,9 +33,10 @@ pub(super) async fn ask<T>(
     kind: EventKind,
     payload: impl FnOnce(String) -> Payload,
 ) -> Result<T, Refusal> {
-    awaited.ask(agent, AWAITED, target, kind, payload).await.map_err(|cause| refusal(&agent.name, cause))
+    awaited.ask(agent, MAX_PENDING, target, kind, payload).await.map_err(|cause| refusal(&agent.name, cause))
 }
 
+/// Converts the reason for a missing answer into the HTTP error that the client gets.
 fn refusal(name: &AgentName, cause: NoAnswer) -> Refusal {
     match cause {
         NoAnswer::NotConnected | NoAnswer::Ended | NoAnswer::Unsent(SendError::NoStream) => {
@@ -46,7 +49,7 @@ fn refusal(name: &AgentName, cause: NoAnswer) -> Refusal {
             Refusal::new(StatusCode::GATEWAY_TIMEOUT, "timeout", why)
         }
         NoAnswer::Busy => {
-            let why = format!("{AWAITED} requests to agent {name} are under way already");
+            let why = format!("{MAX_PENDING} requests to agent {name} are under way already");
             Refusal::new(StatusCode::TOO_MANY_REQUESTS, "too_many_requests", why)
         }
         NoAnswer::Unsent(unsent @ SendError::TooLarge) => {

@@ -17,15 +17,16 @@ use super::streams::{LogStream, Streams, Terminal};
 use crate::agents::Agent;
 use crate::resource_proxy::AgentStreams;
 
-/// Largest message in bytes. Agents send 64 KiB of a log at a time.
+/// Size limit of a message on a log or terminal stream, in bytes. Agents send 64 KiB of a log at a time.
 pub(crate) const MAX_MESSAGE: usize = 1 << 20;
-/// Time limit for the first message, which has the UUID of the request.
+/// Time limit for the first message of a stream, which has the UUID of the request that it answers.
 const FIRST_MESSAGE_LIMIT: Duration = Duration::from_secs(10);
-/// Most messages in the queue to a command.
+/// Limit on the messages with a client's input that wait to be sent to a command.
 const MAX_QUEUED: usize = 16;
 
 impl AgentStreams {
-    /// The agent that opens a stream, and its reserved place.
+    /// Returns the agent that is opening a stream, with a permit to keep while the stream is open. Fails if the agent has
+    /// too many streams.
     fn admit<'a, T>(
         &'a self,
         request: &Request<T>,
@@ -33,16 +34,17 @@ impl AgentStreams {
         let agent = self.agent(request);
         async move {
             let agent = agent.await?;
-            let place = agent.state::<Streams>().admit().ok_or_else(|| {
+            let permit = agent.state::<Streams>().admit().ok_or_else(|| {
                 tracing::warn!(agent = %agent.name, "the agent has too many streams open");
                 Status::resource_exhausted("too many streams are open already")
             })?;
-            Ok((agent, place))
+            Ok((agent, permit))
         }
     }
 }
 
-async fn first<T>(messages: &mut Streaming<T>) -> Result<T, Status> {
+/// Waits for the first message of a stream, at most for [`FIRST_MESSAGE_LIMIT`].
+async fn first_message<T>(messages: &mut Streaming<T>) -> Result<T, Status> {
     match tokio::time::timeout(FIRST_MESSAGE_LIMIT, messages.message()).await {
         Ok(Ok(Some(first))) => Ok(first),
         Ok(Ok(None)) => Err(Status::invalid_argument("the stream ended before it named a request")),
@@ -51,7 +53,8 @@ async fn first<T>(messages: &mut Streaming<T>) -> Result<T, Status> {
     }
 }
 
-fn unknown(agent: &Agent, uuid: &str) -> Status {
+/// Logs that an agent has opened a stream for which no request waits, and returns the status that refuses it.
+fn refuse_unknown_request(agent: &Agent, uuid: &str) -> Status {
     let uuid: String = uuid.chars().take(64).collect();
     tracing::warn!(agent = %agent.name, uuid, "the agent opened a stream for an unknown request");
     Status::not_found("no request with this UUID waits for an answer of this agent")
@@ -59,26 +62,29 @@ fn unknown(agent: &Agent, uuid: &str) -> Status {
 
 #[tonic::async_trait]
 impl LogStreamService for AgentStreams {
+    /// Hands the stream to the client request that its first message names, and keeps the call open until that request is
+    /// done with it.
     async fn stream_logs(
         &self,
         request: Request<Streaming<LogStreamData>>,
     ) -> Result<Response<LogStreamResponse>, Status> {
-        let (agent, _place) = self.admit(&request).await?;
+        let (agent, _permit) = self.admit(&request).await?;
         let mut messages = request.into_inner();
-        let first = first(&mut messages).await?;
+        let first = first_message(&mut messages).await?;
         let request_uuid = first.request_uuid.clone();
         let (end, ended) = oneshot::channel();
         let cut = CancellationToken::new();
         let log = LogStream { first, messages, end, cut: cut.clone() };
         if !agent.state::<Streams>().logs.deliver(&request_uuid, log) {
-            return Err(unknown(&agent, &request_uuid));
+            return Err(refuse_unknown_request(&agent, &request_uuid));
         }
         tokio::select! {
             biased;
-            // This status tells the agent not to retry.
-            outcome = ended => {
-                outcome.map_err(|_| Status::cancelled("the reader of the log has disconnected"))??;
-            }
+            outcome = ended => match outcome {
+                Ok(result) => result?,
+                // The status `cancelled` tells the agent not to retry.
+                Err(_) => return Err(Status::cancelled("the reader of the log has disconnected")),
+            },
             () = cut.cancelled() => return Err(Status::cancelled("the reader of the log took too long")),
         }
         Ok(Response::new(LogStreamResponse { request_uuid, status: 200, ..LogStreamResponse::default() }))
@@ -89,20 +95,23 @@ impl LogStreamService for AgentStreams {
 impl TerminalStreamService for AgentStreams {
     type StreamTerminalStream = Pin<Box<dyn Stream<Item = Result<TerminalStreamData, Status>> + Send>>;
 
+    /// Hands the stream of a command's output to the client request that its first message names, and answers with the
+    /// stream of that client's input.
     async fn stream_terminal(
         &self,
         request: Request<Streaming<TerminalStreamData>>,
     ) -> Result<Response<Self::StreamTerminalStream>, Status> {
-        let (agent, place) = self.admit(&request).await?;
+        let (agent, permit) = self.admit(&request).await?;
         let mut messages = request.into_inner();
-        let first = first(&mut messages).await?;
+        let first = first_message(&mut messages).await?;
         let uuid = first.request_uuid.clone();
         let (outgoing, mut input) = mpsc::channel(MAX_QUEUED);
         if !agent.state::<Streams>().terminals.deliver(&uuid, Terminal { first, messages, outgoing }) {
-            return Err(unknown(&agent, &uuid));
+            return Err(refuse_unknown_request(&agent, &uuid));
         }
         let stream = futures::stream::poll_fn(move |context| {
-            _ = &place;
+            // The stream owns this closure, and with it the permit.
+            let _permit = &permit;
             input.poll_recv(context)
         });
         Ok(Response::new(Box::pin(stream)))

@@ -41,9 +41,10 @@ use super::streams::{Streams, Terminal};
 use super::translate::{is_on, pairs, unsupported_request};
 use crate::agents::Agent;
 
-/// Largest piece of input in bytes. argocd-agent cuts off larger pieces than its buffer, which is twice as large.
+/// Input is sent in pieces of at most this many bytes. argocd-agent truncates pieces that exceed its buffer, which is twice
+/// this size.
 const MAX_PIECE: usize = 16 << 10;
-/// How long a command may take to read its input before the input is closed. argocd-agent drops the rest.
+/// Closing a command's stdin is delayed by this time, because argocd-agent then drops the input that is still unread.
 const CLOSE_INPUT_DELAY: Duration = Duration::from_secs(2);
 /// Time limit for sending the result of the command to the client.
 const CLOSE_LIMIT: Duration = Duration::from_secs(5);
@@ -51,7 +52,8 @@ const CLOSE_LIMIT: Duration = Duration::from_secs(5);
 type Socket = WebSocketStream<TokioIo<Upgraded>>;
 
 impl Proxy {
-    /// Requests a command, and waits until the agent has opened a stream for it.
+    /// Asks argocd-agent to run a command in a container, and waits until it has opened a stream for it. Returns the
+    /// response that upgrades the client's connection to a WebSocket, with the future that then carries the data.
     pub(super) async fn terminal(
         &self,
         record: &AuditRecord,
@@ -68,48 +70,58 @@ impl Proxy {
         let on_client = parts.extensions.remove::<OnUpgrade>();
         let on_client = on_client.ok_or_else(|| bad_request("the connection cannot be upgraded"))?;
         let request = read_options(path, query)?;
+
         let streams = agent.state::<Streams>();
-        let place = streams.reserve()?;
+        let permit = streams.reserve()?;
         let session = pending_requests::session(agent)?;
         let payload = |uuid| Payload::TerminalRequest(TerminalRequest { uuid, ..request.clone() });
         let kind = EventKind::TerminalRequest;
         let terminal =
             pending_requests::ask(agent, &streams.terminals, Target::Terminal, kind, payload).await?;
         record.log_start();
-        let mut response = Response::new(body::empty());
-        *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-        let headers = response.headers_mut();
-        headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
-        headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
-        headers.insert(SEC_WEBSOCKET_ACCEPT, accept);
-        headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(version.as_str()));
+
         let stop = self.principal.stop.clone();
         let upgraded = async move {
-            let _place = place;
+            let _permit = permit;
             run_terminal(on_client, version, &request, terminal, session, stop).await
         };
-        Ok(ProxyAnswer { response, upgraded: Some(Box::pin(upgraded)) })
+        Ok(ProxyAnswer { response: upgrade_response(version, accept), upgraded: Some(Box::pin(upgraded)) })
     }
 }
 
+/// Builds the response that completes a WebSocket handshake. `accept` is the value of `Sec-WebSocket-Accept`.
+fn upgrade_response(version: Version, accept: HeaderValue) -> Response<body::Body> {
+    let mut response = Response::new(body::empty());
+    *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+    let headers = response.headers_mut();
+    headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+    headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
+    headers.insert(SEC_WEBSOCKET_ACCEPT, accept);
+    headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(version.as_str()));
+    response
+}
+
+/// Translates the query of an `exec` request into the request for argocd-agent. Its UUID is added when it is sent.
 fn read_options(path: &ResourcePath, query: Option<&str>) -> Result<TerminalRequest, Refusal> {
     let pairs = pairs(query)?;
-    let of = |name: &str| pairs.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str());
-    let is_on = |name, otherwise| of(name).map_or(otherwise, is_on);
+    let value_of = |name: &str| pairs.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str());
+    // The parameter `command` is repeated for each word.
+    let command = pairs.iter().filter(|(name, _)| name == "command").map(|(_, word)| word.clone());
     Ok(TerminalRequest {
         uuid: String::new(),
         namespace: path.namespace.clone(),
         pod_name: path.name.clone(),
-        container_name: of("container").unwrap_or_default().to_owned(),
-        command: pairs.iter().filter(|(name, _)| name == "command").map(|(_, word)| word.clone()).collect(),
-        tty: is_on("tty", false),
-        stdin: is_on("stdin", false),
-        stdout: is_on("stdout", true),
-        stderr: is_on("stderr", true),
+        container_name: value_of("container").unwrap_or_default().to_owned(),
+        command: command.collect(),
+        tty: value_of("tty").is_some_and(is_on),
+        stdin: value_of("stdin").is_some_and(is_on),
+        stdout: value_of("stdout").is_none_or(is_on),
+        stderr: value_of("stderr").is_none_or(is_on),
     })
 }
 
-/// Checks a WebSocket handshake, and returns the value of `Sec-WebSocket-Accept` (RFC 6455, 4.2.2).
+/// Checks a client's WebSocket handshake. Returns the agreed version of Kubernetes' channel protocol, and the value of
+/// `Sec-WebSocket-Accept` (RFC 6455, 4.2.2).
 fn handshake(
     asked: &ApiRequest,
     method: &Method,
@@ -135,7 +147,17 @@ fn handshake(
     Ok((version, accept))
 }
 
-/// Forwards data between client and command until either ends. Returns the number of bytes to the command, and from it.
+/// The reason why a terminal ends.
+enum Ending {
+    /// The command has ended, or the agent's stream has failed.
+    Command(CommandResult),
+    /// The principal stops or the agent has disconnected, while the command was running.
+    Interrupted(&'static str),
+    ClientLeft,
+}
+
+/// Forwards data between client and command until either ends, and then tells the other one. Returns the numbers of bytes
+/// that went to the command and that came from it, or an error if the terminal was interrupted.
 async fn run_terminal(
     on_client: OnUpgrade,
     version: Version,
@@ -145,35 +167,49 @@ async fn run_terminal(
     stop: CancellationToken,
 ) -> io::Result<(u64, u64)> {
     let Terminal { first, mut messages, outgoing } = terminal;
-    let named =
+    let blank =
         TerminalStreamData { request_uuid: first.request_uuid.clone(), ..TerminalStreamData::default() };
     let upgraded = on_client.await.map_err(io::Error::other)?;
     let socket =
         Socket::from_raw_socket(TokioIo::new(upgraded), Role::Server, Some(exec_channels::config())).await;
-    let (mut to_client, mut client) = socket.split();
-    let (mut received, mut sent) = (0, 0);
-    let cut = |why: &str| Some((CommandResult::Failed(why.to_owned()), true));
-    let ended = tokio::select! {
+    let (mut to_client, mut from_client) = socket.split();
+
+    let mut received = 0;
+    let mut sent = 0;
+    let ending = tokio::select! {
         biased;
-        () = stop.cancelled() => cut("the principal stops"),
-        () = session.cancelled() => cut("the connection of the cluster's agent ended"),
-        ended = output(first, &mut messages, &mut to_client, &mut sent) => ended.map(|ended| (ended, false)),
-        () = input(request, version, &named, &mut client, &outgoing, &mut received) => None,
+        () = stop.cancelled() => Ending::Interrupted("the principal stops"),
+        () = session.cancelled() => Ending::Interrupted("the connection of the cluster's agent ended"),
+        result = output(first, &mut messages, &mut to_client, &mut sent) => match result {
+            Some(result) => Ending::Command(result),
+            None => Ending::ClientLeft,
+        },
+        () = input(request, version, &blank, &mut from_client, &outgoing, &mut received) => Ending::ClientLeft,
     };
-    let Some((ended, is_cut)) = ended else {
-        // Without an error, the agent would only close the command's input. If the queue is full, that has to suffice.
-        _ = outgoing.try_send(Ok(TerminalStreamData { error: "the client has left".to_owned(), ..named }));
-        return Ok((received, sent));
-    };
-    drop(outgoing);
-    close(&ended, to_client, client).await;
-    match (is_cut, ended.text()) {
-        (true, Some(why)) => Err(io::Error::other(why)),
-        _ => Ok((received, sent)),
+
+    match ending {
+        Ending::ClientLeft => {
+            // An error makes the agent end the command. If the queue is full, the end of the stream has to suffice, upon
+            // which the agent only closes the command's input.
+            let message = TerminalStreamData { error: "the client has left".to_owned(), ..blank };
+            let _ = outgoing.try_send(Ok(message));
+            Ok((received, sent))
+        }
+        Ending::Command(result) => {
+            drop(outgoing);
+            close(&result, to_client, from_client).await;
+            Ok((received, sent))
+        }
+        Ending::Interrupted(why) => {
+            drop(outgoing);
+            close(&CommandResult::Failed(why.to_owned()), to_client, from_client).await;
+            Err(io::Error::other(why))
+        }
     }
 }
 
-/// Forwards the output of the command until it ends. Returns `None` if the client has disconnected.
+/// Forwards the output of the command to the client, and adds its size to `sent`. Returns the result of the command when it
+/// has ended, or `None` if the client has disconnected.
 async fn output(
     first: TerminalStreamData,
     messages: &mut Streaming<TerminalStreamData>,
@@ -210,18 +246,21 @@ async fn output(
     }
 }
 
-/// Forwards the client's input until the client disconnects. `named` is a message without content.
+/// Forwards the client's input and window sizes to the command until the client disconnects, and adds the size of the input
+/// to `received`. `blank` is a message with only the request's UUID, on which all others are based.
 async fn input(
     request: &TerminalRequest,
     version: Version,
-    named: &TerminalStreamData,
+    blank: &TerminalStreamData,
     client: &mut SplitStream<Socket>,
     outgoing: &mpsc::Sender<Result<TerminalStreamData, Status>>,
     received: &mut u64,
 ) {
-    let mut is_open = request.stdin;
-    // Failures are ignored: if the stream has ended, reading from it reports that.
-    let send = |message| outgoing.send(Ok(message));
+    let mut is_stdin_open = request.stdin;
+    let send = |message| async move {
+        // Sending fails only if the agent's stream has ended, which `output` notices and reports.
+        let _ = outgoing.send(Ok(message)).await;
+    };
     while let Some(Ok(message)) = client.next().await {
         let message: Bytes = match message {
             Message::Binary(data) => data,
@@ -230,33 +269,34 @@ async fn input(
             Message::Ping(_) | Message::Pong(_) | Message::Frame(_) => continue,
         };
         match Channel::split(message) {
-            Some((Channel::Stdin, mut data)) if is_open => {
+            Some((Channel::Stdin, mut data)) if is_stdin_open => {
                 *received += data.len() as u64;
                 while !data.is_empty() {
                     let piece = data.split_to(MAX_PIECE.min(data.len()));
                     let stream_type = "stdin".to_owned();
-                    _ = send(TerminalStreamData { data: piece, stream_type, ..named.clone() }).await;
+                    send(TerminalStreamData { data: piece, stream_type, ..blank.clone() }).await;
                 }
             }
             Some((Channel::Resize, data)) if request.tty => {
                 let Ok(Size { width, height }) = serde_json::from_slice(&data) else { continue };
-                let (rows, cols) = (height.into(), width.into());
-                _ = send(TerminalStreamData { resize: true, rows, cols, ..named.clone() }).await;
+                let rows = height.into();
+                let cols = width.into();
+                send(TerminalStreamData { resize: true, rows, cols, ..blank.clone() }).await;
             }
             Some((Channel::Close, data))
-                if is_open && version == Version::V5 && Channel::Stdin.is_closed_by(&data) =>
+                if is_stdin_open && version == Version::V5 && Channel::Stdin.is_closed_by(&data) =>
             {
-                is_open = false;
+                is_stdin_open = false;
                 tokio::time::sleep(CLOSE_INPUT_DELAY).await;
-                _ = send(TerminalStreamData { eof: true, ..named.clone() }).await;
+                send(TerminalStreamData { eof: true, ..blank.clone() }).await;
             }
-            // Ignored: the command does not read this channel.
+            // The command does not read this channel, so the message is dropped.
             _ => {}
         }
     }
 }
 
-/// Sends the result of the command, and closes the connection.
+/// Sends the result of the command to the client, and closes the WebSocket. Gives up after [`CLOSE_LIMIT`].
 async fn close(
     ended: &CommandResult,
     mut to_client: SplitSink<Socket, Message>,

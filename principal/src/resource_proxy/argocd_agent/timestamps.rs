@@ -1,21 +1,24 @@
-//! Removes the timestamps from the lines of a log. argocd-agent always sends them. Pure.
+//! Removes the timestamps that argocd-agent always puts in front of the lines of a log, without I/O.
 
 use bytes::Bytes;
 use jiff::Timestamp;
 
-/// Longest timestamp in RFC 3339, with nanoseconds and an offset, and a reserve.
+/// A line whose first word has this many bytes or more has no timestamp. One of RFC 3339, with nanoseconds and an offset,
+/// is a little shorter.
 const MAX_TIMESTAMP: usize = 40;
 
 /// Removes the timestamp from each line of a log that arrives in pieces.
 #[derive(Debug, Default)]
 pub(super) struct TimestampRemover {
-    /// Beginning of a line that may still be a timestamp.
+    /// The beginning of a line, held back because it is too short yet to tell whether it is a timestamp.
     head: Vec<u8>,
+    /// True if the last piece ended in the middle of a line, after the place of its timestamp.
     in_line: bool,
 }
 
 impl TimestampRemover {
-    /// Returns the text that is complete, including text that was held back before.
+    /// Takes the next piece of the log, and returns it without timestamps. The start of an incomplete line may be held
+    /// back until the next call.
     pub(super) fn push(&mut self, data: &[u8]) -> Bytes {
         let text = [&std::mem::take(&mut self.head)[..], data].concat();
         let mut out = Vec::with_capacity(text.len());
@@ -37,7 +40,8 @@ impl TimestampRemover {
     }
 }
 
-/// Returns `None` if the line is too short yet to tell whether it begins with a timestamp.
+/// Returns a line without its leading timestamp, or unchanged if it has none. Returns `None` if the line is too short yet to
+/// tell.
 fn without_timestamp(line: &[u8]) -> Option<&[u8]> {
     let Some(end) = line.iter().take(MAX_TIMESTAMP).position(|byte| b" \n".contains(byte)) else {
         return (line.len() >= MAX_TIMESTAMP).then_some(line);
