@@ -1,12 +1,13 @@
-//! Two sites, each with a control plane. One serves the agents; the other copies its resources, and can take over.
+//! Disaster recovery with two sites, each with its own control plane. The active site serves the agents. The standby copies
+//! its resources, and can take over.
 //!
 //! ```text
 //! standby ── link ══ gRPC stream ══▶ service ─▶ API server of the active site
 //!    └─▶ replication ─▶ own API server
 //! ```
 //!
-//! The role of a site is in a ConfigMap. Each promotion increases its term. Agents call both sites and pass on the newest
-//! term, so a site that was replaced steps down even if the two sites cannot reach each other.
+//! The role of a site is recorded in a ConfigMap, with a term: a number that each promotion increases. Agents call both sites
+//! and pass on the newest term, so a site that was replaced steps down even if the two sites cannot reach each other.
 
 mod calls;
 mod copied_kind;
@@ -49,27 +50,28 @@ use crate::registry::AgentRegistry;
 
 /// Each site asks the other one for its role this often.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Longest wait for the other site's answer before this one serves agents again.
+/// How long an active site waits at its start for the other site's answer, before it serves agents without one.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest wait for the own API server before this site stops serving agents.
+/// How long a site that steps down waits for its API server to record that. Then it changes its role only in memory.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The delays between attempts to reach the other site, or this site's API server.
 const RETRY: Schedule = Schedule::between(Duration::from_millis(500), Duration::from_secs(2));
 /// Default of [`SiteConfig::time_limit`].
 pub const LOSS_TIMEOUT: Duration = Duration::from_secs(20);
-/// Author of a role that nobody has chosen since the first start.
+/// The author that is recorded for the role which a site takes at its first start.
 const BY_DEFAULT: &str = "--ha-preferred-role";
-/// Author of a demotion by a newer term in a request.
+/// The author that is recorded when a site steps down because a request has a newer term than its own.
 const BY_TERM: &str = "an agent or the other site";
 
 /// How to connect to the other site.
 #[derive(Clone)]
 pub struct OtherSiteAddress {
     pub address: HostPort,
-    /// `None`: plaintext.
+    /// The certificates for the connection, or `None` for plaintext.
     pub tls: Option<OtherSiteTls>,
 }
 
-/// The CA that both sites share.
+/// The certificates for connecting to the other site, which come from a CA that both sites share.
 #[derive(Clone)]
 pub struct OtherSiteTls {
     pub reader: Reader,
@@ -80,46 +82,67 @@ pub struct OtherSiteTls {
     pub policy: Policy,
 }
 
+/// Settings of a site that is one of two.
 pub struct SiteConfig {
     pub client: kube::Client,
-    /// Namespace of the principal, the same at both sites.
+    /// The namespace of the principal, which must be the same at both sites.
     pub namespace: String,
-    /// Role at the first start.
+    /// The role that this site takes at its first start.
     pub preferred: Role,
-    /// A lost ConfigMap with the role is written again. False if `--ha-enabled` is not set: then its deletion ends the role.
+    /// True if the ConfigMap with the role is written again when it is lost. This is false without `--ha-enabled`, and then
+    /// deleting the ConfigMap ends the role.
     pub keeps_role: bool,
-    /// `None`: this site can only be copied.
+    /// How to reach the other site. If this is `None`, the other site can copy this one, but not the other way round.
     pub other: Option<OtherSiteAddress>,
-    /// Share of the agents, in percent, whose loss of the other site promotes this one. `None`: people promote it.
+    /// This standby promotes itself when this percentage of the agents has lost the other site. If it is `None`, only people
+    /// can promote it.
     pub auto_promote: Option<u16>,
-    /// The other site counts as lost after this time without an answer. The other times of a takeover follow from it.
+    /// The other site counts as lost after this time without an answer. The other delays of a failover are derived from it.
     pub time_limit: Duration,
-    /// Other principals serve this site, too.
+    /// True if this site has further replicas of the principal.
     pub has_peers: bool,
-    /// The principal has `--catalog`, so a standby copies fleet-wide keys.
+    /// True if the principal has `--catalog`, so that a standby copies fleet-wide keys, too.
     pub catalog: bool,
 }
 
-/// This site, as one of two.
+/// The role of this site, and its knowledge about the other one.
 pub struct Site {
     config: SiteConfig,
     issuer: Issuer,
     maps: Api<ConfigMap>,
+    /// The role and term of this site, as its ConfigMap has them.
     record: watch::Sender<Record>,
+    /// The observations that `tiphys ha status` shows.
     status: Mutex<Status>,
-    /// Set when an active site has read its control plane.
+    /// The registry of the agents that this site serves. It is set when an active site has read its control plane.
     served: OnceLock<Arc<AgentRegistry>>,
-    /// The agents of the other site when it was last seen active, with the digest of their list.
-    others_roster: Mutex<Option<(u64, Roster)>>,
+    /// The agents that the other site had when it was last seen active.
+    others_roster: Mutex<Option<KnownRoster>>,
     calls: Mutex<Calls>,
-    /// UID of this control plane.
+    /// The UID that identifies this site's control plane.
     control_plane: OnceLock<String>,
-    /// The signed term, with the term and the number of the signing key.
-    signed: Mutex<((u64, u64), String)>,
+    signed: Mutex<SignedTerm>,
     metrics: SiteMetrics,
 }
 
+/// The other site's list of agents. It is fetched again only when that site reports another digest.
+struct KnownRoster {
+    digest: u64,
+    agents: Roster,
+}
+
+/// A cached token that proves this site's term, with the values that it was made from.
+#[derive(Default)]
+struct SignedTerm {
+    term: u64,
+    /// How often the signing key had been rotated.
+    key_generation: u64,
+    token: String,
+}
+
 impl Site {
+    /// Creates a site whose role is not known until [`Self::start`] has read it.
+    ///
     /// # Errors
     /// If the metrics are registered already.
     pub fn new(config: SiteConfig, issuer: Issuer, registry: &impl Register) -> Result<Self, metrics::Error> {
@@ -147,26 +170,27 @@ impl Site {
         self.record.borrow().term
     }
 
-    /// The UIDs by which clusters may know the two control planes.
+    /// Returns the UIDs by which clusters may know the two control planes: this one, the one that it copies, and the one
+    /// that the other site reports.
     pub(crate) fn control_planes(&self) -> Vec<String> {
-        let other = self.status.lock().other.as_ref().map(|other| other.control_plane.clone());
-        [self.control_plane.get().cloned(), self.record.borrow().copies_of.clone(), other]
-            .into_iter()
-            .flatten()
-            .collect()
+        let reported = self.status.lock().other.as_ref().map(|other| other.control_plane.clone());
+        let own = self.control_plane.get().cloned();
+        let copied = self.record.borrow().copies_of.clone();
+        [own, copied, reported].into_iter().flatten().collect()
     }
 
-    /// Host and port of the other site, for agents; empty if it is unknown.
+    /// Returns the host and port at which agents reach the other site, or an empty text if that is unknown.
     pub(crate) fn other_address(&self) -> String {
         self.status.lock().other_address.clone()
     }
 
+    /// Replaces the role and term in memory, updates the metrics, and logs a change.
     fn set_record(&self, record: Record) {
         for role in [Role::Active, Role::Standby] {
             self.metrics.state.with_label_values(&[role.as_str()]).set(i64::from(role == record.role));
         }
         let old = self.record.send_replace(record.clone());
-        // The default stands for a record that is not loaded yet.
+        // The default record stands for one that is not loaded yet, so leaving it is no transition.
         if old.role != record.role && old != Record::default() {
             self.metrics.transitions.with_label_values(&[old.role.as_str(), record.role.as_str()]).inc();
             match record.role {
@@ -184,49 +208,58 @@ impl Site {
         }
     }
 
-    /// Changes the record in the ConfigMap and here. `next` returns `None` to keep it.
+    /// Changes this site's record by compare-and-swap, in its ConfigMap and then in memory. `next` gets the stored record,
+    /// and returns the new one, or `None` to keep it.
     async fn change(&self, next: impl Fn(Record) -> Option<Record>) -> Result<(), kube::Error> {
         let record = site_record::change(&self.maps, |record| next(record?)).await?;
         self.set_record(record.unwrap_or_default());
         Ok(())
     }
 
-    /// Reads the role of this site, or writes the preferred one at the first start.
+    /// Reads the identity, the last status and the role of this site from its API server. At the first start, this writes
+    /// the preferred role.
     async fn load(&self) -> Result<(), BoxError> {
-        let preferred = || Record {
+        if self.control_plane.get().is_none() {
+            let uid = identity::ensure(&self.config.client, &self.config.namespace, None).await?;
+            self.control_plane.get_or_init(|| uid);
+        }
+
+        let map = self.maps.get_opt(site_record::NAME).await?;
+        if let Some(last) = map.as_ref().and_then(site_record::read_status) {
+            // The address comes from the options, and not from the stored status.
+            let mut status = self.status.lock();
+            let other_address = std::mem::take(&mut status.other_address);
+            *status = Status { other_address, ..last.resumed(clock::now()) };
+        }
+
+        let first_record = || Record {
             role: self.config.preferred,
             term: u64::from(self.config.preferred == Role::Active),
             since: clock::now(),
             by: BY_DEFAULT.to_owned(),
             ..Record::default()
         };
-        if self.control_plane.get().is_none() {
-            let uid = identity::ensure(&self.config.client, &self.config.namespace, None).await?;
-            // Set only here.
-            _ = self.control_plane.set(uid);
-        }
-        let map = self.maps.get_opt(site_record::NAME).await?;
-        if let Some(last) = map.as_ref().and_then(site_record::read_status) {
-            let mut status = self.status.lock();
-            let other_address = std::mem::take(&mut status.other_address);
-            *status = Status { other_address, ..last.resumed(clock::now()) };
-        }
-        let record = site_record::change(&self.maps, |record| record.is_none().then(preferred)).await?;
+        let record = site_record::change(&self.maps, |stored| stored.is_none().then(first_record)).await?;
         self.set_record(record.unwrap_or_default());
         Ok(())
     }
 
-    /// Follows the ConfigMap with the role until it is dropped.
+    /// Watches the ConfigMap with this site's role, and applies each change, until the future is dropped. A ConfigMap that
+    /// is deleted or outdated is written again.
     pub(crate) async fn follow(&self) {
         let mut states = Reflector::one(self.maps.clone(), site_record::NAME)
             .warning("a change of this site's role is not noticed");
         loop {
             let Ok(map) = states.next_state().await else { continue };
-            match map.as_ref().map(site_record::read) {
-                Some(Some(record)) if record.term >= self.term() => self.set_record(record),
-                // It is lost, or from a backup: terms only increase.
-                None | Some(Some(_)) => self.restore_record().await,
-                Some(None) => tracing::warn!(
+            let Some(map) = map else {
+                self.restore_record().await;
+                continue;
+            };
+            match site_record::read(&map) {
+                Some(record) if record.term >= self.term() => self.set_record(record),
+                // Terms only increase, so this record comes from a backup.
+                Some(_) => self.restore_record().await,
+                None => tracing::warn!(
                     "the ConfigMap {} has no valid role and term; the last ones stay in force",
                     site_record::NAME
                 ),
@@ -234,8 +267,8 @@ impl Site {
         }
     }
 
-    /// Writes the role again after the ConfigMap was deleted or replaced by an older one. Otherwise this site could lose its
-    /// role at the next start, and the agents would have no site.
+    /// Writes the role from memory again after its ConfigMap was deleted or replaced by an older one. Otherwise this site
+    /// could lose its role at the next start, and the agents would have no site.
     async fn restore_record(&self) {
         if !self.config.keeps_role {
             return;
@@ -243,7 +276,7 @@ impl Site {
         let own = self.record.borrow().clone();
         let is_lost = |record: Option<Record>| record.is_none_or(|record| record.term < own.term);
         let restoring = async {
-            // The other site knows this one by it. Often all ConfigMaps are lost at once.
+            // Often all ConfigMaps are lost at once, including the identity by which the other site knows this one.
             let known = self.control_plane.get().map(String::as_str);
             identity::ensure(&self.config.client, &self.config.namespace, known).await?;
             site_record::change(&self.maps, |record| is_lost(record).then(|| own.clone())).await
@@ -251,55 +284,72 @@ impl Site {
         match restoring.await {
             Ok(_) => tracing::warn!("the ConfigMap {} was lost; it is written again", site_record::NAME),
             Err(error) => {
-                tracing::error!(%error, "the lost ConfigMap {} cannot be written again", site_record::NAME)
+                tracing::error!(%error, "the lost ConfigMap {} cannot be written again", site_record::NAME);
             }
         }
     }
 
-    /// Makes this site active again if the other one still copies it, in two cases: its record was lost, or it stepped down for a
-    /// term that the other site never had. Such a term comes from an agent of an earlier pair of sites. `asked` is the record
-    /// from before the request to the other site.
-    async fn take_back_role(&self, other: &OtherSite, asked: &Record) -> Result<(), kube::Error> {
-        let is_original = other.copies_of.is_some() && other.copies_of.as_ref() == self.control_plane.get();
-        let told = self.status.lock().newest_term;
-        let is_lost = |record: &Record| {
-            if record == asked && record.role == Role::Standby && record.by == BY_TERM {
-                return other.term < told;
-            }
-            let is_unchanged = record.by == BY_DEFAULT && record.role == self.config.preferred;
-            is_unchanged && (record.role == Role::Standby || record.term < other.newest_term)
-        };
-        if other.role == Role::Active || !is_original || !is_lost(&self.record.borrow()) {
+    /// Makes this site active again if it has lost that role by mistake, while the other site is a standby that still copies
+    /// it. `before_request` is this site's record from before it asked for `other`.
+    async fn take_back_role(&self, other: &OtherSite, before_request: &Record) -> Result<(), kube::Error> {
+        let copies_this_site =
+            other.copies_of.is_some() && other.copies_of.as_ref() == self.control_plane.get();
+        if other.role == Role::Active || !copies_this_site {
             return Ok(());
         }
+
+        let newest_term_heard = self.status.lock().newest_term;
+        let is_mistake = |record: &Record| {
+            let has_stepped_down =
+                record == before_request && record.role == Role::Standby && record.by == BY_TERM;
+            if has_stepped_down {
+                // The other site never had that term, so it came from an agent of an earlier pair of sites.
+                other.term < newest_term_heard
+            } else {
+                self.is_replacement_for_lost_record(record, other)
+            }
+        };
+        if !is_mistake(&self.record.borrow()) {
+            return Ok(());
+        }
+
         let active = |record: Record| {
-            let term = record.term.max(other.newest_term).max(told).max(1);
+            let term = record.term.max(other.newest_term).max(newest_term_heard).max(1);
             let by = "the other site, which copies this one".to_owned();
             Record { role: Role::Active, term, since: clock::now(), by, ..record }
         };
-        self.change(|record| is_lost(&record).then(|| active(record))).await
+        self.change(|record| is_mistake(&record).then(|| active(record))).await
     }
 
-    /// Waits until this site has a role.
+    /// Returns true if `record` is the one of a first start, although `other`, which copies this site, shows that this site
+    /// has been active before, or had a higher term. The real record must then have been lost.
+    fn is_replacement_for_lost_record(&self, record: &Record, other: &OtherSite) -> bool {
+        let is_of_first_start = record.by == BY_DEFAULT && record.role == self.config.preferred;
+        is_of_first_start && (record.role == Role::Standby || record.term < other.newest_term)
+    }
+
+    /// Waits until this site has the given role.
     pub(crate) async fn until(&self, role: Role) {
-        // The sender belongs to `self`.
-        _ = self.record.subscribe().wait_for(|record| record.role == role).await;
+        // Waiting cannot fail, because `self` has the sender.
+        let _ = self.record.subscribe().wait_for(|record| record.role == role).await;
     }
 
-    /// The term of this site, signed for agents.
+    /// Returns a signed token with the term of this site, which agents pass on to the other site.
     pub(crate) fn signed_term(&self) -> String {
-        let present = (self.term(), *self.issuer.rotations().borrow());
+        let term = self.term();
+        let key_generation = *self.issuer.rotations().borrow();
         let mut signed = self.signed.lock();
-        // A signature takes milliseconds, and a thousand agents may connect at once.
-        if signed.0 != present || signed.1.is_empty() {
-            let term = present.0.to_string();
-            let token = self.issuer.issue_for_principals(PrincipalToken::Term, &term, clock::now());
-            *signed = (present, token.unwrap_or_default());
+        // The token is cached, because a signature takes milliseconds, and a thousand agents may connect at once.
+        if signed.term != term || signed.key_generation != key_generation || signed.token.is_empty() {
+            let token =
+                self.issuer.issue_for_principals(PrincipalToken::Term, &term.to_string(), clock::now());
+            *signed = SignedTerm { term, key_generation, token: token.unwrap_or_default() };
         }
-        signed.1.clone()
+        signed.token.clone()
     }
 
-    /// True if this site is active. It steps down first if the metadata of a request has a newer term.
+    /// Returns true if this site may serve a request, because it is active. If the request's metadata has a newer term, the
+    /// site steps down first. Refusals are counted in the metrics.
     pub(crate) async fn serves(&self, metadata: &MetadataMap) -> bool {
         let serves = self.stays_active(metadata).await;
         if !serves {
@@ -308,14 +358,13 @@ impl Site {
         serves
     }
 
+    /// Steps down if the metadata of a request proves a newer term than this site's. Returns true if the site is still active.
     async fn stays_active(&self, metadata: &MetadataMap) -> bool {
-        let signed = metadata.get(TERM_KEY).and_then(|signed| signed.to_str().ok());
-        let verify =
-            |signed| self.issuer.verify_of_principal(PrincipalToken::Term, signed, clock::now()).ok();
-        let term = signed.and_then(verify).and_then(|term| term.parse::<u64>().ok());
-        let Some(term) = term.filter(|term| *term > self.term()) else { return self.role() == Role::Active };
+        let Some(term) = self.verified_term(metadata).filter(|term| *term > self.term()) else {
+            return self.role() == Role::Active;
+        };
         {
-            // Counts for the next promotion, even if the other site never answers.
+            // The next promotion has to exceed this term, even if the other site never answers.
             let mut status = self.status.lock();
             status.newest_term = status.newest_term.max(term);
         }
@@ -325,13 +374,21 @@ impl Site {
         false
     }
 
-    /// `term` is that of the other site.
+    /// Returns the term in the metadata of a request, if it has one with a valid signature.
+    fn verified_term(&self, metadata: &MetadataMap) -> Option<u64> {
+        let token = metadata.get(TERM_KEY)?.to_str().ok()?;
+        let term = self.issuer.verify_of_principal(PrincipalToken::Term, token, clock::now()).ok()?;
+        term.parse().ok()
+    }
+
+    /// Makes this site the standby, because the other site is active with `term`. `by` is recorded as the author.
     async fn step_down(&self, term: u64, by: &str) {
         tracing::warn!(term, by, "the other site is active; this one steps down");
         self.stop_serving(term, |record| record.demoted(by)).await;
     }
 
-    /// Puts this site on standby, unless it was promoted to a newer term than `term` meanwhile.
+    /// Replaces the record of this active site with `demoted` of it, unless it has been promoted beyond `term` meanwhile. If
+    /// the API server does not record that in time, the role changes in memory all the same, so that two sites never serve.
     async fn stop_serving(&self, term: u64, demoted: impl Fn(Record) -> Record) {
         let writing = async {
             // The next promotion here needs the term of the other site.
@@ -354,24 +411,25 @@ impl Site {
         self.set_record(demoted(record));
     }
 
-    /// Asks the other site whether it was promoted. This site steps down in that case.
+    /// Asks the other site for its role. If both are active, this site steps down if the other one has the higher term, or
+    /// the same term and has been active for longer.
     async fn check_other(&self, link: &Link) -> Result<(), link::Error> {
         let answer = self.ask(link).await?;
         if answer.role == Role::Active && self.role() == Role::Active {
             match answer.term.cmp(&self.term()) {
                 Ordering::Greater => self.step_down(answer.term, "the other site").await,
-                // Both were started as the first site. The one that is newer has served nobody.
+                // Both were started as the first site. The newer one has served no agent yet.
                 Ordering::Equal if answer.since < self.record.borrow().since => {
                     self.step_down(answer.term, "the other site, which is older").await;
                 }
-                // The other site finds the same.
+                // The other site makes the same check, and steps down.
                 Ordering::Equal | Ordering::Less => {}
             }
         }
         Ok(())
     }
 
-    /// Checks the other site until the connection breaks.
+    /// Connects to the other site, and checks its role every [`CHECK_INTERVAL`] until that fails.
     async fn keep_checking(&self) -> Result<Infallible, link::Error> {
         let link = link::connect(self).await?;
         loop {
@@ -380,27 +438,33 @@ impl Site {
         }
     }
 
+    /// Asks the other site for its status, and records the answer. Also fetches its list of agents if that has changed, and
+    /// takes back a role that this site has lost by mistake. Fails if the address leads to this site itself.
     async fn ask(&self, link: &Link) -> Result<OtherSite, link::Error> {
-        let asked = self.record.borrow().clone();
+        let before_request = self.record.borrow().clone();
         let answer = link.status().await?;
-        // A copied control plane has the same UID.
-        if self.control_plane.get() == Some(&answer.control_plane)
-            && self.record.borrow().since == answer.since
-        {
+
+        // The UID alone does not tell, because a control plane that was cloned from this one has the same.
+        let is_this_site = self.control_plane.get() == Some(&answer.control_plane)
+            && self.record.borrow().since == answer.since;
+        if is_this_site {
             let error = link::Error::OwnAddress;
-            // A demotion would leave the agents without a site.
+            // The other site must not count as seen, or a demotion would be allowed and leave the agents without a site.
             let mut status = self.status.lock();
-            (status.other_seen, status.error) = (None, Some(error.to_string()));
+            status.other_seen = None;
+            status.error = Some(error.to_string());
             return Err(error);
         }
-        let known = self.others_roster.lock().as_ref().map(|(digest, _)| *digest);
-        if let Some(digest) = answer.roster_digest.filter(|digest| Some(*digest) != known)
-            && let Some(roster) = link.roster().await?
+
+        let known_digest = self.others_roster.lock().as_ref().map(|roster| roster.digest);
+        if let Some(digest) = answer.roster_digest
+            && Some(digest) != known_digest
+            && let Some(agents) = link.roster().await?
         {
-            *self.others_roster.lock() = Some((digest, roster));
+            *self.others_roster.lock() = Some(KnownRoster { digest, agents });
         }
         self.record_answer(&answer);
-        self.take_back_role(&answer, &asked).await?;
+        self.take_back_role(&answer, &before_request).await?;
         Ok(answer)
     }
 
@@ -412,26 +476,29 @@ impl Site {
         status.lost_since = None;
     }
 
-    /// Runs beside an active control plane. Returns when this site is on standby.
+    /// Removes from the status all that describes a standby, such as the progress of its copy.
+    fn clear_standby_status(&self) {
+        let mut status = self.status.lock();
+        let Status { other_address, other, other_seen, asked, newest_term, registered_agents, .. } =
+            status.clone();
+        *status = Status {
+            other_address,
+            other,
+            other_seen,
+            asked,
+            newest_term,
+            registered_agents,
+            ..Status::default()
+        };
+    }
+
+    /// Runs the tasks of an active site: it watches its own role, the other site and the agents, and reports its status.
+    /// Returns as soon as this site has become the standby.
     pub(crate) async fn guard(&self) {
-        {
-            let mut status = self.status.lock();
-            let Status { other_address, other, other_seen, asked, newest_term, registered_agents, .. } =
-                status.clone();
-            // The rest describes a standby.
-            *status = Status {
-                other_address,
-                other,
-                other_seen,
-                asked,
-                newest_term,
-                registered_agents,
-                ..Status::default()
-            };
-        }
+        self.clear_standby_status();
         self.metrics.lag.set(0.0);
-        let note = |error: &link::Error, _| tracing::debug!(%error, "the other site does not answer");
-        let check = retry_with(RETRY, FOREVER, |_| true, note, || self.keep_checking());
+        let log_failure = |error: &link::Error, _| tracing::debug!(%error, "the other site does not answer");
+        let check = retry_with(RETRY, FOREVER, |_| true, log_failure, || self.keep_checking());
         tokio::select! {
             biased;
             () = self.until(Role::Standby) => {}
@@ -442,7 +509,8 @@ impl Site {
         }
     }
 
-    /// Writes the status for `tiphys ha status` until it is dropped.
+    /// Periodically writes the status that `tiphys ha status` shows, until the future is dropped. Each time, it first merges
+    /// the observations that other replicas of the principal have written.
     pub(crate) async fn report(&self) {
         loop {
             if let Ok(Some(map)) = self.maps.get_opt(site_record::NAME).await {
@@ -466,28 +534,35 @@ impl Site {
     }
 
     /// Determines the role of this site at the start. An active site first asks the other one, which may have taken over
-    /// meanwhile. Returns false if cancelled.
+    /// meanwhile. Returns false if `cancel` comes first.
     pub async fn start(&self, cancel: &CancellationToken) -> bool {
-        let reading = async {
+        let starting = async {
             let warn = |error: &_, _| {
                 tracing::warn!(%error, "cannot read the role of this site; it needs permission to get, create and update the \
                                         ConfigMap {}", site_record::NAME);
             };
-            _ = retry_with(RETRY, FOREVER, |_| true, warn, || self.load()).await;
+            // The result is never an error, because each one is retried for ever.
+            let _ = retry_with(RETRY, FOREVER, |_| true, warn, || self.load()).await;
             if self.role() == Role::Active {
-                let checked = async { self.check_other(&link::connect(self).await?).await };
-                match tokio::time::timeout(START_TIMEOUT, checked).await {
-                    Ok(Ok(())) => {}
-                    Ok(Err(error)) => {
-                        tracing::info!(%error, "serving agents without an answer from the other site")
-                    }
-                    Err(_) => tracing::info!("serving agents, because the other site does not answer"),
-                }
+                self.check_other_once().await;
             }
         };
-        cancel.run_until_cancelled(reading).await.is_some()
+        cancel.run_until_cancelled(starting).await.is_some()
+    }
+
+    /// Steps down if the other site has taken over. Without an answer within [`START_TIMEOUT`], this site stays active.
+    async fn check_other_once(&self) {
+        let checking = async {
+            let link = link::connect(self).await?;
+            self.check_other(&link).await
+        };
+        match tokio::time::timeout(START_TIMEOUT, checking).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => tracing::info!(%error, "serving agents without an answer from the other site"),
+            Err(_) => tracing::info!("serving agents, because the other site does not answer"),
+        }
     }
 }
 
-/// Shared, because sessions and services use it.
+/// A [`Site`] that the agents' sessions and the gRPC services share.
 pub type SharedSite = Arc<Site>;

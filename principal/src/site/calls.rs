@@ -1,4 +1,5 @@
-//! The agents that call a standby. They are the witnesses of whether it can be reached, and of whether the other site is lost.
+//! Keeps track of the agents that call a standby. Their calls show whether they can reach it, and whether they have lost the
+//! active site.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,26 +17,27 @@ use tiphys_core::process::clock;
 use super::Site;
 use crate::registry::AgentRegistry;
 
-/// An agent of Tiphys calls again within this time, even if the other site lets it wait.
+/// The call of a Tiphys agent counts for this long. The agent calls again sooner, even if the other site keeps it waiting.
 const CALL_AGE: Duration = Duration::from_secs(45);
-/// Entry of the site's ConfigMap in which several principals share their [`Calls`].
+/// The key in the site's ConfigMap under which the replicas of the principal share their [`Calls`].
 const ENTRY: &str = "calls";
 
 /// The registered agents of an active site, each with whether it is connected.
 pub(super) type Roster = BTreeMap<AgentName, bool>;
 
+/// The situation of an agent that calls the standby.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum Caller {
-    /// It has a session at the other site.
+    /// The agent has a session at the active site, and only shows that it can reach the standby.
     Served,
-    /// It looks for a site.
+    /// The agent has no session, and is looking for an active site.
     Lost,
-    /// An argocd-agent that looks for a site. It has longer pauses.
+    /// An argocd-agent is looking for an active site. It waits longer between its attempts, so its call counts for longer.
     LostArgocdAgent,
 }
 
-/// The last call of each agent, with its time in milliseconds.
+/// The last call of each agent: its time in milliseconds since the epoch, and the agent's situation.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Calls(BTreeMap<AgentName, (i64, Caller)>);
 
@@ -44,6 +46,7 @@ impl Calls {
         self.0.insert(agent, (now.as_millisecond(), caller));
     }
 
+    /// Adds the calls that another replica has seen, and keeps the later call of each agent.
     fn merge(&mut self, others: &Self) {
         for (agent, call) in &others.0 {
             let known = self.0.entry(agent.clone()).or_insert(*call);
@@ -61,28 +64,31 @@ impl Calls {
         });
     }
 
-    /// Writes into `status` who calls and who does not. Without a `roster` the last known number of agents counts.
+    /// Updates `status` from the recent calls: how many agents have lost the active site, which have not said so, and which
+    /// are connected there but do not reach this standby. `roster` lists the active site's agents. Without it, the last known
+    /// number of registered agents stays.
     pub(super) fn count(&mut self, roster: Option<&Roster>, status: &mut Status, now: Timestamp) {
         self.forget_old(now);
-        // Calls before the last answer of the other site came from agents that changed the site.
-        let answered = status.other_seen.map(Timestamp::as_millisecond);
-        let is_lost = |agent: &&AgentName| {
-            self.0
-                .get(*agent)
-                .is_some_and(|(time, caller)| *caller != Caller::Served && Some(*time) > answered)
+        // A call from before the other site's last answer does not count: that agent was only changing sites.
+        let last_answer = status.other_seen.map(Timestamp::as_millisecond);
+        let is_lost = |agent: &AgentName| {
+            let Some((time, caller)) = self.0.get(agent) else { return false };
+            *caller != Caller::Served && last_answer.is_none_or(|answered| *time > answered)
         };
-        status.lost_agents = self.0.keys().filter(is_lost).count();
+        status.lost_agents = self.0.keys().filter(|agent| is_lost(agent)).count();
+
         let Some(roster) = roster else {
-            (status.unreached, status.missing_names) = (None, Vec::new());
+            status.unreached = None;
+            status.missing_names = Vec::new();
             return;
         };
-        let missing: AgentSample = roster.keys().filter(|agent| !is_lost(agent)).collect();
-        // Agents that the other site does not know must not stand in for those that it knows.
-        status.registered_agents = missing.count + status.lost_agents;
-        status.missing_names = missing.names;
-        let unreached =
-            roster.iter().filter(|(agent, is_connected)| **is_connected && !self.0.contains_key(*agent));
-        status.unreached = Some(unreached.map(|(agent, _)| agent).collect());
+        let not_lost: AgentSample = roster.keys().filter(|agent| !is_lost(agent)).collect();
+        // Lost agents that the other site does not know raise the total, so that they cannot stand in for those that it knows.
+        status.registered_agents = not_lost.count + status.lost_agents;
+        status.missing_names = not_lost.names;
+
+        let connected = roster.iter().filter(|(_, is_connected)| **is_connected).map(|(agent, _)| agent);
+        status.unreached = Some(connected.filter(|agent| !self.0.contains_key(*agent)).collect());
     }
 }
 
@@ -91,7 +97,8 @@ impl Site {
         self.calls.lock().insert(agent, caller, clock::now());
     }
 
-    /// Each agent calls only one of several principals. `map` is the ConfigMap of this site.
+    /// Merges the calls that other replicas have written into `map`, this site's ConfigMap, and writes the result back if it
+    /// differs. Replicas need this because each agent calls only one of them.
     pub(super) async fn share_calls(&self, map: &ConfigMap) {
         let text = map.data.as_ref().and_then(|data| data.get(ENTRY));
         let shared: Calls = text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
@@ -111,17 +118,24 @@ impl Site {
         }
     }
 
-    /// Call when the control plane of an active site has been read.
+    /// Tells an active site which agents it serves. Call this when its control plane has been read.
     pub(crate) fn set_agents(&self, registry: Arc<AgentRegistry>) {
-        // A site is made anew for each role.
-        _ = self.served.set(registry);
+        // This cannot fail, because a new `Site` is made for each change of the role.
+        let _ = self.served.set(registry);
     }
 
-    /// `None` unless this site serves agents.
+    /// Returns the registered agents, each with whether it is connected, or `None` unless this site is serving agents.
     pub(super) fn roster(&self) -> Option<Roster> {
-        let registry = self.served.get().filter(|_| self.role() == Role::Active)?;
-        let listed = registry.listed().into_keys();
-        Some(listed.map(|name| (name.clone(), registry.agents.get_connected(&name).is_some())).collect())
+        let registry = self.served.get()?;
+        if self.role() != Role::Active {
+            return None;
+        }
+        let mut roster = Roster::new();
+        for name in registry.listed().into_keys() {
+            let is_connected = registry.agents.get_connected(&name).is_some();
+            roster.insert(name, is_connected);
+        }
+        Some(roster)
     }
 }
 

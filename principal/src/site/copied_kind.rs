@@ -4,6 +4,7 @@ use std::fmt;
 
 use kube::core::TypeMeta;
 use tiphys_admin::{agent_registry, pause_log};
+use tiphys_core::model::argocd::field;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::resource::{ApiNames, Dependents, GROUP, Part, Selector, Watched};
 use tiphys_core::model::{Kind, Object};
@@ -11,7 +12,7 @@ use tiphys_kube::informer::Scope;
 use tiphys_kube::kinds;
 use tiphys_sync::protocol::annotations::{self, AnnotationRole};
 
-/// The synchronised kinds, and those that only control planes have.
+/// A kind of resource that a standby copies: one that is also synced to agents, or one that only control planes have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum CopiedKind {
     Synchronised(Kind),
@@ -27,17 +28,16 @@ pub(super) enum CopiedKind {
 const CONFIG_MAPS: ApiNames = ("", "v1", "ConfigMap", "configmaps");
 
 impl CopiedKind {
-    /// `with_rollouts`: the other site has their CRDs.
-    pub(super) fn all(with_rollouts: bool) -> impl Iterator<Item = Self> {
-        let others = [
+    /// Returns all kinds that a standby copies, except those of rollouts, whose CRDs the other site may lack.
+    pub(super) fn all_but_rollouts() -> impl Iterator<Item = Self> {
+        let only_at_control_planes = [
             Self::ApplicationSet,
             Self::BlockedCertificates,
             Self::PauseRecord,
             Self::AgentRegistry,
             Self::LegacyClusters,
         ];
-        let rollouts = [Self::Rollout, Self::RolloutRecord].into_iter().filter(move |_| with_rollouts);
-        let all = Kind::ALL.map(Self::Synchronised).into_iter().chain(others).chain(rollouts);
+        let all = Kind::ALL.map(Self::Synchronised).into_iter().chain(only_at_control_planes);
         all.filter(|kind| kind.selector().is_some())
     }
 
@@ -45,12 +45,13 @@ impl CopiedKind {
         matches!(self, Self::Rollout | Self::RolloutRecord)
     }
 
-    /// Its failures are logged, and do not keep a standby from being in sync: it has to take over the Applications all the same.
+    /// Returns true for the kinds of the service catalog. A failure to copy them is only logged, and does not keep a standby
+    /// from being in sync, because it has to be able to take over the Applications all the same.
     pub(super) fn is_of_catalog(self) -> bool {
         matches!(self, Self::Synchronised(kind) if kind.info().part == Part::Catalog)
     }
 
-    /// `None` if it is not copied.
+    /// Returns the selector for the objects of this kind that a standby copies, or `None` if it copies none.
     fn selector(self) -> Option<Selector> {
         match self {
             Self::Synchronised(kind) => kind.info().at_standby,
@@ -75,29 +76,34 @@ impl CopiedKind {
         }
     }
 
-    /// `namespace` is that of the principals.
-    pub(super) fn scope(self, namespace: &str) -> Scope<Self> {
+    /// Returns the namespace and selectors with which the objects of this kind are listed and watched.
+    pub(super) fn scope(self, principal_namespace: &str) -> Scope<Self> {
         let (labels, fields) = self.selector().as_ref().map(kinds::selector_texts).unwrap_or_default();
-        let namespace =
-            if let Self::Synchronised(kind) = self { kind.namespace(namespace) } else { namespace };
-        let namespace = Some(namespace.to_owned()).filter(|_| !self.is_in_all_namespaces());
+        let namespace = match self {
+            _ if self.is_in_all_namespaces() => None,
+            Self::Synchronised(kind) => Some(kind.namespace(principal_namespace).to_owned()),
+            _ => Some(principal_namespace.to_owned()),
+        };
         Scope { kind: self, namespace, labels, fields }
     }
 
-    /// The object as it is written at the standby.
+    /// Returns the object that the standby writes for an original of the active site. It lacks the fields that an API server
+    /// sets, and users' pending requests, such as a sync or a refresh.
     pub(super) fn copy(self, original: &Object) -> Object {
         let mut object = original.clone();
         match self {
             Self::Synchronised(kind) => {
+                // Clusters know the object by its UID at the active site, and the copy will get another one.
                 if kind.info().selector.selects(&object) {
                     object.remember_first_uid();
                 }
-                // The other site has passed on requests to its agents.
-                object.set_field("operation", None);
+                // The active site has already passed the operation on to its agent.
+                object.set_field(field::OPERATION, None);
             }
-            // Its controller writes it, and other writes leave it out.
+            // Only the controller can write this status, because the API server drops it from other writes.
             Self::ApplicationSet | Self::Rollout => object.set_field("status", None),
             Self::BlockedCertificates | Self::AgentRegistry | Self::LegacyClusters | Self::RolloutRecord => {}
+            // The copy will get a new creation time, so the time of the command is kept in an annotation.
             Self::PauseRecord => {
                 let map = serde_json::from_value(serde_json::json!(object)).ok();
                 if let Some(record) = map.as_ref().and_then(pause_log::read) {
@@ -105,6 +111,7 @@ impl CopiedKind {
                 }
             }
         }
+
         object.remove_server_fields();
         let resource = kinds::api_resource(self);
         object.types = Some(TypeMeta { api_version: resource.api_version, kind: resource.kind });
@@ -131,7 +138,7 @@ impl Watched for CopiedKind {
     fn dependents(self) -> Dependents {
         match self {
             Self::Synchronised(kind) => kind.dependents(),
-            // The other site decides about the Applications of a set.
+            // The standby deletes the Applications of an ApplicationSet only when the active site does.
             Self::ApplicationSet => Dependents::Keep,
             Self::BlockedCertificates
             | Self::PauseRecord
@@ -145,7 +152,8 @@ impl Watched for CopiedKind {
 
 impl fmt::Display for CopiedKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.api().2)
+        let (_group, _version, kind, _plural) = self.api();
+        f.write_str(kind)
     }
 }
 

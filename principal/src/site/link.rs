@@ -1,4 +1,4 @@
-//! The connection to the other site, by its port for agents.
+//! The connection to the other site: HTTP/2 inside a gRPC stream to that site's port for agents.
 
 use std::time::Duration;
 
@@ -19,26 +19,29 @@ use tiphys_proto::site::site_client::SiteClient;
 use tiphys_sync::session::other_site::TERM_KEY;
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
+use tonic::metadata::MetadataMap;
 
 use super::calls::Roster;
 use super::{OtherSiteTls, Site};
 
-/// Host of the request for the status of a site.
+/// The host name that marks a request on the link as one for the other site's status.
 pub(super) const STATUS_HOST: &str = "site";
-/// Host of the request for the agents of a site.
+/// The host name that marks a request on the link as one for the other site's list of agents.
 pub(super) const ROSTER_HOST: &str = "roster";
-/// Host of requests for the API server of a site.
+/// The host name that marks a request on the link as one for the other site's API server.
 pub(super) const API_HOST: &str = "api";
-/// Common name of the client certificate.
+/// The name with which this site authenticates at the other one, in its client certificate and its token.
 const CLIENT_NAME: &str = "tiphys-other-site";
-/// The client certificate is for one connection.
+/// The lifetime of the client certificate. It can be short, because a new one is issued for each connection.
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(24 * 3600);
-/// A site that does not answer a ping within this time is lost.
+/// The other site is pinged this often, and the connection counts as broken if an answer takes as long.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
+/// Time limit for opening the link, and for the start of each answer about the status or the agents.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest description of a site or of its agents, in bytes.
+/// Size limit of the other site's status or list of agents, in bytes.
 const MAX_ANSWER: usize = 8 << 20;
 
+/// The reason why the other site cannot be reached or copied.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
     #[error("the address of the other site is not set: --ha-peer-address")]
@@ -88,7 +91,7 @@ pub(super) enum Error {
 }
 
 impl Error {
-    /// The other site has other resources than those that were copied until then.
+    /// Returns true if reconnecting is not enough, because the other site may have other resources than those copied so far.
     pub(super) fn needs_new_copy(&self) -> bool {
         matches!(
             self,
@@ -97,18 +100,23 @@ impl Error {
     }
 }
 
-/// An open connection. Dropping it closes the connection.
+/// An open connection to the other site. Dropping it closes the connection.
 pub(super) struct Link {
     requester: Requester,
     _connection: AbortOnDropHandle<()>,
 }
 
 impl OtherSiteTls {
+    /// Reads the CA, issues a client certificate with it, and returns the TLS settings for one connection.
     async fn client(&self) -> Result<ClientTls, Error> {
-        let place = |keys| Some(FileOrSecret::Secret { name: self.ca_secret.clone(), keys });
-        let ca = CredentialSources { chain: place(&["tls.crt"]), key: place(&["tls.key"]), ca: None };
-        let ca = self.reader.read_all(&ca).await.map_err(Error::Credentials)?;
-        let ca = Ca::from_pem(&ca.chain, ca.key.expose())?;
+        let in_ca_secret = |keys| Some(FileOrSecret::Secret { name: self.ca_secret.clone(), keys });
+        let sources = CredentialSources {
+            chain: in_ca_secret(&["tls.crt"]),
+            key: in_ca_secret(&["tls.key"]),
+            ca: None,
+        };
+        let credentials = self.reader.read_all(&sources).await.map_err(Error::Credentials)?;
+        let ca = Ca::from_pem(&credentials.chain, credentials.key.expose())?;
         let mark = Purpose::Site.since(clock::now()).to_string();
         let own = ca.issue_client(CLIENT_NAME, &[mark], clock::now(), CERTIFICATE_LIFETIME)?;
         let roots = self.reader.read(&self.roots).await.map_err(Error::Credentials)?;
@@ -116,41 +124,55 @@ impl OtherSiteTls {
     }
 }
 
+/// Connects to the other site: dials its port for agents, opens a gRPC stream there, and starts HTTP/2 inside that stream.
 pub(super) async fn connect(site: &Site) -> Result<Link, Error> {
+    let channel = dial(site).await?;
+
+    let (outgoing, mut chunks) = mpsc::channel(tunnel::QUEUE);
+    let mut request = tonic::Request::new(stream::poll_fn(move |context| chunks.poll_recv(context)));
+    add_credentials(site, request.metadata_mut())?;
+    let mut client = SiteClient::new(channel);
+    let opened = tokio::time::timeout(TIMEOUT, client.open(request)).await.map_err(|_| Error::TimedOut)?;
+    let incoming = opened.map_err(Box::new)?.into_inner();
+
+    let (requester, connection) =
+        tunnel::open(Box::new(ByteStream::new(incoming, outgoing)), Some(PING_INTERVAL)).await?;
+    let task = tasks::spawn(async move {
+        if let Err(error) = connection.await {
+            tracing::debug!(%error, "the connection to the other site broke");
+        }
+    });
+    Ok(Link { requester, _connection: AbortOnDropHandle::new(task) })
+}
+
+/// Opens a gRPC channel to the other site, with flow-control windows that suit bulk data.
+async fn dial(site: &Site) -> Result<transport::Channel, Error> {
     let other = site.config.other.as_ref().ok_or(Error::NoAddress)?;
     let tls = match &other.tls {
         Some(tls) => Some(tls.client().await?),
         None => None,
     };
-    let dial = DialOptions {
+    let options = DialOptions {
         stream_window: Some(tunnel::LINK_WINDOW),
         connection_window: Some(tunnel::LINK_WINDOW),
         max_frame_size: Some(tunnel::LINK_FRAME),
         ..DialOptions::new(other.address.host.clone(), other.address.port, tls)
     };
-    let channel = transport::dial(&dial).await?;
+    Ok(transport::dial(&options).await?)
+}
+
+/// Adds this site's access token to a request and, if this site is active, its signed term.
+fn add_credentials(site: &Site, metadata: &mut MetadataMap) -> Result<(), Error> {
     let token = site.issuer.issue_for_principals(PrincipalToken::Access, CLIENT_NAME, clock::now())?;
-    let (outgoing, mut chunks) = mpsc::channel(tunnel::QUEUE);
-    let mut request = tonic::Request::new(stream::poll_fn(move |context| chunks.poll_recv(context)));
     let token = token.parse().map_err(|_| Error::Malformed("the token is not ASCII".to_owned()))?;
-    request.metadata_mut().insert("authorization", token);
+    metadata.insert("authorization", token);
     if site.role() == Role::Active
         && let Ok(term) = site.signed_term().parse()
     {
-        // The other site may not reach this one, so it is told here that it was replaced.
-        request.metadata_mut().insert(TERM_KEY, term);
+        // The other site may be unable to reach this one, so this is how it learns that it was replaced.
+        metadata.insert(TERM_KEY, term);
     }
-    let mut client = SiteClient::new(channel);
-    let opened = tokio::time::timeout(TIMEOUT, client.open(request)).await;
-    let incoming = opened.map_err(|_| Error::TimedOut)?.map_err(Box::new)?.into_inner();
-    let (requester, carried) =
-        tunnel::open(Box::new(ByteStream::new(incoming, outgoing)), Some(PING_INTERVAL)).await?;
-    let connection = tasks::spawn(async move {
-        if let Err(error) = carried.await {
-            tracing::debug!(%error, "the connection to the other site broke");
-        }
-    });
-    Ok(Link { requester, _connection: AbortOnDropHandle::new(connection) })
+    Ok(())
 }
 
 impl Link {
@@ -158,11 +180,12 @@ impl Link {
         self.get(STATUS_HOST).await
     }
 
-    /// `None` if the other site is on standby.
+    /// Asks for the other site's registered agents. Returns `None` if that site is a standby.
     pub(super) async fn roster(&self) -> Result<Option<Roster>, Error> {
         self.get(ROSTER_HOST).await
     }
 
+    /// Requests the JSON document that `host` stands for, and parses it.
     async fn get<T: DeserializeOwned>(&self, host: &str) -> Result<T, Error> {
         let request = Request::get(format!("http://{host}/")).body(body::empty());
         let request = request.map_err(|error| Error::Malformed(error.to_string()))?;
@@ -173,19 +196,22 @@ impl Link {
         }
         let malformed = |error: &dyn std::fmt::Display| Error::Malformed(error.to_string());
         let bytes = body::read_limited(body::boxed(answer.into_body()), MAX_ANSWER).await;
-        serde_json::from_slice(&bytes.map_err(|error| malformed(&error))?).map_err(|error| malformed(&error))
+        let bytes = bytes.map_err(|error| malformed(&error))?;
+        serde_json::from_slice(&bytes).map_err(|error| malformed(&error))
     }
 }
 
-/// The API server of the other site, which can only be read. Requests wait while there is no connection.
+/// Read-only access to the other site's API server that outlasts single connections. Requests wait while none is set.
 #[derive(Default)]
 pub(super) struct OtherApi(watch::Sender<Option<Requester>>);
 
 impl OtherApi {
+    /// Sends further requests through `link`, or makes them wait if it is `None`.
     pub(super) fn set(&self, link: Option<&Link>) {
         self.0.send_replace(link.map(|link| link.requester.clone()));
     }
 
+    /// Returns a Kubernetes client that sends each request through the link that is set at that time.
     pub(super) fn client(&self) -> kube::Client {
         let connected = self.0.subscribe();
         let service = tower::service_fn(move |request: Request<kube::client::Body>| {

@@ -1,4 +1,4 @@
-//! Answers the other site: the role of this one, and reads from its API server.
+//! The gRPC service at which the other site asks for the status of this one, and reads from its API server.
 
 use std::convert::Infallible;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -38,6 +38,26 @@ impl SiteService {
         SiteServer::new(Self { site: Arc::clone(site), stop: stop.clone() })
     }
 
+    /// Checks that a request comes from the other site. It needs a token that is signed with the shared JWT signing key, and
+    /// its client certificate, if it has one, must be for a site.
+    fn authenticate<T>(&self, request: &tonic::Request<T>) -> Result<(), Status> {
+        let certificate = request.extensions().get::<Peer>().and_then(|peer| peer.certificate.as_deref());
+        if let Some(certificate) = certificate {
+            certificate
+                .check_purpose(Purpose::Site)
+                .map_err(|error| Status::permission_denied(error.to_string()))?;
+        }
+        let token = request.metadata().get("authorization").and_then(|token| token.to_str().ok());
+        let token = token.ok_or_else(|| Status::unauthenticated("there is no token"))?;
+        match self.site.issuer.verify_of_principal(PrincipalToken::Access, token, clock::now()) {
+            Ok(_) => Ok(()),
+            Err(error) => {
+                Err(Status::unauthenticated(format!("{error}; both sites need the same JWT signing key")))
+            }
+        }
+    }
+
+    /// Answers one HTTP request on the link. Its host name says whether it is for the status, the agents or the API server.
     async fn answer(&self, request: Request<Incoming>) -> Result<Response<Body>, Refusal> {
         match request.uri().host() {
             Some(STATUS_HOST) => json(&describe(&self.site)),
@@ -47,6 +67,7 @@ impl SiteService {
         }
     }
 
+    /// Forwards a GET request to this site's API server, with the principal's credentials and only the `Accept` header.
     async fn read(&self, request: &Request<Incoming>) -> Result<Response<Body>, Refusal> {
         let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
         let mut forwarded = Request::get(path);
@@ -67,7 +88,7 @@ fn failed(error: &dyn std::fmt::Display) -> Refusal {
     Refusal::new(StatusCode::BAD_GATEWAY, "site", error.to_string())
 }
 
-/// Answers the other site, and notes that it has asked.
+/// Returns the status of this site as the other site gets it, and records the time of the request.
 fn describe(site: &Site) -> OtherSite {
     let roster = site.roster();
     let record = site.record.borrow().clone();
@@ -94,20 +115,15 @@ fn describe(site: &Site) -> OtherSite {
 impl SiteApi for SiteService {
     type OpenStream = Pin<Box<dyn Stream<Item = Result<Chunk, Status>> + Send>>;
 
+    /// Authenticates the other site, and serves HTTP/2 to it inside the gRPC stream until that ends.
     async fn open(
         &self,
         request: tonic::Request<tonic::Streaming<Chunk>>,
     ) -> Result<tonic::Response<Self::OpenStream>, Status> {
-        let certificate = request.extensions().get::<Peer>().and_then(|peer| peer.certificate.as_deref());
-        let purpose = certificate.map_or(Ok(()), |certificate| certificate.check_purpose(Purpose::Site));
-        purpose.map_err(|error| Status::permission_denied(error.to_string()))?;
-        let token = request.metadata().get("authorization").and_then(|token| token.to_str().ok());
-        let token = token.ok_or_else(|| Status::unauthenticated("there is no token"))?;
-        self.site.issuer.verify_of_principal(PrincipalToken::Access, token, clock::now()).map_err(
-            |error| Status::unauthenticated(format!("{error}; both sites need the same JWT signing key")),
-        )?;
-        // The other site is answered in both roles.
+        self.authenticate(&request)?;
+        // A newer term in the request makes this site step down. The other site is answered in either role.
         self.site.stays_active(request.metadata()).await;
+
         let (outgoing, mut chunks) = mpsc::channel(QUEUE);
         let incoming = request.into_inner().take_until(self.stop.clone().cancelled_owned());
         let server = self.clone();
@@ -115,7 +131,7 @@ impl SiteApi for SiteService {
             let server = server.clone();
             async move { Ok::<_, Infallible>(server.answer(request).await.unwrap_or_else(Refusal::into_response)) }
         });
-        // Ends with the stream.
+        // The task ends with the stream, at the latest when the principal stops.
         tasks::spawn(async move {
             if let Err(error) = tunnel::serve(Box::new(ByteStream::new(incoming, outgoing)), 1, service).await
             {

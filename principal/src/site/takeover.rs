@@ -1,7 +1,8 @@
-//! Changes of the role without a person, with `--ha-auto-promote`.
+//! Automatic failover, with `--ha-auto-promote`.
 //!
-//! A standby takes over when most agents have lost the other site. That site has then lost most agents, so it withdraws, and it
-//! needs less time for that: at most 50 seconds to notice the loss of its agents and 20 to be sure, against 60.
+//! A standby takes over when most agents have lost the active site. That site has then lost most agents, so it withdraws: it
+//! stops serving. It does so first, because it needs at most 50 seconds to notice the loss of its agents and 20 to be sure,
+//! whereas the standby needs 20 seconds without an answer and then waits for 60 more.
 
 use std::time::Duration;
 
@@ -12,52 +13,60 @@ use tokio::time::Instant;
 use super::calls::Roster;
 use super::{CHECK_INTERVAL, Site};
 
-/// A standby takes over when the loss has lasted for this many times the patience.
+/// A standby takes over when the loss of the other site has lasted for this many times `SiteConfig::time_limit`.
 const LOSS_FACTOR: u32 = 3;
 
+/// Returns true if fewer than half of the agents are connected.
 fn has_lost_majority(roster: &Roster) -> bool {
     roster.values().filter(|is_connected| **is_connected).count() * 2 < roster.len()
 }
 
-/// Why a standby does not take over, although the agents have lost the other site.
-fn obstacle(status: &Status) -> Option<&'static str> {
-    if !status.other_seen.is_some_and(|seen| status.was_in_sync(seen)) {
+/// Returns the reason why a standby must not take over although the agents have lost the other site, or `None` if it may.
+fn reason_to_wait(status: &Status) -> Option<&'static str> {
+    let was_in_sync_at_last_contact = status.other_seen.is_some_and(|seen| status.was_in_sync(seen));
+    if !was_in_sync_at_last_contact {
         return Some("this one has old resources");
     }
-    let goes_on = status.other.as_ref().is_some_and(|other| other.withdraws == Some(false));
-    goes_on.then_some("it would go on serving the others, because it lacks --ha-auto-promote")
+    let other_keeps_serving = status.other.as_ref().is_some_and(|other| other.withdraws == Some(false));
+    other_keeps_serving.then_some("it would go on serving the others, because it lacks --ha-auto-promote")
 }
 
 impl Site {
-    /// True if this site stops serving when it has lost the other one and most agents. After a promotion by a person it does
-    /// not, until the other site is back: the person may have accepted just that.
+    /// Returns true if this active site would stop serving after losing both the other site and most agents. It does so if
+    /// either site has `--ha-auto-promote`.
+    ///
+    /// A site that a person has promoted does not, until it has had contact with the other site again: the person may have
+    /// promoted it in exactly that situation.
     pub(super) fn withdraws(&self, record: &Record, status: &Status) -> bool {
         let other_takes_over = status.other.as_ref().is_some_and(|other| other.takes_over);
-        (self.config.auto_promote.is_some() || other_takes_over)
-            && (record.is_automatic || status.contact() > Some(record.since))
+        let has_failover = self.config.auto_promote.is_some() || other_takes_over;
+        let had_contact_since_promotion = status.contact() > Some(record.since);
+        has_failover && (record.is_automatic || had_contact_since_promotion)
     }
 
-    /// Runs at an active site, and lets it withdraw.
+    /// Runs at an active site, and makes it stop serving when it has lost both the other site and most agents for
+    /// `SiteConfig::time_limit`. The other site may then take over without two sites serving at once.
     pub(super) async fn watch_majority(&self) {
-        let (mut contact, mut confirmed) = (None, Instant::now());
+        let mut last_contact = None;
+        let mut last_safe = Instant::now();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let (Some(mut roster), Some(registry)) = (self.roster(), self.served.get()) else {
-                confirmed = Instant::now();
+            let Some(roster) = self.roster_with_dormant_agents() else {
+                last_safe = Instant::now();
                 continue;
             };
-            // They have no session, but wait at this site.
-            roster.extend(registry.agents.all_dormant().into_keys().map(|agent| (agent, true)));
             let status = {
                 let mut status = self.status.lock();
                 status.registered_agents = roster.len();
                 status.clone()
             };
             let record = self.record.borrow().clone();
-            let has_contact = std::mem::replace(&mut contact, status.contact()) != status.contact();
-            if has_contact || !has_lost_majority(&roster) || !self.withdraws(&record, &status) {
-                confirmed = Instant::now();
-            } else if confirmed.elapsed() >= self.config.time_limit {
+            let has_new_contact = status.contact() != last_contact;
+            last_contact = status.contact();
+
+            if has_new_contact || !has_lost_majority(&roster) || !self.withdraws(&record, &status) {
+                last_safe = Instant::now();
+            } else if last_safe.elapsed() >= self.config.time_limit {
                 let by = "the loss of the other site and of most agents";
                 tracing::warn!(
                     agents = roster.len(),
@@ -69,69 +78,99 @@ impl Site {
         }
     }
 
-    /// Runs at a standby. Counts the agents that call it, and makes it active if it may decide that.
+    /// Returns the roster of an active site, in which dormant agents count as connected: they have no session after a
+    /// shutdown of the fleet, but they wait at this site.
+    fn roster_with_dormant_agents(&self) -> Option<Roster> {
+        let mut roster = self.roster()?;
+        for agent in self.served.get()?.agents.all_dormant().into_keys() {
+            roster.insert(agent, true);
+        }
+        Some(roster)
+    }
+
+    /// Runs at a standby. Counts the agents that call it, and makes it active in two cases: it has withdrawn and can resume,
+    /// or it has `--ha-auto-promote` and the other site has been lost for long enough.
     pub(crate) async fn watch_agents(&self) {
         let began = clock::now();
-        let mut since: Option<Instant> = None;
-        let mut is_reported = false;
-        let mut lost_last = Instant::now();
+        let mut majority_last_lost = Instant::now();
+        let mut other_site_lost_since: Option<Instant> = None;
+        let mut has_reported_wait = false;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let status = {
-                let (roster, mut status) = (self.others_roster.lock(), self.status.lock());
-                self.calls.lock().count(roster.as_ref().map(|(_, roster)| roster), &mut status, clock::now());
-                if status.is_lost_by(0) {
-                    lost_last = Instant::now();
-                    status.lost_since.get_or_insert_with(clock::now);
-                } else if lost_last.elapsed() > NOTICE_TIME {
-                    status.lost_since = None;
-                }
-                status.clone()
-            };
-            let (lost, agents) = (status.lost_agents, status.all_agents());
-            self.metrics.lost_agents.set(i64::try_from(lost).unwrap_or(i64::MAX));
-            let in_sync = status.in_sync.unwrap_or(began);
-            self.metrics.lag.set(clock::now().duration_since(in_sync).as_secs_f64());
+            let status = self.count_calls(&mut majority_last_lost);
+            self.metrics.lost_agents.set(i64::try_from(status.lost_agents).unwrap_or(i64::MAX));
+            let last_in_sync = status.in_sync.unwrap_or(began);
+            self.metrics.lag.set(clock::now().duration_since(last_in_sync).as_secs_f64());
+
             if self.record.borrow().has_withdrawn(&status) {
                 self.resume(&status).await;
                 continue;
             }
-            let Some(share) = self.config.auto_promote else { continue };
-            let is_silent = status.other_seen.is_some_and(|seen| {
-                Duration::try_from(clock::now().duration_since(seen))
-                    .is_ok_and(|since| since > self.config.time_limit)
-            });
-            let is_lost = is_silent && status.is_lost_by(usize::from(share));
-            since = is_lost.then(|| since.unwrap_or_else(Instant::now));
-            if since.is_none_or(|since| since.elapsed() < LOSS_FACTOR * self.config.time_limit) {
-                is_reported = false;
+            let Some(percentage) = self.config.auto_promote else { continue };
+            if self.is_other_site_silent(&status) && status.is_lost_by(usize::from(percentage)) {
+                other_site_lost_since.get_or_insert_with(Instant::now);
+            } else {
+                other_site_lost_since = None;
+            }
+
+            let takeover_delay = LOSS_FACTOR * self.config.time_limit;
+            if other_site_lost_since.is_none_or(|since| since.elapsed() < takeover_delay) {
+                has_reported_wait = false;
                 continue;
             }
-            if let Some(obstacle) = obstacle(&status) {
-                if !std::mem::replace(&mut is_reported, true) {
-                    tracing::error!(
-                        lost,
-                        agents,
-                        in_sync = status.in_sync.map(tracing::field::display),
-                        reason = status.error,
-                        "most agents have lost the other site, but {obstacle}: promote this site if you accept that"
-                    );
+            match reason_to_wait(&status) {
+                None => self.take_over(&status).await,
+                Some(_) if has_reported_wait => {}
+                Some(reason) => {
+                    report_wait(&status, reason);
+                    has_reported_wait = true;
                 }
-                continue;
-            }
-            let by = format!("{lost} of {agents} agents that lost the other site");
-            tracing::warn!(lost, agents, "taking over, because the agents have lost the other site");
-            let promoted = |record: Record| Record { is_automatic: true, ..record.promoted(&status, &by) };
-            if let Err(error) =
-                self.change(|record| (record.role == Role::Standby).then(|| promoted(record))).await
-            {
-                tracing::error!(%error, "this site cannot take over");
             }
         }
     }
 
-    /// Makes a site that has withdrawn active again, with its term, if the other site or half of the agents are back.
+    /// Updates the site's status from the agents' recent calls, and returns it.
+    ///
+    /// `majority_last_lost` is when most agents last reported the loss of the other site. The status forgets such a loss
+    /// only after [`NOTICE_TIME`] without one, because agents pause between their calls.
+    fn count_calls(&self, majority_last_lost: &mut Instant) -> Status {
+        let roster = self.others_roster.lock();
+        let mut status = self.status.lock();
+        self.calls.lock().count(roster.as_ref().map(|roster| &roster.agents), &mut status, clock::now());
+        // With a percentage of 0, any majority suffices.
+        if status.is_lost_by(0) {
+            *majority_last_lost = Instant::now();
+            status.lost_since.get_or_insert_with(clock::now);
+        } else if majority_last_lost.elapsed() > NOTICE_TIME {
+            status.lost_since = None;
+        }
+        status.clone()
+    }
+
+    /// Returns true if the other site has answered before, but not within `SiteConfig::time_limit`.
+    fn is_other_site_silent(&self, status: &Status) -> bool {
+        let Some(seen) = status.other_seen else { return false };
+        let silence = Duration::try_from(clock::now().duration_since(seen));
+        silence.is_ok_and(|silence| silence > self.config.time_limit)
+    }
+
+    /// Promotes this standby, because the agents have lost the other site. A failure is only logged.
+    async fn take_over(&self, status: &Status) {
+        let lost = status.lost_agents;
+        let agents = status.all_agents();
+        let by = format!("{lost} of {agents} agents that lost the other site");
+        tracing::warn!(lost, agents, "taking over, because the agents have lost the other site");
+        let promoted = |record: Record| Record { is_automatic: true, ..record.promoted(status, &by) };
+        if let Err(error) =
+            self.change(|record| (record.role == Role::Standby).then(|| promoted(record))).await
+        {
+            tracing::error!(%error, "this site cannot take over");
+        }
+    }
+
+    /// Makes a site that has withdrawn active again, with its old term, if the other site or half of the agents are back.
     async fn resume(&self, status: &Status) {
+        // An agent that calls this site in search of an active one counts as lost, so those are the agents that are back.
         let by = if status.contact() > Some(self.record.borrow().since) {
             "the return of the other site"
         } else if status.lost_agents * 2 >= status.all_agents() {
@@ -144,6 +183,17 @@ impl Site {
             tracing::error!(%error, "this site cannot serve its agents again");
         }
     }
+}
+
+/// Logs that this standby does not take over by itself, so that a person can decide.
+fn report_wait(status: &Status, why: &str) {
+    tracing::error!(
+        lost = status.lost_agents,
+        agents = status.all_agents(),
+        in_sync = status.in_sync.map(tracing::field::display),
+        reason = status.error,
+        "most agents have lost the other site, but {why}: promote this site if you accept that"
+    );
 }
 
 #[cfg(test)]
@@ -199,7 +249,7 @@ mod tests {
                 by_people += 1;
             }
             // Larger shares allow less.
-            if status.is_lost_by(1) && obstacle(&status).is_none() {
+            if status.is_lost_by(1) && reason_to_wait(&status).is_none() {
                 assert!(has_lost_majority(&after), "{after:?} {status:?}");
                 by_itself += 1;
             }
@@ -261,10 +311,10 @@ mod tests {
     #[test]
     fn standby_waits_for_site_that_would_not_withdraw() {
         let now = Some(clock::now());
-        let obstacle = |withdraws| {
+        let reason = |withdraws| {
             let other = Some(OtherSite { withdraws, ..OtherSite::default() });
-            obstacle(&Status { other, other_seen: now, in_sync: now, ..Status::default() })
+            reason_to_wait(&Status { other, other_seen: now, in_sync: now, ..Status::default() })
         };
-        assert!(obstacle(Some(false)).is_some() && obstacle(Some(true)).is_none());
+        assert!(reason(Some(false)).is_some() && reason(Some(true)).is_none());
     }
 }

@@ -1,6 +1,8 @@
 use serde_json::json;
 use tiphys_core::model::Kind;
+use tiphys_sync::protocol::ownership::Decision;
 
+use super::missing::is_copy;
 use super::*;
 
 const KIND: CopiedKind = CopiedKind::Synchronised(Kind::Application);
@@ -25,12 +27,13 @@ fn objects_unknown_to_other_site_are_kept() {
 #[test]
 fn copy_of_a_missing_original_is_kept() {
     let copy = object(json!({"name": "a", "uid": "1", "finalizers": ["f"]}));
-    assert_eq!(decide(KIND, &Wanted::Unknown, Some(&copy), false), Decision::Nothing);
-    let Decision::ReplaceThenDelete(last) = decide(KIND, &Wanted::Deleted, Some(&copy), false) else {
+    assert_eq!(decide(KIND, &Wanted::Unknown, Some(&copy), Update::InPlace), Decision::Nothing);
+    let Decision::ReplaceThenDelete(last) = decide(KIND, &Wanted::Deleted, Some(&copy), Update::InPlace)
+    else {
         panic!("it was deleted at the other site")
     };
     assert_eq!(last.metadata.finalizers, None, "the other site has waited for them");
-    assert_eq!(decide(KIND, &Wanted::Deleting, Some(&copy), false), Decision::Delete);
+    assert_eq!(decide(KIND, &Wanted::Deleting, Some(&copy), Update::InPlace), Decision::Delete);
 }
 
 #[test]
@@ -38,8 +41,10 @@ fn changed_copy_is_restored_on_its_present_version() {
     let original = object(json!({"name": "a", "uid": "1", "resourceVersion": "5", "labels": {"team": "x"}}));
     let wanted = Wanted::Copy(Box::new(KIND.copy(&original)));
     let copy = object(json!({"name": "a", "uid": "2", "resourceVersion": "9"}));
-    let Decision::Replace(next) = decide(KIND, &wanted, Some(&copy), false) else { panic!("it differs") };
+    let Decision::Replace(next) = decide(KIND, &wanted, Some(&copy), Update::InPlace) else {
+        panic!("it differs")
+    };
     assert_eq!((next.uid(), next.resource_version(), next.label("team")), ("2", "9", Some("x")));
-    assert_eq!(decide(KIND, &wanted, Some(&next), false), Decision::Nothing);
-    assert_eq!(decide(KIND, &wanted, Some(&copy), true), Decision::Delete, "it is immutable");
+    assert_eq!(decide(KIND, &wanted, Some(&next), Update::InPlace), Decision::Nothing);
+    assert_eq!(decide(KIND, &wanted, Some(&copy), Update::Recreate), Decision::Delete, "it is immutable");
 }
