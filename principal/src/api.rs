@@ -1,7 +1,7 @@
-//! The operator API: all that people and their tools may ask or order, each as a row of the [`table`].
+//! The operator API: the HTTP requests with which people and their tools inspect and control the fleet.
 //!
-//! A new request is a row, and a file with its handler. Three ports serve the same requests, each with its own [`Access`]:
-//! that of the web page, that of the metrics, and that for other principals, which may only ask.
+//! Each request is a row of the [`table`], with a handler in one of the other files. Three ports serve the same requests,
+//! each with its own [`Access`]: the port of the web page, the port of the metrics, and the read-only one for other principals.
 
 mod access;
 mod agents;
@@ -34,7 +34,7 @@ use http::StatusCode;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use k8s_openapi::NamespaceResourceScope;
 use kube::{Api, Resource};
-use serde_json::json;
+use serde::Serialize;
 use tiphys_core::process::tasks;
 use tiphys_kube::client::api_message;
 use tiphys_net::body;
@@ -49,7 +49,8 @@ use crate::component::{Component, Components};
 use crate::pause::PauseController;
 use crate::servers::Principal;
 
-/// Right to see the fleet. Every user of a cluster may get the paths below `/api`, so these cannot stand for a permission.
+/// The non-resource URL on which RBAC grants the permission to see the fleet. The API's own paths cannot be used for that,
+/// because Kubernetes lets every user get the paths below `/api`.
 const FLEET: &str = "/tiphys/fleet";
 
 /// The parts of the principal that the handlers use.
@@ -59,27 +60,36 @@ pub(crate) struct Parts {
     pub(crate) components: Components,
     pub(crate) fleet: Arc<PauseController>,
     pub(crate) runs: Arc<Runs>,
-    /// With the principal's own permissions: handlers answer only what the right of their row allows.
+    /// A client with the principal's own permissions. A handler must reveal only as much as its row's permission allows.
     pub(crate) client: kube::Client,
 }
 
 impl Parts {
-    /// Requests for one kind of resource in the principal's namespace.
+    /// Returns a client for one kind of resource in the principal's namespace.
     fn api<K: Resource<DynamicType = (), Scope = NamespaceResourceScope>>(&self) -> Api<K> {
         Api::namespaced(self.client.clone(), &self.principal.namespace)
     }
 }
 
-/// An answer other than 200, with a message for people.
+/// An error response: its HTTP status, and a message for people.
 struct Refused(StatusCode, String);
+
+/// The JSON body of an error response.
+#[derive(Serialize)]
+struct ErrorBody {
+    message: String,
+    /// This is always `error`.
+    status: &'static str,
+}
 
 impl IntoResponse for Refused {
     fn into_response(self) -> Response {
-        (self.0, Json(json!({ "status": "error", "message": self.1 }))).into_response()
+        let Self(code, message) = self;
+        (code, Json(ErrorBody { message, status: "error" })).into_response()
     }
 }
 
-/// The control plane's API server refuses the principal, or does not answer.
+/// An error of the control plane's API server becomes 503, because the principal's request has failed, and not the client's.
 impl From<kube::Error> for Refused {
     fn from(error: kube::Error) -> Self {
         Self(StatusCode::SERVICE_UNAVAILABLE, format!("the control plane: {}", api_message(&error)))
@@ -104,7 +114,8 @@ impl From<access::Refused> for Refused {
     }
 }
 
-/// An answer that `write` sends piece by piece, at most until the principal stops.
+/// Returns a streaming response. `write` runs in a task of its own, and sends the body piece by piece until it returns or the
+/// principal stops.
 fn streamed<F: Future<Output = ()> + Send + 'static>(
     parts: &Parts,
     content_type: &'static str,
@@ -121,7 +132,7 @@ impl FromRef<Parts> for Arc<Principal> {
     }
 }
 
-/// Gives a handler a component of the principal.
+/// An axum extractor that gives a handler a component of the principal, or answers 404 if that component is turned off.
 struct Running<T>(Arc<T>);
 
 impl<T: Component> FromRequestParts<Parts> for Running<T> {
@@ -134,32 +145,37 @@ impl<T: Component> FromRequestParts<Parts> for Running<T> {
     }
 }
 
-/// Serves the table. Requests need an [`Access`] as an extension, which the port adds.
+/// Returns the router for all rows of the table. The port that serves it has to add an [`Access`] to each request as an
+/// extension.
 pub(crate) fn router(parts: Parts) -> Router {
     serve(table::rows().into_iter().chain([openapi::row()]), parts)
 }
 
-/// The same for a standby, which has no agents and serves only the rows about its site.
+/// Returns the router of a standby. It has no agents, so it serves only the rows about its site, and answers others with 503.
 pub(crate) fn standby_router(site: SiteParts) -> Router {
     let refuse = async || Refused(StatusCode::SERVICE_UNAVAILABLE, ON_STANDBY.to_owned());
     serve(table::site_rows(), site).route("/api/{*other}", any(refuse))
 }
 
+/// Builds a router from rows. Its responses are not cacheable, and its errors are JSON.
 fn serve<S: Clone + Send + Sync + 'static>(rows: impl IntoIterator<Item = Row<S>>, state: S) -> Router {
-    let router = rows.into_iter().fold(Router::new(), |router, row| router.route(row.path, row.guarded()));
-    router
-        .layer(map_response(async |answer: Response| ([(CACHE_CONTROL, "no-store")], as_json(answer).await)))
-        .with_state(state)
+    let mut router = Router::new();
+    for row in rows {
+        router = router.route(row.path, row.guarded());
+    }
+    let finish = async |answer: Response| ([(CACHE_CONTROL, "no-store")], as_json(answer).await);
+    router.layer(map_response(finish)).with_state(state)
 }
 
-/// axum's extractors refuse a request in plain text.
+/// Converts a 4xx response in plain text, as axum's extractors send it, into the API's JSON error. Other responses pass.
 async fn as_json(answer: Response) -> Response {
-    let is_text =
-        answer.headers().get(CONTENT_TYPE).is_some_and(|it| it.as_bytes().starts_with(b"text/plain"));
+    let content_type = answer.headers().get(CONTENT_TYPE);
+    let is_text = content_type.is_some_and(|value| value.as_bytes().starts_with(b"text/plain"));
     if !is_text || !answer.status().is_client_error() {
         return answer;
     }
     let (head, body) = answer.into_parts();
     let text = axum::body::to_bytes(body, 1 << 16).await.unwrap_or_default();
-    (head.extensions, Refused(head.status, String::from_utf8_lossy(&text).trim().to_owned())).into_response()
+    let message = String::from_utf8_lossy(&text).trim().to_owned();
+    (head.extensions, Refused(head.status, message)).into_response()
 }

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
+use serde::de::DeserializeOwned;
 use tiphys_core::model::AgentName;
 use tiphys_core::model::agent::some_of;
 use tiphys_core::model::selector::Selector;
@@ -30,16 +31,31 @@ use tokio::task::JoinSet;
 
 use self::revocation::Reviews;
 use self::runner::Runner;
-use self::store::{Record, Store};
+use self::store::{Store, WriteMode};
 use crate::agents::Agents;
 use crate::registry::AgentRegistry;
 
-/// In front of `/COMMAND/AGENT`, the URL of the permissions for a command.
+/// The non-resource URL on which RBAC grants permissions for remote commands. `/COMMAND/AGENT` follows it.
 pub(crate) const RUN_URL: &str = "/tiphys/run";
-/// Runners that are asked at the same time for one question.
-const AT_ONCE: usize = 256;
+/// How many runners are asked at the same time when a request concerns many agents.
+const MAX_CONCURRENT_REQUESTS: usize = 256;
+/// How often the records of old runs are deleted.
 const CLEAN_UP_INTERVAL: Duration = Duration::from_secs(60);
 
+/// The reason why the agents that a request names or selects cannot get a run.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SelectionError {
+    #[error("no agent is named {0}; `tiphys status` lists them")]
+    UnknownAgents(String),
+    #[error("{0}")]
+    InvalidSelector(String),
+    #[error("no agent is chosen; selectors use the labels of the agents' cluster Secrets")]
+    Empty,
+    #[error("{0} agents are chosen, and a run has at most {MAX_AGENTS}; divide them by selectors")]
+    TooMany(usize),
+}
+
+/// The runs of remote commands. A run is one execution of a command on a set of agents.
 pub(crate) struct Runs {
     pub(crate) store: Store,
     pub(crate) agents: Arc<Agents>,
@@ -48,7 +64,9 @@ pub(crate) struct Runs {
 }
 
 impl Runs {
-    /// Dropping the future ends the deliveries. The commands go on.
+    /// Watches the records of runs, delivers each unfinished run in a task of its own, and deletes old records.
+    ///
+    /// Dropping the future ends the deliveries. Commands that have started keep running on their runners.
     pub(crate) async fn run(self: Arc<Self>) {
         let deliver = async {
             let mut deliveries = JoinSet::new();
@@ -71,136 +89,133 @@ impl Runs {
         tokio::join!(self.store.follow(), deliver, clean_up);
     }
 
-    /// The names that belong to no agent.
+    /// Returns those of `names` that no known agent has.
     pub(crate) fn unknown<'a>(&self, names: impl IntoIterator<Item = &'a AgentName>) -> Vec<&'a AgentName> {
         names.into_iter().filter(|name| !self.registry.is_listed(name)).collect()
     }
 
+    /// Fails if one of `names` is not that of a known agent.
     pub(crate) fn require_known<'a>(
         &self,
         names: impl IntoIterator<Item = &'a AgentName>,
-    ) -> Result<(), String> {
-        match self.unknown(names).as_slice() {
-            [] => Ok(()),
-            unknown => Err(format!(
-                "no agent is named {}; `tiphys status` lists them",
-                some_of(unknown.iter().copied())
-            )),
+    ) -> Result<(), SelectionError> {
+        let unknown = self.unknown(names);
+        if unknown.is_empty() {
+            return Ok(());
         }
+        Err(SelectionError::UnknownAgents(some_of(unknown)))
     }
 
-    /// The chosen agents, and whether each is connected.
+    /// Returns the agents that a selection chooses, each with whether it is connected.
     ///
     /// # Errors
-    /// No agent is chosen, or too many.
-    pub(crate) fn select(&self, selection: &Selection) -> Result<BTreeMap<AgentName, bool>, String> {
-        let listed = || self.registry.listed().into_keys();
+    /// If the selector is invalid, or if it chooses no agent or too many.
+    pub(crate) fn select(&self, selection: &Selection) -> Result<BTreeMap<AgentName, bool>, SelectionError> {
         let chosen: Vec<AgentName> = match selection {
-            Selection::All => listed().collect(),
+            Selection::All => self.registry.listed().into_keys().collect(),
             Selection::Selector(text) => {
-                let selector = Selector::parse(text)?;
-                listed().filter(|name| selector.matches(&self.registry.clusters.labels(name))).collect()
+                let selector = Selector::parse(text).map_err(SelectionError::InvalidSelector)?;
+                let known = self.registry.listed().into_keys();
+                known.filter(|name| selector.matches(&self.registry.clusters.labels(name))).collect()
             }
             Selection::Agents(names) => names.iter().cloned().collect(),
         };
-        match chosen.len() {
-            0 => {
-                Err("no agent is chosen; selectors use the labels of the agents' cluster Secrets".to_owned())
-            }
-            count if count > MAX_AGENTS => Err(format!(
-                "{count} agents are chosen, and a run has at most {MAX_AGENTS}; divide them by selectors"
-            )),
-            _ => Ok(chosen
-                .into_iter()
-                .map(|name| (name.clone(), self.agents.get_connected(&name).is_some()))
-                .collect()),
+        if chosen.is_empty() {
+            return Err(SelectionError::Empty);
         }
+        if chosen.len() > MAX_AGENTS {
+            return Err(SelectionError::TooMany(chosen.len()));
+        }
+
+        let mut selected = BTreeMap::new();
+        for name in chosen {
+            let is_connected = self.agents.get_connected(&name).is_some();
+            selected.insert(name, is_connected);
+        }
+        Ok(selected)
     }
 
-    /// The run with the present connections of its agents.
+    /// Returns a run as clients see it. Beyond the stored record, it shows which unfinished agents are disconnected.
     pub(crate) fn view(&self, run: &Run) -> View {
         let mut view = run.view();
-        for (name, outcome) in view.agents.iter_mut().filter(|(_, outcome)| !outcome.state.is_final()) {
-            if self.agents.get_connected(name).is_some() {
+        let is_queued = view.until.is_some();
+        for (name, outcome) in &mut view.agents {
+            if outcome.state.is_final() || self.agents.get_connected(name).is_some() {
                 continue;
             }
-            match outcome.state {
-                State::Running => {
-                    let since = self.agents.get(name).and_then(|agent| agent.disconnected_since());
-                    outcome.away_since = Some(since.unwrap_or(self.store.started));
-                }
-                // Without a queue it has only a short time to return, and clients wait for that.
-                _ if view.until.is_some() => outcome.waits_for = outcome.waits_for.or(Some(Wait::Away)),
-                _ => {}
+            if outcome.state == State::Running {
+                let since = self.agents.get(name).and_then(|agent| agent.disconnected_since());
+                outcome.away_since = Some(since.unwrap_or(self.store.started));
+            } else if is_queued {
+                // Without a queue, a disconnected agent has only a short time to return, and clients just wait for that.
+                outcome.waits_for.get_or_insert(Wait::Away);
             }
         }
         view
     }
 
-    /// Asks the runners whether they would start a run that is not recorded.
+    /// Performs a dry run: asks the runners whether they would start `run`, and neither records nor starts it.
+    ///
+    /// In the result, an agent that would start is waiting without a reason. The others show why they would not.
     pub(crate) async fn check(&self, mut run: Run) -> View {
-        let asked: Vec<AgentName> = run.agents.keys().cloned().collect();
-        let ask = async |name: AgentName| {
-            let runner = Runner::find(&self.agents, &name).ok()?;
-            let report = runner.check(&run).await.unwrap_or_else(|message| {
-                Report::Hindered(StartError { waits_for: Some(Wait::Away), message })
-            });
-            Some((name, report))
-        };
-        let asking: Vec<_> = asked.into_iter().map(ask).collect();
-        let reports: Vec<_> = stream::iter(asking).buffer_unordered(AT_ONCE).collect().await;
-        let reports: Vec<_> = reports.into_iter().flatten().collect();
-        let would_start = |(_, report): &(_, Report)| match report {
-            Report::Checked(verdict) if verdict.obstacle.as_ref().is_none_or(|it| it.waits_for.is_some()) => {
-                Some(verdict.read_only)
-            }
-            _ => None,
-        };
-        let read_only = reports.iter().filter_map(would_start).reduce(|all, one| all && one);
-        (run.plan.max_parallel, run.progress) = (u32::MAX, clock::now());
+        let reports = self.ask_for_verdicts(&run).await;
+        let read_only = is_read_only(&reports);
+
+        // The answers are applied as if all agents could start at once, and as if no time had passed.
+        run.plan.max_parallel = u32::MAX;
+        run.progress = clock::now();
         run.apply(&reports, clock::now());
         for outcome in run.agents.values_mut().filter(|outcome| outcome.state == State::Running) {
             *outcome = Outcome::default();
         }
-        View { read_only: Some(read_only.unwrap_or_default()), ..run.view() }
+        View { read_only: Some(read_only), ..run.view() }
     }
 
-    /// Cancels a run. Where its outcome is unknown it may still run, so those runners are asked, too.
-    pub(crate) async fn cancel(&self, id: &Name, caller: &Caller) -> Result<View, store::Error> {
-        let cancel = |run: &mut Run| {
-            run.cancel(&caller.user, clock::now());
-            Ok(false)
-        };
-        // A record without a valid signature is never written, but its commands may still run.
-        let known = Arc::clone(&self.store.get(id).await?.borrow());
-        let is_frozen = known.run.invalid_signature;
-        let first = if is_frozen { known } else { self.store.update(id, cancel).await? };
-        let Record { run, .. } = &*first;
+    /// Asks the runner of each connected agent of a run whether it would start the command.
+    async fn ask_for_verdicts(&self, run: &Run) -> Vec<(AgentName, Report)> {
         let ask = async |name: AgentName| {
-            let asked = async { Runner::find(&self.agents, &name)?.cancel(run, caller.clone()).await }.await;
-            (name, asked)
+            let runner = Runner::find(&self.agents, &name).ok()?;
+            let report = runner.check(run).await.unwrap_or_else(|failure| {
+                Report::Hindered(StartError { waits_for: Some(Wait::Away), message: failure.to_string() })
+            });
+            Some((name, report))
         };
-        let unknown = run.agents.iter().filter(|(_, outcome)| outcome.state == State::Unknown);
-        let asking: Vec<_> = unknown.map(|(name, _)| ask(name.clone())).collect();
-        let (mut reports, mut unreached) = (Vec::new(), BTreeMap::new());
-        for (name, asked) in stream::iter(asking).buffer_unordered(AT_ONCE).collect::<Vec<_>>().await {
-            match asked {
-                Ok(outcome) => reports.extend(outcome.map(|outcome| (name, Report::Ended(outcome)))),
-                Err(failure) => _ = unreached.insert(name, failure),
-            }
+        let requests: Vec<_> = run.agents.keys().cloned().map(ask).collect();
+        let reports: Vec<_> =
+            stream::iter(requests).buffer_unordered(MAX_CONCURRENT_REQUESTS).collect().await;
+        reports.into_iter().flatten().collect()
+    }
+
+    /// Records the cancellation of a run, after which the deliveries stop its running commands.
+    ///
+    /// Agents whose outcome is unknown have no delivery, but may still run the command, so their runners are asked
+    /// directly. If one of them cannot be reached, the cancellation stays recorded, and an error names the agent.
+    pub(crate) async fn cancel(&self, id: &Name, caller: &Caller) -> Result<View, store::Error> {
+        // A record without a valid signature is never written, but its commands may still run.
+        let mut record = Arc::clone(&self.store.get(id).await?.borrow());
+        let is_writable = !record.run.invalid_signature;
+        if is_writable {
+            let cancel = |run: &mut Run| {
+                run.cancel(&caller.user, clock::now());
+                Ok(WriteMode::IfChanged)
+            };
+            record = self.store.update(id, cancel).await?;
         }
-        let correct = |run: &mut Run| {
-            run.apply(&reports, clock::now());
-            Ok(false)
-        };
-        let last = if is_frozen {
-            let mut shown = run.clone();
+
+        let Cancellations { reports, unreached } = self.cancel_where_unknown(&record.run, caller).await;
+        let view = if is_writable {
+            let add_outcomes = |run: &mut Run| {
+                run.apply(&reports, clock::now());
+                Ok(WriteMode::IfChanged)
+            };
+            self.view(&self.store.update(id, add_outcomes).await?.run)
+        } else {
+            let mut shown = record.run.clone();
             shown.apply(&reports, clock::now());
             self.view(&shown)
-        } else {
-            self.view(&self.store.update(id, correct).await?.run)
         };
-        let Some(cause) = unreached.values().next() else { return Ok(last) };
+
+        let Some(cause) = unreached.values().next() else { return Ok(view) };
         Err(store::Error::Conflict(format!(
             "run {id} starts nowhere any more, but may still run on {} until its timeout: {cause}. Cancel it again later, or there \
              with --local",
@@ -208,48 +223,115 @@ impl Runs {
         )))
     }
 
-    /// Leaves out the agents that have no sessions, or no runner.
-    pub(crate) async fn sessions(&self) -> Vec<AgentSessions> {
-        let ask = async |agent: AgentName| {
-            let asked =
-                async { Runner::find(&self.agents, &agent)?.get("/sessions", Caller::default()).await };
-            let (sessions, problem) = match asked.await {
-                Ok(sessions) => (sessions, None),
-                Err(runner::Failure::NoRunner(_)) => (Vec::new(), None),
-                Err(failure) => (Vec::new(), Some(failure.to_string())),
-            };
-            AgentSessions { agent, sessions, problem }
-        };
-        let asking: Vec<_> = self.registry.listed().into_keys().map(ask).collect();
-        let mut all: Vec<_> = stream::iter(asking).buffered(AT_ONCE).collect().await;
-        all.retain(|it| !it.sessions.is_empty() || it.problem.is_some());
-        all
-    }
-
-    /// The commands of all agents, and then the agents that do not tell theirs.
-    pub(crate) async fn commands(&self) -> Vec<Offered> {
+    /// Tells the runner of each agent whose outcome is unknown to cancel the run.
+    async fn cancel_where_unknown(&self, run: &Run, caller: &Caller) -> Cancellations {
         let ask = async |name: AgentName| {
-            let commands = match Runner::find(&self.agents, &name) {
-                Ok(runner) => runner.get::<Vec<Command>>("/commands", Caller::default()).await,
+            let answer = match Runner::find(&self.agents, &name) {
+                Ok(runner) => runner.cancel(run, caller.clone()).await,
                 Err(failure) => Err(failure),
             };
-            (name, commands)
+            (name, answer)
         };
-        let asking: Vec<_> = self.registry.listed().into_keys().map(ask).collect();
-        let mut answers = stream::iter(asking).buffered(AT_ONCE);
-        let mut offered: BTreeMap<(bool, Option<String>, String), Vec<AgentName>> = BTreeMap::new();
-        while let Some((agent, commands)) = answers.next().await {
-            let keys = match commands {
-                Ok(commands) => {
-                    let about = |it: Command| (false, Some(it.name), it.problem.unwrap_or(it.about));
-                    commands.into_iter().map(about).collect()
+        let unknown = run.agents.iter().filter(|(_, outcome)| outcome.state == State::Unknown);
+        let requests: Vec<_> = unknown.map(|(name, _)| ask(name.clone())).collect();
+        let answers: Vec<_> =
+            stream::iter(requests).buffer_unordered(MAX_CONCURRENT_REQUESTS).collect().await;
+
+        let mut cancellations = Cancellations::default();
+        for (name, answer) in answers {
+            match answer {
+                Ok(Some(outcome)) => cancellations.reports.push((name, Report::Ended(outcome))),
+                // The runner does not know the run.
+                Ok(None) => {}
+                Err(failure) => {
+                    cancellations.unreached.insert(name, failure);
                 }
-                Err(failure) => vec![(true, None, failure.to_string())],
-            };
-            for key in keys {
-                offered.entry(key).or_default().push(agent.clone());
             }
         }
-        offered.into_iter().map(|((_, command, about), agents)| Offered { command, about, agents }).collect()
+        cancellations
     }
+
+    /// Asks the runners of all agents for their sessions. An agent that cannot be asked is listed with the reason. Agents
+    /// without sessions or without a runner are left out.
+    pub(crate) async fn sessions(&self) -> Vec<AgentSessions> {
+        let ask = async |agent: AgentName| match self.get_from_runner(&agent, "/sessions").await {
+            Ok(sessions) => AgentSessions { agent, sessions, problem: None },
+            Err(runner::Failure::NoRunner(_)) => AgentSessions { agent, sessions: Vec::new(), problem: None },
+            Err(failure) => AgentSessions { agent, sessions: Vec::new(), problem: Some(failure.to_string()) },
+        };
+        let requests: Vec<_> = self.registry.listed().into_keys().map(ask).collect();
+        let mut answers: Vec<_> = stream::iter(requests).buffered(MAX_CONCURRENT_REQUESTS).collect().await;
+        answers.retain(|answer| !answer.sessions.is_empty() || answer.problem.is_some());
+        answers
+    }
+
+    /// Asks the runners of all agents for their commands, and groups the agents by command and description. Agents that
+    /// cannot be asked come last, grouped by the reason, in entries without a command.
+    pub(crate) async fn commands(&self) -> Vec<Offered> {
+        let ask = async |name: AgentName| {
+            let commands = self.get_from_runner::<Vec<Command>>(&name, "/commands").await;
+            (name, commands)
+        };
+        let requests: Vec<_> = self.registry.listed().into_keys().map(ask).collect();
+        let mut answers = stream::iter(requests).buffered(MAX_CONCURRENT_REQUESTS);
+
+        let mut by_command: BTreeMap<(String, String), Vec<AgentName>> = BTreeMap::new();
+        let mut by_failure: BTreeMap<String, Vec<AgentName>> = BTreeMap::new();
+        while let Some((agent, commands)) = answers.next().await {
+            match commands {
+                Ok(commands) => {
+                    for command in commands {
+                        let about = command.problem.unwrap_or(command.about);
+                        by_command.entry((command.name, about)).or_default().push(agent.clone());
+                    }
+                }
+                Err(failure) => by_failure.entry(failure.to_string()).or_default().push(agent),
+            }
+        }
+
+        let mut offered = Vec::new();
+        for ((name, about), agents) in by_command {
+            offered.push(Offered { command: Some(name), about, agents });
+        }
+        for (about, agents) in by_failure {
+            offered.push(Offered { command: None, about, agents });
+        }
+        offered
+    }
+
+    /// Sends a GET request to the runner of an agent, on behalf of no particular user.
+    async fn get_from_runner<T: DeserializeOwned>(
+        &self,
+        agent: &AgentName,
+        path: &str,
+    ) -> Result<T, runner::Failure> {
+        let runner = Runner::find(&self.agents, agent)?;
+        runner.get(path, Caller::default()).await
+    }
+}
+
+/// The answers of the runners that were told to cancel a run.
+#[derive(Default)]
+struct Cancellations {
+    /// The final outcomes that runners have reported.
+    reports: Vec<(AgentName, Report)>,
+    /// The agents whose runner could not be asked, with the reason.
+    unreached: BTreeMap<AgentName, runner::Failure>,
+}
+
+/// Returns true if some runner would start the command, now or after a wait, and it is read-only on all that would.
+fn is_read_only(reports: &[(AgentName, Report)]) -> bool {
+    let mut would_start_somewhere = false;
+    for (_, report) in reports {
+        let Report::Checked(verdict) = report else { continue };
+        let is_refused = verdict.obstacle.as_ref().is_some_and(|error| error.waits_for.is_none());
+        if is_refused {
+            continue;
+        }
+        if !verdict.read_only {
+            return false;
+        }
+        would_start_somewhere = true;
+    }
+    would_start_somewhere
 }

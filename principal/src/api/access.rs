@@ -1,4 +1,4 @@
-//! Access control of the operator API: who has a login, and what it allows.
+//! Access control of the operator API: authenticates users, and checks their permission for each request.
 
 mod token;
 
@@ -14,9 +14,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::header::{AUTHORIZATION, HOST, ORIGIN, WWW_AUTHENTICATE};
 use http::uri::Authority;
-use http::{HeaderValue, StatusCode};
+use http::{HeaderMap, HeaderValue, StatusCode};
 use ipnet::IpNet;
-use serde_json::json;
+use serde::Serialize;
 use tiphys_core::model::agent::is_dns_label;
 use tiphys_core::security::passwords::Passwords;
 use tiphys_net::http::audit::User;
@@ -29,20 +29,21 @@ use super::operator::Operator;
 
 /// Successful logins are cached for this time, because the page sends a request every few seconds.
 const CACHE_TIME: Duration = Duration::from_secs(60);
-/// Number of successful checks to cache.
+/// Limit on the number of successful checks in the cache.
 const MAX_CACHED: usize = 1024;
-/// Delay of each refused login, which slows down guessing.
+/// Each login with wrong credentials is delayed by this time, to slow down guessing.
 const REFUSAL_DELAY: Duration = Duration::from_millis(200);
-/// Header of requests from the page. It has its own login form, so the browser's login dialog must not open.
+/// The header that marks requests of the web page. The page has its own login form, so the browser's dialog must not open.
 const PAGE_HEADER: &str = "x-tiphys-page";
 
-/// Marks the requests at the port of the web page.
+/// A request extension that marks the requests which arrive at the port of the web page.
 #[derive(Clone, Copy)]
 pub(super) struct WebPort;
 
-/// Access control of a port. Clones share the cache of successful logins.
+/// The access control of one port. Clones share the cache of successful logins.
 #[derive(Clone)]
 pub struct Access {
+    /// How users log in, or `None` if the port has no login.
     login: Option<Login>,
     without_login: WithoutLogin,
     allowed: Cache,
@@ -54,39 +55,60 @@ enum Login {
     Kubernetes(Arc<kube::Config>),
 }
 
-/// Requests that are allowed without a login. Those that must have a proven author need one in any case.
+/// The requests that a port allows without a login. A request that needs a known author needs a login in any case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WithoutLogin {
+    /// Every request needs a login.
     Nothing,
-    /// Reads for the [`TrustedClients`] of the port.
+    /// The port's [`TrustedClients`] may read.
     SameHostReads,
-    /// Reads for everybody.
+    /// Every client may read.
     OnlyReads,
-    /// Everything for the [`TrustedClients`] of the port.
+    /// The port's [`TrustedClients`] may read and change.
     SameHost,
-    /// The same, and all reads for everybody.
+    /// Every client may read, and the port's [`TrustedClients`] may also change.
     Reads,
 }
 
-/// The demands of a row of the table.
+/// The conditions under which a request, which is one row of the table, is allowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Permission {
+    /// The verb that RBAC has to allow the user on the non-resource URL `url`.
     pub(super) verb: &'static str,
     pub(super) url: &'static str,
-    /// Place of an agent's or approver's name among the parts of the path, and the text between the URL and that name in a permission
-    /// for it alone.
-    pub(super) name_at: Option<(usize, &'static str)>,
+    /// Where the path names an agent or approver, if a permission for that one alone suffices.
+    pub(super) name_at: Option<NameInPath>,
+    /// True if the request needs a login even from a trusted client.
     pub(super) needs_user: bool,
+    /// True if the permission depends on a remote command, so that the handler checks it.
     pub(super) is_by_command: bool,
+    /// True if only the port of the web page serves the request.
     pub(super) is_web_only: bool,
+}
+
+/// The place of an agent's or approver's name in the path of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct NameInPath {
+    /// The index of the name among the path's segments.
+    pub(super) segment: usize,
+    /// The text between the URL and the name in a permission for that name alone, such as `/agents/`.
+    pub(super) separator: &'static str,
 }
 
 impl Permission {
     fn is_read(&self) -> bool {
         self.verb == "get"
     }
+
+    /// Returns the URL of the permission for only the agent or approver that `path` names, if it names a valid one.
+    fn narrower_url(&self, path: &str) -> Option<String> {
+        let NameInPath { segment, separator } = self.name_at?;
+        let name = path.split('/').nth(segment).filter(|name| is_dns_label(name))?;
+        Some(format!("{}{separator}{name}", self.url))
+    }
 }
 
+/// The reason why a request is denied access.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Refused {
     /// The credentials are missing, or of another scheme.
@@ -135,28 +157,29 @@ impl Access {
         Self { login, without_login, allowed: Cache::default() }
     }
 
-    /// No login. Only trusted clients may change anything.
+    /// Returns the access control of a port without a login: every client may read, and only trusted ones may change.
     pub fn everybody() -> Self {
         Self::new(None, WithoutLogin::Reads)
     }
 
-    /// Login with a user and password of the file.
+    /// Returns the access control of a port at which users log in with a name and password from a file, and may only read.
     pub fn passwords(passwords: Passwords) -> Self {
         Self::new(Some(Login::Passwords(passwords)), WithoutLogin::Nothing)
     }
 
-    /// Login with a token of the control plane's API server, which also decides about the user's rights. Credentials in
-    /// `server` are not used.
+    /// Returns the access control of a port at which users log in with a token of the control plane's API server, whose RBAC
+    /// also decides about their permissions. Credentials in `server` are not used.
     pub fn kubernetes(server: kube::Config) -> Self {
         Self::new(Some(Login::Kubernetes(Arc::new(server))), WithoutLogin::Nothing)
     }
 
+    /// Additionally allows these requests without a login.
     #[must_use]
     pub fn or_without_login(self, without_login: WithoutLogin) -> Self {
         Self { without_login, ..self }
     }
 
-    /// The expected scheme of the `Authorization` header.
+    /// Returns the expected scheme of the `Authorization` header, which is empty if the port has no login.
     fn scheme(&self) -> &'static str {
         match self.login {
             None => "",
@@ -165,7 +188,10 @@ impl Access {
         }
     }
 
-    /// Checks a request with this `Authorization` header. `narrower` is the URL for the agent or approver that it names.
+    /// Checks that a request has `permission`, and returns its user, whose name is empty without a login.
+    ///
+    /// `is_trusted` says whether the client is one of the port's trusted ones. `narrower` is the URL of a permission for only
+    /// the agent or approver that the request names, which suffices too.
     async fn check(
         &self,
         authorization: Option<&HeaderValue>,
@@ -174,40 +200,13 @@ impl Access {
         narrower: Option<&str>,
     ) -> Result<User, Refused> {
         let (Some(login), Some(header)) = (&self.login, authorization) else {
-            let is_open = match self.without_login {
-                WithoutLogin::Nothing => false,
-                WithoutLogin::SameHostReads => is_trusted && permission.is_read(),
-                WithoutLogin::OnlyReads => permission.is_read(),
-                WithoutLogin::SameHost => is_trusted,
-                WithoutLogin::Reads => is_trusted || permission.is_read(),
-            };
-            return match &self.login {
-                _ if is_open && !permission.needs_user => Ok(User::default()),
-                Some(_)
-                    if is_trusted
-                        && !permission.needs_user
-                        && self.without_login != WithoutLogin::Nothing =>
-                {
-                    tracing::warn!(
-                        url = permission.url,
-                        "refused a change without a token; --metrics-login remote allows it"
-                    );
-                    Err(Refused::AnonymousChange)
-                }
-                Some(_) => Err(Refused::MissingCredentials),
-                None => Err(Refused::ReadOnly(User::default())),
-            };
+            return self.check_without_login(is_trusted, permission);
         };
         let proof = self.proof(header)?;
         match login {
             Login::Passwords(passwords) => {
-                let check = async { Ok(Some((by_password(passwords, proof).await?, Vec::new()))) };
-                let identity = self
-                    .allowed
-                    .get_or([&passwords.generation().to_string(), proof], CACHE_TIME, check)
-                    .await?;
-                let user = User(identity.unwrap_or_default().0);
-                // Passwords were given to viewers.
+                let user = self.log_in_with_password(passwords, proof).await?;
+                // Passwords are meant for viewers.
                 if permission.is_read() { Ok(user) } else { Err(Refused::ReadOnly(user)) }
             }
             Login::Kubernetes(server) => {
@@ -216,27 +215,68 @@ impl Access {
         }
     }
 
-    /// The part of an `Authorization` header after the scheme.
-    fn proof<'a>(&self, header: &'a HeaderValue) -> Result<&'a str, Refused> {
-        let parts = header.to_str().ok().and_then(|header| header.split_once(' '));
-        let proof = parts
-            .filter(|(scheme, _)| scheme.eq_ignore_ascii_case(self.scheme()))
-            .map(|(_, proof)| proof.trim());
-        // An empty token would make the user anonymous.
-        proof.filter(|proof| !proof.is_empty() || self.scheme() == "Basic").ok_or(Refused::MissingCredentials)
+    /// Checks a request that has no credentials, or that arrives at a port without a login.
+    fn check_without_login(&self, is_trusted: bool, permission: Permission) -> Result<User, Refused> {
+        let is_open = match self.without_login {
+            WithoutLogin::Nothing => false,
+            WithoutLogin::SameHostReads => is_trusted && permission.is_read(),
+            WithoutLogin::OnlyReads => permission.is_read(),
+            WithoutLogin::SameHost => is_trusted,
+            WithoutLogin::Reads => is_trusted || permission.is_read(),
+        };
+        if is_open && !permission.needs_user {
+            return Ok(User::default());
+        }
+        if self.login.is_none() {
+            return Err(Refused::ReadOnly(User::default()));
+        }
+        // A trusted client that may read is told about the option which would allow its change, too.
+        if is_trusted && !permission.needs_user && self.without_login != WithoutLogin::Nothing {
+            tracing::warn!(
+                url = permission.url,
+                "refused a change without a token; --metrics-login remote allows it"
+            );
+            return Err(Refused::AnonymousChange);
+        }
+        Err(Refused::MissingCredentials)
     }
 
-    /// For requests whose handlers check the permissions.
+    /// Verifies the credentials of HTTP basic authentication. A success is cached until the password file changes, or for
+    /// [`CACHE_TIME`] at most.
+    async fn log_in_with_password(&self, passwords: &Passwords, proof: &str) -> Result<User, Refused> {
+        let verify = async {
+            let name = by_password(passwords, proof).await?;
+            Ok(Some(Identity { name, groups: Vec::new() }))
+        };
+        let file_generation = passwords.generation().to_string();
+        let identity = self.allowed.get_or([&file_generation, proof], CACHE_TIME, verify).await?;
+        Ok(User(identity.unwrap_or_default().name))
+    }
+
+    /// Returns the part of an `Authorization` header after the scheme. Fails if that is not the scheme of this port.
+    fn proof<'a>(&self, header: &'a HeaderValue) -> Result<&'a str, Refused> {
+        let parts = header.to_str().ok().and_then(|header| header.split_once(' '));
+        let (scheme, proof) = parts.ok_or(Refused::MissingCredentials)?;
+        let proof = proof.trim();
+        // The API server would take an empty token for an anonymous user.
+        let is_empty_token = proof.is_empty() && self.scheme() != "Basic";
+        if !scheme.eq_ignore_ascii_case(self.scheme()) || is_empty_token {
+            return Err(Refused::MissingCredentials);
+        }
+        Ok(proof)
+    }
+
+    /// Authenticates the user of a remote command by a Kubernetes token. This checks no permission: the handler does that.
     async fn identify(&self, authorization: Option<&HeaderValue>) -> Result<Operator, Refused> {
         let Some(Login::Kubernetes(server)) = &self.login else { return Err(Refused::Anonymous) };
-        let token =
-            Token::new(self.proof(authorization.ok_or(Refused::MissingCredentials)?)?, server, &self.allowed);
+        let header = authorization.ok_or(Refused::MissingCredentials)?;
+        let token = Token::new(self.proof(header)?, server, &self.allowed);
         let identity = token.identity().await?.ok_or(Refused::Anonymous)?;
         Ok(Operator { identity, token: Arc::new(token) })
     }
 }
 
-/// For handlers whose effect can need a second permission.
+/// The credentials of a request that was allowed, with which its handler can check a second permission.
 #[derive(Clone)]
 pub(super) struct Credentials {
     access: Access,
@@ -246,7 +286,7 @@ pub(super) struct Credentials {
 }
 
 impl Credentials {
-    /// Checks the verb of the request on another URL.
+    /// Checks that the user may also use the request's verb on another non-resource URL.
     pub(super) async fn require(&self, url: &'static str) -> Result<User, Refused> {
         self.access
             .check(self.authorization.as_ref(), self.is_trusted, Permission { url, ..self.permission }, None)
@@ -258,65 +298,88 @@ fn name_of(user: &User) -> &str {
     if user.0.is_empty() { "the user" } else { &user.0 }
 }
 
-/// Middleware that refuses requests without valid credentials or without the permission. It adds the [`User`] to the request and the response.
+/// Middleware that refuses requests without valid credentials or without the permission. It adds the [`User`] to the request
+/// for the handler, and to the response for the audit log.
 pub(super) async fn require_permission(
     State(permission): State<Permission>,
     Extension(access): Extension<Access>,
     mut request: Request,
     next: Next,
 ) -> Response {
-    let narrower = permission.name_at.and_then(|(at, between)| {
-        let name = request.uri().path().split('/').nth(at).filter(|name| is_dns_label(name))?;
-        Some(format!("{}{between}{name}", permission.url))
-    });
-    let (authorization, is_trusted) =
-        (request.headers().get(AUTHORIZATION).cloned(), is_trusted(&request, permission));
+    let authorization = request.headers().get(AUTHORIZATION).cloned();
+    let is_trusted = is_trusted(&request, permission);
     let checked = if permission.is_web_only && request.extensions().get::<WebPort>().is_none() {
         Err(Refused::OtherPort)
     } else if permission.is_by_command {
+        // The handler gets the `Operator`, and checks the permission itself.
         access.identify(authorization.as_ref()).await.map(|operator| {
             let user = User(operator.name().to_owned());
             request.extensions_mut().insert(operator);
             user
         })
     } else {
+        let narrower = permission.narrower_url(request.uri().path());
         access.check(authorization.as_ref(), is_trusted, permission, narrower.as_deref()).await
     };
-    let refused = match checked {
+
+    match checked {
         Ok(user) => {
             request.extensions_mut().insert(user.clone());
             request.extensions_mut().insert(Credentials { access, authorization, is_trusted, permission });
             let mut response = next.run(request).await;
             response.extensions_mut().insert(user);
-            return response;
+            response
         }
-        Err(refused) => refused,
-    };
-    if matches!(refused, Refused::WrongCredentials) {
-        tokio::time::sleep(REFUSAL_DELAY).await;
+        Err(refused) => {
+            if matches!(refused, Refused::WrongCredentials) {
+                tokio::time::sleep(REFUSAL_DELAY).await;
+            }
+            denial(&refused, access.scheme(), request.headers())
+        }
     }
+}
+
+/// The JSON body of a response that denies access.
+#[derive(Serialize)]
+struct DenialBody<'a> {
+    /// The same text as `message`.
+    error: &'a str,
+    message: &'a str,
+    /// The scheme of the port's login, from which the web page knows which form to show.
+    scheme: &'a str,
+    /// This is always `error`.
+    status: &'a str,
+}
+
+/// Builds the response to a request that is denied. A 401 gets a challenge for `scheme`, the login scheme of the port. Any
+/// other response carries the user, if known, for the audit log.
+fn denial(refused: &Refused, scheme: &str, request_headers: &HeaderMap) -> Response {
     let status = refused.status();
-    let user = match &refused {
-        Refused::NotAllowed { user, .. } | Refused::ReadOnly(user) => user.clone(),
-        _ => User::default(),
-    };
-    let scheme = access.scheme();
     let message = refused.to_string();
-    let body = Json(json!({ "status": "error", "error": message, "message": message, "scheme": scheme }));
+    let body = Json(DenialBody { error: &message, message: &message, scheme, status: "error" });
     if status != StatusCode::UNAUTHORIZED {
+        let user = match refused {
+            Refused::NotAllowed { user, .. } | Refused::ReadOnly(user) => user.clone(),
+            _ => User::default(),
+        };
         return (status, Extension(user), body).into_response();
     }
-    // For a scheme that it knows, a browser opens its own login dialog on top of the page's form.
-    let challenge = match (scheme, request.headers().contains_key(PAGE_HEADER)) {
-        (_, true) => "Tiphys",
-        ("Basic", false) => "Basic realm=\"tiphys\", charset=\"UTF-8\"",
-        (_, false) => "Bearer realm=\"tiphys\"",
+
+    let challenge = if request_headers.contains_key(PAGE_HEADER) {
+        // For a scheme that it knows, a browser would open its own login dialog on top of the page's form.
+        "Tiphys"
+    } else if scheme == "Basic" {
+        "Basic realm=\"tiphys\", charset=\"UTF-8\""
+    } else {
+        "Bearer realm=\"tiphys\""
     };
     (status, [(WWW_AUTHENTICATE, challenge)], body).into_response()
 }
 
-/// The client is one that the port trusts. Any web site can make the browser of somebody who forwards the port send a
-/// request; it names its origin when it changes something, and its own host when it reads.
+/// Returns true if a request comes from one of the port's trusted clients, and not from a foreign web site in its browser.
+///
+/// Any web site can make the browser of a user with a port-forward send a request. Such a request is recognised by its
+/// `Origin` header if it changes something, and otherwise by a host name that is neither `localhost` nor an IP address.
 fn is_trusted(request: &Request, permission: Permission) -> bool {
     let extensions = request.extensions();
     let (Some(trusted), Some(peer)) = (extensions.get::<TrustedClients>(), extensions.get::<Peer>()) else {
@@ -328,7 +391,7 @@ fn is_trusted(request: &Request, permission: Permission) -> bool {
         && host_of(request).as_ref().is_none_or(is_address)
 }
 
-/// The name that the client has for this server. HTTP/2 has it in the URI.
+/// Returns the host name under which the client has addressed this server: from the URI in HTTP/2, or else the `Host` header.
 fn host_of(request: &Request) -> Option<Authority> {
     let header = || request.headers().get(HOST)?.to_str().ok()?.parse().ok();
     request.uri().authority().cloned().or_else(header)
@@ -338,26 +401,24 @@ fn address_of(name: &Authority) -> Option<IpAddr> {
     name.host().trim_matches(['[', ']']).parse().ok()
 }
 
-/// Middleware that serves only clients in these networks, or all if there are none.
+/// Middleware that serves only clients with an address in the `allowed` networks. An empty list allows all clients.
 pub(super) async fn require_network(
     State(allowed): State<Arc<[IpNet]>>,
     peer: Option<Extension<Peer>>,
     request: Request,
     next: Next,
 ) -> Response {
-    let from = peer.and_then(|Extension(peer)| Some(peer.address?.ip().to_canonical()));
-    if !allowed.is_empty() && !from.is_some_and(|from| allowed.iter().any(|network| network.contains(&from)))
-    {
-        return super::Refused(
-            StatusCode::FORBIDDEN,
-            "--web-allowed-ips does not contain your address".to_owned(),
-        )
-        .into_response();
+    let address = peer.and_then(|Extension(peer)| peer.address).map(|address| address.ip().to_canonical());
+    let is_listed = address.is_some_and(|address| allowed.iter().any(|network| network.contains(&address)));
+    if !allowed.is_empty() && !is_listed {
+        let message = "--web-allowed-ips does not contain your address".to_owned();
+        return super::Refused(StatusCode::FORBIDDEN, message).into_response();
     }
     next.run(request).await
 }
 
-/// Middleware that serves only loopback hosts if no login is needed. This prevents DNS rebinding.
+/// Middleware that requires a loopback host name if the port lets every client read without a login. This prevents DNS
+/// rebinding, with which a foreign web site could read the API through a user's browser.
 pub(super) async fn require_local_name(
     State(access): State<Access>,
     request: Request,
@@ -370,6 +431,7 @@ pub(super) async fn require_local_name(
     next.run(request).await
 }
 
+/// Middleware that serves only requests whose host name is `localhost` or a loopback address.
 pub(super) async fn require_loopback_name(request: Request, next: Next) -> Response {
     if !host_of(&request).is_some_and(|name| is_local(&name)) {
         return super::Refused(StatusCode::MISDIRECTED_REQUEST, "use localhost as the host name".to_owned())
@@ -382,6 +444,7 @@ fn is_local(name: &Authority) -> bool {
     name.host() == "localhost" || address_of(name).is_some_and(|address| address.is_loopback())
 }
 
+/// Verifies `proof`, which is `user:password` in Base64, and returns the user's name.
 async fn by_password(passwords: &Passwords, proof: &str) -> Result<String, Refused> {
     let text = STANDARD.decode(proof).ok().and_then(|bytes| String::from_utf8(bytes).ok());
     let text = text.ok_or(Refused::WrongCredentials)?;
@@ -390,16 +453,18 @@ async fn by_password(passwords: &Passwords, proof: &str) -> Result<String, Refus
     Ok(user.to_owned())
 }
 
-/// A user who may not use the URL may still have the permission for this agent or approver.
+/// Asks the API server whether the token's user has the permission, or else the `narrower` one for a single agent or approver.
 async fn by_token(token: &Token, permission: Permission, narrower: Option<&str>) -> Result<User, Refused> {
-    let user = User(token.identity().await?.unwrap_or_default().0);
+    let user = User(token.identity().await?.unwrap_or_default().name);
     for url in std::iter::once(permission.url).chain(narrower) {
         if token.may(permission.verb, url).await? {
             return Ok(user);
         }
     }
-    let url = narrower
-        .map_or_else(|| permission.url.to_owned(), |narrower| format!("{} or {narrower}", permission.url));
+    let url = match narrower {
+        Some(narrower) => format!("{} or {narrower}", permission.url),
+        None => permission.url.to_owned(),
+    };
     Err(Refused::NotAllowed { user, verb: permission.verb, url })
 }
 

@@ -1,4 +1,4 @@
-//! The agents that are registered with Argo CD.
+//! Lists the agents that are registered with Argo CD, from their cluster Secrets.
 
 use axum::Json;
 use axum::extract::{Query, State};

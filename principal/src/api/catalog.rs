@@ -1,4 +1,4 @@
-//! The services that clusters export.
+//! Lists the services that clusters export to the catalog.
 
 use axum::Json;
 use http::StatusCode;

@@ -1,4 +1,4 @@
-//! Held deletions, and their confirmation.
+//! Lists the deletions that are held back until a user confirms them, and takes such confirmations.
 
 use axum::Json;
 use axum::extract::{Query, State};
@@ -20,7 +20,8 @@ impl From<Error> for Refused {
 }
 
 pub(super) async fn list(State(parts): State<Parts>) -> Result<Json<Listing>, Refused> {
-    Ok(Json(held_deletions::read(&parts.api()).await?.1))
+    let (_, listing) = held_deletions::read(&parts.api()).await?;
+    Ok(Json(listing))
 }
 
 #[derive(Debug, Deserialize)]

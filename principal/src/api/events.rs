@@ -1,4 +1,4 @@
-//! Changes of runs, agents and sessions, as server-sent events.
+//! Streams the changes of runs, agents and sessions as server-sent events.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,73 +8,119 @@ use axum::extract::{RawQuery, State};
 use axum::response::Response;
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, stream};
-use serde_json::json;
-use tiphys_runs::AgentSessions;
+use serde::Serialize;
+use serde_json::{Value, json};
+use tiphys_core::model::AgentName;
 use tiphys_runs::runner::{Session, SessionState};
+use tiphys_runs::{AgentSessions, Name};
 use tokio::time::{Instant, sleep};
 
 use super::{Parts, streamed};
 use crate::commands::Runs;
+use crate::pause::PauseController;
 
-/// The states of the agents are compared this often.
+/// How often the agents are checked for a change of their state. It is also the shortest delay between two polls of the runners.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The stream begins with the state of each agent. It ends if the client reads too slowly.
+/// The last session that was reported to the client, by its agent and its name.
+type KnownSessions = BTreeMap<(AgentName, Name), Session>;
+
+/// The data of an event of the type `agent`.
+#[derive(Serialize)]
+struct AgentEvent<'a> {
+    name: &'a AgentName,
+    state: &'a str,
+}
+
+/// The data of an event of the type `session`.
+#[derive(Serialize)]
+struct SessionEvent<'a> {
+    agent: &'a AgentName,
+    session: &'a Session,
+}
+
+/// Streams an event for each change of a run or of an agent's state and, with the parameter `sessions`, of a session. The
+/// stream begins with the state of each agent. It ends if the client reads so slowly that it would miss a change of a run.
 pub(super) async fn serve(State(parts): State<Parts>, RawQuery(query): RawQuery) -> Response {
-    let mut options = form_urlencoded::parse(query.as_deref().unwrap_or_default().as_bytes());
-    let has_sessions = options.any(|(name, value)| name == "sessions" && value != "false");
-    let mut sessions = Box::pin(sessions(Arc::clone(&parts.runs)));
-    let (fleet, mut runs) = (Arc::clone(&parts.fleet), parts.runs.store.changes());
-    streamed(&parts, "text/event-stream", |events| async move {
-        let (mut states, mut ticks) = (BTreeMap::new(), tokio::time::interval(INTERVAL));
+    let mut parameters = form_urlencoded::parse(query.as_deref().unwrap_or_default().as_bytes());
+    let wants_sessions = parameters.any(|(name, value)| name == "sessions" && value != "false");
+    let mut session_events = Box::pin(session_events(Arc::clone(&parts.runs)));
+    let fleet = Arc::clone(&parts.fleet);
+    let mut run_changes = parts.runs.store.changes();
+
+    streamed(&parts, "text/event-stream", |client| async move {
+        let mut agent_states = BTreeMap::new();
+        let mut ticks = tokio::time::interval(INTERVAL);
         loop {
-            // A comment keeps the connection alive.
+            // This empty comment keeps the connection alive when nothing has changed.
             let mut text = ":\n\n".to_owned();
             tokio::select! {
                 biased;
-                _ = ticks.tick() => for entry in fleet.roster() {
-                    let state = entry.state();
-                    if states.insert(entry.name.clone(), state) != Some(state) {
-                        text += &format!("event: agent\ndata: {}\n\n", json!({ "name": entry.name, "state": state }));
-                    }
-                },
-                Some(changes) = sessions.next(), if has_sessions => text += &changes,
-                run = runs.recv() => match run {
-                    Ok(run) => text = format!("event: run\ndata: {}\n\n", json!(run)),
+                _ = ticks.tick() => text += &agent_events(&fleet, &mut agent_states),
+                Some(events) = session_events.next(), if wants_sessions => text += &events,
+                run = run_changes.recv() => match run {
+                    Ok(run) => text = event("run", &run),
                     Err(_) => return,
                 },
             }
-            if events.send(Bytes::from(text)).await.is_err() {
+            if client.send(Bytes::from(text)).await.is_err() {
                 return;
             }
         }
     })
 }
 
-/// Begins with all sessions. Those of a runner that does not answer stay as they were.
-fn sessions(runs: Arc<Runs>) -> impl Stream<Item = String> {
-    stream::unfold((runs, BTreeMap::new(), Duration::ZERO), async |(runs, mut known, delay)| {
+/// Formats one server-sent event.
+fn event(kind: &str, data: &impl Serialize) -> String {
+    let data: Value = json!(data);
+    format!("event: {kind}\ndata: {data}\n\n")
+}
+
+/// Returns an event for each agent whose state differs from that in `known`, and updates `known`.
+fn agent_events(fleet: &PauseController, known: &mut BTreeMap<AgentName, &'static str>) -> String {
+    let mut events = String::new();
+    for entry in fleet.roster() {
+        let state = entry.state();
+        let previous = known.insert(entry.name.clone(), state);
+        if previous != Some(state) {
+            events += &event("agent", &AgentEvent { name: &entry.name, state });
+        }
+    }
+    events
+}
+
+/// Polls all runners for their sessions, and yields the events of each poll. The first poll has an event for every session.
+fn session_events(runs: Arc<Runs>) -> impl Stream<Item = String> {
+    stream::unfold((runs, KnownSessions::new(), Duration::ZERO), async |(runs, mut known, delay)| {
         sleep(delay).await;
-        let (began, mut present, mut text) = (Instant::now(), BTreeMap::new(), String::new());
-        let mut tell = |agent: &_, session: &Session| {
-            text += &format!("event: session\ndata: {}\n\n", json!({ "agent": agent, "session": session }));
-        };
-        for AgentSessions { agent, sessions, problem } in runs.sessions().await {
-            if problem.is_some() {
-                present.extend(known.extract_if(.., |(of, _), _| *of == agent));
-            }
-            for session in sessions {
-                let key = (agent.clone(), session.name.clone());
-                if known.remove(&key).as_ref() != Some(&session) {
-                    tell(&agent, &session);
-                }
-                present.insert(key, session);
-            }
-        }
-        for ((agent, _), session) in known {
-            tell(&agent, &Session { state: SessionState::Gone, ..session });
-        }
-        // A large fleet is asked less often.
-        Some((text, (runs, present, (10 * began.elapsed()).clamp(INTERVAL, 30 * INTERVAL))))
+        let began = Instant::now();
+        let events = changed_sessions(runs.sessions().await, &mut known);
+        // The longer a poll takes, the rarer it is repeated, so that a large fleet is asked less often.
+        let next_delay = (10 * began.elapsed()).clamp(INTERVAL, 30 * INTERVAL);
+        Some((events, (runs, known, next_delay)))
     })
+}
+
+/// Returns an event for each session that is new, changed or gone compared with `known`, and updates `known`. The sessions of
+/// a runner that has not answered stay as they were.
+fn changed_sessions(answers: Vec<AgentSessions>, known: &mut KnownSessions) -> String {
+    let mut unseen = std::mem::take(known);
+    let mut events = String::new();
+    for AgentSessions { agent, sessions, problem } in answers {
+        if problem.is_some() {
+            known.extend(unseen.extract_if(.., |(owner, _), _| *owner == agent));
+        }
+        for session in sessions {
+            let key = (agent.clone(), session.name.clone());
+            if unseen.remove(&key).as_ref() != Some(&session) {
+                events += &event("session", &SessionEvent { agent: &agent, session: &session });
+            }
+            known.insert(key, session);
+        }
+    }
+    for ((agent, _), session) in unseen {
+        let gone = Session { state: SessionState::Gone, ..session };
+        events += &event("session", &SessionEvent { agent: &agent, session: &gone });
+    }
+    events
 }

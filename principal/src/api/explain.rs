@@ -7,9 +7,8 @@ use k8s_openapi::api::core::v1::{ConfigMap, Event};
 use kube::api::ListParams;
 use kube::{Api, Client};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use tiphys_admin::held_deletions;
-use tiphys_core::model::argocd::{AGENT_ERROR, SETTINGS};
+use tiphys_core::model::argocd::{self, AGENT_ERROR, Application, ProjectSpec, SETTINGS};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Kind, Object, ResourceKey};
 use tiphys_core::text::joined;
@@ -23,15 +22,16 @@ use crate::routing::clusters::Destination;
 use crate::routing::global_projects::restrict;
 use crate::routing::mapping::{Mapping, Rule, project_of_repository};
 
-/// The resource in question.
+/// A request to explain whether an agent gets one resource of the control plane.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Question {
     pub agent: AgentName,
     pub kind: Kind,
-    /// NAME or NAMESPACE/NAME.
+    /// The resource, as `NAME` or `NAMESPACE/NAME`.
     pub name: String,
 }
 
+/// The reason why a resource cannot be explained.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("{0:?} is not the name of a resource")]
@@ -40,7 +40,7 @@ pub enum Error {
     Missing {
         kind: Kind,
         name: String,
-        /// Why there is still a copy on the cluster.
+        /// The reason why the cluster still has a copy of it, if that is so.
         kept: Option<String>,
     },
     #[error("cannot read {what}: {source}")]
@@ -79,6 +79,7 @@ pub struct Verdict {
     pub because: String,
 }
 
+/// Answers `GET /api/explain`: evaluates the mapping rules, and adds the notes of rollouts and of the repo-server.
 pub(super) async fn serve(
     State(parts): State<Parts>,
     Running(rollouts): Running<Rollouts>,
@@ -88,75 +89,66 @@ pub(super) async fn serve(
     let agents = parts.principal.agents.status();
     let mode = agents.iter().find(|status| status.name == question.agent).map(|status| status.mode.as_str());
     let mapping = &parts.principal.applications.mapping;
-    let mut answer = explain(&parts.client, mapping, mode, &question).await;
-    if let (Ok(answer), Kind::Application | Kind::Repository) = (&mut answer, question.kind) {
-        let key = ResourceKey::new(question.kind, &answer.namespace, &answer.name);
-        if key.kind == Kind::Application {
-            answer.notes.extend(rollouts.explain(&question.agent, &key));
-        }
+    let mut answer =
+        explain(&parts.client, mapping, mode, &question).await.map_err(|error| refusal(&error))?;
+
+    let key = ResourceKey::new(question.kind, &answer.namespace, &answer.name);
+    if key.kind == Kind::Application {
+        answer.notes.extend(rollouts.explain(&question.agent, &key));
+    }
+    if matches!(key.kind, Kind::Application | Kind::Repository) {
         answer.notes.extend(repo_server.explain(&question.agent, &key));
     }
-    answer.map(Json).map_err(|error| {
-        let status = match &error {
-            Error::Name(_) => StatusCode::BAD_REQUEST,
-            Error::Missing { .. } => StatusCode::NOT_FOUND,
-            Error::Kube { .. } => StatusCode::SERVICE_UNAVAILABLE,
-        };
-        Refused(status, error.to_string())
-    })
+    Ok(Json(answer))
 }
 
-/// Evaluates the rules with the objects that `client` reads. `mode` is the agent's, if it is known.
+fn refusal(error: &Error) -> Refused {
+    let status = match error {
+        Error::Name(_) => StatusCode::BAD_REQUEST,
+        Error::Missing { .. } => StatusCode::NOT_FOUND,
+        Error::Kube { .. } => StatusCode::SERVICE_UNAVAILABLE,
+    };
+    Refused(status, error.to_string())
+}
+
+/// Reads the resource of a question with `client`, and evaluates each rule that decides whether the agent gets it. `mode` is
+/// the agent's mode, if that is known.
 ///
 /// # Errors
-/// The resource does not exist, or cannot be read.
+/// If the name is invalid, or the resource does not exist or cannot be read.
 pub async fn explain(
     client: &Client,
     mapping: &Mapping,
     mode: Option<&str>,
-    Question { agent, kind, name: resource }: &Question,
+    question: &Question,
 ) -> Result<Answer, Error> {
-    let kind = *kind;
-    let (namespace, name) = match resource.split_once('/') {
-        Some((namespace, name)) => (namespace, name),
-        None if kind == Kind::Application && !mapping.by_destination => (agent.as_str(), resource.as_str()),
-        None => (kind.namespace(&mapping.namespace), resource.as_str()),
-    };
-    if !is_name(namespace) || !is_name(name) {
-        return Err(Error::Name(resource.clone()));
-    }
+    let agent = &question.agent;
+    let kind = question.kind;
+    let (namespace, name) = namespace_and_name(question, mapping)?;
     let object = match kind {
         Kind::AppProject if namespace == mapping.namespace => find_project(client, mapping, name).await?,
         _ => find(client, kind, namespace, name).await?,
     };
-    let kept = held_copy(client, mapping, agent, kind, namespace, name).await;
+    let held_deletion = held_copy(client, mapping, agent, kind, namespace, name).await;
     let Some(object) = object else {
-        let (name, kept) = (format!("{namespace}/{name}"), kept.ok().flatten());
-        return Err(Error::Missing { kind, name, kept });
+        let kept = held_deletion.ok().flatten();
+        return Err(Error::Missing { kind, name: format!("{namespace}/{name}"), kept });
     };
-    let mut notes = Vec::new();
-    match kept {
-        Ok(kept) => notes.extend(kept),
-        Err(error) => notes.push(format!("cannot check for held deletions: {error}")),
-    }
+
     let project = match (kind, project_of_repository(&object)) {
         (Kind::Repository, Some(name)) => find_project(client, mapping, &name).await?,
         _ => None,
     };
-    // An Application has a condition as long as it is refused, unless it is too large for one.
-    let has_conditions = kind == Kind::Application && object.status.is_some();
-    let refusal = refusal_condition(&object).map(|message| format!("it is refused: {message}"));
-    let is_refused = refusal.is_some();
-    notes.extend(refusal);
-    if object.source_uid().is_some() {
-        let note = "this is a copy from an autonomous agent, whose cluster owns the resource; these rules do not apply";
-        notes.push(note.to_owned());
-    }
     let mut rules = verdicts(mapping, kind, &object, agent, project.as_ref());
-    if kind == Kind::FleetKeys {
-        notes.push("agent and principal both need --catalog for it".to_owned());
+    if let Some(mode) = mode
+        && !kind.info().goes_to_autonomous
+    {
+        rules.push(managed_mode_verdict(agent, mode));
     }
-    rules.extend(mode.filter(|_| !kind.info().goes_to_autonomous).map(|mode| managed(agent, mode)));
+
+    // A refused Application has a condition that says so, unless it is too large for a status. Other refusals are only in
+    // Kubernetes Events.
+    let has_conditions = kind == Kind::Application && object.status.is_some();
     Ok(Answer {
         agent: agent.to_string(),
         kind,
@@ -167,12 +159,53 @@ pub async fn explain(
         is_there: None,
         keeps_namespace: kind == Kind::Application && mapping.by_destination,
         events_of: (!has_conditions).then(|| object.uid().to_owned()),
-        is_refused,
-        notes,
+        is_refused: refusal_message(&object).is_some(),
+        notes: notes(kind, &object, held_deletion),
     })
 }
 
-/// The last Event about a refusal. Principals may not read Events, so people ask with their own permissions.
+/// Returns the namespace and the name of the resource in a question. If that gives no namespace, it is the one in which the
+/// principal looks for such resources of the agent.
+fn namespace_and_name<'a>(question: &'a Question, mapping: &'a Mapping) -> Result<(&'a str, &'a str), Error> {
+    let Question { agent, kind, name: resource } = question;
+    let (namespace, name) = match resource.split_once('/') {
+        Some((namespace, name)) => (namespace, name),
+        None if *kind == Kind::Application && !mapping.by_destination => (agent.as_str(), resource.as_str()),
+        None => (kind.namespace(&mapping.namespace), resource.as_str()),
+    };
+    if !is_name(namespace) || !is_name(name) {
+        return Err(Error::Name(resource.clone()));
+    }
+    Ok((namespace, name))
+}
+
+/// Returns the remarks about a resource that the rules do not cover, beginning with the result of [`held_copy`].
+fn notes(
+    kind: Kind,
+    object: &Object,
+    held_deletion: Result<Option<String>, held_deletions::Error>,
+) -> Vec<String> {
+    let mut notes = Vec::new();
+    match held_deletion {
+        Ok(Some(description)) => notes.push(description),
+        Ok(None) => {}
+        Err(error) => notes.push(format!("cannot check for held deletions: {error}")),
+    }
+    if let Some(message) = refusal_message(object) {
+        notes.push(format!("it is refused: {message}"));
+    }
+    if object.source_uid().is_some() {
+        let note = "this is a copy from an autonomous agent, whose cluster owns the resource; these rules do not apply";
+        notes.push(note.to_owned());
+    }
+    if kind == Kind::FleetKeys {
+        notes.push("agent and principal both need --catalog for it".to_owned());
+    }
+    notes
+}
+
+/// Returns a note with the newest Kubernetes Event that says an agent has refused the resource of `answer`, if there is one.
+/// The CLI calls this with the user's own `client`, because principals may not read Events.
 pub async fn last_refusal(client: &Client, answer: &Answer) -> Option<String> {
     let Answer { name, namespace, events_of, .. } = answer;
     let fields = format!("involvedObject.name={name},involvedObject.uid={}", events_of.as_ref()?);
@@ -184,22 +217,24 @@ pub async fn last_refusal(client: &Client, answer: &Answer) -> Option<String> {
     Some(format!("the last refusal of it: {}", last.message?))
 }
 
-fn refusal_condition(application: &Object) -> Option<&str> {
-    let conditions = application.at(&["status", "conditions"])?.as_array()?;
-    conditions.iter().find(|condition| condition["type"] == AGENT_ERROR)?["message"].as_str()
+/// Returns the message of the condition which says that the agent refuses an Application, if it has one.
+fn refusal_message(application: &Object) -> Option<&str> {
+    let condition = Application::of(application).condition(AGENT_ERROR)?;
+    Some(condition.message())
 }
 
-/// An extra rule: only managed agents take resources from the control plane.
-fn managed(agent: &AgentName, mode: &str) -> Verdict {
+/// Returns the verdict of an additional rule: only managed agents take resources from the control plane.
+fn managed_mode_verdict(agent: &AgentName, mode: &str) -> Verdict {
     let holds = mode == "managed";
-    let because = match holds {
-        true => format!("agent {agent} runs in managed mode"),
-        false => format!("agent {agent} runs in {mode} mode: start it with --agent-mode managed"),
+    let because = if holds {
+        format!("agent {agent} runs in managed mode")
+    } else {
+        format!("agent {agent} runs in {mode} mode: start it with --agent-mode managed")
     };
     Verdict { rule: "agent is managed".to_owned(), holds, because }
 }
 
-/// Describes the held deletion of the agent's copy of a resource, if there is one.
+/// Returns a description of why the agent's copy of a resource is kept, or `None` if its deletion is not being held.
 async fn held_copy(
     client: &Client,
     mapping: &Mapping,
@@ -210,8 +245,7 @@ async fn held_copy(
 ) -> Result<Option<String>, held_deletions::Error> {
     let (_, listing) = held_deletions::read(&Api::namespaced(client.clone(), &mapping.namespace)).await?;
     let held = listing.held.iter().find(|held| {
-        (&held.agent, held.kind, held.namespace.as_str(), held.name.as_str())
-            == (agent, kind, namespace, name)
+        held.agent == *agent && held.kind == kind && held.namespace == namespace && held.name == name
     });
     Ok(held.map(|held| {
         let since = held.since.strftime("%Y-%m-%dT%H:%M:%SZ");
@@ -219,6 +253,7 @@ async fn held_copy(
     }))
 }
 
+/// Returns true if a text is a valid name of a Kubernetes resource, which is a DNS subdomain.
 fn is_name(text: &str) -> bool {
     let is_part = |part: &str| {
         !part.is_empty()
@@ -233,13 +268,13 @@ fn unread(what: String) -> impl FnOnce(kube::Error) -> Error {
     move |source| Error::Kube { what, source: Box::new(source) }
 }
 
-/// The AppProject with the restrictions of its global projects.
+/// Reads an AppProject, and adds the restrictions of the global projects that apply to it.
 async fn find_project(client: &Client, mapping: &Mapping, name: &str) -> Result<Option<Object>, Error> {
     let projects = kinds::api(client, Kind::AppProject, Some(&mapping.namespace));
     let projects =
         projects.list(&ListParams::default()).await.map_err(unread("the AppProjects".to_owned()))?;
     let maps: Api<ConfigMap> = Api::namespaced(client.clone(), &mapping.namespace);
-    // The principal may list ConfigMaps, and get only its own. People's roles may allow only the other.
+    // The principal may list ConfigMaps but not get this one. A user's role may be the other way round.
     let named = ListParams::default().fields(&format!("metadata.name={SETTINGS}"));
     let settings = match maps.list(&named).await {
         Err(error) if is_forbidden(&error) => maps.get_opt(SETTINGS).await,
@@ -254,7 +289,8 @@ async fn find(client: &Client, kind: Kind, namespace: &str, name: &str) -> Resul
     found.map_err(unread(format!("{kind} {namespace}/{name}")))
 }
 
-/// Evaluates each rule, and names the part of the object that decides it.
+/// Evaluates each rule that decides whether an agent gets `object`, and explains the result. `project` is the AppProject that
+/// a repository is scoped to.
 fn verdicts(
     mapping: &Mapping,
     kind: Kind,
@@ -262,109 +298,130 @@ fn verdicts(
     agent: &AgentName,
     project: Option<&Object>,
 ) -> Vec<Verdict> {
-    let verdict = |rule: &Rule| {
-        let holds = mapping.holds(*rule, kind, object, agent, project);
-        let either = |yes: &str, no: &str| if holds { yes.to_owned() } else { no.to_owned() };
-        let (rule, because) = match rule {
-            Rule::Original => {
-                let copy = "it is a copy of a resource that an autonomous agent's cluster owns";
-                ("is an original", either("it was made here", copy))
-            }
-            Rule::NotIgnored => (
-                "takes part",
-                either("it has no label ignore-sync: true", "the label ignore-sync is true: remove it"),
-            ),
-            Rule::GitAccess => (
-                "has Git access",
-                either(
-                    "--repo-server-agents does not name the agent",
-                    "--repo-server-agents names the agent, so the control plane renders its manifests and keeps the credentials",
-                ),
-            ),
-            Rule::HasKeys => ("has keys", either("it is not empty", "data and binaryData are empty")),
-            Rule::Reader => (
-                "may be read",
-                either(
-                    "no --export-to excludes the agent",
-                    "the --export-to of the exporting catalog does not name the agent",
-                ),
-            ),
-            Rule::Served => {
-                let reads = match kind {
-                    Kind::Application => {
-                        let allowed = mapping.allowed.iter().map(ToString::to_string);
-                        format!("--allowed-namespaces is {}", joined(allowed, "nothing"))
-                    }
-                    _ => format!("the principal reads those in {}", kind.namespace(&mapping.namespace)),
-                };
-                ("namespace is served", format!("it is in {}; {reads}", object.namespace()))
-            }
-            Rule::NamesAgent => {
-                let by = if mapping.by_destination { "spec.destination" } else { "its namespace" };
-                let because = match mapping.destination(object) {
-                    Destination::Agent(chosen) => format!("{by} names {chosen}"),
-                    Destination::Other => format!("{by} names a cluster without an agent"),
-                    Destination::Nowhere(why) => why,
-                    Destination::Unread => "the cluster Secrets are not known".to_owned(),
-                };
-                ("names the agent", because)
-            }
-            Rule::Destination => {
-                ("destination", format!("destinations are {}; the agent is {agent}", destinations(object)))
-            }
-            Rule::NotDenied => ("not denied", format!("destinations are {}", destinations(object))),
-            Rule::SourceNamespace => {
-                let sources = joined(list(object, "sourceNamespaces").filter_map(Value::as_str), "nothing");
-                let because = format!("sourceNamespaces is {sources}; the agent's namespace is {agent}");
-                ("source namespace", because)
-            }
-            Rule::ProjectOfRepository => {
-                let because = match (project_of_repository(object), project) {
-                    (None, _) => either(
-                        "it has no project, and an Application of the agent uses it",
-                        "it has no project: with --sync-unscoped-repositories, agents whose Applications use its URL get it",
-                    ),
-                    (Some(name), None) => format!("it is for project {name}, which does not exist"),
-                    (Some(name), Some(_)) if holds => format!("the agent has project {name}"),
-                    (Some(name), Some(_)) => {
-                        format!("the agent does not get project {name}: see `explain {agent} project {name}`")
-                    }
-                };
-                ("project", because)
-            }
-        };
-        Verdict { rule: rule.to_owned(), holds, because }
-    };
-    // The rules are for objects that an informer has selected.
-    let unselected = (!kind.info().selector.selects(object)).then(|| {
+    let mut verdicts = Vec::new();
+    // The principal applies the rules only to objects that its informer selects, so that is a condition too.
+    if !kind.info().selector.selects(object) {
         let (labels, fields) = kinds::selectors(kind, None);
         let because =
             format!("the principal reads only those with {}", joined(labels.into_iter().chain(fields), ""));
-        Verdict { rule: "is of this kind".to_owned(), holds: false, because }
-    });
-    unselected.into_iter().chain(mapping.rules(kind).iter().map(verdict)).collect()
+        verdicts.push(Verdict { rule: "is of this kind".to_owned(), holds: false, because });
+    }
+
+    let subject = Subject { mapping, kind, object, agent, project };
+    for &rule in mapping.rules(kind) {
+        let holds = mapping.holds(rule, kind, object, agent, project);
+        verdicts.push(Verdict { rule: title(rule).to_owned(), holds, because: subject.reason(rule, holds) });
+    }
+    verdicts
 }
 
-/// The entries of a list in the spec.
-fn list<'a>(object: &'a Object, field: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
-    object.at(&["spec", field]).and_then(Value::as_array).into_iter().flatten()
+/// Returns the name under which a rule is shown to users.
+fn title(rule: Rule) -> &'static str {
+    match rule {
+        Rule::Original => "is an original",
+        Rule::NotIgnored => "takes part",
+        Rule::GitAccess => "has Git access",
+        Rule::HasKeys => "has keys",
+        Rule::Reader => "may be read",
+        Rule::Served => "namespace is served",
+        Rule::NamesAgent => "names the agent",
+        Rule::Destination => "destination",
+        Rule::NotDenied => "not denied",
+        Rule::SourceNamespace => "source namespace",
+        Rule::ProjectOfRepository => "project",
+    }
 }
 
-fn destinations(project: &Object) -> String {
-    let describe = |destination: &Value| {
-        let part = |key| destination.get(key).and_then(Value::as_str).filter(|text| !text.is_empty());
-        match (part("name"), part("server")) {
-            (Some(name), _) => format!("name {name}"),
-            (None, Some(server)) => format!("server {server}"),
-            (None, None) => "one without name or server".to_owned(),
+/// The resource and the agent that are being explained.
+struct Subject<'a> {
+    mapping: &'a Mapping,
+    kind: Kind,
+    object: &'a Object,
+    agent: &'a AgentName,
+    /// The AppProject that a repository is scoped to, if it exists.
+    project: Option<&'a Object>,
+}
+
+impl Subject<'_> {
+    /// Returns the sentence that tells a user why a rule holds or does not, by naming the fact that decides it.
+    fn reason(&self, rule: Rule, holds: bool) -> String {
+        let Self { object, agent, .. } = *self;
+        let either =
+            |if_holds: &str, otherwise: &str| if holds { if_holds.to_owned() } else { otherwise.to_owned() };
+        match rule {
+            Rule::Original => either(
+                "it was made here",
+                "it is a copy of a resource that an autonomous agent's cluster owns",
+            ),
+            Rule::NotIgnored => {
+                either("it has no label ignore-sync: true", "the label ignore-sync is true: remove it")
+            }
+            Rule::GitAccess => either(
+                "--repo-server-agents does not name the agent",
+                "--repo-server-agents names the agent, so the control plane renders its manifests and keeps the credentials",
+            ),
+            Rule::HasKeys => either("it is not empty", "data and binaryData are empty"),
+            Rule::Reader => either(
+                "no --export-to excludes the agent",
+                "the --export-to of the exporting catalog does not name the agent",
+            ),
+            Rule::Served => format!("it is in {}; {}", object.namespace(), self.served_namespaces()),
+            Rule::NamesAgent => self.named_cluster(),
+            Rule::Destination => format!("destinations are {}; the agent is {agent}", destinations(object)),
+            Rule::NotDenied => format!("destinations are {}", destinations(object)),
+            Rule::SourceNamespace => {
+                let sources = joined(ProjectSpec::of(object).source_namespaces(), "nothing");
+                format!("sourceNamespaces is {sources}; the agent's namespace is {agent}")
+            }
+            Rule::ProjectOfRepository => match (project_of_repository(object), self.project) {
+                (None, _) => either(
+                    "it has no project, and an Application of the agent uses it",
+                    "it has no project: with --sync-unscoped-repositories, agents whose Applications use its URL get it",
+                ),
+                (Some(name), None) => format!("it is for project {name}, which does not exist"),
+                (Some(name), Some(_)) if holds => format!("the agent has project {name}"),
+                (Some(name), Some(_)) => {
+                    format!("the agent does not get project {name}: see `explain {agent} project {name}`")
+                }
+            },
         }
+    }
+
+    /// Describes the namespaces in which the principal reads resources of this kind.
+    fn served_namespaces(&self) -> String {
+        if self.kind == Kind::Application {
+            let allowed = self.mapping.allowed.iter().map(ToString::to_string);
+            format!("--allowed-namespaces is {}", joined(allowed, "nothing"))
+        } else {
+            format!("the principal reads those in {}", self.kind.namespace(&self.mapping.namespace))
+        }
+    }
+
+    /// Describes the cluster that an Application names by its destination or its namespace.
+    fn named_cluster(&self) -> String {
+        let by = if self.mapping.by_destination { "spec.destination" } else { "its namespace" };
+        match self.mapping.destination(self.object) {
+            Destination::Agent(chosen) => format!("{by} names {chosen}"),
+            Destination::Other => format!("{by} names a cluster without an agent"),
+            Destination::Nowhere(why) => why,
+            Destination::Unread => "the cluster Secrets are not known".to_owned(),
+        }
+    }
+}
+
+/// Describes the destinations of an AppProject, each by its name or else by its server.
+fn destinations(project: &Object) -> String {
+    let describe = |destination: argocd::Destination<'_>| match (destination.name(), destination.server()) {
+        ("", "") => "one without name or server".to_owned(),
+        ("", server) => format!("server {server}"),
+        (name, _) => format!("name {name}"),
     };
-    joined(list(project, "destinations").map(describe), "none")
+    joined(ProjectSpec::of(project).destinations().map(describe), "none")
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
     use tiphys_core::process::options::NamePattern;
 
     use super::*;
@@ -392,8 +449,8 @@ mod tests {
     #[test]
     fn autonomous_agent_gets_no_resources() {
         let agent = AgentName::new("edge-1").unwrap();
-        assert!(managed(&agent, "managed").holds);
-        let verdict = managed(&agent, "autonomous");
+        assert!(managed_mode_verdict(&agent, "managed").holds);
+        let verdict = managed_mode_verdict(&agent, "autonomous");
         assert!(!verdict.holds && verdict.because.contains("--agent-mode managed"));
     }
 
@@ -401,8 +458,8 @@ mod tests {
     fn refusal_is_read_from_agent_error() {
         let application = |conditions: Value| object(json!({"status": {"conditions": conditions}}));
         let refused = json!([{"type": "SyncError", "message": "a"}, {"type": "AgentError", "message": "b"}]);
-        assert_eq!(refusal_condition(&application(refused)), Some("b"));
-        assert_eq!(refusal_condition(&application(json!([]))), None);
+        assert_eq!(refusal_message(&application(refused)), Some("b"));
+        assert_eq!(refusal_message(&application(json!([]))), None);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The OpenAPI document, made from the table.
+//! Generates the OpenAPI document of the operator API from its table.
 
 use axum::Json;
 use schemars::generate::{Contract, SchemaSettings};
@@ -8,17 +8,19 @@ use serde_json::{Map, Value, json};
 use super::FLEET;
 use super::table::{Content, Row, SchemaFn, rows};
 
-/// The row that serves the document. It is made for each request: few people ask, and it is large.
+/// Returns the row that serves the OpenAPI document. The document is built anew for each request, because it is large and
+/// rarely asked for.
 pub(super) fn row() -> Row {
     let about = "This description";
     Row::get("/api/openapi.json", FLEET, about, async || Json(document(&rows())))
 }
 
-/// The OpenAPI document of the guarded routes, from which the book's reference is generated.
+/// Returns the OpenAPI document of the operator API, from which the reference in the manual is generated.
 pub fn openapi() -> Value {
     document(&rows())
 }
 
+/// Builds the whole document, with one operation for each row.
 fn document(rows: &[Row]) -> Value {
     let mut paths = Map::new();
     for row in rows {
@@ -40,23 +42,27 @@ fn document(rows: &[Row]) -> Value {
     })
 }
 
-fn operation(row: &Row) -> Value {
+/// Returns the OpenAPI parameter objects of a row: the placeholders in its path, followed by those of its query.
+fn parameters(row: &Row) -> Vec<Value> {
     let parameter = |place: &str, name: &str, kind: SchemaFn, about: &str| {
         json!({
             "name": name, "in": place, "required": place == "path", "description": about,
             "schema": schema(kind, Contract::Deserialize),
         })
     };
-    let names = row.path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
-    let names = names.map(|name| {
-        parameter(
-            "path",
-            name,
-            String::json_schema,
-            if name == "agent" { "Name of the agent" } else { "Its name" },
-        )
-    });
-    let others = row.takes.iter().map(|(name, kind, about)| parameter("query", name, *kind, about));
+    let mut parameters = Vec::new();
+    for name in row.path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}')) {
+        let about = if name == "agent" { "Name of the agent" } else { "Its name" };
+        parameters.push(parameter("path", name, String::json_schema, about));
+    }
+    for (name, kind, about) in row.takes {
+        parameters.push(parameter("query", name, *kind, about));
+    }
+    parameters
+}
+
+/// Returns the OpenAPI operation object of a row, with its permission, parameters, request body and responses.
+fn operation(row: &Row) -> Value {
     let of_command = if row.is_by_command { "/COMMAND/AGENT" } else { "" };
     let permission = format!("{} {}{of_command}", row.verb, row.url);
     let mut operation = json!({
@@ -64,7 +70,7 @@ fn operation(row: &Row) -> Value {
         "description": format!("Requires permission to {permission}"),
         "x-permission": permission,
         "x-web-port-only": row.is_web_only,
-        "parameters": names.chain(others).collect::<Vec<_>>(),
+        "parameters": parameters(row),
         "responses": {
             "200": { "description": "Success", "content": row.gives.map(|body| content(body, Contract::Serialize)) },
             "default": {
@@ -90,7 +96,8 @@ fn content(content: Content, contract: Contract) -> Value {
     }
 }
 
-/// Without references, which would make the names of Rust's types part of the API.
+/// Generates the JSON schema of a type, with all subschemas inlined. References would make the names of Rust's types part of
+/// the API.
 fn schema(kind: SchemaFn, contract: Contract) -> Schema {
     let mut settings = SchemaSettings::draft2020_12();
     settings.inline_subschemas = true;

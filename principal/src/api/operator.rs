@@ -1,4 +1,4 @@
-//! The permissions to remote commands. They depend on command and agents, so the handlers check them.
+//! Checks the permissions for remote commands. They depend on the command and the agents, so the handlers have to ask for them.
 
 use std::sync::Arc;
 
@@ -9,26 +9,32 @@ use tiphys_core::model::agent::some_of;
 use tiphys_runs::Name;
 use tiphys_runs::runner::Caller;
 
-use super::access::{Identity, Token};
+use super::access::{self, Identity, Token};
 use super::{FLEET, Refused};
 use crate::commands::RUN_URL;
 use crate::commands::revocation::{self, Grant, Reviews};
 
-/// Reviews that are sent to the API server at the same time.
-const AT_ONCE: usize = 16;
+/// How many permissions are checked with the API server at the same time.
+const MAX_CONCURRENT_REVIEWS: usize = 16;
 
-/// A verb, and the URL in front of `/COMMAND/AGENT`.
+/// A permission for remote commands: RBAC has to allow `verb` on the non-resource URL `url`, followed by `/COMMAND/AGENT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct CommandPermission(pub(super) &'static str, pub(super) &'static str);
+pub(super) struct CommandPermission {
+    pub(super) verb: &'static str,
+    pub(super) url: &'static str,
+}
 
-pub(super) const START: CommandPermission = CommandPermission("post", RUN_URL);
-/// Generic read-only roles have `get` on all URLs, and output can have secrets.
-pub(super) const READ: CommandPermission = CommandPermission("read-output", RUN_URL);
-/// Only a role for all URLs allows this one.
+/// The permission to start and to cancel a command.
+pub(super) const START: CommandPermission = CommandPermission { verb: "post", url: RUN_URL };
+/// The permission to read a command's output. It has a verb of its own, because output can contain secrets, and generic
+/// read-only roles allow `get` on all URLs. `get` counts too, but only from a role that does not cover all URLs.
+pub(super) const READ: CommandPermission = CommandPermission { verb: "read-output", url: RUN_URL };
+/// The permission to approve another user's run of a command.
+pub(super) const APPROVE: CommandPermission = CommandPermission { verb: "post", url: "/tiphys/approve" };
+/// A URL that no role would name. A user who may get it has a role for all URLs.
 const ANY_URL: &str = "/not-tiphys";
-pub(super) const APPROVE: CommandPermission = CommandPermission("post", "/tiphys/approve");
 
-/// A user whose token is valid, and whose rights are not checked yet.
+/// A user whose token is valid, and whose permissions have not been checked yet.
 #[derive(Clone)]
 pub(super) struct Operator {
     pub(super) identity: Identity,
@@ -37,15 +43,16 @@ pub(super) struct Operator {
 
 impl Operator {
     pub(super) fn name(&self) -> &str {
-        &self.identity.0
+        &self.identity.name
     }
 
     pub(super) fn caller(&self) -> Caller {
-        let (user, groups) = self.identity.clone();
-        Caller { user, groups, ..Caller::default() }
+        let Identity { name, groups } = self.identity.clone();
+        Caller { user: name, groups, ..Caller::default() }
     }
 
-    /// For refusals that come before the check of a permission: they tell of agents and sessions, which not every user may know.
+    /// Replaces an error with a generic 403 unless the user may see the fleet. Use this for steps that come before the check
+    /// of a permission, because their errors reveal which agents and sessions exist.
     pub(super) async fn screen<T>(&self, answer: Result<T, Refused>) -> Result<T, Refused> {
         if answer.is_ok() || self.token.may("get", FLEET).await? {
             return answer;
@@ -57,48 +64,77 @@ impl Operator {
         Err(Refused(StatusCode::FORBIDDEN, why))
     }
 
-    /// Returns when the user has lost [`READ`].
+    /// Reviews the user's [`READ`] permission for a command on an agent periodically, and returns when it has been revoked.
     pub(super) async fn until_output_is_denied(&self, reviews: &Reviews, command: &Name, agent: &AgentName) {
-        let ((user, groups), url) = (&self.identity, format!("{RUN_URL}/{command}/{agent}"));
-        let may = |verb, url| reviews.may(user, groups, verb, url);
-        let may_read = async || {
-            Some(may(READ.0, &url).await? || (may("get", &url).await? && !may("get", ANY_URL).await?))
-        };
+        let url = format!("{RUN_URL}/{command}/{agent}");
         let mut grant = Grant::default();
-        while !grant.record(may_read().await) {
+        loop {
+            let is_lost = grant.record(self.review_read(reviews, &url).await);
+            if is_lost {
+                break;
+            }
             tokio::time::sleep(revocation::INTERVAL).await;
         }
-        tracing::info!(target: "audit", stage = "revoked", user, %command, %agent);
+        tracing::info!(target: "audit", stage = "revoked", user = self.name(), %command, %agent);
     }
 
-    /// Refuses a user who lacks the permission for one of the agents.
+    /// Returns whether the user has [`READ`] on `url`, or `None` if the API server does not tell. This asks with the
+    /// principal's credentials, because the user's token may have expired.
+    async fn review_read(&self, reviews: &Reviews, url: &str) -> Option<bool> {
+        let Identity { name, groups } = &self.identity;
+        if reviews.may(name, groups, READ.verb, url).await? {
+            return Some(true);
+        }
+        Some(
+            reviews.may(name, groups, "get", url).await?
+                && !reviews.may(name, groups, "get", ANY_URL).await?,
+        )
+    }
+
+    /// Returns whether the user has a permission for a command on one agent, or on all if `agent` is `*`.
+    async fn has(
+        &self,
+        permission: CommandPermission,
+        command: &Name,
+        agent: &str,
+    ) -> Result<bool, access::Refused> {
+        let url = format!("{}/{command}/{agent}", permission.url);
+        if self.token.may(permission.verb, &url).await? {
+            return Ok(true);
+        }
+        if permission.verb != READ.verb {
+            return Ok(false);
+        }
+        // `get` allows reading output too, if it comes from a role that names these URLs.
+        Ok(self.token.may("get", &url).await? && !self.token.may("get", ANY_URL).await?)
+    }
+
+    /// Fails with 403, and writes an audit entry, unless the user has the permission for the command on each of the agents.
     pub(super) async fn require(
         &self,
-        CommandPermission(verb, url): CommandPermission,
+        permission: CommandPermission,
         command: &Name,
         agents: Vec<&AgentName>,
     ) -> Result<(), Refused> {
-        let may = async |agent: &str| {
-            let (token, url) = (&self.token, format!("{url}/{command}/{agent}"));
-            // `get` does the same in a role that names these URLs.
-            let by_get = async || {
-                Ok::<_, super::access::Refused>(
-                    verb == READ.0 && token.may("get", &url).await? && !token.may("get", ANY_URL).await?,
-                )
-            };
-            Ok::<_, super::access::Refused>(token.may(verb, &url).await? || by_get().await?)
-        };
-        if may("*").await? {
+        if self.has(permission, command, "*").await? {
             return Ok(());
         }
-        let reviews: Vec<_> = agents.iter().map(|agent| may(agent.as_str())).collect();
-        let allowed: Vec<bool> = stream::iter(reviews).buffered(AT_ONCE).try_collect().await?;
-        let denied: Vec<_> =
-            agents.into_iter().zip(allowed).filter(|(_, may)| !may).map(|(agent, _)| agent).collect();
+        let reviews: Vec<_> =
+            agents.iter().map(|agent| self.has(permission, command, agent.as_str())).collect();
+        let answers: Vec<bool> = stream::iter(reviews).buffered(MAX_CONCURRENT_REVIEWS).try_collect().await?;
+        let mut denied = Vec::new();
+        for (agent, is_allowed) in agents.into_iter().zip(answers) {
+            if !is_allowed {
+                denied.push(agent);
+            }
+        }
         if denied.is_empty() {
             return Ok(());
         }
-        let (user, names) = (self.name(), some_of(denied));
+
+        let CommandPermission { verb, url } = permission;
+        let user = self.name();
+        let names = some_of(denied);
         tracing::info!(target: "audit", stage = "forbidden", user, %command, agents = names, verb, url);
         let message = format!(
             "{user} may not {verb} {url}/{command}/AGENT for {names}: a ClusterRole has to allow it under nonResourceURLs"

@@ -1,4 +1,4 @@
-//! PauseController control over HTTP, with the paths and fields that scripts know.
+//! Pauses, resumes and shuts down the fleet over HTTP, and shows its state. Existing scripts rely on these paths and fields.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use http::{StatusCode, Uri};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use tiphys_admin::pass::{self};
+use tiphys_admin::pass;
 use tiphys_admin::pause_log;
 use tiphys_core::model::{AgentName, Kind, ResourceKey};
 use tiphys_core::process::clock;
@@ -22,14 +22,14 @@ use tiphys_sync::pause::{
 
 use super::access::Credentials;
 use super::{Parts, Refused, Running};
-use crate::agents::Agent;
 use crate::agents::other_principals::OtherPrincipal;
 use crate::agents::roster::AgentState;
 use crate::pause::PauseController;
 use crate::pause::agent_pauses::{Pauses, details, state_of};
 use crate::routing::applications::AgentApplications;
 
-/// The name that scripts look for: changes are pushed. `None` while the log is not watched.
+/// Returns the value of the field `watch_mode`, or `None` while the log of commands is not being watched. Scripts look for
+/// `change_streams`, which means that changes are pushed instead of polled.
 fn watch_mode(fleet: &PauseController) -> Option<&'static str> {
     fleet.status.is_current().then_some("change_streams")
 }
@@ -65,76 +65,100 @@ impl From<Invalid> for Refused {
 type Parameters = Result<Query<Request>, QueryRejection>;
 type Answering = BoxFuture<'static, Answer>;
 
+/// Whether a command may be stored if another one has been stored since the log was read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Version {
+    /// The command must get the very next version, and is refused if another command has taken that.
+    MustBeNext,
+    /// The command gets the first version that is free.
+    FirstFree,
+}
+
+/// Returns the handler that gives `command` to the fleet, with the parameters in the request's query.
 pub(super) fn command(
     command: Command,
 ) -> impl Fn(State<Parts>, Extension<Credentials>, Option<Extension<User>>, Parameters, Bytes) -> Answering
 + Clone
 + Send
 + Sync {
-    move |State(Parts { fleet, principal, .. }), Extension(credentials), user, request, body| {
+    move |State(parts), Extension(credentials), user, parameters, body| {
         Box::pin(async move {
-            // Ignored parameters would make the command one for all agents.
+            // Parameters in a body would be ignored, and the command would then apply to all agents.
             if !body.is_empty() {
                 let message = "the parameters belong into the url: ?reason=…&selector=…";
                 return Err(Refused(StatusCode::BAD_REQUEST, message.to_owned()));
             }
-            let Query(mut request) = request?;
-            let unlogged = fleet.agents.all().into_iter().flat_map(|agent| details(&agent).unlogged_pauses);
-            request.unlogged = unlogged.map(|pause| pause.name).collect();
-            let is_next = request.if_version.is_some();
-            let record = request.check(command, &fleet.log(), clock::now())?;
-            check_target(&fleet, &record).await?;
-            if command == Command::Pass {
-                check_paused(&fleet, &principal.applications, &record.application)?;
-            }
-            // It ends the schedule that it replaces.
-            if relevant(&fleet.log(), clock::now()).iter().any(|older| record.may_replace(older)) {
-                credentials.require("/tiphys/fleet/resume").await?;
-            }
-            issue(&fleet, record, is_next, user).await
+            let Query(request) = parameters?;
+            check_and_issue(&parts, command, request, &credentials, user).await
         })
     }
 }
 
-/// The permission to exempt an Application from a pause is none to sync others.
+/// Validates a command against the log, the fleet and the user's permissions, and stores it.
+async fn check_and_issue(
+    Parts { fleet, principal, .. }: &Parts,
+    command: Command,
+    mut request: Request,
+    credentials: &Credentials,
+    user: Option<Extension<User>>,
+) -> Answer {
+    // Agents can be under pauses that the log lacks, and a command may name those, too.
+    let unlogged = fleet.agents.all().into_iter().flat_map(|agent| details(&agent).unlogged_pauses);
+    request.unlogged = unlogged.map(|pause| pause.name).collect();
+    let version = if request.if_version.is_some() { Version::MustBeNext } else { Version::FirstFree };
+
+    let record = request.check(command, &fleet.log(), clock::now())?;
+    check_target(fleet, &record).await?;
+    if command == Command::Pass {
+        check_paused(fleet, &principal.applications, &record.application)?;
+    }
+    // Replacing a scheduled pause ends that one, which needs the permission to resume.
+    if relevant(&fleet.log(), clock::now()).iter().any(|older| record.may_replace(older)) {
+        credentials.require("/tiphys/fleet/resume").await?;
+    }
+    issue(fleet, record, version, user).await
+}
+
+/// Fails unless the Application `name` (`NAMESPACE/NAME`) is on a paused cluster. An exemption from a pause also syncs the
+/// Application, so the permission for it could otherwise be used to sync any Application.
 fn check_paused(
     fleet: &PauseController,
     applications: &AgentApplications,
     name: &str,
 ) -> Result<(), Refused> {
-    let (namespace, short) = name.split_once('/').unwrap_or_default();
-    let found = applications.find(&ResourceKey::new(Kind::Application, namespace, short));
-    let agent = found
-        .and_then(|(application, is_mirror)| applications.mapping.agent_running(&application, is_mirror));
-    let is_paused =
-        |agent: &AgentName| fleet.roster().iter().any(|it| it.name == *agent && !it.pauses.is_empty());
-    match agent.filter(is_paused) {
-        Some(_) => Ok(()),
-        None => {
-            Err(Refused(StatusCode::CONFLICT, format!("{name} is on no paused cluster: sync it in Argo CD")))
-        }
+    let (namespace, bare_name) = name.split_once('/').unwrap_or_default();
+    let key = ResourceKey::new(Kind::Application, namespace, bare_name);
+    if let Some((application, is_mirror)) = applications.find(&key)
+        && let Some(agent) = applications.mapping.agent_running(&application, is_mirror)
+        && fleet.roster().iter().any(|entry| entry.name == agent && !entry.pauses.is_empty())
+    {
+        return Ok(());
     }
+    Err(Refused(StatusCode::CONFLICT, format!("{name} is on no paused cluster: sync it in Argo CD")))
 }
 
-/// Refuses commands that would change nothing because of a typing mistake.
+/// Refuses a command that would have no effect, often because of a typing mistake: its selector matches no agent, or it
+/// exempts an Application that does not exist or could not be synced.
 async fn check_target(fleet: &PauseController, record: &Record) -> Result<(), Refused> {
-    let is_known = fleet.clusters.is_read();
-    if is_known && !record.may_select_none(&fleet.log()) && fleet.selected(record).is_empty() {
+    let are_clusters_known = fleet.clusters.is_read();
+    if are_clusters_known && !record.may_select_none(&fleet.log()) && fleet.selected(record).is_empty() {
         let message = format!("selector: the cluster Secret of no agent matches {}", record.selector);
         return Err(Refused(StatusCode::BAD_REQUEST, message));
     }
     if record.command != Command::Pass {
         return Ok(());
     }
-    let (client, pauses) = (fleet.maps.clone().into_client(), fleet.in_force(clock::now()));
+
+    let client = fleet.maps.clone().into_client();
+    let pauses = fleet.in_force(clock::now());
     let checked = pass::check(&client, fleet.maps.namespace().unwrap_or_default(), record, &pauses).await;
-    checked.map_err(|obstacle| {
-        let status = match obstacle {
+    checked.map_err(|error| {
+        let status = match error {
             pass::Error::Missing(_) => StatusCode::NOT_FOUND,
             pass::Error::Window(_) | pass::Error::Halted(_) => StatusCode::CONFLICT,
             pass::Error::Unread(_) => StatusCode::SERVICE_UNAVAILABLE,
         };
-        Refused(status, obstacle.to_string())
+        Refused(status, error.to_string())
     })
 }
 
@@ -142,15 +166,17 @@ fn unavailable(message: String) -> Refused {
     Refused(StatusCode::SERVICE_UNAVAILABLE, message)
 }
 
+/// The parameters of a request to undo the last command.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Undo {
     updated_by: String,
-    /// For the end of a pause. A pause that comes back has its own.
+    /// The reason that is recorded if the undo ends a pause. A pause that it brings back keeps its own reason.
     reason: String,
     if_version: Option<u64>,
 }
 
+/// Undoes the last pause, shutdown or resume by storing the opposite commands. Answers with the last of them.
 pub(super) async fn undo_last(
     Running(fleet): Running<PauseController>,
     user: Option<Extension<User>>,
@@ -159,24 +185,27 @@ pub(super) async fn undo_last(
     let Query(Undo { updated_by, reason, if_version }) = request?;
     let log = fleet.log();
     check_version(&log, if_version)?;
-    let nothing = "the last command cannot be undone: it is no pause and no resume, or an undo itself";
-    let mut answer = Err(Refused(StatusCode::NOT_FOUND, nothing.to_owned()));
-    for (number, mut record) in undo(&log, clock::now()).into_iter().enumerate() {
+
+    let mut last_issued = None;
+    for mut record in undo(&log, clock::now()) {
         record.updated_by.clone_from(&updated_by);
         if record.command == Command::Running {
             record.reason.clone_from(&reason);
         }
-        // The first one is refused if there is a newer command than the one that is undone.
-        answer = Ok(issue(&fleet, record, number == 0, user.clone()).await?);
+        // The first command is refused if the log has got a newer one than the one that is being undone.
+        let version = if last_issued.is_none() { Version::MustBeNext } else { Version::FirstFree };
+        last_issued = Some(issue(&fleet, record, version, user.clone()).await?);
     }
-    answer
+    let nothing = "the last command cannot be undone: it is no pause and no resume, or an undo itself";
+    last_issued.ok_or_else(|| Refused(StatusCode::NOT_FOUND, nothing.to_owned()))
 }
 
-/// Stores a command.
+/// Appends a command to the log under the user's name, and returns the answer for the client. An exemption from a pause also
+/// starts a sync of its Application.
 async fn issue(
     fleet: &PauseController,
     mut record: Record,
-    is_next: bool,
+    version: Version,
     user: Option<Extension<User>>,
 ) -> Answer {
     if !fleet.status.is_current() {
@@ -187,63 +216,105 @@ async fn issue(
     if record.updated_by.is_empty() {
         record.updated_by.clone_from(&record.authenticated_as);
     }
-    let record = pause_log::append(&fleet.maps, record, is_next).await.map_err(|error| match error {
-        kube::Error::Api(status) if status.code == 409 => {
-            Refused(StatusCode::CONFLICT, "somebody else was faster: look at the history".to_owned())
+
+    let record = match pause_log::append(&fleet.maps, record, version == Version::MustBeNext).await {
+        Ok(record) => record,
+        Err(kube::Error::Api(status)) if status.is_already_exists() || status.is_conflict() => {
+            let message = "somebody else was faster: look at the history";
+            return Err(Refused(StatusCode::CONFLICT, message.to_owned()));
         }
-        error => unavailable(format!("the command cannot be stored: {error}")),
-    })?;
+        Err(error) => return Err(unavailable(format!("the command cannot be stored: {error}"))),
+    };
     if record.command == Command::Pass {
         let synced = pass::sync(&fleet.maps.clone().into_client(), &record).await;
         synced.map_err(|error| unavailable(format!("its changes pass, but it cannot be synced: {error}")))?;
     }
-    let agents = if record.selector.is_empty() { "all agents in the cluster" } else { "the selected agents" };
-    let states = fleet.selected(&record);
-    let is_polling = |name| fleet.agents.get(name).is_some_and(|agent| agent.state::<Pauses>().is_polling());
-    let when = match states.keys().any(is_polling) {
-        true => "within seconds, or at their next poll (polling)",
-        false => "within seconds (event-driven)",
-    };
-    let issued = |command: &str, effect: &str| {
-        (format!("{command} command issued to {agents}"), format!("Agents will {effect} {when}"))
-    };
-    let (message, propagation) = match record.command {
-        Command::Pause => issued("Pause", "pause"),
-        Command::Running => issued("Resume", "resume"),
-        Command::Shutdown => issued("Shutdown", "shut down"),
-        Command::Pass => {
-            ("The Application passes during pauses".to_owned(), "Its changes are sent at once".to_owned())
-        }
-    };
-    let Record { version, command, timestamp, reason, until, .. } = &record;
-    let (command_name, user) = (command.as_str(), &record.updated_by);
-    tracing::info!(version, command = command_name, reason, user, "fleet command");
-    let holds = |(name, state): &(&AgentName, &AgentState)| {
-        let has_pause =
-            |agent: Arc<Agent>| agent.state::<Pauses>().get().iter().any(|pause| pause.version == *version);
-        matches!(state, AgentState::Paused | AgentState::Held | AgentState::Advisory)
-            && fleet.agents.get(name).is_some_and(has_pause)
-    };
-    Ok(Json(Issued {
-        status: "success",
-        message,
-        command: *command,
-        version: *version,
-        timestamp: *timestamp,
-        reason: reason.clone(),
-        propagation,
-        until: *until,
-        acked: states.iter().filter(holds).count(),
-        total: states.len(),
-        record,
-    }))
+
+    tracing::info!(
+        version = record.version,
+        command = record.command.as_str(),
+        reason = record.reason,
+        user = record.updated_by,
+        "fleet command"
+    );
+    Ok(Json(Issued::new(fleet, record)))
 }
 
-/// The newest command, or the state of a fleet without any.
-fn newest(fleet: &PauseController) -> (u64, Timestamp, String, String, String) {
+impl Issued {
+    /// Describes a command that has just been stored, and counts the selected agents that already obey it.
+    fn new(fleet: &PauseController, record: Record) -> Self {
+        let selected = fleet.selected(&record);
+        let is_polling =
+            |name| fleet.agents.get(name).is_some_and(|agent| agent.state::<Pauses>().is_polling());
+        let when = if selected.keys().any(is_polling) {
+            "within seconds, or at their next poll (polling)"
+        } else {
+            "within seconds (event-driven)"
+        };
+        let agents =
+            if record.selector.is_empty() { "all agents in the cluster" } else { "the selected agents" };
+        let message = match record.command {
+            Command::Pause => format!("Pause command issued to {agents}"),
+            Command::Running => format!("Resume command issued to {agents}"),
+            Command::Shutdown => format!("Shutdown command issued to {agents}"),
+            Command::Pass => "The Application passes during pauses".to_owned(),
+        };
+        let propagation = match record.command {
+            Command::Pause => format!("Agents will pause {when}"),
+            Command::Running => format!("Agents will resume {when}"),
+            Command::Shutdown => format!("Agents will shut down {when}"),
+            Command::Pass => "Its changes are sent at once".to_owned(),
+        };
+
+        let obeying =
+            selected.iter().filter(|(name, state)| obeys_pause(fleet, name, **state, record.version));
+        Self {
+            status: "success",
+            message,
+            command: record.command,
+            version: record.version,
+            timestamp: record.timestamp,
+            reason: record.reason.clone(),
+            propagation,
+            until: record.until,
+            acked: obeying.count(),
+            total: selected.len(),
+            record,
+        }
+    }
+}
+
+/// Returns true if an agent in this state is paused, and the pause with this version is among its pauses.
+fn obeys_pause(fleet: &PauseController, name: &AgentName, state: AgentState, version: u64) -> bool {
+    if !matches!(state, AgentState::Paused | AgentState::Held | AgentState::Advisory) {
+        return false;
+    }
+    let Some(agent) = fleet.agents.get(name) else { return false };
+    agent.state::<Pauses>().get().iter().any(|pause| pause.version == version)
+}
+
+/// The facts about the newest command in the log.
+struct NewestCommand {
+    version: u64,
+    timestamp: Timestamp,
+    reason: String,
+    updated_by: String,
+    authenticated_as: String,
+}
+
+/// Returns the newest command, or placeholders that stand for normal operation if the log is empty.
+fn newest(fleet: &PauseController) -> NewestCommand {
     match fleet.newest() {
-        Some(it) => (it.version, it.timestamp, it.reason, it.updated_by, it.authenticated_as),
-        None => (0, Timestamp::UNIX_EPOCH, "Normal operation".to_owned(), "system".to_owned(), String::new()),
+        Some(Record { version, timestamp, reason, updated_by, authenticated_as, .. }) => {
+            NewestCommand { version, timestamp, reason, updated_by, authenticated_as }
+        }
+        None => NewestCommand {
+            version: 0,
+            timestamp: Timestamp::UNIX_EPOCH,
+            reason: "Normal operation".to_owned(),
+            updated_by: "system".to_owned(),
+            authenticated_as: String::new(),
+        },
     }
 }
 
@@ -262,7 +333,7 @@ pub(super) struct ControlState {
 
 pub(super) async fn control_state(Running(fleet): Running<PauseController>) -> Json<ControlState> {
     let now = clock::now();
-    let (version, timestamp, reason, updated_by, authenticated_as) = newest(&fleet);
+    let NewestCommand { version, timestamp, reason, updated_by, authenticated_as } = newest(&fleet);
     let pauses = fleet.all_pauses(now);
     Json(ControlState {
         command: fleet.command(now),
@@ -289,7 +360,7 @@ pub(super) struct Stats {
 }
 
 pub(super) async fn stats(Running(fleet): Running<PauseController>) -> Json<Stats> {
-    let (version, timestamp, reason, updated_by, _) = newest(&fleet);
+    let NewestCommand { version, timestamp, reason, updated_by, .. } = newest(&fleet);
     Json(Stats {
         watch_mode: watch_mode(&fleet),
         polling_interval: None,
@@ -318,50 +389,80 @@ pub(super) struct AgentRow {
     refusal: Option<String>,
 }
 
+/// Answers with a row for each known agent: its state under the fleet's pauses, and its connection.
 pub(super) async fn agents(Running(fleet): Running<PauseController>) -> Json<Vec<AgentRow>> {
     let now = clock::now();
     let statuses: BTreeMap<_, _> =
-        fleet.agents.status().into_iter().map(|it| (it.name.clone(), it)).collect();
+        fleet.agents.status().into_iter().map(|status| (status.name.clone(), status)).collect();
     let dormant = fleet.agents.all_dormant();
-    let row = |(name, state)| {
-        let status = statuses.get(&name);
-        let disconnected_since = status.and_then(|status| status.disconnected_since);
-        let principal = status
-            .filter(|status| status.connected_since.is_some())
-            .and_then(|status| status.principal.clone().or_else(|| fleet.agents.own_address.get().cloned()));
-        let versions = |pauses: Vec<Record>| pauses.iter().map(|pause| pause.version).collect::<Vec<_>>();
-        let agent = fleet.agents.get(&name);
-        let mut pauses = agent.as_ref().map(|it| versions(it.state::<Pauses>().get())).unwrap_or_default();
-        // Read again, so that it is not about earlier pauses than these.
-        let state = agent.as_deref().filter(|_| state != AgentState::Dormant).map_or(state, state_of);
-        let mut missing = versions(in_force(&fleet.pauses(&name, now), now));
-        missing.retain(|version| !pauses.contains(version));
-        let ignored_pauses =
-            if state == AgentState::OptedOut { std::mem::take(&mut missing) } else { Vec::new() };
-        // The log has a pause that is not applied yet.
-        let is_late = !missing.is_empty() && !matches!(state, AgentState::Away | AgentState::Dormant);
-        let state = if is_late { AgentState::Pausing } else { state };
-        pauses.append(&mut missing);
-        let mut details = agent.map(|agent| details(&agent)).unwrap_or_default();
-        // Those of an agent at another principal.
+
+    let mut rows = Vec::new();
+    for (name, state) in fleet.states() {
+        let mut row = AgentRow::with_pauses(&fleet, &name, state, now);
+        if let Some(status) = statuses.get(&name) {
+            row.disconnected_since = status.disconnected_since;
+            if status.connected_since.is_some() {
+                row.principal = status.principal.clone().or_else(|| fleet.agents.own_address.get().cloned());
+            }
+        }
+        if dormant.get(&name).is_some_and(|agent| agent.may_deploy) {
+            row.details.may_deploy = true;
+        }
+        rows.push(row);
+    }
+    Json(rows)
+}
+
+impl AgentRow {
+    /// Returns the row of an agent, without the facts about its connection.
+    ///
+    /// A pause that the log has for the agent, but that is not applied yet, makes a connected agent `Pausing`. If the agent
+    /// has opted out, that pause is listed as ignored instead.
+    fn with_pauses(fleet: &PauseController, name: &AgentName, mut state: AgentState, now: Timestamp) -> Self {
+        let agent = fleet.agents.get(name);
+        let mut pauses = Vec::new();
+        if let Some(agent) = &agent {
+            pauses = versions(&agent.state::<Pauses>().get());
+            // The state is read again, so that it is not older than these pauses.
+            if state != AgentState::Dormant {
+                state = state_of(agent);
+            }
+        }
+
+        let mut unapplied = versions(&in_force(&fleet.pauses(name, now), now));
+        unapplied.retain(|version| !pauses.contains(version));
+        let mut ignored_pauses = Vec::new();
+        if state == AgentState::OptedOut {
+            ignored_pauses = unapplied;
+        } else {
+            if !unapplied.is_empty() && !matches!(state, AgentState::Away | AgentState::Dormant) {
+                state = AgentState::Pausing;
+            }
+            pauses.extend(unapplied);
+        }
+
+        let details = agent.map(|agent| details(&agent)).unwrap_or_default();
+        // If the agent is connected to another principal, its own pauses are known only from that one's report.
         for pause in &details.agent_pauses {
             if !pauses.contains(&pause.version) {
                 pauses.push(pause.version);
             }
         }
-        details.may_deploy |= dormant.get(&name).is_some_and(|it| it.may_deploy);
-        AgentRow {
+        Self {
             name: name.to_string(),
             state,
             pauses,
             ignored_pauses,
             details,
-            disconnected_since,
-            principal,
-            refusal: fleet.registry.refusal(&name),
+            disconnected_since: None,
+            principal: None,
+            refusal: fleet.registry.refusal(name),
         }
-    };
-    Json(fleet.states().into_iter().map(row).collect())
+    }
+}
+
+fn versions(pauses: &[Record]) -> Vec<u64> {
+    pauses.iter().map(|pause| pause.version).collect()
 }
 
 #[derive(Debug, Deserialize)]
@@ -369,7 +470,7 @@ pub(super) struct Page {
     limit: Option<usize>,
 }
 
-/// Newest first.
+/// Answers with the last commands to the fleet, the newest first.
 pub(super) async fn history(
     Running(fleet): Running<PauseController>,
     Query(page): Query<Page>,
@@ -387,7 +488,8 @@ pub(super) struct Preview {
     operations: usize,
 }
 
-/// The messages that a resume with these parameters would send. Each principal keeps those for its agents.
+/// Counts the held-back changes that a resume with these parameters would send. Each principal holds those for its own agents,
+/// so the others are asked too, unless this request comes from one of them.
 pub(super) async fn preview(
     Running(fleet): Running<PauseController>,
     uri: Uri,

@@ -1,4 +1,4 @@
-//! The principals of the control plane.
+//! Lists the replicas of the principal, from their Leases.
 
 use axum::Json;
 use axum::extract::State;

@@ -1,4 +1,4 @@
-//! Gated rollouts: their state, votes and commands.
+//! Shows gated rollouts, and takes votes and commands for them.
 
 use axum::extract::{Path, Query};
 use axum::{Extension, Json};
@@ -11,7 +11,7 @@ use tiphys_rollouts::report::Report;
 use super::{Refused, Running};
 use crate::rollouts::{Error, Rollouts};
 
-/// Characters of a user's name in a record.
+/// The author of a command is cut to this many characters, because it is stored in the rollout's record.
 const MAX_NAME: usize = 128;
 
 type Answer = Result<Json<Report>, Refused>;
@@ -28,6 +28,7 @@ impl From<Error> for Refused {
     }
 }
 
+/// The query parameters of a vote or another command for a rollout.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Parameters {
@@ -48,6 +49,7 @@ pub(super) enum Ballot {
 }
 
 impl Parameters {
+    /// Builds the command for a vote, in the name of `approver` if one is given. Fails without the parameter `vote`.
     fn vote(&self, approver: Option<String>) -> Result<Command, Refused> {
         let missing = || Refused(StatusCode::BAD_REQUEST, "give vote=yes or vote=no".to_owned());
         let is_yes = self.vote.ok_or_else(missing)? == Ballot::Yes;
@@ -60,6 +62,8 @@ impl Parameters {
         }))
     }
 
+    /// Gives a command to the rollout `name`. Its author is the user who has logged in. Without a login, it is the name in
+    /// `updated_by`, with a mark that it is unproven.
     async fn run(&self, rollouts: &Rollouts, name: &str, command: &Command, User(user): &User) -> Answer {
         let author = match (user.as_str(), self.updated_by.as_str()) {
             ("", "") => "somebody without a login".to_owned(),

@@ -11,7 +11,7 @@ use http::header::{
     CONTENT_LENGTH, CONTENT_TYPE, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL,
     SEC_WEBSOCKET_VERSION,
 };
-use http::{HeaderValue, Method, StatusCode, request};
+use http::{HeaderMap, HeaderValue, Method, StatusCode, request};
 use serde::Deserialize;
 use serde_json::json;
 use tiphys_core::model::AgentName;
@@ -27,40 +27,49 @@ use super::{Parts, Refused};
 use crate::commands::Runs;
 use crate::commands::runner::{Failure, Runner};
 
+/// The values of the placeholders in a request's path, by the placeholder's name.
 type Names = Result<Path<BTreeMap<String, String>>, PathRejection>;
 
-/// The runner that a request names.
+/// The agent whose runner a request is for, and the thing that it names there.
 struct Target {
     runs: Arc<Runs>,
     agent: AgentName,
-    /// The run, session or service; empty if the path has none.
+    /// The name of the run, session or service, or an empty text if the path has none.
     name: String,
 }
 
-/// A session or a service.
+/// The one field of a runner's session or service that the principal reads: the command whose permission governs it.
 #[derive(Deserialize)]
 struct OfCommand {
     command: Name,
 }
 
 impl Target {
+    /// Validates the names in the path of a request. They become part of the path that is sent to the runner.
     fn new(parts: &Parts, names: Names) -> Result<Self, Refused> {
         let Path(mut names) = names?;
         let agent = AgentName::new(names.remove("agent").unwrap_or_default());
         let agent = agent.map_err(|error| bad_request(error.to_string()))?;
         let name = names.into_values().next().unwrap_or_default();
-        for part in name.split('.').filter(|_| !name.is_empty()) {
-            part.parse::<Name>().map_err(bad_request)?;
+        if !name.is_empty() {
+            for part in name.split('.') {
+                part.parse::<Name>().map_err(bad_request)?;
+            }
         }
         Ok(Self { agent, name, runs: Arc::clone(&parts.runs) })
     }
 
+    /// Returns the client for the agent's runner. Fails if the agent is unknown or disconnected.
     fn runner(&self) -> Result<Runner, Refused> {
-        self.runs.require_known([&self.agent]).map_err(|why| Refused(StatusCode::NOT_FOUND, why))?;
+        self.runs
+            .require_known([&self.agent])
+            .map_err(|error| Refused(StatusCode::NOT_FOUND, error.to_string()))?;
         Runner::find(&self.runs.agents, &self.agent).map_err(|failure| refusal(&self.agent, &failure))
     }
 
-    /// Asks before a permission is checked.
+    /// Reads the named run, session or service from the runner. `kind` is `runs`, `sessions` or `services`.
+    ///
+    /// This comes before the check of a permission, so only users who may see the fleet are told why it fails.
     async fn get<T: serde::de::DeserializeOwned>(
         &self,
         kind: &str,
@@ -73,57 +82,50 @@ impl Target {
         operator.screen(asked.await).await
     }
 
-    /// The command and the author of a run. Runs that were started on the machine itself have no record here.
-    async fn run(&self, operator: &Operator) -> Result<(Name, String), Refused> {
-        match self.runs.store.summary(&self.name.parse().map_err(bad_request)?) {
-            Some(run) => Ok((run.command, run.by)),
-            None => self.get("runs", operator).await.map(|run: Entry| (run.order.command, run.by)),
+    /// Returns the command and the author of the named run. The runner is asked if the principal has no record of it, as for
+    /// a run that was started on the machine itself.
+    async fn command_and_author(&self, operator: &Operator) -> Result<(Name, String), Refused> {
+        let id = self.name.parse().map_err(bad_request)?;
+        if let Some(run) = self.runs.store.summary(&id) {
+            return Ok((run.command, run.by));
         }
+        let run: Entry = self.get("runs", operator).await?;
+        Ok((run.order.command, run.by))
     }
 
-    /// Sends the request without the client's headers. `command`: the one for which the permission was checked.
-    async fn pass(
+    /// Forwards a request to the runner, and returns its response. Only a few harmless headers pass in either direction.
+    /// `command` is the command for which the user's permission was checked, so that the runner can refuse any other.
+    async fn forward(
         &self,
         head: request::Parts,
         body: Body,
         caller: Caller,
         command: Option<&Name>,
     ) -> Result<Response, Refused> {
+        // The runner gets the path after `/api/agents/AGENT/`.
         let path = head.uri.path().splitn(5, '/').nth(4).unwrap_or_default();
-        let query = {
-            let given = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes());
-            let mut query = form_urlencoded::Serializer::new(String::new());
-            query.extend_pairs(given.filter(|(name, _)| name != "command"));
-            query.extend_pairs(command.map(|command| ("command", command.as_str()))).finish()
-        };
-        let refuse = |failure| refusal(&self.agent, &failure);
+        let query = query_with_command(head.uri.query().unwrap_or_default(), command);
         let is_upgrade = path.ends_with("/terminal") && upgrade::requested_protocol(&head.headers).is_some();
+
+        let refuse = |failure| refusal(&self.agent, &failure);
         let runner = self.runner()?;
-        let request = runner.request(head.method, &format!("/{path}?{query}"), caller, body);
-        let (mut sent, body) = request.map_err(refuse)?.into_parts();
+        let request =
+            runner.request(head.method, &format!("/{path}?{query}"), caller, body).map_err(refuse)?;
+        let (mut forwarded, body) = request.into_parts();
         if is_upgrade {
             for name in [SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION] {
                 for value in head.headers.get_all(&name) {
-                    sent.headers.append(&name, value.clone());
+                    forwarded.headers.append(&name, value.clone());
                 }
             }
-            sent.extensions = head.extensions;
-            upgrade::pack(&mut sent, "websocket");
+            // The extensions have the handle for upgrading the client's connection.
+            forwarded.extensions = head.extensions;
+            upgrade::pack(&mut forwarded, "websocket");
         }
-        let (mut answer, body) =
-            runner.send(Request::from_parts(sent, body)).await.map_err(refuse)?.into_parts();
-        // An agent must not serve pages or set cookies under the name of this port.
-        let headers = std::mem::take(&mut answer.headers);
-        let is_json = headers.get(CONTENT_TYPE).is_some_and(|kind| kind == "application/json");
-        let kind = if is_json { "application/json" } else { "application/octet-stream" };
-        answer.headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
-        for (name, value) in &headers {
-            if [CONTENT_LENGTH, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_PROTOCOL].contains(name)
-                || name.as_str().starts_with(tiphys_net::headers::OURS)
-            {
-                answer.headers.append(name, value.clone());
-            }
-        }
+
+        let response = runner.send(Request::from_parts(forwarded, body)).await.map_err(refuse)?;
+        let (mut answer, body) = response.into_parts();
+        answer.headers = harmless_headers(&answer.headers);
         if is_upgrade {
             upgrade::unpack_answer(&mut answer);
         }
@@ -131,38 +133,70 @@ impl Target {
     }
 }
 
+/// Returns a query in which the parameter `command` has only the given value, whatever the client has sent for it.
+fn query_with_command(query: &str, command: Option<&Name>) -> String {
+    let mut serializer = form_urlencoded::Serializer::new(String::new());
+    serializer.extend_pairs(form_urlencoded::parse(query.as_bytes()).filter(|(name, _)| name != "command"));
+    if let Some(command) = command {
+        serializer.append_pair("command", command.as_str());
+    }
+    serializer.finish()
+}
+
+/// Returns those headers of a runner's response that the client may get. The content type becomes JSON or plain bytes. An
+/// agent must not be able to serve pages or set cookies under the host name of this port.
+fn harmless_headers(headers: &HeaderMap) -> HeaderMap {
+    let is_json = headers.get(CONTENT_TYPE).is_some_and(|kind| kind == "application/json");
+    let content_type = if is_json { "application/json" } else { "application/octet-stream" };
+    let mut harmless = HeaderMap::new();
+    harmless.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    for (name, value) in headers {
+        if [CONTENT_LENGTH, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_PROTOCOL].contains(name)
+            || name.as_str().starts_with(tiphys_net::headers::OURS)
+        {
+            harmless.append(name, value.clone());
+        }
+    }
+    harmless
+}
+
 fn refusal(agent: &AgentName, failure: &Failure) -> Refused {
     Refused(failure.status(), format!("{agent}: {failure}"))
 }
 
-/// For the rows that have checked the permission to see the agent.
+/// Forwards a GET request to the runner. The row's middleware has already checked the permission to see the agent.
 pub(super) async fn show(
     State(parts): State<Parts>,
     Extension(User(user)): Extension<User>,
     names: Names,
     request: Request,
 ) -> Result<Response, Refused> {
+    let target = Target::new(&parts, names)?;
+    let (head, _) = request.into_parts();
     let caller = Caller { user, ..Caller::default() };
-    Target::new(&parts, names)?.pass(request.into_parts().0, body::empty(), caller, None).await
+    target.forward(head, body::empty(), caller, None).await
 }
 
-/// Output and terminals.
+/// Serves the output or the terminal of a run to a user who may read it. Output that is followed breaks off if the user loses
+/// that permission.
 pub(super) async fn read_run(
     State(parts): State<Parts>,
     Extension(operator): Extension<Operator>,
     names: Names,
     request: Request,
 ) -> Result<Response, Refused> {
-    let (target, head) = (Target::new(&parts, names)?, request.into_parts().0);
-    let (command, author) = target.run(&operator).await?;
+    let target = Target::new(&parts, names)?;
+    let (head, _) = request.into_parts();
+    let (command, author) = target.command_and_author(&operator).await?;
     operator.require(READ, &command, vec![&target.agent]).await?;
-    // The runner takes keys only from the author.
+    // The runner lets only the author type into a terminal, so the author needs the permission to start the command, too.
     if head.uri.path().ends_with("/terminal") && author == operator.name() {
         operator.require(START, &command, vec![&target.agent]).await?;
     }
+
     let follows = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes())
         .any(|(name, _)| name == "follow");
-    let answer = target.pass(head, body::empty(), operator.caller(), Some(&command)).await?;
+    let answer = target.forward(head, body::empty(), operator.caller(), Some(&command)).await?;
     if !follows {
         return Ok(answer);
     }
@@ -171,58 +205,68 @@ pub(super) async fn read_run(
     Ok(answer.map(|output| axum::body::Body::new(body::break_at(body::boxed(output), revoked))))
 }
 
+/// Forwards a piece of a run's standard input to the runner, if the user may start the run's command.
 pub(super) async fn send_input(
     State(parts): State<Parts>,
     Extension(operator): Extension<Operator>,
     names: Names,
     request: Request,
 ) -> Result<Response, Refused> {
-    let (target, (head, piece)) = (Target::new(&parts, names)?, request.into_parts());
-    let (command, _) = target.run(&operator).await?;
+    let target = Target::new(&parts, names)?;
+    let (head, input) = request.into_parts();
+    let (command, _author) = target.command_and_author(&operator).await?;
     operator.require(START, &command, vec![&target.agent]).await?;
-    target.pass(head, body::boxed(piece), operator.caller(), Some(&command)).await
+    target.forward(head, body::boxed(input), operator.caller(), Some(&command)).await
 }
 
+/// Asks the runner to create a session, if the user may start the session's command. The runner gets the request as it was
+/// parsed here, so that it cannot read another command from it.
 pub(super) async fn create_session(
     State(parts): State<Parts>,
     Extension(operator): Extension<Operator>,
     names: Names,
     request: Request,
 ) -> Result<Response, Refused> {
-    let (target, (head, body)) = (Target::new(&parts, names)?, request.into_parts());
+    let target = Target::new(&parts, names)?;
+    let (head, body) = request.into_parts();
     let session: NewSession = read(body).await?;
     operator.require(START, &session.command, vec![&target.agent]).await?;
-    target.pass(head, body::full(json!(session).to_string()), operator.caller(), None).await
+    target.forward(head, body::full(json!(session).to_string()), operator.caller(), None).await
 }
 
-/// Changes a session or a service.
+/// Forwards a request that changes a session or a service, such as stop or destroy, if the user may start its command.
 pub(super) async fn change(
     State(parts): State<Parts>,
     Extension(operator): Extension<Operator>,
     names: Names,
     request: Request,
 ) -> Result<Response, Refused> {
-    let (target, head) = (Target::new(&parts, names)?, request.into_parts().0);
+    let target = Target::new(&parts, names)?;
+    let (head, _) = request.into_parts();
+    // The segment after `/api/agents/AGENT/` is `sessions` or `services`.
     let kind = head.uri.path().split('/').nth(4).unwrap_or_default();
     let command = match target.get(kind, &operator).await {
         Ok(OfCommand { command }) => {
             operator.require(START, &command, vec![&target.agent]).await?;
             command
         }
-        // The runner answers that it is gone. A session that is created meanwhile has another command.
+        // The deletion of a missing session is still forwarded, so that the runner answers that it is gone. With a random
+        // command, it cannot hit a session that is created meanwhile.
         Err(Refused(StatusCode::NOT_FOUND, _)) if head.method == Method::DELETE => Name::random(),
         Err(refused) => return Err(refused),
     };
-    target.pass(head, body::empty(), operator.caller(), Some(&command)).await
+    target.forward(head, body::empty(), operator.caller(), Some(&command)).await
 }
 
+/// Starts a run inside a session. The session decides the run's command and agent, and the body gives the rest.
 pub(super) async fn exec(
     State(parts): State<Parts>,
     Extension(operator): Extension<Operator>,
     names: Names,
     body: axum::body::Body,
 ) -> Result<Json<View>, Refused> {
-    let (target, request): (_, tiphys_runs::Request) = (Target::new(&parts, names)?, read(body).await?);
+    let target = Target::new(&parts, names)?;
+    let request: tiphys_runs::Request = read(body).await?;
     let OfCommand { command } = target.get("sessions", &operator).await?;
     let session = Some(target.name.parse().map_err(bad_request)?);
     let request =

@@ -17,16 +17,20 @@ use serde_json::json;
 use tiphys_core::process::clock;
 use tiphys_net::body;
 use tiphys_runs::{self, Again, AgentSessions, Name, Offered, Outcome, Plan, Request, Run, Selection, View};
+use tokio::sync::mpsc;
 
+use super::access::Identity;
 use super::operator::{APPROVE, Operator, START};
 use super::{FLEET, Parts, Refused, streamed};
-use crate::commands::store::{Error, Record};
+use crate::commands::Runs;
+use crate::commands::store::{Error, Followed, Record, WriteMode};
 
-/// Largest body of a request, in bytes. It has the names of the agents.
+/// Size limit of a request's body, in bytes. It is this large because the body can list the names of many agents.
 const MAX_BODY: usize = 512 << 10;
-/// A followed run is looked at this often, for agents that have left.
+/// A run that a client follows is checked at least this often, because its record does not change when an agent disconnects.
 const INTERVAL: Duration = Duration::from_secs(2);
 
+/// The ID of the run in a request's path.
 type Id = Result<Path<Name>, PathRejection>;
 
 impl From<Error> for Refused {
@@ -49,12 +53,14 @@ pub(super) fn bad_request(message: String) -> Refused {
     Refused(StatusCode::BAD_REQUEST, message)
 }
 
-/// Reads JSON of any content type, as `curl -d` sends it. An empty body is an empty object.
+/// Parses a request's body as JSON whatever its content type, because `curl -d` sends another one. An empty body counts as an
+/// empty object.
 pub(super) async fn read<T: DeserializeOwned>(body: axum::body::Body) -> Result<T, Refused> {
-    let wrong = |error: &dyn std::error::Error| bad_request(format!("the request cannot be read: {error}"));
-    let bytes = body::read_limited(body::boxed(body), MAX_BODY).await.map_err(|error| wrong(&error))?;
+    let unreadable =
+        |error: &dyn std::error::Error| bad_request(format!("the request cannot be read: {error}"));
+    let bytes = body::read_limited(body::boxed(body), MAX_BODY).await.map_err(|error| unreadable(&error))?;
     let text = tiphys_core::text::to_utf8(&bytes);
-    serde_json::from_slice(if text.is_empty() { b"{}" } else { &text }).map_err(|error| wrong(&error))
+    serde_json::from_slice(if text.is_empty() { b"{}" } else { &text }).map_err(|error| unreadable(&error))
 }
 
 pub(super) async fn create(
@@ -65,72 +71,84 @@ pub(super) async fn create(
     start(&parts, &operator, read(body).await?).await
 }
 
+/// Validates a request for a run, checks the user's permission, and records the run or, for a dry run, only checks it.
 pub(super) async fn start(
     parts: &Parts,
     operator: &Operator,
     request: Request,
 ) -> Result<Json<View>, Refused> {
-    let run = prepare(
-        parts,
-        operator,
-        request.plan().map_err(bad_request)?,
-        request.id.unwrap_or_else(Name::random),
-    )
-    .await?;
-    parts.runs.require_known(&request.agents).map_err(bad_request)?;
+    let plan = request.plan().map_err(bad_request)?;
+    let id = request.id.unwrap_or_else(Name::random);
+    let run = prepare(parts, operator, plan, id).await?;
+    // This follows the check of the permission, because it reveals which agents exist.
+    parts.runs.require_known(&request.agents).map_err(|error| bad_request(error.to_string()))?;
     submit(parts, run, request.check).await
 }
 
-/// Chooses the agents, and checks the permission for them.
+/// Chooses the agents of a plan, checks that the user may start its command on all of them, and returns the new run.
 async fn prepare(parts: &Parts, operator: &Operator, plan: Plan, id: Name) -> Result<Run, Refused> {
-    let chosen = async {
-        let agents = parts.runs.select(&plan.selection).map_err(bad_request)?;
-        operator.require(START, &plan.order.command, agents.keys().collect()).await.map(|()| agents)
+    let choosing = async {
+        let agents = parts.runs.select(&plan.selection).map_err(|error| bad_request(error.to_string()))?;
+        operator.require(START, &plan.order.command, agents.keys().collect()).await?;
+        Ok(agents)
     };
     let agents = match plan.selection {
-        Selection::Agents(_) => chosen.await?,
-        Selection::Selector(_) | Selection::All => operator.screen(chosen.await).await?,
+        Selection::Agents(_) => choosing.await?,
+        // A refusal would name agents that the user has not named, and may not be allowed to know.
+        Selection::Selector(_) | Selection::All => operator.screen(choosing.await).await?,
     };
-    Ok(Run::new(id, plan, operator.identity.clone(), agents, clock::now()))
+    let Identity { name, groups } = operator.identity.clone();
+    Ok(Run::new(id, plan, (name, groups), agents, clock::now()))
 }
 
-async fn submit(Parts { runs, .. }: &Parts, run: Run, is_check: bool) -> Result<Json<View>, Refused> {
-    Ok(Json(if is_check { runs.check(run).await } else { runs.view(&runs.store.create(&run).await?.run) }))
+/// Records a run, which starts its delivery. For a dry run, this only asks the runners whether they would start it.
+async fn submit(Parts { runs, .. }: &Parts, run: Run, is_dry_run: bool) -> Result<Json<View>, Refused> {
+    if is_dry_run {
+        return Ok(Json(runs.check(run).await));
+    }
+    let record = runs.store.create(&run).await?;
+    Ok(Json(runs.view(&record.run)))
 }
 
+/// Returns the current record of the run that a request's path names.
 async fn record(parts: &Parts, id: Id) -> Result<Arc<Record>, Refused> {
-    Ok(Arc::clone(&parts.runs.store.get(&id?.0).await?.borrow()))
+    let Path(id) = id?;
+    let followed = parts.runs.store.get(&id).await?;
+    Ok(Arc::clone(&followed.borrow()))
 }
 
-/// Authors, approvers and the viewers of the fleet see a run.
+/// Fails unless the user may see a run: as its author, as a viewer of the fleet, or with the permission to approve it.
 async fn require_view(operator: &Operator, run: &Run) -> Result<(), Refused> {
     if run.by == operator.name() || operator.token.may("get", FLEET).await? {
         return Ok(());
     }
-    let refusal = |_| {
-        Refused(
-            StatusCode::FORBIDDEN,
-            format!("{} may not get {FLEET}, and the run is another user's", operator.name()),
-        )
-    };
-    operator.require(APPROVE, &run.plan.order.command, run.agents.keys().collect()).await.map_err(refusal)
+    let may_approve = operator.require(APPROVE, &run.plan.order.command, run.agents.keys().collect()).await;
+    may_approve.map_err(|_| {
+        let why = format!("{} may not get {FLEET}, and the run is another user's", operator.name());
+        Refused(StatusCode::FORBIDDEN, why)
+    })
 }
 
+/// Starts a new run with the command of an earlier one, on the agents where that one never started. Agents that no longer
+/// exist are marked as missed.
 pub(super) async fn again(
     State(parts): State<Parts>,
     Extension(operator): Extension<Operator>,
     id: Id,
     body: axum::body::Body,
 ) -> Result<Json<View>, Refused> {
-    let (again, first): (Again, _) = (read(body).await?, record(&parts, id).await?);
-    require_view(&operator, &first.run).await?;
-    if first.run.invalid_signature {
-        let why = format!("the signature of run {} is not valid; start it with `tiphys run`", first.run.id);
+    let again: Again = read(body).await?;
+    let earlier = record(&parts, id).await?;
+    require_view(&operator, &earlier.run).await?;
+    if earlier.run.invalid_signature {
+        let why = format!("the signature of run {} is not valid; start it with `tiphys run`", earlier.run.id);
         return Err(Error::Conflict(why).into());
     }
-    let plan = first.run.again(&again).map_err(bad_request)?;
-    let mut run = prepare(&parts, &operator, plan, again.id.unwrap_or_else(|| first.run.id.again())).await?;
-    for name in parts.runs.unknown(first.run.agents.keys()) {
+
+    let plan = earlier.run.again(&again).map_err(bad_request)?;
+    let new_id = again.id.unwrap_or_else(|| earlier.run.id.again());
+    let mut run = prepare(&parts, &operator, plan, new_id).await?;
+    for name in parts.runs.unknown(earlier.run.agents.keys()) {
         if let Some(outcome) = run.agents.get_mut(name) {
             *outcome = Outcome::new(tiphys_runs::State::Missed, "no agent has this name any more");
         }
@@ -145,8 +163,9 @@ pub(super) async fn approve(
 ) -> Result<Json<View>, Refused> {
     let Record { run, .. } = &*record(&parts, id).await?;
     operator.require(APPROVE, &run.plan.order.command, run.agents.keys().collect()).await?;
-    let approve = |run: &mut Run| run.approve(operator.name(), clock::now()).map(|()| false);
-    Ok(Json(parts.runs.view(&parts.runs.store.update(&run.id, approve).await?.run)))
+    let approve = |run: &mut Run| run.approve(operator.name(), clock::now()).map(|()| WriteMode::IfChanged);
+    let approved = parts.runs.store.update(&run.id, approve).await?;
+    Ok(Json(parts.runs.view(&approved.run)))
 }
 
 pub(super) async fn cancel(
@@ -159,42 +178,57 @@ pub(super) async fn cancel(
     Ok(Json(parts.runs.cancel(&run.id, &operator.caller()).await?))
 }
 
+/// The query parameters of a request for one run.
 #[derive(Deserialize)]
 pub(super) struct Showing {
     follow: Option<String>,
 }
 
+/// Answers with one run or, with the parameter `follow`, with a stream of its changes until it has ended.
 pub(super) async fn show(
     State(parts): State<Parts>,
     Extension(operator): Extension<Operator>,
     id: Id,
     query: Result<Query<Showing>, QueryRejection>,
 ) -> Result<Response, Refused> {
-    let mut followed = parts.runs.store.get(&id?.0).await?;
+    let Path(id) = id?;
+    let followed = parts.runs.store.get(&id).await?;
     let record = Arc::clone(&followed.borrow());
     require_view(&operator, &record.run).await?;
-    if query?.0.follow.is_none_or(|follow| follow == "false") {
+
+    let Query(Showing { follow }) = query?;
+    if follow.is_none_or(|follow| follow == "false") {
         return Ok(Json(parts.runs.view(&record.run)).into_response());
     }
     let runs = Arc::clone(&parts.runs);
-    Ok(streamed(&parts, "application/x-ndjson", |lines| async move {
-        let (mut sent, mut summary, mut is_closed) = (BTreeMap::new(), None, false);
-        loop {
-            let record = Arc::clone(&followed.borrow_and_update());
-            let mut view = runs.view(&record.run);
-            view.agents.retain(|agent, outcome| {
-                sent.insert(agent.clone(), outcome.clone()).as_ref() != Some(outcome)
-            });
-            let present = Some(record.run.summary());
-            let is_news = !view.agents.is_empty() || summary != present;
-            summary = present;
-            let line = if is_news { format!("{}\n", json!(view)) } else { "\n".to_owned() };
-            if lines.send(Bytes::from(line)).await.is_err() || view.is_final() || is_closed {
-                return;
-            }
-            is_closed = matches!(tokio::time::timeout(INTERVAL, followed.changed()).await, Ok(Err(_)));
+    Ok(streamed(&parts, "application/x-ndjson", |lines| send_changes(runs, followed, lines)))
+}
+
+/// Sends a line of JSON for each change of a run, with only the agents that have changed since the last line. While nothing
+/// changes, empty lines keep the connection alive. Returns when the run has ended or is deleted, or the client has left.
+async fn send_changes(runs: Arc<Runs>, mut followed: Followed, lines: mpsc::Sender<Bytes>) {
+    let mut sent_outcomes = BTreeMap::new();
+    let mut sent_summary = None;
+    let mut is_closed = false;
+    loop {
+        let record = Arc::clone(&followed.borrow_and_update());
+        let mut view = runs.view(&record.run);
+        view.agents.retain(|agent, outcome| {
+            let previous = sent_outcomes.insert(agent.clone(), outcome.clone());
+            previous.as_ref() != Some(outcome)
+        });
+        let summary = Some(record.run.summary());
+        let has_changed = !view.agents.is_empty() || summary != sent_summary;
+        sent_summary = summary;
+
+        let line = if has_changed { format!("{}\n", json!(view)) } else { "\n".to_owned() };
+        if lines.send(Bytes::from(line)).await.is_err() || view.is_final() || is_closed {
+            return;
         }
-    }))
+        // When the channel has closed, one more iteration sends the last state.
+        let change = tokio::time::timeout(INTERVAL, followed.changed()).await;
+        is_closed = matches!(change, Ok(Err(_)));
+    }
 }
 
 #[derive(Deserialize)]

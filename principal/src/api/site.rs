@@ -1,4 +1,4 @@
-//! The role of a site that is one of two. A standby serves these requests, too.
+//! Shows and changes the role of a site that is one of two. A standby serves these requests, too.
 
 use axum::Json;
 use axum::extract::rejection::QueryRejection;
@@ -16,12 +16,12 @@ use tiphys_net::http::audit::User;
 
 use super::{Parts, Refused};
 
-/// The only part of the principal that these handlers use.
+/// The state that the handlers for the site use. Unlike [`Parts`], a standby has it too.
 #[derive(Clone)]
 pub(crate) struct SiteParts {
     pub(crate) client: kube::Client,
     pub(crate) namespace: String,
-    /// Other principals lack the permission to read the role.
+    /// True if the principal is set up with two sites. Otherwise it lacks the permission to read the role, and does not try.
     pub(crate) is_one_of_two: bool,
 }
 
@@ -40,13 +40,14 @@ impl SiteParts {
         Api::namespaced(self.client.clone(), &self.namespace)
     }
 
+    /// Reads the role and status of this site. Fails with 404 if it is not one of two.
     async fn read(&self) -> Result<SiteState, Refused> {
         let state = if self.is_one_of_two { site_requests::read(&self.maps()).await? } else { None };
         state.ok_or_else(|| Refused(StatusCode::NOT_FOUND, site_requests::no_site(&self.namespace).message))
     }
 }
 
-/// A check has failed. Its remedy is for the command line, which has its own checks.
+/// A failed check becomes 409. The problem's remedy is left out, because it is written for the CLI, which makes its own checks.
 impl From<Problem> for Refused {
     fn from(problem: Problem) -> Self {
         Self(StatusCode::CONFLICT, problem.message)
@@ -67,6 +68,10 @@ pub(super) struct Options {
 type Parameters = Result<Query<Options>, QueryRejection>;
 type Answering = BoxFuture<'static, Result<Json<Record>, Refused>>;
 
+/// Returns the handler that promotes, demotes or resyncs this site.
+///
+/// Unless the request has `force`, a promotion first waits until this standby is in sync, and a demotion first checks that the
+/// other site can take over.
 pub(super) fn order(
     order: SiteRequest,
 ) -> impl Fn(State<SiteParts>, Extension<User>, Parameters) -> Answering + Clone + Send + Sync {
@@ -74,15 +79,15 @@ pub(super) fn order(
         Box::pin(async move {
             let Query(Options { force }) = options?;
             let mut state = site.read().await?;
-            match (order, state.record.role, force) {
-                (SiteRequest::Promote, Role::Standby, false) => {
+            match order {
+                SiteRequest::Promote if state.record.role == Role::Standby && !force => {
                     site_requests::until_in_sync(&mut state, || site.read(), || ()).await?;
                 }
-                (SiteRequest::Demote, Role::Active, false) => {
-                    site_requests::check_successor(&state.status, clock::now())?
+                SiteRequest::Demote if state.record.role == Role::Active && !force => {
+                    site_requests::check_successor(&state.status, clock::now())?;
                 }
-                (SiteRequest::Resync, ..) => site_requests::check_resync(&state.record)?,
-                (SiteRequest::Promote | SiteRequest::Demote, ..) => {}
+                SiteRequest::Resync => site_requests::check_resync(&state.record)?,
+                SiteRequest::Promote | SiteRequest::Demote => {}
             }
             Ok(Json(order.write(&site.maps(), &state.status, &user).await?))
         })

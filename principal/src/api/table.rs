@@ -1,4 +1,4 @@
-//! The table of the operator API. Servers refuse what is not in it.
+//! The table of the operator API, with a row for each request. A request that has no row is refused.
 
 mod commands;
 mod content;
@@ -18,38 +18,39 @@ use tiphys_sync::pause::{Command, Depth};
 
 use self::content::Typed;
 pub(super) use self::content::{Content, SchemaFn};
-use super::access::{Permission, require_permission};
+use super::access::{NameInPath, Permission, require_permission};
 use super::pauses::{self as fleet, command};
 use super::{FLEET, Parts, SiteParts, agents, catalog, deletions, explain, principals, site, topology, web};
 
-/// A request that people or their tools may send. Its handler uses the state `S`.
+/// One request of the operator API, with its permission, its description and its handler, which uses the state `S`.
 pub(super) struct Row<S = Parts> {
-    /// If an `{agent}` is in it, the permission for this agent suffices: to the URL followed by `/agents/NAME`. For an
-    /// `{approver}`, the URL is followed by `/NAME`.
+    /// The route of the request. If it has the placeholder `{agent}`, the permission on `URL/agents/NAME` suffices for that
+    /// agent. If it has `{approver}`, the permission on `URL/NAME` suffices.
     pub(super) path: &'static str,
     pub(super) method: Method,
-    /// The permission that users need: this verb on this non-resource URL.
+    /// The verb that RBAC has to allow users on the non-resource URL `url`.
     pub(super) verb: &'static str,
     pub(super) url: &'static str,
-    /// `/COMMAND/AGENT` follows the URL. The handler gets the user, and checks the permission.
+    /// True if the permission is on `URL/COMMAND/AGENT`. The handler then gets the user, and checks the permission itself.
     pub(super) is_by_command: bool,
+    /// The summary of the request in the OpenAPI document.
     pub(super) about: &'static str,
-    /// Parameters in the URL.
+    /// The query parameters, for the OpenAPI document.
     pub(super) takes: &'static [Parameter],
-    /// The body of the answer.
+    /// The type of the response body, for the OpenAPI document.
     pub(super) gives: Option<Content>,
-    /// The body of the request.
+    /// The type of the request body, for the OpenAPI document.
     pub(super) reads: Option<Content>,
-    /// Other ports answer 404.
+    /// True if only the port of the web page serves the request. Other ports answer 404.
     pub(super) is_web_only: bool,
-    /// The audit log has it although it changes nothing.
+    /// True if the request goes into the audit log although it is a GET. Other methods always do.
     pub(super) is_recorded: bool,
-    /// Clients on the same host need a login, too.
+    /// True if even clients on the same host need a login.
     pub(super) needs_user: bool,
     pub(super) handler: MethodRouter<S>,
 }
 
-/// Name, type and description.
+/// The name, the schema and the description of a query parameter.
 type Parameter = (&'static str, SchemaFn, &'static str);
 
 const TEXT: SchemaFn = String::json_schema;
@@ -78,8 +79,19 @@ const DEPTH: Parameter = (
 const FOR: Parameter = ("for", TEXT, "End it automatically after this time, such as 2h");
 const FORCE: Parameter = ("force", FLAG, "Skip the checks of the other site");
 
+/// Returns all rows of the operator API, in the order in which they are documented.
 pub(super) fn rows() -> Vec<Row> {
-    let mut rows = vec![
+    let mut rows = fleet_rows();
+    rows.extend(pause_rows());
+    rows.extend(rollouts::rows());
+    rows.extend(site_rows());
+    rows.extend(commands::rows());
+    rows
+}
+
+/// Returns the rows that show the fleet's agents and Applications, and the one that confirms held deletions.
+fn fleet_rows() -> Vec<Row> {
+    vec![
         Row::get("/api/fleet", FLEET, "All agents with their queues and problems", web::fleet),
         Row::get("/api/agents/{agent}", FLEET, "One agent with its Applications", web::agent),
         Row::get("/api/agents", FLEET, "The agents that are registered with Argo CD", agents::list)
@@ -99,7 +111,7 @@ pub(super) fn rows() -> Vec<Row> {
             ("offset", NUMBER, "Number of items to skip"),
         ]),
         Row::get("/api/argocd", FLEET, "The address of Argo CD's user interface", web::argocd::serve),
-        // It reads what the user may not.
+        // This is audited, because the principal reads resources for it that the user may not read.
         Row::get("/api/explain", FLEET, "Why the agent gets a resource, or does not", explain::serve)
             .takes(&[
                 ("agent", TEXT, "Name of the agent"),
@@ -117,7 +129,7 @@ pub(super) fn rows() -> Vec<Row> {
             .takes(&[("all", FLAG, "Also the pruned edges that were used within a week")]),
         Row::get("/api/catalog/services", FLEET, "The services that clusters export", catalog::services),
         Row::get("/api/deletions", FLEET, "Deletions that wait for a confirmation", deletions::list),
-        // Workloads can go with the copies, so port-forwards without a login do not suffice.
+        // Deleting a copy can delete its workloads, so a port-forward without a login does not suffice.
         Row::post(
             "/api/deletions/confirm",
             "/tiphys/deletions",
@@ -127,6 +139,12 @@ pub(super) fn rows() -> Vec<Row> {
         .takes(&[("dry_run", FLAG, "Only check the confirmation")])
         .reads(Confirmed::json_schema)
         .needs_user(),
+    ]
+}
+
+/// Returns the rows that pause, resume and shut down the fleet, and those that show its pauses.
+fn pause_rows() -> Vec<Row> {
+    vec![
         Row::post("/api/cluster/pause", "/tiphys/fleet/pause", "Pause deployments", command(Command::Pause))
             .takes(&[
                 REASON,
@@ -201,15 +219,11 @@ pub(super) fn rows() -> Vec<Row> {
             fleet::store_status,
         ),
         Row::get("/api/mongo/status", FLEET, "The same as /api/store/status", fleet::store_status),
-    ];
-    rows.extend(rollouts::rows());
-    rows.extend(site_rows());
-    rows.extend(commands::rows());
-    rows
+    ]
 }
 
-/// The rows that a standby serves, too. The orders decide which resources all clusters get, so port-forwards without a login do
-/// not suffice.
+/// Returns the rows about the role of this site, which a standby serves too. A change of the role decides which resources all
+/// clusters get, so a port-forward without a login does not suffice for it.
 pub(super) fn site_rows<S: Clone + Send + Sync + 'static>() -> [Row<S>; 4]
 where
     SiteParts: FromRef<S>,
@@ -236,6 +250,7 @@ where
 }
 
 impl<S: Clone + Send + Sync + 'static> Row<S> {
+    /// Returns a row without parameters, whose response type follows from the return type of `handler`.
     fn new<T: 'static, E, H: Handler<T, S> + Typed<E>>(
         (method, filter): HttpMethod,
         path: &'static str,
@@ -260,7 +275,7 @@ impl<S: Clone + Send + Sync + 'static> Row<S> {
         }
     }
 
-    /// A request that changes nothing, for users who may `get` the URL.
+    /// Returns the row of a GET request, for users who may `get` the non-resource URL `url`.
     pub(super) fn get<T: 'static, E>(
         path: &'static str,
         url: &'static str,
@@ -270,7 +285,7 @@ impl<S: Clone + Send + Sync + 'static> Row<S> {
         Self::new(GET, path, ("get", url), about, handler)
     }
 
-    /// A request for users who may `post` to the URL.
+    /// Returns the row of a POST request, for users who may `post` to the non-resource URL `url`.
     fn post<T: 'static, E>(
         path: &'static str,
         url: &'static str,
@@ -280,28 +295,24 @@ impl<S: Clone + Send + Sync + 'static> Row<S> {
         Self::new(POST, path, ("post", url), about, handler)
     }
 
-    /// The handler, behind the check of its permission and the audit log.
+    /// Returns the row's handler behind the check of its permission and, if the request is audited, behind the audit log.
     pub(super) fn guarded(self) -> MethodRouter<S> {
-        let Self {
-            path,
-            method,
-            verb,
-            url,
-            is_recorded,
-            needs_user,
-            is_by_command,
-            is_web_only,
-            handler,
-            ..
-        } = self;
-        let name_at = path.split('/').enumerate().find_map(|(at, part)| match part {
-            "{agent}" => Some((at, "/agents/")),
-            "{approver}" => Some((at, "/")),
+        let name_at = self.path.split('/').enumerate().find_map(|(segment, part)| match part {
+            "{agent}" => Some(NameInPath { segment, separator: "/agents/" }),
+            "{approver}" => Some(NameInPath { segment, separator: "/" }),
             _ => None,
         });
-        let permission = Permission { verb, url, name_at, needs_user, is_by_command, is_web_only };
-        let checked = handler.route_layer(from_fn_with_state(permission, require_permission));
-        if is_recorded || method != Method::GET { checked.route_layer(from_fn(audit::log)) } else { checked }
+        let permission = Permission {
+            verb: self.verb,
+            url: self.url,
+            name_at,
+            needs_user: self.needs_user,
+            is_by_command: self.is_by_command,
+            is_web_only: self.is_web_only,
+        };
+        let checked = self.handler.route_layer(from_fn_with_state(permission, require_permission));
+        let is_audited = self.is_recorded || self.method != Method::GET;
+        if is_audited { checked.route_layer(from_fn(audit::log)) } else { checked }
     }
 
     fn takes(self, takes: &'static [Parameter]) -> Self {
@@ -316,12 +327,12 @@ impl<S: Clone + Send + Sync + 'static> Row<S> {
         Self { is_recorded: true, ..self }
     }
 
-    /// Refuses clients without a login, whose name nobody knows, also those on the same host.
+    /// Makes the request need a login even from clients on the same host, so that its author is known.
     fn needs_user(self) -> Self {
         Self { needs_user: true, ..self }
     }
 
-    /// For a handler that returns a plain response.
+    /// Sets the schema of the JSON response, for a handler whose return type does not tell it.
     fn gives(self, schema: SchemaFn) -> Self {
         Self { gives: Some(Content::Json(schema)), ..self }
     }

@@ -1,4 +1,4 @@
-//! Which cluster looks up whose services.
+//! Shows the graph of which clusters look up the services of which others.
 
 use axum::extract::{Query, State};
 use axum::{Extension, Json};
@@ -16,6 +16,8 @@ pub(super) struct Options {
     all: bool,
 }
 
+/// Answers with the edges of the graph. Each principal knows those of its own agents, so the others are asked too, unless this
+/// request comes from one of them.
 pub(super) async fn show(
     State(parts): State<Parts>,
     Running(topology): Running<Topology>,
@@ -29,9 +31,10 @@ pub(super) async fn show(
         let others = others.map_err(|why| Refused(StatusCode::SERVICE_UNAVAILABLE, why))?;
         edges.extend(others.into_iter().flat_map(|other| other.edges));
     }
-    // Two principals can both remember a disconnected agent.
+    // Two principals can both remember a disconnected agent. Of equal edges, the one that was used last comes first and stays.
     edges.sort_by(|one, other| {
-        (&one.from, &one.to, other.last_used).cmp(&(&other.from, &other.to, one.last_used))
+        let by_clusters = (&one.from, &one.to).cmp(&(&other.from, &other.to));
+        by_clusters.then(other.last_used.cmp(&one.last_used))
     });
     edges.dedup_by(|next, kept| (&next.from, &next.to) == (&kept.from, &kept.to));
     Ok(Json(Answer { edges }))

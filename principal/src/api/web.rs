@@ -1,7 +1,7 @@
 //! A read-only web page about the fleet, and the API for operators.
 //!
-//! The page itself contains no data and is served without login. It requests the operator API, which needs one. It
-//! loads nothing from other hosts.
+//! The page's files contain no data, and are served without a login. The page gets its data from the operator API, which
+//! needs one. It loads nothing from other hosts.
 
 mod agent;
 mod applications;
@@ -35,25 +35,27 @@ use super::access::{self, Access};
 use crate::agents::other_principals::OtherPrincipal;
 use crate::servers::{OperatorApi, Port, Principal, Server};
 
-/// No content from other hosts, no inline scripts or styles, no embedding in frames.
+/// The page's Content Security Policy: no content from other hosts, no inline scripts or styles, no embedding in frames.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
+/// How many of the newest runs of remote commands the page shows.
 const SHOWN_RUNS: usize = 20;
 
+/// Settings of the port that serves the web page and the operator API.
 #[derive(Clone)]
 pub struct WebConfig {
     pub listen: SocketAddr,
-    /// `None`: plaintext.
+    /// The port's certificate, or `None` for plaintext.
     pub tls: Option<ServerTls>,
     pub access: Access,
-    /// Networks of the clients; empty for all.
+    /// The networks from which clients may connect. An empty list allows all.
     pub allowed: Vec<IpNet>,
-    /// Argo CD's user interface, without a slash at its end. `None`: the page has no links to it.
+    /// The URL of Argo CD's user interface for the page's links, without a slash at its end.
     pub argocd_url: Option<String>,
 }
 
-/// Data that only the port of the page has. Requests there have it as an extension.
+/// The data that only the port of the web page has. Handlers get it as an extension of the requests at that port.
 #[derive(Default)]
 pub(super) struct Page {
     history: History,
@@ -76,15 +78,15 @@ impl Server for WebConfig {
         let Self { tls, access, allowed, argocd_url, .. } = *self;
         let page = Arc::new(Page { history: History::default(), argocd_url });
         let stop = &principal.stop;
-        let operator_api = principal.operator_api.clone();
+        let router = pages(principal.operator_api.clone(), Arc::clone(&page), access, allowed.into());
         tokio::join!(
             stop.run_until_cancelled(page.history.record(&principal.agents)),
-            HttpServer::new(listener, tls)
-                .serve(pages(operator_api, Arc::clone(&page), access, allowed.into()), stop),
+            HttpServer::new(listener, tls).serve(router, stop),
         );
     }
 }
 
+/// Returns the router of the web port: the page's files and the operator API, behind the checks of address and host name.
 fn pages(operator_api: OperatorApi, page: Arc<Page>, access: Access, allowed: Arc<[IpNet]>) -> Router {
     files::router()
         .merge(operator_api.fallback())
@@ -96,15 +98,16 @@ fn pages(operator_api: OperatorApi, page: Arc<Page>, access: Access, allowed: Ar
         .layer(map_response(protect))
 }
 
-/// The page's files in front of `api`, which has to answer `GET /api/…` like any port of a principal. It checks no login,
-/// so it answers only under the names of loopback.
+/// Returns a router that serves the page's files in front of `api`, which has to answer `GET /api/…` as a principal does. It
+/// checks no login, so it answers only requests whose host name is `localhost` or a loopback address.
 pub fn local_web_page(api: Router) -> Router {
     files::router().merge(api).layer(from_fn(access::require_loopback_name)).layer(map_response(protect))
 }
 
-/// The page of a request. Other ports have none.
+/// Extracts the [`Page`] of a request, which is `None` at any other port than that of the web page.
 type OfPort = Option<Extension<Arc<Page>>>;
 
+/// Answers with the overview of all agents. Other principals are asked about their agents, unless the request comes from one.
 pub(super) async fn fleet(
     State(parts): State<Parts>,
     page: OfPort,
@@ -119,6 +122,8 @@ pub(super) async fn fleet(
     Json(fleet)
 }
 
+/// Answers with the details of one agent, or 404 if it is unknown. If it is connected to another principal, that one is asked
+/// about its queue, unless the request comes from a principal.
 pub(super) async fn agent(
     State(parts): State<Parts>,
     page: OfPort,
@@ -135,6 +140,7 @@ pub(super) async fn agent(
     Ok(Json(agent))
 }
 
+/// Adds the headers that keep browsers from caching a response, and from exposing it to other sites.
 async fn protect(mut response: Response) -> Response {
     let headers = response.headers_mut();
     for (name, value) in [

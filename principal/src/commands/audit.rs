@@ -3,9 +3,12 @@
 use serde_json::json;
 use tiphys_runs::{Run, State};
 
-/// `before` is `None` for a new run.
+/// Writes an audit entry for each difference between two states of a run: its creation, approval and cancellation, and
+/// each agent's change of state. `before` is `None` for a new run.
 pub(super) fn log(before: Option<&Run>, after: &Run) {
-    let (id, user, command) = (after.id.as_str(), after.by.as_str(), after.plan.order.command.as_str());
+    let id = after.id.as_str();
+    let user = after.by.as_str();
+    let command = after.plan.order.command.as_str();
     let approver = after.approved_by.as_deref();
     match before {
         None => {

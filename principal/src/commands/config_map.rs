@@ -1,4 +1,5 @@
-//! A run as a ConfigMap. It is signed, because the permission to write ConfigMaps must not be one to start commands.
+//! Stores a run in a ConfigMap. The run is signed, so that the permission to write ConfigMaps does not let anyone start
+//! commands.
 
 use std::io::{self, Read as _, Write as _};
 
@@ -20,21 +21,23 @@ pub(super) const PREFIX: &str = "tiphys-run-";
 const RUN: &str = "run.json.gz";
 const SIGNATURE: &str = "signature";
 const WRITTEN: &str = "written";
-/// Another principal may get a new key this much earlier.
+/// After a rotation of the JWT signing key, another principal may get the new key this much earlier than this one.
 const KEY_DELAY: SignedDuration = SignedDuration::from_mins(10);
-/// Largest record, in bytes of JSON.
-const LARGEST: u64 = 8 << 20;
+/// Size limit of a decompressed run, in bytes of JSON.
+const MAX_JSON_BYTES: u64 = 8 << 20;
 
-/// A run as it was read or written.
+/// A run, with the metadata of the ConfigMap that it was read from or written to.
 #[derive(Debug)]
 pub(crate) struct Record {
     pub(crate) run: Run,
-    /// It is older than one that was seen before. `run` has given up the waiting agents, which is not written yet.
+    /// True if the ConfigMap has gone back to an older state than one that this process has seen. The waiting agents in
+    /// `run` have then been given up, and that change still has to be written.
     pub(super) is_outdated: bool,
     pub(super) metadata: ObjectMeta,
 }
 
 impl Record {
+    /// Returns the resource version of the ConfigMap as a number, or 0 if it is not one.
     pub(super) fn version(&self) -> u64 {
         self.metadata.resource_version.as_ref().and_then(|version| version.parse().ok()).unwrap_or_default()
     }
@@ -44,70 +47,83 @@ pub(super) fn name(id: &Name) -> String {
     format!("{PREFIX}{id}")
 }
 
-/// `metadata`: that of the record which is replaced.
+/// Compresses and signs a run, and returns its ConfigMap. `metadata` is that of the ConfigMap which will be replaced, or
+/// empty for a new run.
 pub(super) fn write(run: &Run, mut metadata: ObjectMeta, issuer: &Issuer) -> io::Result<ConfigMap> {
-    let mut packed = GzEncoder::new(Vec::new(), Compression::new(3));
-    packed.write_all(&serde_json::to_vec(run)?)?;
-    let packed = packed.finish()?;
-    // The signature is valid whatever the clocks of other principals say.
-    let signature = issuer.issue_for_principals(
-        PrincipalToken::Run,
-        &hex::encode(Sha256::digest(&packed)),
-        Timestamp::UNIX_EPOCH,
-    );
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::new(3));
+    encoder.write_all(&serde_json::to_vec(run)?)?;
+    let packed = encoder.finish()?;
+
+    // The signature is dated to the epoch, so that it is valid whatever the clocks of other principals say.
+    let signature = issuer
+        .issue_for_principals(PrincipalToken::Run, &digest(&packed), Timestamp::UNIX_EPOCH)
+        .map_err(io::Error::other)?;
+
     metadata.name = Some(name(&run.id));
     metadata.labels.get_or_insert_default().insert(LABEL.to_owned(), "true".to_owned());
+    let data = [(SIGNATURE.to_owned(), signature), (WRITTEN.to_owned(), clock::now().to_string())];
     Ok(ConfigMap {
         metadata,
-        data: Some(
-            [
-                (SIGNATURE.to_owned(), signature.map_err(io::Error::other)?),
-                (WRITTEN.to_owned(), clock::now().to_string()),
-            ]
-            .into(),
-        ),
+        data: Some(data.into()),
         binary_data: Some([(RUN.to_owned(), ByteString(packed))].into()),
         ..ConfigMap::default()
     })
 }
 
-/// Fails with [`io::ErrorKind::WouldBlock`] for a run that has not ended, while its key may be on the way.
+/// Reads a run from its ConfigMap, and verifies the signature. If the run was edited or restored from a backup, it is
+/// returned in a state in which it starts nowhere.
+///
+/// Fails with [`io::ErrorKind::WouldBlock`] if an unfinished run was written recently with an unknown key, because this
+/// principal may be about to get that key.
 pub(super) fn read(map: ConfigMap, issuer: &Issuer) -> io::Result<Record> {
     let ConfigMap { mut metadata, data, binary_data, .. } = map;
     let packed = binary_data.and_then(|mut data| data.remove(RUN));
     let ByteString(packed) = packed.ok_or_else(|| io::Error::other(format!("it has no {RUN}")))?;
-    let mut json = Vec::new();
-    GzDecoder::new(packed.as_slice()).take(LARGEST).read_to_end(&mut json)?;
-    let mut run: Run = serde_json::from_slice(&json)?;
+    let mut run = unpack(&packed)?;
     if metadata.name != Some(name(&run.id)) {
         return Err(io::Error::other(format!("it is a copy of {}", name(&run.id))));
     }
+
     let mut data = data.unwrap_or_default();
     let signature = data.remove(SIGNATURE).unwrap_or_default();
-    let signed = issuer.verify_of_principal(PrincipalToken::Run, &signature, clock::now());
+    let signed_digest = issuer.verify_of_principal(PrincipalToken::Run, &signature, clock::now());
     let written = data.get(WRITTEN).and_then(|time| time.parse().ok());
     let is_recent = written.is_some_and(|time| clock::now().duration_since(time).abs() < KEY_DELAY);
-    if signed == Err(token::Error::Signature) && is_recent && !run.is_final() {
+    if signed_digest == Err(token::Error::Signature) && is_recent && !run.is_final() {
         return Err(io::Error::new(
             io::ErrorKind::WouldBlock,
             "it is signed with a key that this principal does not have yet",
         ));
     }
-    run.invalid_signature = !signed.is_ok_and(|digest| digest == hex::encode(Sha256::digest(&packed)));
-    let created = metadata.creation_timestamp.as_ref();
-    if run.invalid_signature {
-        run.give_up(
-            &[State::Waiting, State::Running],
-            "the record was edited, or signed with a key that is gone",
-        );
-    } else if created.is_some_and(|created| created.0.duration_since(run.created) > RESTORED_AFTER) {
-        run.give_up(
-            &[State::Waiting],
-            "the record comes from a backup, or the principal's clock is 15 minutes late",
-        );
-    }
+    run.invalid_signature = !signed_digest.is_ok_and(|signed| signed == digest(&packed));
+
+    give_up_if_untrusted(&mut run, &metadata);
     metadata.managed_fields = None;
     Ok(Record { run, is_outdated: false, metadata })
+}
+
+fn unpack(packed: &[u8]) -> io::Result<Run> {
+    let mut json = Vec::new();
+    GzDecoder::new(packed).take(MAX_JSON_BYTES).read_to_end(&mut json)?;
+    Ok(serde_json::from_slice(&json)?)
+}
+
+fn digest(packed: &[u8]) -> String {
+    hex::encode(Sha256::digest(packed))
+}
+
+/// Keeps a run from starting anywhere if its signature is invalid, or if its ConfigMap is much younger than the run itself.
+/// Such a ConfigMap was restored from a backup, and its waiting agents may have run the command already.
+fn give_up_if_untrusted(run: &mut Run, metadata: &ObjectMeta) {
+    if run.invalid_signature {
+        let why = "the record was edited, or signed with a key that is gone";
+        run.give_up(&[State::Waiting, State::Running], why);
+    } else if let Some(map_created) = &metadata.creation_timestamp
+        && map_created.0.duration_since(run.created) > RESTORED_AFTER
+    {
+        let why = "the record comes from a backup, or the principal's clock is 15 minutes late";
+        run.give_up(&[State::Waiting], why);
+    }
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Delivers one run to the agents that are connected here, and records their answers, many in one write.
+//! Delivers one run to the agents that are connected to this principal, and records their answers in batches.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -19,39 +19,64 @@ use tokio::time::{Instant, sleep};
 
 use super::revocation::{self, Grant};
 use super::runner::{Failure, Runner};
-use super::store::{Error, Followed, Record};
+use super::store::{Error, Followed, Record, WriteMode};
 use super::{RUN_URL, Runs};
 use crate::agents::Agent;
 
-/// Pauses before a runner is asked again.
+/// The delays before a runner that failed, or could not start the command, is asked again.
 const BACKOFF: Schedule = Schedule::between(Duration::from_millis(100), Duration::from_secs(2));
-/// Time between two looks at a run that waits for something that wakes nobody.
-const TICK: Duration = Duration::from_millis(500);
-/// The same for other runs. Their deadlines are times of day, and the clock may be set.
+/// How often a run is checked while it waits for something that sends no notification, such as the end of a pause.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Any other run is checked at least this often, because its deadlines are times of day, and the clock may be set.
 const LONGEST_SLEEP: Duration = Duration::from_secs(60);
-/// Shortest time between two looks at the connections, because thousands of agents may connect at once.
-const GATHER: Duration = Duration::from_millis(20);
-/// A Secret that is missing for less time was replaced.
-const REPLACEMENT: Duration = Duration::from_secs(5);
+/// A delivery reacts to new connections only after this delay, because thousands of agents may connect at once.
+const CONNECTION_DEBOUNCE: Duration = Duration::from_millis(20);
+/// An agent counts as deleted when its cluster Secret has been missing for this long. A Secret that is being replaced is
+/// missing for a shorter time.
+const DELETED_AFTER: Duration = Duration::from_secs(5);
 
+/// The state of delivering one run.
 struct Delivery {
     runs: Arc<Runs>,
     record: Followed,
-    /// Requests to runners. `None`: the agent was not reached.
+    /// The requests to runners that are in progress. The report is `None` if the agent was not reached.
     requests: JoinSet<(AgentName, Option<Report>)>,
-    /// The agents of `requests`, with the start of each.
+    /// When the request in `requests` began, for each agent that has one.
     asked: BTreeMap<AgentName, Instant>,
-    /// Agents that are asked again later.
-    postponed: BTreeMap<AgentName, (Instant, Backoff)>,
-    /// The agents that were seen with a Secret, and since when it is missing.
+    /// The agents that are asked again after a delay.
+    postponed: BTreeMap<AgentName, Postponement>,
+    /// The agents whose cluster Secret this delivery has seen. If it has disappeared since, the value says when.
     registered: BTreeMap<AgentName, Option<Instant>>,
-    /// Not recorded yet.
+    /// The reports about agents that still have to be written to the run's record.
     reports: Vec<(AgentName, Report)>,
 }
 
-/// Ends with the run.
+/// When an agent's runner is asked again, and the delays after that.
+struct Postponement {
+    until: Instant,
+    backoff: Backoff,
+}
+
+/// The limits that apply during one pass over the agents of a run.
+struct Round {
+    now: Instant,
+    /// How many more agents may run the command, according to `--max-parallel`.
+    room: usize,
+    /// How many more agents may be asked for the first time whether they can start.
+    first_checks_left: usize,
+    /// The unfinished runs that a queued run may have to wait for.
+    earlier_runs: Vec<Arc<Record>>,
+    /// True if an agent waits for something that sends no notification.
+    must_poll: bool,
+}
+
+/// Delivers a run until it has ended or is deleted.
+///
+/// Each iteration writes the collected reports to the record, sends the requests that the record then calls for, and waits
+/// for an answer, a change or a deadline.
 pub(super) async fn deliver(runs: Arc<Runs>, record: Followed) {
-    let (mut connections, mut rotations) = (runs.agents.routing_changes(), runs.store.issuer.rotations());
+    let mut connections = runs.agents.routing_changes();
+    let mut key_rotations = runs.store.issuer.rotations();
     let mut revoked = pin!(revocations(Arc::clone(&runs), record.clone()).fuse());
     let mut delivery = Delivery {
         runs,
@@ -62,226 +87,363 @@ pub(super) async fn deliver(runs: Arc<Runs>, record: Followed) {
         registered: BTreeMap::new(),
         reports: Vec::new(),
     };
-    let mut needs_signature = false;
+    let mut write_mode = WriteMode::IfChanged;
+
+    // `has_changed` fails when the store has closed the channel, because the run has ended or is deleted.
     while delivery.record.has_changed().is_ok() {
         delivery.record.mark_unchanged();
-        let settled = clock::now();
-        let Some(record) = delivery.write(std::mem::take(&mut needs_signature)).await else { return };
-        let pause = delivery.ask(&record).min(until_deadline(&record.run, settled));
+        let written_at = clock::now();
+        let Some(record) = delivery.write(write_mode).await else { return };
+        write_mode = WriteMode::IfChanged;
+
+        let delay = delivery.send_requests(&record).min(until_deadline(&record.run, written_at));
         if !delivery.reports.is_empty() {
             continue;
         }
+
         let connected = async {
-            sleep(GATHER).await;
+            sleep(CONNECTION_DEBOUNCE).await;
             connections.changed().await
         };
         tokio::select! {
             biased;
-            Some(Ok(answer)) = delivery.requests.join_next() => delivery.take(answer),
+            Some(Ok((agent, report))) = delivery.requests.join_next() => delivery.on_answer(agent, report),
             Some(reports) = revoked.next() => delivery.reports.extend(reports),
             _ = delivery.record.changed() => {}
             Ok(()) = connected => {}
-            Ok(()) = rotations.changed() => needs_signature = true,
-            () = sleep(pause) => {}
+            // The record has to be signed with the new key.
+            Ok(()) = key_rotations.changed() => write_mode = WriteMode::Always,
+            () = sleep(delay) => {}
         }
-        while let Some(Ok(answer)) = delivery.requests.try_join_next() {
-            delivery.take(answer);
+        // All answers that are ready go into the same write.
+        while let Some(Ok((agent, report))) = delivery.requests.try_join_next() {
+            delivery.on_answer(agent, report);
         }
     }
 }
 
-/// Withholds the run from the waiting agents for which its author has lost the permission.
+/// Reviews the permission of a run's author periodically, and yields reports that cancel the run for the waiting agents
+/// where it is lost. The stream ends when no agent waits any more.
 fn revocations(runs: Arc<Runs>, record: Followed) -> impl Stream<Item = Vec<(AgentName, Report)>> {
-    stream::unfold(
-        (runs, record, BTreeMap::<AgentName, Grant>::new()),
-        async |(runs, followed, mut grants)| {
-            if !grants.is_empty() {
-                sleep(revocation::INTERVAL).await;
-            }
-            let record = Arc::clone(&followed.borrow());
-            let Run { by, groups, plan, agents, .. } = &record.run;
-            let may = async |agent: &str| {
-                runs.reviews
-                    .may(by, groups, "post", &format!("{RUN_URL}/{}/{agent}", plan.order.command))
-                    .await
-            };
-            let waiting: Vec<_> =
-                agents.iter().filter(|(_, it)| it.state == State::Waiting).map(|(agent, _)| agent).collect();
-            if waiting.is_empty() {
-                return None;
-            }
-            let (everywhere, mut reports) = (may("*").await, Vec::new());
-            for agent in waiting {
-                let is_allowed =
-                    if everywhere == Some(false) { may(agent.as_str()).await } else { everywhere };
-                if grants.entry(agent.clone()).or_default().record(is_allowed) {
-                    tracing::info!(target: "audit", stage = "revoked", id = %record.run.id, user = by, %agent);
-                    let outcome = Outcome::new(
-                        State::Cancelled,
-                        format!("{by} has lost the permission for this command"),
-                    );
-                    reports.push((agent.clone(), Report::Withheld(outcome)));
-                }
-            }
-            Some((reports, (runs, followed, grants)))
-        },
-    )
+    let grants = BTreeMap::<AgentName, Grant>::new();
+    stream::unfold((runs, record, grants), async |(runs, followed, mut grants)| {
+        let is_first_review = grants.is_empty();
+        if !is_first_review {
+            sleep(revocation::INTERVAL).await;
+        }
+        let record = Arc::clone(&followed.borrow());
+        if !record.run.agents.values().any(|outcome| outcome.state == State::Waiting) {
+            return None;
+        }
+        let reports = review_permissions(&runs, &record.run, &mut grants).await;
+        Some((reports, (runs, followed, grants)))
+    })
 }
 
-fn until_deadline(run: &Run, settled: Timestamp) -> Duration {
-    let left = |deadline: Timestamp| deadline.duration_since(clock::now()).try_into().unwrap_or_default();
-    run.next_deadline(settled).map_or(Duration::MAX, left)
+/// Asks the API server whether the author of a run may still start it on each waiting agent, and adds the answers to
+/// `grants`. Returns a cancellation for each agent where the permission is lost.
+async fn review_permissions(
+    runs: &Runs,
+    run: &Run,
+    grants: &mut BTreeMap<AgentName, Grant>,
+) -> Vec<(AgentName, Report)> {
+    let author = &run.by;
+    let may_start_on = async |agent: &str| {
+        let url = format!("{RUN_URL}/{}/{agent}", run.plan.order.command);
+        runs.reviews.may(author, &run.groups, "post", &url).await
+    };
+
+    // Single agents are reviewed only if the permission for all of them is denied.
+    let everywhere = may_start_on("*").await;
+    let mut reports = Vec::new();
+    for (agent, outcome) in &run.agents {
+        if outcome.state != State::Waiting {
+            continue;
+        }
+        let is_allowed =
+            if everywhere == Some(false) { may_start_on(agent.as_str()).await } else { everywhere };
+        let is_lost = grants.entry(agent.clone()).or_default().record(is_allowed);
+        if is_lost {
+            tracing::info!(target: "audit", stage = "revoked", id = %run.id, user = author, %agent);
+            let why = format!("{author} has lost the permission for this command");
+            reports.push((agent.clone(), Report::Withheld(Outcome::new(State::Cancelled, why))));
+        }
+    }
+    reports
+}
+
+/// Returns the time that is left until the first deadline of a run after `written_at`, which is zero if that has passed.
+fn until_deadline(run: &Run, written_at: Timestamp) -> Duration {
+    match run.next_deadline(written_at) {
+        Some(deadline) => deadline.duration_since(clock::now()).try_into().unwrap_or_default(),
+        None => Duration::MAX,
+    }
+}
+
+/// Returns true if an agent waits for no recorded reason, because its runner has not been asked yet.
+fn awaits_first_check(run: &Run, agent: &AgentName) -> bool {
+    run.agents.get(agent).is_some_and(|outcome| *outcome == Outcome::default())
 }
 
 impl Delivery {
-    /// Records the reports and the deadlines that have passed. Returns `None` if the run has ended.
-    async fn write(&mut self, needs_signature: bool) -> Option<Arc<Record>> {
-        let (id, reports) = (self.record.borrow().run.id.clone(), std::mem::take(&mut self.reports));
+    /// Applies the collected reports, and the deadlines that have passed, to the run's record. Retries while the API server
+    /// is unavailable or forbids the write. Returns the new record, or `None` if the run has ended or cannot be written.
+    async fn write(&mut self, mode: WriteMode) -> Option<Arc<Record>> {
+        let id = self.record.borrow().run.id.clone();
+        let reports = std::mem::take(&mut self.reports);
         let update = || {
             self.runs.store.update(&id, |run| {
                 run.apply(&reports, clock::now());
-                Ok(needs_signature)
+                Ok(mode)
             })
         };
         let is_transient = |error: &Error| matches!(error, Error::Unavailable(_) | Error::Forbidden { .. });
         let warn = |error: &Error, _| tracing::warn!(%id, %error, "cannot record a run; retrying");
-        let written = retry_with(QUICK, FOREVER, is_transient, warn, update).await;
-        let written =
-            written.inspect_err(|error| tracing::warn!(%id, %error, "a run is not delivered any more"));
-        written.ok().filter(|record| !record.run.is_final())
-    }
-
-    fn take(&mut self, (agent, report): (AgentName, Option<Report>)) {
-        self.asked.remove(&agent);
-        if !matches!(report, Some(Report::Ended(_) | Report::Checked(Verdict { obstacle: None, .. }))) {
-            let fresh = || (Instant::now(), Backoff::random(BACKOFF));
-            let (until, backoff) = self.postponed.entry(agent.clone()).or_insert_with(fresh);
-            *until = Instant::now() + backoff.next_delay(Duration::ZERO);
+        match retry_with(QUICK, FOREVER, is_transient, warn, update).await {
+            Ok(record) if record.run.is_final() => None,
+            Ok(record) => Some(record),
+            Err(error) => {
+                tracing::warn!(%id, %error, "a run is not delivered any more");
+                None
+            }
         }
-        self.reports.extend(report.map(|report| (agent, report)));
     }
 
-    /// Starts the requests that the record calls for. Returns the time until the next call, if nothing changes.
-    fn ask(&mut self, record: &Arc<Record>) -> Duration {
-        let (run, now) = (&record.run, Instant::now());
-        let has_turn = |name: &AgentName| run.agents.get(name).is_some_and(|it| *it == Outcome::default());
-        let checks = || self.asked.iter().filter(|(name, _)| has_turn(name));
-        // A runner that hangs must not keep the others from their turn.
-        let slow = checks().filter(|(_, began)| now.duration_since(**began) > TICK).count();
-        let room = run.room();
-        let mut turns = if room == 0 { 0 } else { (room + 2 * slow).saturating_sub(checks().count()) };
-        let mut must_tick = false;
-        let earlier = if run.plan.queue_seconds > 0 { self.runs.store.open_before(run) } else { Vec::new() };
+    /// Keeps a runner's answer for the next write. Unless the command has ended or can start, the next request to that
+    /// runner is delayed.
+    fn on_answer(&mut self, agent: AgentName, report: Option<Report>) {
+        self.asked.remove(&agent);
+        let is_progress =
+            matches!(report, Some(Report::Ended(_) | Report::Checked(Verdict { obstacle: None, .. })));
+        if !is_progress {
+            let first = || Postponement { until: Instant::now(), backoff: Backoff::random(BACKOFF) };
+            let postponement = self.postponed.entry(agent.clone()).or_insert_with(first);
+            postponement.until = Instant::now() + postponement.backoff.next_delay(Duration::ZERO);
+        }
+        if let Some(report) = report {
+            self.reports.push((agent, report));
+        }
+    }
+
+    /// Sends the requests that the record calls for to the runners of all unfinished agents. Returns how long the delivery
+    /// may sleep if nothing happens.
+    fn send_requests(&mut self, record: &Arc<Record>) -> Duration {
+        let run = &record.run;
+        let mut round = self.begin_round(run);
         for (name, outcome) in run.agents.iter().filter(|(_, outcome)| !outcome.state.is_final()) {
-            if self.runs.registry.clusters.has(name) {
-                self.registered.insert(name.clone(), None);
-            } else if let Some(missing) = self.registered.get_mut(name) {
-                // Another cluster may get its name.
-                let is_deleted = now.duration_since(*missing.get_or_insert(now)) > REPLACEMENT;
-                must_tick |= !is_deleted;
-                let ended = |state| Outcome::new(state, "the agent was deleted");
-                if outcome.state == State::Waiting {
-                    self.reports.extend(
-                        is_deleted.then(|| (name.clone(), Report::Withheld(ended(State::Cancelled)))),
-                    );
-                    continue;
-                }
-                if is_deleted && self.runs.agents.get_connected(name).is_none() {
-                    self.reports.push((name.clone(), Report::Ended(ended(State::Unknown))));
-                }
-            }
-            let Some(agent) = self.runs.agents.get(name).filter(|agent| agent.connected_since().is_some())
-            else {
-                self.postponed.remove(name);
-                continue;
-            };
-            let is_postponed = self.postponed.get(name).is_some_and(|(until, _)| *until > now);
-            must_tick |= is_postponed || outcome.waits_for == Some(Wait::Pause);
-            if is_postponed || self.asked.contains_key(name) {
+            let lacks_secret = self.check_cluster_secret(name, outcome, &mut round);
+            // Nothing starts while the Secret is missing, because another cluster may get the agent's name.
+            if lacks_secret && outcome.state == State::Waiting {
                 continue;
             }
-            let name = name.clone();
-            if outcome.state == State::Running {
-                self.asked.insert(name.clone(), now);
-                let record = self.record.clone();
-                self.requests.spawn(async move { (name, attend(agent, record).await.map(Report::Ended)) });
-                continue;
-            }
-            let runner = Runner::of(agent);
-            match outcome.waits_for {
-                None if turns > 0 => turns -= 1,
-                Some(Wait::Runner)
-                    if runner.pause().is_none() && earlier.iter().any(|it| it.run.precedes(run, &name)) =>
-                {
-                    must_tick = true;
-                    continue;
+            self.advance_agent(record, name, outcome, &mut round);
+        }
+
+        // A pending first check may turn out to be slow, and then other agents get their turn.
+        let has_first_check = self.asked.keys().any(|name| awaits_first_check(run, name));
+        if round.must_poll || has_first_check { POLL_INTERVAL } else { LONGEST_SLEEP }
+    }
+
+    /// Works out how many agents may be asked in this round. Only as many are checked at a time as may start. For each
+    /// check that is slow, two more are allowed, so that runners which hang do not keep the others from their turn.
+    fn begin_round(&self, run: &Run) -> Round {
+        let now = Instant::now();
+        let mut pending_checks = 0;
+        let mut slow_checks = 0;
+        for (name, began) in &self.asked {
+            if awaits_first_check(run, name) {
+                pending_checks += 1;
+                if now.duration_since(*began) > POLL_INTERVAL {
+                    slow_checks += 1;
                 }
-                Some(Wait::Runner) if room > 0 => {}
-                Some(Wait::Pause) if runner.pause().is_none() => {}
-                Some(Wait::Away) => {
-                    self.reports.push((name, Report::Back));
-                    continue;
-                }
-                None | Some(Wait::Runner | Wait::Pause | Wait::Approval) => continue,
             }
-            self.asked.insert(name.clone(), now);
-            let (record, runs) = (Arc::clone(record), Arc::clone(&self.runs));
+        }
+
+        let room = run.room();
+        let first_checks_left =
+            if room == 0 { 0 } else { (room + 2 * slow_checks).saturating_sub(pending_checks) };
+        let is_queued = run.plan.queue_seconds > 0;
+        let earlier_runs = if is_queued { self.runs.store.open_before(run) } else { Vec::new() };
+        Round { now, room, first_checks_left, earlier_runs, must_poll: false }
+    }
+
+    /// Returns true if the agent's cluster Secret has disappeared during this delivery.
+    ///
+    /// Once it has been gone for [`DELETED_AFTER`], this also ends the run for the agent: a waiting one is cancelled, and
+    /// the outcome of a running one becomes unknown if it is disconnected.
+    fn check_cluster_secret(&mut self, name: &AgentName, outcome: &Outcome, round: &mut Round) -> bool {
+        if self.runs.registry.clusters.has(name) {
+            self.registered.insert(name.clone(), None);
+            return false;
+        }
+        let Some(missing_since) = self.registered.get_mut(name) else {
+            return false;
+        };
+        let missing_since = *missing_since.get_or_insert(round.now);
+
+        let ended_as = |state| Outcome::new(state, "the agent was deleted");
+        if round.now.duration_since(missing_since) <= DELETED_AFTER {
+            round.must_poll = true;
+        } else if outcome.state == State::Waiting {
+            self.reports.push((name.clone(), Report::Withheld(ended_as(State::Cancelled))));
+        } else if self.runs.agents.get_connected(name).is_none() {
+            self.reports.push((name.clone(), Report::Ended(ended_as(State::Unknown))));
+        }
+        true
+    }
+
+    /// Sends the next request to an agent's runner, if the agent is connected to this principal and has no pending or
+    /// postponed request. A running agent is asked for its outcome, and a waiting one whether it can start.
+    fn advance_agent(
+        &mut self,
+        record: &Arc<Record>,
+        name: &AgentName,
+        outcome: &Outcome,
+        round: &mut Round,
+    ) {
+        let Some(agent) = self.runs.agents.get(name).filter(|agent| agent.connected_since().is_some()) else {
+            self.postponed.remove(name);
+            return;
+        };
+        let is_postponed =
+            self.postponed.get(name).is_some_and(|postponement| postponement.until > round.now);
+        if is_postponed || outcome.waits_for == Some(Wait::Pause) {
+            round.must_poll = true;
+        }
+        if is_postponed || self.asked.contains_key(name) {
+            return;
+        }
+
+        let name = name.clone();
+        if outcome.state == State::Running {
+            self.asked.insert(name.clone(), round.now);
+            let record = self.record.clone();
+            self.requests.spawn(async move {
+                let outcome = wait_for_outcome(agent, record).await;
+                (name, outcome.map(Report::Ended))
+            });
+            return;
+        }
+        if outcome.waits_for == Some(Wait::Away) {
+            self.reports.push((name, Report::Back));
+            return;
+        }
+
+        let runner = Runner::of(agent);
+        if round.admit_check(&record.run, &name, outcome.waits_for, &runner) {
+            self.asked.insert(name.clone(), round.now);
+            let record = Arc::clone(record);
+            let runs = Arc::clone(&self.runs);
             self.requests.spawn(async move {
                 let report = check(&runs, &runner, &record.run, &name).await;
                 (name, report)
             });
         }
-        // A check may turn out to be slow.
-        if must_tick || self.asked.keys().any(has_turn) { TICK } else { LONGEST_SLEEP }
     }
 }
 
-/// Asks whether the run can start. Returns `None` if that is not known.
-async fn check(runs: &Runs, runner: &Runner, run: &Run, agent: &AgentName) -> Option<Report> {
-    let report = run.doubt(runner.check(run).await.ok()?, runs.store.started, clock::now());
-    let (Report::Checked(Verdict { obstacle: None, read_only, .. }), 1..) = (&report, run.plan.queue_seconds)
-    else {
-        return Some(report);
-    };
-    runs.store.until_listed().await.ok()?;
-    // A pause does not stop a look at the cluster.
-    let overtakes = |earlier: &Run| {
-        *read_only && runner.pause().is_some() && earlier.agents[agent].waits_for == Some(Wait::Pause)
-    };
-    let earlier = runs.store.open_before(run);
-    let before = earlier.iter().map(|it| &it.run).filter(|it| it.precedes(run, agent) && !overtakes(it));
-    Some(before.max_by_key(|it| it.created).map_or(report, |before| {
-        let message = format!("the earlier run {} has not ended there", before.id);
-        Report::Hindered(StartError { waits_for: Some(Wait::Runner), message })
-    }))
+impl Round {
+    /// Decides whether the runner of a waiting agent is asked in this round if it can start. A first check counts against
+    /// the limit of the round. Later ones are sent when the reason for waiting may have ended.
+    fn admit_check(
+        &mut self,
+        run: &Run,
+        agent: &AgentName,
+        waits_for: Option<Wait>,
+        runner: &Runner,
+    ) -> bool {
+        match waits_for {
+            None if self.first_checks_left > 0 => {
+                self.first_checks_left -= 1;
+                true
+            }
+            Some(Wait::Runner) => {
+                // During a pause, `check` decides whether this run may overtake the earlier one.
+                let is_behind_earlier_run = runner.pause().is_none()
+                    && self.earlier_runs.iter().any(|earlier| earlier.run.precedes(run, agent));
+                if is_behind_earlier_run {
+                    self.must_poll = true;
+                    return false;
+                }
+                self.room > 0
+            }
+            Some(Wait::Pause) => runner.pause().is_none(),
+            None | Some(Wait::Away | Wait::Approval) => false,
+        }
+    }
 }
 
-/// Repeats the request of a running command until it has a final state. Returns `None` if the agent leaves first.
-async fn attend(agent: Arc<Agent>, mut record: Followed) -> Option<Outcome> {
+/// Asks an agent's runner whether the run can start there. Even if it can, a queued run has to wait for earlier queued runs
+/// on that agent. Returns `None` if the runner or the list of runs is not available.
+async fn check(runs: &Runs, runner: &Runner, run: &Run, agent: &AgentName) -> Option<Report> {
+    let answer = runner.check(run).await.ok()?;
+    // After a restore from a backup, this withholds a start that could be the second one.
+    let report = run.doubt(answer, runs.store.started, clock::now());
+    let Report::Checked(Verdict { obstacle: None, read_only, .. }) = report else {
+        return Some(report);
+    };
+    if run.plan.queue_seconds == 0 {
+        return Some(report);
+    }
+
+    runs.store.until_listed().await.ok()?;
+    // A pause does not stop read-only commands, so they overtake the runs that the pause holds back.
+    let overtakes = |earlier: &Run| {
+        read_only && runner.pause().is_some() && earlier.agents[agent].waits_for == Some(Wait::Pause)
+    };
+    let earlier_runs = runs.store.open_before(run);
+    let blocking_run = earlier_runs
+        .iter()
+        .map(|record| &record.run)
+        .filter(|earlier| earlier.precedes(run, agent) && !overtakes(earlier))
+        .max_by_key(|earlier| earlier.created);
+    let Some(blocking_run) = blocking_run else {
+        return Some(report);
+    };
+    let message = format!("the earlier run {} has not ended there", blocking_run.id);
+    Some(Report::Hindered(StartError { waits_for: Some(Wait::Runner), message }))
+}
+
+/// Sends the start request to an agent's runner, and repeats it until the runner reports a final outcome. Repeating is
+/// safe, because a runner starts each run only once.
+///
+/// Returns the outcome, which is unknown if the runner keeps failing for [`GRACE`]. Returns `None` if the agent disconnects
+/// first, or if the record no longer has it as running.
+async fn wait_for_outcome(agent: Arc<Agent>, mut followed: Followed) -> Option<Outcome> {
     let runner = Runner::of(Arc::clone(&agent));
     let mut backoff = Backoff::random(BACKOFF);
     let mut failing_since = None;
-    loop {
-        agent.connected_since()?;
-        let present = Arc::clone(&record.borrow());
-        let start = present.run.start(&agent.name, clock::now())?;
-        let is_cancelled = |run: &Run| run.cancelled_by.is_some() && start.intent != Intent::Cancel;
-        let cancelled = async { record.wait_for(|record| is_cancelled(&record.run)).await.is_ok() };
+    while agent.connected_since().is_some() {
+        let record = Arc::clone(&followed.borrow());
+        let start = record.run.start(&agent.name, clock::now())?;
+        let is_newly_cancelled = |run: &Run| run.cancelled_by.is_some() && start.intent != Intent::Cancel;
+        let cancellation =
+            async { followed.wait_for(|record| is_newly_cancelled(&record.run)).await.is_ok() };
         let began = Instant::now();
         let failure = tokio::select! {
             biased;
-            ended = runner.start(&present.run, &start, || failing_since = None) => match ended {
+            ended = runner.start(&record.run, &start, || failing_since = None) => match ended {
                 Ok(outcome) => return Some(outcome),
                 Err(failure) => failure,
             },
-            is_open = cancelled => if is_open { continue } else { return None },
+            is_cancelled = cancellation => {
+                if is_cancelled {
+                    // The next request tells the runner to cancel the command.
+                    continue;
+                }
+                // The run has ended or is deleted.
+                return None;
+            }
         };
-        tracing::debug!(agent = %agent.name, id = %present.run.id, %failure, "no outcome from the runner");
-        let is_runners =
+
+        tracing::debug!(agent = %agent.name, id = %record.run.id, %failure, "no outcome from the runner");
+        // A broken or full tunnel says nothing about the runner, and does not count towards giving up.
+        let is_runners_fault =
             !matches!(failure, Failure::Link(_) | Failure::Answer(StatusCode::TOO_MANY_REQUESTS, _));
-        if is_runners && failing_since.get_or_insert(began).elapsed() > GRACE {
+        if is_runners_fault && failing_since.get_or_insert(began).elapsed() > GRACE {
             return Some(Outcome::new(State::Unknown, failure.to_string()));
         }
         sleep(backoff.next_delay(began.elapsed())).await;
     }
+    None
 }

@@ -12,20 +12,24 @@ use kube::api::PostParams;
 use kube::{Api, Client};
 use tiphys_kube::client::is_forbidden;
 
+/// How often a permission is reviewed again.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(15);
-/// A role that is being replaced is missing for a moment.
+/// A permission counts as lost after this many denials in a row. One is not enough, because a role that is being replaced
+/// is missing for a moment.
 const DENIALS: usize = 2;
 
-/// The answers about one permission so far.
+/// Tracks the repeated reviews of one permission, to tell when it has been revoked.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Grant {
-    /// In a row; `None` before it was allowed.
+    /// The number of denials since the permission was last allowed, or `None` if no review has allowed it yet.
     denials: Option<usize>,
 }
 
 impl Grant {
-    /// Returns true if the permission is lost. One that was never allowed is not: an authorizer may need more of a user than name and
-    /// groups, as those of EKS and GKE do.
+    /// Records the result of a review (`None` if there was no answer), and returns true if the permission is lost.
+    ///
+    /// A permission that no review has ever allowed never counts as lost. The reviews have only the user's name and groups,
+    /// and some authorizers, such as those of EKS and GKE, need more.
     pub(crate) fn record(&mut self, is_allowed: Option<bool>) -> bool {
         match is_allowed {
             Some(true) => self.denials = Some(0),
@@ -36,8 +40,10 @@ impl Grant {
     }
 }
 
+/// Asks the API server about the permissions of other users, with SubjectAccessReviews.
 pub(crate) struct Reviews {
     api: Api<SubjectAccessReview>,
+    /// Makes sure that the warning about the principal's own missing permission is logged only once.
     forbidden: Once,
 }
 
@@ -46,7 +52,8 @@ impl Reviews {
         Self { api: Api::all(client), forbidden: Once::new() }
     }
 
-    /// `None` if the API server does not tell, as the embedded one.
+    /// Returns whether a user may use a verb on a non-resource URL. Returns `None` if the API server gives no answer: the
+    /// request may fail, and the embedded API server has no such reviews.
     pub(crate) async fn may(&self, user: &str, groups: &[String], verb: &str, url: &str) -> Option<bool> {
         let attributes = NonResourceAttributes { path: Some(url.to_owned()), verb: Some(verb.to_owned()) };
         let spec = SubjectAccessReviewSpec {
@@ -55,7 +62,8 @@ impl Reviews {
             non_resource_attributes: Some(attributes),
             ..Default::default()
         };
-        match self.api.create(&PostParams::default(), &SubjectAccessReview { spec, ..Default::default() }).await {
+        let review = SubjectAccessReview { spec, ..Default::default() };
+        match self.api.create(&PostParams::default(), &review).await {
             Ok(review) => return review.status.map(|status| status.allowed),
             Err(error) if is_forbidden(&error) => self.forbidden.call_once(|| {
                 tracing::warn!("queued runs outlast their authors' permissions: allow this principal to create subjectaccessreviews");

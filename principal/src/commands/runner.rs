@@ -7,9 +7,8 @@ use http::header::CONTENT_TYPE;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde::{Deserialize, Serialize};
 use tiphys_core::model::AgentName;
 use tiphys_net::body::{self, Body};
 use tiphys_net::http::proxy_answer::relay;
@@ -23,12 +22,12 @@ use crate::agents::{Agent, Agents, Unavailable};
 use crate::pause::agent_pauses::Pauses;
 use crate::servers::ForwardedHandler;
 
-/// Time for the answer to a question.
+/// Time limit for a runner's answer, except for the one that waits until a command has ended.
 const TIMEOUT: Duration = Duration::from_secs(15);
-/// Largest answer to a question, in bytes.
+/// Size limit of a runner's JSON answer, or of one line of a streamed answer, in bytes.
 const MAX_ANSWER: usize = 1 << 20;
 
-/// Answers another principal, because the agent's tunnel ends here.
+/// Handles a request for a runner that another principal has forwarded, because the agent is connected to this one.
 pub(crate) const HANDLER: (&str, ForwardedHandler) = (HOST, |_, agent, request: Request<Incoming>| {
     Box::pin(async move {
         let request = request.map(|incoming| body::boxed(StrictBody::from(incoming)));
@@ -38,17 +37,25 @@ pub(crate) const HANDLER: (&str, ForwardedHandler) = (HOST, |_, agent, request: 
     })
 });
 
-/// The messages do not name the agent, so that equal ones can be grouped.
+/// The reason why a request to a runner has failed. The messages do not name the agent, so that agents with the same
+/// failure can be grouped.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Failure {
+    /// The agent has no runner.
     #[error("{0}")]
     NoRunner(&'static str),
-    /// The request may have arrived.
+    /// The agent is disconnected, or the connection broke. The runner may have got the request all the same.
     #[error("{0}")]
     Link(String),
-    /// From the runner, or from the agent about it.
+    /// The runner, or its agent, has answered with this HTTP error.
     #[error("{1}")]
     Answer(StatusCode, String),
+}
+
+/// The body of an HTTP error from a runner, an agent or another principal.
+#[derive(Deserialize)]
+struct ErrorBody {
+    message: String,
 }
 
 impl Failure {
@@ -59,7 +66,7 @@ impl Failure {
         }
     }
 
-    fn away() -> Self {
+    fn disconnected() -> Self {
         Self::Link("the agent is not connected".to_owned())
     }
 
@@ -72,6 +79,7 @@ impl Failure {
     }
 }
 
+/// A client for the runner of one agent.
 pub(crate) struct Runner {
     agent: Arc<Agent>,
 }
@@ -81,11 +89,13 @@ impl Runner {
         Self { agent }
     }
 
+    /// Returns the client for the runner of an agent. Fails if the agent is connected to no principal.
     pub(crate) fn find(agents: &Agents, name: &AgentName) -> Result<Self, Failure> {
-        agents.get_connected(name).map(Self::of).ok_or_else(Failure::away)
+        agents.get_connected(name).map(Self::of).ok_or_else(Failure::disconnected)
     }
 
-    /// A request with the headers of its caller, and of a pause. The agent may not have heard of that yet.
+    /// Builds a request with headers that name the caller and the pause in force, if any. The principal sends the pause
+    /// along because the agent may not have heard of it yet.
     pub(crate) fn request(
         &self,
         method: Method,
@@ -101,57 +111,65 @@ impl Runner {
         Ok(request)
     }
 
+    /// Returns the reason of a pause that applies to the agent, or `None` if it is not paused or has opted out of pauses.
     pub(super) fn pause(&self) -> Option<String> {
-        let pause = self.agent.state::<Pauses>().get().pop();
-        pause.filter(|_| !self.agent.has(Feature::NoControl)).map(|pause| pause.reason)
+        let pause = self.agent.state::<Pauses>().get().pop()?;
+        if self.agent.has(Feature::NoControl) {
+            return None;
+        }
+        Some(pause.reason)
     }
 
-    /// Returns the answer, whatever its status.
+    /// Sends a request through the agent's tunnel, and returns the response even if its status is an error.
     pub(crate) async fn send(&self, request: Request<Body>) -> Result<Response<Body>, Failure> {
-        self.check_feature()?;
+        self.require_runner()?;
         self.send_through(self.agent.tunnel().await, request).await
     }
 
-    fn check_feature(&self) -> Result<(), Failure> {
-        match (self.agent.has(Feature::Runner), self.agent.is_tiphys()) {
-            (true, _) => Ok(()),
-            (false, true) => Err(Failure::NoRunner(
-                "the agent has no runner: upgrade it, and set runner.enabled in its chart or give it --runner",
-            )),
-            (false, false) => {
-                Err(Failure::NoRunner("the agent is an argocd-agent: replace it by one of Tiphys"))
-            }
+    /// Fails, with a remedy, if the agent has not announced a runner.
+    fn require_runner(&self) -> Result<(), Failure> {
+        if self.agent.has(Feature::Runner) {
+            return Ok(());
         }
+        let remedy = if self.agent.is_tiphys() {
+            "the agent has no runner: upgrade it, and set runner.enabled in its chart or give it --runner"
+        } else {
+            "the agent is an argocd-agent: replace it by one of Tiphys"
+        };
+        Err(Failure::NoRunner(remedy))
     }
 
+    /// Sends a request through `tunnel`, which is the result of waiting for the agent's tunnel. The request occupies one of
+    /// the tunnel's slots until its response body is dropped.
     async fn send_through(
         &self,
         tunnel: Result<Requester, Unavailable>,
         request: Request<Body>,
     ) -> Result<Response<Body>, Failure> {
         // The agent may have been replaced during the wait for its tunnel.
-        self.check_feature()?;
+        self.require_runner()?;
         let tunnel = tunnel.map_err(|unavailable| match unavailable {
-            Unavailable::Disconnected { .. } => Failure::away(),
+            Unavailable::Disconnected { .. } => Failure::disconnected(),
             Unavailable::NoTunnel => {
                 Failure::Link("the agent is connected, but has opened no tunnel".to_owned())
             }
         })?;
-        let session = self.agent.session_token().ok_or_else(Failure::away)?;
+        let session = self.agent.session_token().ok_or_else(Failure::disconnected)?;
         let busy = || Failure::Answer(StatusCode::TOO_MANY_REQUESTS, "the agent's tunnel is full".to_owned());
         let permit = tunnel.reserve().ok_or_else(busy)?;
         let answer = relay(&tunnel, request, session).await.map_err(Failure::broken)?;
         Ok(answer.map(|answer| {
-            // The permit is held until the answer has ended.
-            let hold = move |error| {
-                _ = &permit;
+            // The body owns this closure, and with it the permit.
+            let hold_permit = move |error| {
+                let _permit = &permit;
                 error
             };
-            answer.map_err(hold).boxed_unsync()
+            answer.map_err(hold_permit).boxed_unsync()
         }))
     }
 
-    /// Returns the body of a success.
+    /// Sends a request with an optional JSON body. Returns the body of a successful response, and turns any other response
+    /// into a failure with its message.
     async fn call(
         &self,
         method: Method,
@@ -165,59 +183,67 @@ impl Runner {
         if head.status.is_success() {
             return Ok(answer);
         }
+
         let answer = body::read_limited(answer, MAX_ANSWER).await.map_err(Failure::broken)?;
-        let answer: Value = serde_json::from_slice(&answer).unwrap_or_default();
-        let message = answer["message"]
-            .as_str()
-            .map_or_else(|| format!("the runner answers {}", head.status), str::to_owned);
+        let message = match serde_json::from_slice(&answer) {
+            Ok(ErrorBody { message }) => message,
+            Err(_) => format!("the runner answers {}", head.status),
+        };
         Err(match head.status {
-            // From another principal.
+            // Another principal has forwarded the request, and could not reach the agent.
             StatusCode::BAD_GATEWAY => Failure::Link(message),
             status => Failure::Answer(status, message),
         })
     }
 
+    /// Waits at most [`TIMEOUT`] for a call and its whole body, and parses that as JSON.
     async fn read<T: DeserializeOwned>(
         call: impl Future<Output = Result<Body, Failure>>,
     ) -> Result<T, Failure> {
-        let answer = async { body::read_limited(call.await?, MAX_ANSWER).await.map_err(Failure::broken) };
-        let late = |_| {
-            Failure::Answer(StatusCode::SERVICE_UNAVAILABLE, "the runner does not answer in time".to_owned())
+        let reading = async { body::read_limited(call.await?, MAX_ANSWER).await.map_err(Failure::broken) };
+        let Ok(answer) = tokio::time::timeout(TIMEOUT, reading).await else {
+            let why = "the runner does not answer in time".to_owned();
+            return Err(Failure::Answer(StatusCode::SERVICE_UNAVAILABLE, why));
         };
-        serde_json::from_slice(&tokio::time::timeout(TIMEOUT, answer).await.map_err(late)??)
-            .map_err(Failure::unreadable)
+        serde_json::from_slice(&answer?).map_err(Failure::unreadable)
     }
 
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str, caller: Caller) -> Result<T, Failure> {
         Self::read(self.call(Method::GET, path, caller, None::<&()>)).await
     }
 
-    /// Ends a command, and returns its outcome. `None` if the runner does not know the run.
+    /// Stops the command of a run, and returns its outcome. Returns `None` if the runner does not know the run, or has
+    /// one with the same ID from another author.
     pub(super) async fn cancel(&self, run: &Run, caller: Caller) -> Result<Option<Outcome>, Failure> {
         let path = format!("/runs/{}?command={}", run.id, run.plan.order.command);
         match Self::read::<Entry>(self.call(Method::DELETE, &path, caller, None::<&()>)).await {
-            Ok(entry) => Ok(Some(entry.outcome).filter(|_| entry.by == run.by)),
-            Err(Failure::Answer(StatusCode::NOT_FOUND, _)) => Ok(None),
+            Ok(entry) if entry.by == run.by => Ok(Some(entry.outcome)),
+            Ok(_) | Err(Failure::Answer(StatusCode::NOT_FOUND, _)) => Ok(None),
             Err(failure) => Err(failure),
         }
     }
 
-    /// Asks whether the runner would start the run now.
+    /// Asks whether the runner would start the run at this moment. A missing or failing runner is part of the report.
     ///
     /// # Errors
-    /// The agent was not reached.
-    pub(super) async fn check(&self, run: &Run) -> Result<Report, String> {
-        let (waits_for, failure) =
-            match Self::read(self.call(Method::POST, "/check", caller(run), Some(&run.plan.order))).await {
-                Ok(verdict) => return Ok(Report::Checked(Verdict::about(verdict, &run.plan.order))),
-                Err(Failure::Link(why)) => return Err(why),
-                Err(failure @ Failure::NoRunner(_)) => (None, failure),
-                Err(failure @ Failure::Answer(..)) => (Some(Wait::Runner), failure),
-            };
+    /// [`Failure::Link`] if the agent was not reached.
+    pub(super) async fn check(&self, run: &Run) -> Result<Report, Failure> {
+        let call = self.call(Method::POST, "/check", caller(run), Some(&run.plan.order));
+        let failure = match Self::read(call).await {
+            Ok(verdict) => return Ok(Report::Checked(Verdict::about(verdict, &run.plan.order))),
+            Err(failure) => failure,
+        };
+        // Waiting can help with a runner that answers with an error, but not with an agent that has none.
+        let waits_for = match failure {
+            Failure::Link(_) => return Err(failure),
+            Failure::NoRunner(_) => None,
+            Failure::Answer(..) => Some(Wait::Runner),
+        };
         Ok(Report::Hindered(StartError { waits_for, message: failure.to_string() }))
     }
 
-    /// Waits for the final state. `on_answer` is called when the runner has taken the request.
+    /// Sends the start request of a run, and waits for the final outcome. The runner streams outcomes as lines of JSON.
+    /// `on_answer` is called as soon as the runner has accepted the request.
     pub(super) async fn start(
         &self,
         run: &Run,
@@ -227,16 +253,19 @@ impl Runner {
         let mut lines =
             self.call(Method::PUT, &format!("/runs/{}", run.id), caller(run), Some(start)).await?;
         on_answer();
+
         let mut unread = Vec::new();
         while let Some(frame) = lines.frame().await {
-            unread.extend(frame.map_err(Failure::broken)?.into_data().unwrap_or_default());
+            let frame = frame.map_err(Failure::broken)?;
+            unread.extend(frame.into_data().unwrap_or_default());
             while let Some(end) = unread.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = unread.drain(..=end).collect();
-                if !line.trim_ascii().is_empty() {
-                    let outcome: Outcome = serde_json::from_slice(&line).map_err(Failure::unreadable)?;
-                    if outcome.state.is_final() {
-                        return Ok(outcome);
-                    }
+                if line.trim_ascii().is_empty() {
+                    continue;
+                }
+                let outcome: Outcome = serde_json::from_slice(&line).map_err(Failure::unreadable)?;
+                if outcome.state.is_final() {
+                    return Ok(outcome);
                 }
             }
             if unread.len() > MAX_ANSWER {
@@ -247,6 +276,7 @@ impl Runner {
     }
 }
 
+/// Returns the author and the approver of a run, on whose behalf its requests are sent.
 fn caller(run: &Run) -> Caller {
     Caller {
         user: run.by.clone(),

@@ -1,6 +1,6 @@
-//! The runs of the control plane: a watch of their ConfigMaps, and changes by compare-and-swap.
+//! Stores the runs of remote commands: watches their ConfigMaps, and changes them by compare-and-swap.
 //!
-//! Memory has the whole record only of runs that have not ended.
+//! The principal keeps a summary of every run in memory, but the whole record only of runs that have not ended.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ use kube::{Api, Client};
 use parking_lot::Mutex;
 use tiphys_core::process::clock;
 use tiphys_core::security::token::Issuer;
-use tiphys_kube::client::api_message;
+use tiphys_kube::client::{api_message, is_forbidden};
 use tiphys_kube::config_map::RESTORED_AFTER;
 use tiphys_kube::reflector::{Reflector, Select};
 use tiphys_runs::{Name, Run, State, View};
@@ -25,15 +25,17 @@ use super::audit;
 pub(crate) use super::config_map::Record;
 use super::config_map::{self, LABEL, PREFIX};
 
+/// The record of a run is deleted this long after the run was created.
 const KEPT_FOR: SignedDuration = SignedDuration::from_hours(30 * 24);
-/// Most runs that have ended, and most that have not.
+/// Limit on the number of finished runs that are kept, and separately on the number of unfinished ones.
 const KEPT: usize = 1000;
-/// Without permission to the ConfigMaps they are tried this rarely, or for a request: many principals run no commands.
+/// If the principal may not list the ConfigMaps, it tries again after this time, or when a request needs them. The delay is
+/// long because many principals are deliberately installed without remote commands.
 const FORBIDDEN_DELAY: Duration = Duration::from_mins(10);
-/// Time for the first list, and for one request to the API server.
+/// Time limit for the first list of the runs, and for each other request to the API server.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Follows a run. It is closed when the run has ended or is deleted.
+/// A channel with the newest record of a run. It is closed when the run has ended or is deleted.
 pub(crate) type Followed = watch::Receiver<Arc<Record>>;
 
 #[derive(Debug, thiserror::Error)]
@@ -54,19 +56,31 @@ pub(crate) enum Error {
     Record(#[from] io::Error),
 }
 
+/// Tells [`Store::update`] whether to write a run that has not changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WriteMode {
+    IfChanged,
+    /// The run is written in any case, which signs it with the current key.
+    Always,
+}
+
+/// The memory about one run.
 struct Entry {
     summary: View,
+    /// The resource version of its ConfigMap. It is 0 from the start of a relist until that has shown the run again.
     version: u64,
-    /// `None` when it has ended.
+    /// The channel that publishes the whole record, or `None` if the run has ended.
     open: Option<watch::Sender<Arc<Record>>>,
 }
 
+/// The memory about all runs.
 #[derive(Default)]
 struct Known {
     runs: BTreeMap<Name, Entry>,
-    /// Runs that have no delivery yet.
+    /// The unfinished runs for which no delivery has been started yet.
     opened: Vec<Followed>,
-    /// Runs whose record is gone or edited, while an older one that is put back would not count as a backup.
+    /// The last genuine summary of each recent run whose ConfigMap was deleted or edited, by ID and creation time. It
+    /// exposes an older ConfigMap that is put back too soon to be recognised as a backup by its age.
     deleted: BTreeMap<(Name, Timestamp), View>,
 }
 
@@ -76,32 +90,61 @@ impl Known {
         self.runs.remove(id);
     }
 
+    /// Copies the summary of a recent run to `deleted`, and drops the entries there that are no longer recent.
     fn keep_last(&mut self, id: &Name) {
-        let is_recent = |it: &View| clock::now().duration_since(it.created) < 2 * RESTORED_AFTER;
+        let is_recent = |summary: &View| clock::now().duration_since(summary.created) < 2 * RESTORED_AFTER;
         self.deleted.retain(|_, summary| is_recent(summary));
-        let summary = self.runs.get(id).map(|entry| entry.summary.clone()).filter(is_recent);
-        // An edited record must not replace the knowledge about the true one.
-        if let Some(summary) = summary.filter(|it| !it.invalid_signature) {
-            self.deleted.insert((id.clone(), summary.created), summary);
+        let Some(Entry { summary, .. }) = self.runs.get(id) else { return };
+        // An edited record must not replace the summary of the genuine one.
+        if is_recent(summary) && !summary.invalid_signature {
+            self.deleted.insert((id.clone(), summary.created), summary.clone());
         }
+    }
+
+    /// Returns true if a run has more waiting agents than in an earlier summary. Its ConfigMap must then have been replaced
+    /// by an older one, because no principal ever makes an agent wait again.
+    fn is_rolled_back(&self, run: &Run) -> bool {
+        let waiting = |view: &View| view.counts.get(&State::Waiting).copied().unwrap_or_default();
+        let present = run.summary();
+        let last_known = self.runs.get(&run.id).map(|entry| &entry.summary);
+        let last_deleted = self.deleted.get(&(run.id.clone(), present.created));
+        [last_known, last_deleted]
+            .into_iter()
+            .flatten()
+            .any(|former| former.created == present.created && waiting(former) < waiting(&present))
     }
 }
 
+/// Reads and writes the ConfigMaps of runs, and keeps an index of them in memory.
 pub(crate) struct Store {
     client: Client,
     namespace: String,
     pub(super) issuer: Issuer,
+    /// When this process began to watch runs. It cannot know whether older runs were restored from a backup.
     pub(super) started: Timestamp,
     known: Mutex<Known>,
-    /// The result of the last list; `None` while the first one is read.
+    /// Whether the runs have been listed, or why that is forbidden. It is `None` while a list is awaited.
     listed: watch::Sender<Option<Result<(), String>>>,
+    /// Notified when a request needs the runs, so that a forbidden list is tried again at once.
     is_wanted: Notify,
+    /// Notified when an unfinished run is found that needs a delivery.
     has_opened: Notify,
     changes: broadcast::Sender<Arc<View>>,
 }
 
-fn code(error: &kube::Error) -> Option<u16> {
-    if let kube::Error::Api(status) = error { Some(status.code) } else { None }
+fn is_not_found(error: &kube::Error) -> bool {
+    matches!(error, kube::Error::Api(status) if status.is_not_found())
+}
+
+/// Returns true if another client has created or changed the object first.
+fn is_lost_race(error: &kube::Error) -> bool {
+    matches!(error, kube::Error::Api(status) if status.is_conflict() || status.is_already_exists())
+}
+
+/// Returns a closed channel that has only this record.
+fn closed_channel(record: Record) -> Followed {
+    let (_sender, receiver) = watch::channel(Arc::new(record));
+    receiver
 }
 
 fn id_of(map: &ConfigMap) -> Option<Name> {
@@ -131,42 +174,57 @@ impl Store {
         Api::namespaced(self.client.clone(), &self.namespace)
     }
 
-    /// Watches the ConfigMaps for ever.
+    /// Watches the ConfigMaps for ever. The watch starts anew after a rotation of the signing key, and, with a delay, after
+    /// the API server has forbidden it.
     pub(super) async fn follow(&self) {
         let mut rotations = self.issuer.rotations();
         loop {
             tokio::select! {
                 biased;
-                // Another principal may have signed with the new key already.
+                // Records that another principal has already signed with the new key become readable.
                 _ = rotations.changed() => continue,
                 cause = self.watch() => {
                     tracing::debug!(namespace = self.namespace, cause, "runs of remote commands cannot be read");
                     self.listed.send_replace(Some(Err(cause)));
                 }
             }
-            _ = tokio::time::timeout(FORBIDDEN_DELAY, self.is_wanted.notified()).await;
+            // The next attempt follows whether the delay has passed or a request needs the runs.
+            let _ = tokio::time::timeout(FORBIDDEN_DELAY, self.is_wanted.notified()).await;
         }
     }
 
-    /// Returns when the API server forbids the list.
+    /// Keeps the index up to date with the ConfigMaps until the API server forbids listing them. Returns its reason.
     async fn watch(&self) -> String {
         let remember = |map: ConfigMap| {
             let name = map.metadata.name.clone();
-            let kept = self.remember(map);
-            kept.inspect_err(|error| tracing::warn!(name, %error, "cannot use the record of a run"))
-                .ok()
-                .map(drop)
+            match self.remember(map) {
+                Ok(_) => Some(()),
+                Err(error) => {
+                    tracing::warn!(name, %error, "cannot use the record of a run");
+                    None
+                }
+            }
         };
-        let forget_versions = || self.known.lock().runs.values_mut().for_each(|entry| entry.version = 0);
+        // Each list is accepted whatever its versions, because the API server may have been restored.
+        let forget_versions = || {
+            for entry in self.known.lock().runs.values_mut() {
+                entry.version = 0;
+            }
+        };
         let mut maps =
             Reflector::new(self.maps(), Select::Labels(LABEL), remember).before_list(forget_versions);
         loop {
             match maps.changed().await {
                 Ok(changes) => {
-                    changes.iter().filter(|it| it.new.is_none()).for_each(|it| self.forget(id_in(&it.name)));
-                    // This process wrote them, and the list lacks them.
+                    for deletion in changes.iter().filter(|change| change.new.is_none()) {
+                        self.forget(id_in(&deletion.name));
+                    }
+                    // Runs still at version 0 are gone: this process wrote them, and the list lacks them.
                     self.known.lock().runs.retain(|_, entry| entry.version > 0);
-                    self.listed.send_if_modified(|listed| listed.replace(Ok(())) != Some(Ok(())));
+                    self.listed.send_if_modified(|listed| {
+                        let previous = listed.replace(Ok(()));
+                        previous != Some(Ok(()))
+                    });
                 }
                 Err(failure) if failure.is_forbidden => return failure.to_string(),
                 Err(error) => tracing::warn!(%error, "cannot read the runs of remote commands; retrying"),
@@ -180,61 +238,66 @@ impl Store {
         }
     }
 
-    /// Keeps a record unless a newer one is known, and returns the newer of both.
+    /// Reads a ConfigMap into the index, unless the index has this or a newer version already. Returns the channel that
+    /// follows the run. A ConfigMap that cannot be read removes its run from the index.
     fn remember(&self, map: ConfigMap) -> io::Result<Followed> {
         let id = id_of(&map);
         let mut record = config_map::read(map, &self.issuer).inspect_err(|_| self.forget(id))?;
-        let version = record.version();
-        let mut known = self.known.lock();
         let id = record.run.id.clone();
-        let is_news = known.runs.get(&id).is_none_or(|former| former.version < version);
+
+        let mut known = self.known.lock();
+        if let Some(former) = known.runs.get(&id)
+            && former.version >= record.version()
+        {
+            return Ok(match &former.open {
+                Some(channel) => channel.subscribe(),
+                None => closed_channel(record),
+            });
+        }
+
         let was_signed = known.runs.get(&id).is_some_and(|former| !former.summary.invalid_signature);
-        if is_news && was_signed && record.run.invalid_signature {
+        if was_signed && record.run.invalid_signature {
             tracing::warn!(%id, "the record of a run was edited: its signature is not valid");
             known.keep_last(&id);
         }
-        let waiting = |view: &View| view.counts.get(&State::Waiting).copied().unwrap_or_default();
-        let present = record.run.summary();
-        let mut formers = known
-            .runs
-            .get(&id)
-            .map(|entry| &entry.summary)
-            .into_iter()
-            .chain(known.deleted.get(&(id.clone(), present.created)));
-        // No change of a principal makes an agent wait again.
-        if is_news && formers.any(|it| it.created == present.created && waiting(it) < waiting(&present)) {
+        if known.is_rolled_back(&record.run) {
             record.run.give_up(&[State::Waiting], "the record was replaced by an older one");
             record.is_outdated = true;
         }
-        let (summary, record) = (record.run.summary(), Arc::new(record));
-        let mut former = known.runs.get_mut(&id);
-        if let Some(former) = former.as_ref().filter(|former| former.version >= version) {
-            return Ok(former
-                .open
-                .as_ref()
-                .map_or_else(|| watch::channel(record).1, watch::Sender::subscribe));
-        }
-        let open = former.take().and_then(|former| former.open.take());
-        let is_open = !summary.is_final() || record.is_outdated;
-        let open = open.unwrap_or_else(|| {
-            let open = watch::Sender::new(Arc::clone(&record));
-            if is_open {
-                known.opened.push(open.subscribe());
-                self.has_opened.notify_one();
-            }
-            open
-        });
-        open.send_replace(record);
-        let followed = open.subscribe();
-        if known.runs.get(&summary.id).is_none_or(|former| former.summary != summary) {
-            // Fails if no client listens.
-            _ = self.changes.send(Arc::new(summary.clone()));
-        }
-        known.runs.insert(summary.id.clone(), Entry { summary, version, open: is_open.then_some(open) });
-        Ok(followed)
+        Ok(self.publish(&mut known, record))
     }
 
-    /// Waits for a run that needs a delivery.
+    /// Puts a new record into the index, and tells the run's followers and the listeners for changes. An unfinished run
+    /// that had no channel yet is queued for a delivery.
+    fn publish(&self, known: &mut Known, record: Record) -> Followed {
+        let version = record.version();
+        let summary = record.run.summary();
+        // An outdated record needs a delivery even if it is final, because that writes the correction.
+        let is_open = !summary.is_final() || record.is_outdated;
+        let record = Arc::new(record);
+
+        let existing = known.runs.get_mut(&summary.id).and_then(|former| former.open.take());
+        let channel = existing.unwrap_or_else(|| {
+            let channel = watch::Sender::new(Arc::clone(&record));
+            if is_open {
+                known.opened.push(channel.subscribe());
+                self.has_opened.notify_one();
+            }
+            channel
+        });
+        channel.send_replace(record);
+        let followed = channel.subscribe();
+
+        if known.runs.get(&summary.id).is_none_or(|former| former.summary != summary) {
+            // Sending fails only if no client listens.
+            let _ = self.changes.send(Arc::new(summary.clone()));
+        }
+        // Dropping the channel of a finished run tells its followers that it has ended.
+        known.runs.insert(summary.id.clone(), Entry { summary, version, open: is_open.then_some(channel) });
+        followed
+    }
+
+    /// Waits for the next unfinished run that has no delivery yet.
     pub(super) async fn next_opened(&self) -> Followed {
         loop {
             if let Some(opened) = self.known.lock().opened.pop() {
@@ -244,27 +307,36 @@ impl Store {
         }
     }
 
-    /// Waits until the runs are read. A principal that does not watch them would deliver none.
+    /// Waits until the runs have been listed, and fails if that is forbidden or takes too long. A list that was forbidden
+    /// earlier is tried again first. New runs need this, because a principal that cannot watch them would deliver none.
     pub(super) async fn until_listed(&self) -> Result<(), Error> {
-        if self.listed.send_if_modified(|listed| listed.take_if(|listed| listed.is_err()).is_some()) {
+        let had_failed = self.listed.send_if_modified(|listed| {
+            let failure = listed.take_if(|result| result.is_err());
+            failure.is_some()
+        });
+        if had_failed {
             self.is_wanted.notify_one();
         }
+
         let mut listed = self.listed.subscribe();
-        let listed = tokio::time::timeout(TIMEOUT, listed.wait_for(Option::is_some)).await;
-        match listed.ok().and_then(|listed| listed.ok()?.clone()) {
+        let result = match tokio::time::timeout(TIMEOUT, listed.wait_for(Option::is_some)).await {
+            Ok(Ok(result)) => result.clone(),
+            Ok(Err(_)) | Err(_) => None,
+        };
+        match result {
             Some(Ok(())) => Ok(()),
             Some(Err(cause)) => Err(Error::Forbidden { namespace: self.namespace.clone(), cause }),
             None => Err(Error::Unavailable("the runs have not been read yet".to_owned())),
         }
     }
 
-    /// Summaries, the newest first.
+    /// Waits until the runs have been listed, and returns the summaries of at most `limit` of them, the newest first.
     pub(crate) async fn list(&self, limit: usize) -> Result<Vec<View>, Error> {
         self.until_listed().await?;
         Ok(self.newest(limit))
     }
 
-    /// The same, as far as they are read.
+    /// Returns the summaries of at most `limit` runs, the newest first, without waiting for the first list.
     pub(crate) fn newest(&self, limit: usize) -> Vec<View> {
         let known = self.known.lock();
         let mut all: Vec<_> = known.runs.values().map(|entry| &entry.summary).collect();
@@ -272,14 +344,15 @@ impl Store {
         all.into_iter().take(limit).cloned().collect()
     }
 
-    /// The runs that have not ended, and were created before this one.
+    /// Returns the unfinished runs that were created no later than `run`, which can include `run` itself.
     pub(super) fn open_before(&self, run: &Run) -> Vec<Arc<Record>> {
         let known = self.known.lock();
         let earlier = known.runs.values().filter(|entry| entry.summary.created <= run.created);
-        earlier.filter_map(|entry| Some(Arc::clone(&entry.open.as_ref()?.borrow()))).collect()
+        let channels = earlier.filter_map(|entry| entry.open.as_ref());
+        channels.map(|channel| Arc::clone(&channel.borrow())).collect()
     }
 
-    /// The summary of each run that changes.
+    /// Returns a channel that gets the summary of a run whenever that changes.
     pub(crate) fn changes(&self) -> broadcast::Receiver<Arc<View>> {
         self.changes.subscribe()
     }
@@ -288,6 +361,7 @@ impl Store {
         Some(self.known.lock().runs.get(id)?.summary.clone())
     }
 
+    /// Returns the channel with the record of a run: from memory if it is unfinished, and otherwise from the API server.
     pub(crate) async fn get(&self, id: &Name) -> Result<Followed, Error> {
         let open = self.known.lock().runs.get(id).and_then(|entry| Some(entry.open.as_ref()?.subscribe()));
         match open {
@@ -296,10 +370,11 @@ impl Store {
         }
     }
 
+    /// Reads a run from the API server, and updates the index with the result.
     async fn fetch(&self, id: &Name) -> Result<Followed, Error> {
-        match self.in_time(self.maps().get(&config_map::name(id))).await? {
+        match self.with_timeout(self.maps().get(&config_map::name(id))).await? {
             Ok(map) => Ok(self.remember(map)?),
-            Err(error) if code(&error) == Some(404) => {
+            Err(error) if is_not_found(&error) => {
                 self.known.lock().remove(id);
                 Err(Error::NoSuchRun(id.clone()))
             }
@@ -307,34 +382,34 @@ impl Store {
         }
     }
 
-    /// Records a run. If it was recorded before, returns that one.
+    /// Records a new run. If a run with the same ID, request and author exists, returns that one, so that clients can
+    /// safely repeat their request.
     pub(crate) async fn create(&self, run: &Run) -> Result<Arc<Record>, Error> {
         self.until_listed().await?;
-        if self.known.lock().runs.values().filter(|entry| entry.open.is_some()).count() >= KEPT {
+        let unfinished = self.known.lock().runs.values().filter(|entry| entry.open.is_some()).count();
+        if unfinished >= KEPT {
             return Err(Error::TooMany);
         }
-        let (maps, params) = (self.maps(), PostParams::default());
+
+        let maps = self.maps();
+        let params = PostParams::default();
         let map = config_map::write(run, ObjectMeta::default(), &self.issuer)?;
-        let mut created = self.in_time(maps.create(&params, &map)).await?;
-        if created.as_ref().is_err_and(|error| code(error) == Some(404)) {
-            let metadata = ObjectMeta { name: Some(self.namespace.clone()), ..ObjectMeta::default() };
-            let (namespaces, namespace) =
-                (Api::all(self.client.clone()), Namespace { metadata, ..Namespace::default() });
-            match self.in_time(namespaces.create(&params, &namespace)).await? {
-                Err(error) if code(&error) != Some(409) => return Err(self.failure(&error)),
-                _ => created = self.in_time(maps.create(&params, &map)).await?,
-            }
+        let mut created = self.with_timeout(maps.create(&params, &map)).await?;
+        if created.as_ref().is_err_and(is_not_found) {
+            self.create_namespace().await?;
+            created = self.with_timeout(maps.create(&params, &map)).await?;
         }
         let followed = match created {
             Ok(map) => {
                 audit::log(None, run);
                 self.remember(map)?
             }
-            Err(error) if code(&error) == Some(409) => self.fetch(&run.id).await?,
+            Err(error) if is_lost_race(&error) => self.fetch(&run.id).await?,
             Err(error) => return Err(self.failure(&error)),
         };
+
         let record = Arc::clone(&followed.borrow());
-        if record.run.invalid_signature || (&record.run.plan, &record.run.by) != (&run.plan, &run.by) {
+        if record.run.invalid_signature || record.run.plan != run.plan || record.run.by != run.by {
             return Err(Error::Conflict(format!(
                 "run {} exists, with another request or author; choose another id with --id",
                 run.id
@@ -343,11 +418,25 @@ impl Store {
         Ok(record)
     }
 
-    /// Changes a run, again and again while others are faster. `change` returns true to write it even if it is the same.
+    /// Creates the namespace for the ConfigMaps, unless another client does so first.
+    async fn create_namespace(&self) -> Result<(), Error> {
+        let metadata = ObjectMeta { name: Some(self.namespace.clone()), ..ObjectMeta::default() };
+        let namespace = Namespace { metadata, ..Namespace::default() };
+        let namespaces = Api::all(self.client.clone());
+        match self.with_timeout(namespaces.create(&PostParams::default(), &namespace)).await? {
+            Err(error) if !is_lost_race(&error) => Err(self.failure(&error)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Applies `change` to a run and writes it. After a conflict, the run is read again and `change` is called again.
+    ///
+    /// `change` can refuse with a message for the user. A run with an invalid signature is never written. This is not
+    /// `compare_and_swap::update`, because each read has to pass through the index, which detects restored records.
     pub(crate) async fn update(
         &self,
         id: &Name,
-        change: impl Fn(&mut Run) -> Result<bool, String>,
+        change: impl Fn(&mut Run) -> Result<WriteMode, String>,
     ) -> Result<Arc<Record>, Error> {
         let mut record = Arc::clone(&self.get(id).await?.borrow());
         loop {
@@ -357,19 +446,20 @@ impl Store {
                 )));
             }
             let mut run = record.run.clone();
-            if !change(&mut run).map_err(Error::Conflict)? && run == record.run && !record.is_outdated {
+            let mode = change(&mut run).map_err(Error::Conflict)?;
+            if mode == WriteMode::IfChanged && run == record.run && !record.is_outdated {
                 return Ok(record);
             }
+
             let map = config_map::write(&run, record.metadata.clone(), &self.issuer)?;
-            match self
-                .in_time(self.maps().replace(&config_map::name(id), &PostParams::default(), &map))
-                .await?
-            {
+            let name = config_map::name(id);
+            let written = self.with_timeout(self.maps().replace(&name, &PostParams::default(), &map)).await?;
+            match written {
                 Ok(map) => {
                     audit::log(Some(&record.run), &run);
                     return Ok(Arc::clone(&self.remember(map)?.borrow()));
                 }
-                Err(error) if matches!(code(&error), Some(404 | 409)) => {
+                Err(error) if is_not_found(&error) || is_lost_race(&error) => {
                     let fetched = Arc::clone(&self.fetch(id).await?.borrow());
                     if fetched.version() == record.version() {
                         // The API server was restored, and the watch has not noticed that yet.
@@ -382,29 +472,41 @@ impl Store {
         }
     }
 
+    /// Deletes the runs that are older than [`KEPT_FOR`], and the finished ones beyond the newest [`KEPT`]. Stops at the
+    /// first error.
     pub(super) async fn delete_expired(&self) {
-        let (now, mut ended) = (clock::now(), 0);
+        let now = clock::now();
+        let mut finished = 0;
         for summary in self.newest(usize::MAX) {
-            ended += usize::from(summary.is_final());
-            if (summary.is_final() && ended > KEPT) || now.duration_since(summary.created) > KEPT_FOR {
-                let deleted =
-                    self.maps().delete(&config_map::name(&summary.id), &DeleteParams::default()).await;
-                if let Some(error) = deleted.err().filter(|error| code(error) != Some(404)) {
-                    return tracing::warn!(%error, id = %summary.id, "cannot delete an old run");
-                }
+            if summary.is_final() {
+                finished += 1;
+            }
+            let is_surplus = summary.is_final() && finished > KEPT;
+            let is_expired = now.duration_since(summary.created) > KEPT_FOR;
+            if !is_surplus && !is_expired {
+                continue;
+            }
+            let deleted = self.maps().delete(&config_map::name(&summary.id), &DeleteParams::default()).await;
+            if let Err(error) = deleted
+                && !is_not_found(&error)
+            {
+                tracing::warn!(%error, id = %summary.id, "cannot delete an old run");
+                return;
             }
         }
     }
 
-    async fn in_time<T>(&self, request: impl Future<Output = T>) -> Result<T, Error> {
+    async fn with_timeout<T>(&self, request: impl Future<Output = T>) -> Result<T, Error> {
         let answer = tokio::time::timeout(TIMEOUT, request).await;
         answer.map_err(|_| Error::Unavailable("its API server does not answer".to_owned()))
     }
 
+    /// Converts an error of the API server into one for users.
     fn failure(&self, error: &kube::Error) -> Error {
-        match code(error) {
-            Some(403) => Error::Forbidden { namespace: self.namespace.clone(), cause: api_message(error) },
-            _ => Error::Unavailable(api_message(error)),
+        if is_forbidden(error) {
+            Error::Forbidden { namespace: self.namespace.clone(), cause: api_message(error) }
+        } else {
+            Error::Unavailable(api_message(error))
         }
     }
 }

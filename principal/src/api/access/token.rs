@@ -1,5 +1,5 @@
-//! A user with a token of the control plane. The API server is asked with that token, so the principal needs no permission to
-//! review other users.
+//! Checks a user's token of the control plane. The API server is asked with that very token, so the principal needs no
+//! permission to review other users.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -16,20 +16,31 @@ use tokio::time::Instant;
 use super::{CACHE_TIME, MAX_CACHED, Refused};
 use crate::commands::RUN_URL;
 
-/// Runs and their output last long, so they must not begin on a permission that has just been removed.
+/// A permission for a remote command is cached only this long. Runs and their output last long, so they must not begin on a
+/// permission that has just been removed.
 const COMMAND_CACHE_TIME: Duration = Duration::from_secs(1);
+/// Time limit for the API server's answer about a token.
 const API_SERVER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Name and groups.
-pub(crate) type Identity = (String, Vec<String>);
-
-/// Successful checks by a hash of their credentials and question, with the end of their validity. Clones share them.
+/// The name and the groups of an authenticated user.
 #[derive(Clone, Default)]
-pub(super) struct Cache(pub(super) Arc<Mutex<Checks>>);
-type Checks = HashMap<[u8; 32], (Instant, Identity)>;
+pub(crate) struct Identity {
+    pub(crate) name: String,
+    pub(crate) groups: Vec<String>,
+}
+
+/// A cache of successful logins and permission checks. Its keys are hashes, so it keeps no credentials. Clones share it.
+#[derive(Clone, Default)]
+pub(super) struct Cache(pub(super) Arc<Mutex<HashMap<[u8; 32], CachedCheck>>>);
+
+pub(super) struct CachedCheck {
+    valid_until: Instant,
+    identity: Identity,
+}
 
 impl Cache {
-    /// `check` returns `None` for a refusal, which is not cached.
+    /// Returns the cached result for `key`, which is a question and the credentials. Otherwise awaits `check`, and caches its
+    /// result for `time` if there is room. `check` returns `None` for a refusal, which is not cached.
     pub(super) async fn get_or(
         &self,
         key: [&str; 2],
@@ -38,23 +49,26 @@ impl Cache {
     ) -> Result<Option<Identity>, Refused> {
         let digest: [u8; 32] = Sha256::digest(key.join("\n")).into();
         let now = Instant::now();
-        if let Some((_, identity)) = self.0.lock().get(&digest).filter(|(until, _)| *until > now) {
-            return Ok(Some(identity.clone()));
+        if let Some(cached) = self.0.lock().get(&digest).filter(|cached| cached.valid_until > now) {
+            return Ok(Some(cached.identity.clone()));
         }
+
         let Some(identity) = check.await? else { return Ok(None) };
         let mut checks = self.0.lock();
-        checks.retain(|_, (until, _)| *until > now);
+        checks.retain(|_, cached| cached.valid_until > now);
         if checks.len() < MAX_CACHED {
-            checks.insert(digest, (now + time, identity.clone()));
+            checks.insert(digest, CachedCheck { valid_until: now + time, identity: identity.clone() });
         }
         Ok(Some(identity))
     }
 }
 
+/// A user's bearer token, with which the API server is asked about that user's identity and permissions.
 pub(crate) struct Token {
     text: String,
     server: Arc<kube::Config>,
     cache: Cache,
+    /// The client that sends this token, or the error of building it. It is built only if the cache lacks an answer.
     client: OnceLock<Result<Client, String>>,
 }
 
@@ -78,13 +92,18 @@ impl Token {
         client.as_ref().map_err(|error| Refused::ApiServerFailed(error.clone()))
     }
 
-    /// `None` if the API server does not tell it, as older ones.
+    /// Returns the name and groups of the token's user, or `None` if the API server does not tell them, as before
+    /// Kubernetes 1.28.
     pub(super) async fn identity(&self) -> Result<Option<Identity>, Refused> {
-        let ask = async { answer(self_review::user_and_groups(self.client()?)).await };
+        let ask = async {
+            let user = answer(self_review::user_and_groups(self.client()?)).await?;
+            Ok(user.map(|(name, groups)| Identity { name, groups }))
+        };
         let identity = self.cache.get_or(["identity", &self.text], CACHE_TIME, ask).await?;
-        Ok(identity.filter(|(name, _)| !name.is_empty()))
+        Ok(identity.filter(|identity| !identity.name.is_empty()))
     }
 
+    /// Returns true if RBAC allows the token's user a verb on a non-resource URL.
     pub(crate) async fn may(&self, verb: &str, url: &str) -> Result<bool, Refused> {
         let ask = async {
             let attributes =
@@ -94,6 +113,7 @@ impl Token {
                 ..Default::default()
             };
             let is_allowed = answer(self_review::may(self.client()?, spec)).await?;
+            // The cache keeps identities, so an empty one stands for an allowed request.
             Ok((is_allowed == Some(true)).then(Identity::default))
         };
         let time = if url.starts_with(RUN_URL) { COMMAND_CACHE_TIME } else { CACHE_TIME };
@@ -101,12 +121,13 @@ impl Token {
     }
 }
 
-/// `None` if the user may not ask, or the API server does not know the question.
+/// Waits for the API server's answer to a review. Returns `None` if the user may not ask for it, or if the API server does not
+/// have that kind of review.
 async fn answer<T>(review: impl Future<Output = Result<T, kube::Error>>) -> Result<Option<T>, Refused> {
     match tokio::time::timeout(API_SERVER_TIMEOUT, review).await {
         Ok(Ok(answer)) => Ok(Some(answer)),
         Ok(Err(kube::Error::Api(status))) if status.code == 401 => Err(Refused::WrongCredentials),
-        Ok(Err(kube::Error::Api(status))) if [403, 404].contains(&status.code) => Ok(None),
+        Ok(Err(kube::Error::Api(status))) if status.is_forbidden() || status.is_not_found() => Ok(None),
         Ok(Err(error)) => Err(Refused::ApiServerFailed(error.to_string())),
         Err(_) => Err(Refused::ApiServerFailed("it did not answer in time".to_owned())),
     }

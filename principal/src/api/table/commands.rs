@@ -17,18 +17,18 @@ const STREAM: SchemaFn = |_| json_schema!({ "type": "string", "enum": ["stdout",
 const HEALTH: SchemaFn = |_| json_schema!({ "type": "object", "properties": { "status": { "type": "string", "enum": ["ok", "degraded"] } } });
 const FROM: Parameter = ("from", NUMBER, "Skip this number of bytes");
 
-/// A request whose handler checks the permission for command and agents.
+/// Returns the row of a request whose permission depends on the command and the agents, so that its handler checks it.
 fn checked<T: 'static, E>(
     method: HttpMethod,
     path: &'static str,
-    CommandPermission(verb, url): CommandPermission,
+    CommandPermission { verb, url }: CommandPermission,
     about: &'static str,
     handler: impl Handler<T, Parts> + Typed<E>,
 ) -> Row {
     Row { is_by_command: true, ..Row::new(method, path, (verb, url), about, handler) }
 }
 
-/// A [`Request`] without the fields that follow from the path.
+/// Returns the schema of the body that starts a run in a session: a [`Request`] without the fields that the path implies.
 fn exec_request(generator: &mut SchemaGenerator) -> Schema {
     let mut schema = Request::json_schema(generator);
     if let Some(Value::Object(fields)) = schema.get_mut("properties") {
@@ -38,13 +38,30 @@ fn exec_request(generator: &mut SchemaGenerator) -> Schema {
     schema
 }
 
+/// Returns the row of a GET request that is forwarded to an agent's runner, for users who may see the fleet.
+fn pass(path: &'static str, about: &'static str) -> Row {
+    Row::get(path, FLEET, about, runners::show)
+}
+
+/// Returns the row of a GET request that an agent's runner answers with JSON of the schema `gives`.
+fn show(path: &'static str, about: &'static str, gives: SchemaFn) -> Row {
+    pass(path, about).gives(gives)
+}
+
+/// Returns the row of a request that changes a session or a service, for users who may start its command.
+fn change(method: HttpMethod, path: &'static str, about: &'static str, gives: SchemaFn) -> Row {
+    checked(method, path, START, about, runners::change).gives(gives)
+}
+
+/// Returns all rows about remote commands, marked so that only the port of the web page serves them.
 pub(super) fn rows() -> impl Iterator<Item = Row> {
-    let pass = |path, about| Row::get(path, FLEET, about, runners::show);
-    let show = |path, about, gives: SchemaFn| pass(path, about).gives(gives);
-    let change = |method, path, about, gives: SchemaFn| {
-        checked(method, path, START, about, runners::change).gives(gives)
-    };
-    let rows = vec![
+    let rows = fleet_rows().into_iter().chain(runner_rows());
+    rows.map(|row| Row { is_web_only: true, ..row })
+}
+
+/// Returns the rows about runs, commands and sessions across all agents.
+fn fleet_rows() -> Vec<Row> {
+    vec![
         checked(POST, "/api/runs", START, "Start a command; give one of `agents`, `selector` and `all`. Other fields are the flags of `tiphys run`", runs::create).reads(Request::json_schema),
         Row::get("/api/runs", FLEET, "The runs, newest first", runs::list).takes(&[(
             "limit",
@@ -75,6 +92,12 @@ pub(super) fn rows() -> impl Iterator<Item = Row> {
         Row::get("/api/events", FLEET, "Server-sent events: `run` with the counts of a run that has changed, `agent` with a name and its state", events::serve)
             .takes(&[("sessions", FLAG, "Also `session` events, for which all runners are polled every 1 to 30 s")])
             .gives_media("text/event-stream"),
+    ]
+}
+
+/// Returns the rows that are answered by the runner of one agent.
+fn runner_rows() -> Vec<Row> {
+    vec![
         show("/api/agents/{agent}/commands", "The commands of an agent", Vec::<Command>::json_schema),
         show(
             "/api/agents/{agent}/runs",
@@ -150,6 +173,5 @@ pub(super) fn rows() -> impl Iterator<Item = Row> {
         pass("/api/agents/{agent}/system/info", "System and hardware of a runner")
             .gives_media("application/json"),
         show("/api/agents/{agent}/system/health", "The checks of a runner", HEALTH),
-    ];
-    rows.into_iter().map(|row| Row { is_web_only: true, ..row })
+    ]
 }

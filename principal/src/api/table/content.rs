@@ -1,12 +1,14 @@
-//! The bodies of requests and answers. That of an answer follows from the return type of its handler.
+//! Describes the bodies of requests and responses for the OpenAPI document. A response's follows from its handler's return type.
 
 use axum::Json;
 use axum::response::Response;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 
-/// [`JsonSchema::json_schema`] of some type. Schemas are built only when the OpenAPI document is requested.
+/// The function [`JsonSchema::json_schema`] of some type. Rows keep the function, so that schemas are built only when the
+/// OpenAPI document is requested.
 pub(in crate::api) type SchemaFn = fn(&mut SchemaGenerator) -> Schema;
 
+/// The type of a request or response body.
 #[derive(Clone, Copy)]
 pub(in crate::api) enum Content {
     Json(SchemaFn),
@@ -14,9 +16,9 @@ pub(in crate::api) enum Content {
     Media(&'static str),
 }
 
-/// The return type of a handler.
+/// A type that handlers return, and the body that it stands for.
 pub(in crate::api) trait Answer {
-    /// `None` if the type does not tell, so that the row has to.
+    /// The type of the response body, or `None` if the Rust type does not tell it, so that the row has to.
     const CONTENT: Option<Content>;
 }
 
@@ -32,11 +34,13 @@ impl Answer for Response {
     const CONTENT: Option<Content> = None;
 }
 
-/// A handler that takes the tuple `Extractors` and returns an [`Answer`].
+/// A handler function that returns an [`Answer`], and so tells the type of its response body. `Extractors` is the tuple of its
+/// argument types.
 pub(in crate::api) trait Typed<Extractors> {
     const CONTENT: Option<Content>;
 }
 
+/// Implements [`Typed`] for async functions, once for each given list of arguments.
 macro_rules! typed {
     ($(($($extractor:ident),*))*) => {$(
         impl<F, R, $($extractor),*> Typed<($($extractor,)*)> for F

@@ -1,4 +1,4 @@
-//! The rows of gated rollouts.
+//! The rows of the operator API about gated rollouts.
 
 use schemars::JsonSchema as _;
 
@@ -15,6 +15,7 @@ const VOTE: [Parameter; 4] = [
     AUTHOR,
 ];
 
+/// Returns the rows that show rollouts, and those that vote on them, retry them, roll them back and release them.
 pub(super) fn rows() -> [Row; 8] {
     [
         Row::get("/api/rollouts", FLEET, "All rollouts with their waves and votes", rollouts::list),

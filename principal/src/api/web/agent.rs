@@ -15,9 +15,9 @@ use crate::agents::Agents;
 use crate::agents::recent_errors::RecentError;
 use crate::api::Parts;
 
-/// Number of Applications to list. Those with problems come first.
+/// Limit on the Applications that are listed for an agent. Those with problems come first.
 const MAX_APPLICATIONS: usize = 500;
-/// Number of unacknowledged changes to list.
+/// Limit on the unacknowledged changes that are listed for an agent.
 const MAX_WAITING: usize = 100;
 
 #[derive(Debug, Serialize, schemars::JsonSchema)]
@@ -34,6 +34,7 @@ pub(in crate::api) struct AgentDetails {
 }
 
 impl AgentDetails {
+    /// If the agent is connected to another principal, asks that one for its queue and certificate, and fills them in.
     pub(super) async fn add_remote_session(&mut self, agents: &Agents, uri: &Uri) {
         #[derive(Deserialize)]
         struct Answer {
@@ -45,7 +46,8 @@ impl AgentDetails {
         }
         for answer in ask_others::<Answer>(agents, uri, &mut self.problems).await {
             if let Some((_, session)) = answer.agent.into_session() {
-                (self.agent.session, self.waiting) = (session, answer.waiting);
+                self.agent.session = session;
+                self.waiting = answer.waiting;
             }
         }
     }
@@ -58,30 +60,38 @@ struct Waiting {
     age_seconds: f64,
 }
 
-/// Returns `None` if the agent is not listed.
+/// Returns the details of an agent as this principal knows them, or `None` if the agent is unknown.
 pub(super) fn snapshot(parts: &Parts, page: &Page, name: &AgentName) -> Option<AgentDetails> {
-    let (principal, agents) = (&parts.principal, &parts.principal.agents);
+    let principal = &parts.principal;
+    let agents = &principal.agents;
     let entry = parts.fleet.roster().into_iter().find(|entry| entry.name == *name)?;
     let applications = applications::of_agent(principal, name);
     let counts = applications.iter().map(AsRef::as_ref).collect::<ApplicationCounts>();
     let mut problems = agents.recent_errors.recent();
     problems.retain(|problem| problem.agent.as_ref() == Some(name));
-    let waiting = agents.get(name).map(|agent| agent.outbox.oldest_entries(MAX_WAITING));
-    let waiting = waiting.into_iter().flatten().map(|(key, age)| Waiting {
-        what: match key {
-            Key::Resource(key) => key.to_string(),
-            Key::State { target, name } => format!("{target} {name}"),
-            Key::Request(name) => format!("request {name}"),
-        },
-        age_seconds: age.as_secs_f64(),
-    });
+    let waiting = waiting_changes(agents, name);
     Some(AgentDetails {
         now: clock::now(),
         principal: PrincipalInfo::new(principal, page),
         agent: Agent::new(entry, counts, principal),
         applications: applications::worst_first(applications, MAX_APPLICATIONS),
-        waiting: waiting.collect(),
+        waiting,
         problems,
         has_runner: agents.get(name).is_some_and(|agent| agent.has(Feature::Runner)),
     })
+}
+
+/// Returns the oldest changes in an agent's outbox, which it has not acknowledged yet.
+fn waiting_changes(agents: &Agents, name: &AgentName) -> Vec<Waiting> {
+    let Some(agent) = agents.get(name) else { return Vec::new() };
+    let mut waiting = Vec::new();
+    for (key, age) in agent.outbox.oldest_entries(MAX_WAITING) {
+        let what = match key {
+            Key::Resource(key) => key.to_string(),
+            Key::State { target, name } => format!("{target} {name}"),
+            Key::Request(name) => format!("request {name}"),
+        };
+        waiting.push(Waiting { what, age_seconds: age.as_secs_f64() });
+    }
+    waiting
 }

@@ -4,16 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::Serialize;
-use serde_json::Value;
 use tiphys_admin::applications::is_problem;
-use tiphys_core::model::argocd::project_of;
+use tiphys_core::model::argocd::{self, HealthStatus, SyncStatus, project_of};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Object};
-use tiphys_sync::protocol::operations;
 
 use crate::servers::Principal;
 
-/// Longest error text, in characters.
+/// The error of an Application is cut to this many characters.
 const MAX_ERROR_LENGTH: usize = 300;
 
 /// Number of an agent's Applications by status.
@@ -45,72 +43,92 @@ pub(super) struct Application {
 impl ApplicationCounts {
     fn add(&mut self, application: &Object) {
         self.total += 1;
-        match status(application, "sync") {
-            "Synced" => self.synced += 1,
-            "OutOfSync" => self.out_of_sync += 1,
-            _ => {}
+        match sync_status(application) {
+            SyncStatus::Synced => self.synced += 1,
+            SyncStatus::OutOfSync => self.out_of_sync += 1,
+            SyncStatus::Unknown | SyncStatus::Other(_) => {}
         }
-        self.degraded += usize::from(status(application, "health") == "Degraded");
-        self.problems += usize::from(has_problem(application));
+        if health_status(application) == HealthStatus::Degraded {
+            self.degraded += 1;
+        }
+        if has_problem(application) {
+            self.problems += 1;
+        }
     }
 }
 
 impl<'a> FromIterator<&'a Object> for ApplicationCounts {
     fn from_iter<I: IntoIterator<Item = &'a Object>>(applications: I) -> Self {
         let mut counts = Self::default();
-        applications.into_iter().for_each(|application| counts.add(application));
+        for application in applications {
+            counts.add(application);
+        }
         counts
     }
 }
 
-/// `part` is `sync` or `health`.
-pub(super) fn status<'a>(application: &'a Object, part: &str) -> &'a str {
-    application.at(&["status", part, "status"]).and_then(Value::as_str).unwrap_or("Unknown")
+/// Returns the sync status of an Application, which is `Unknown` if it has none yet.
+pub(super) fn sync_status(application: &Object) -> SyncStatus {
+    argocd::Application::of(application).sync_status().unwrap_or(SyncStatus::Unknown)
 }
 
-/// One for each source; none before the first comparison.
+/// Returns the health of an Application, which is `Unknown` if it has none yet.
+pub(super) fn health_status(application: &Object) -> HealthStatus {
+    argocd::Application::of(application).health_status().unwrap_or(HealthStatus::Unknown)
+}
+
+/// Returns the revision of each source that an Application was last compared with. The list is empty before the first
+/// comparison.
 pub(super) fn revisions(application: &Object) -> Vec<&str> {
-    let one = application.at(&["status", "sync", "revision"]).and_then(Value::as_str);
-    let several = application.at(&["status", "sync", "revisions"]).and_then(Value::as_array);
-    match several.filter(|several| !several.is_empty()) {
-        Some(several) => several.iter().filter_map(Value::as_str).collect(),
-        None => one.into_iter().filter(|it| !it.is_empty()).collect(),
+    argocd::Application::of(application).compared_revisions().iter().collect()
+}
+
+/// Returns true if an Application is degraded, missing or out of sync, or has an error.
+pub(super) fn has_problem(application: &Object) -> bool {
+    let sync = sync_status(application);
+    let health = health_status(application);
+    is_problem(sync.as_str(), health.as_str(), error(application).is_some())
+}
+
+/// Returns the error of an Application, or else the reason why it is degraded. This can parse a large part of the status, so
+/// it is too slow to call for all Applications.
+pub(super) fn message(application: &Object) -> Option<String> {
+    if let Some(error) = error(application) {
+        return Some(error);
+    }
+    if health_status(application) != HealthStatus::Degraded {
+        return None;
+    }
+
+    // Argo CD 3 has the health of single resources only with `controller.resource.health.persist`.
+    let status = argocd::Application::of(application).status();
+    let of_resources = status.resources().map(|resource| resource.health());
+    let explained = std::iter::once(status.health())
+        .chain(of_resources)
+        .find(|health| health.status() == Some(HealthStatus::Degraded) && !health.message().is_empty())?;
+    Some(shorten(explained.message()))
+}
+
+/// Returns the message of an Application's first error condition, or else that of its last sync if that has failed.
+fn error(application: &Object) -> Option<String> {
+    let application = argocd::Application::of(application);
+    if let Some(condition) = application.conditions().find(|condition| condition.is_error()) {
+        return Some(shorten(condition.message()));
+    }
+    if !application.operation_phase()?.has_failed() {
+        return None;
+    }
+    match application.operation_message() {
+        "" => None,
+        message => Some(shorten(message)),
     }
 }
 
-pub(super) fn has_problem(application: &Object) -> bool {
-    is_problem(status(application, "sync"), status(application, "health"), error(application).is_some())
+fn shorten(message: &str) -> String {
+    message.chars().take(MAX_ERROR_LENGTH).collect()
 }
 
-/// The error, or else the reason why the Application is degraded. Argo CD 3 has the health of single resources only with
-/// `controller.resource.health.persist`. Too slow to call for all Applications.
-pub(super) fn message(application: &Object) -> Option<String> {
-    let of_health = || {
-        let own = application.parse_status(&["health"])?;
-        let resources = application.parse_status(&["resources"]).unwrap_or_default();
-        let of_resources = resources.as_array().into_iter().flatten().map(|it| &it["health"]);
-        let degraded = [&own].into_iter().chain(of_resources).filter(|it| it["status"] == "Degraded");
-        let text = degraded.filter_map(|it| it["message"].as_str()).find(|it| !it.is_empty())?;
-        Some(text.chars().take(MAX_ERROR_LENGTH).collect())
-    };
-    error(application).or_else(|| (status(application, "health") == "Degraded").then(of_health).flatten())
-}
-
-fn error(application: &Object) -> Option<String> {
-    let text = |value: &Value, key: &str| value.get(key).and_then(Value::as_str).map(str::to_owned);
-    let conditions = application.at(&["status", "conditions"]).and_then(Value::as_array);
-    let failed = |value: &&Value| text(value, "type").is_some_and(|kind| kind.ends_with("Error"));
-    let condition = conditions.into_iter().flatten().find(failed);
-    let has_failed = || matches!(operations::phase(application), Some("Failed" | "Error"));
-    let message = match condition {
-        Some(condition) => condition.get("message"),
-        None if has_failed() => application.at(&["status", "operationState", "message"]),
-        None => None,
-    };
-    let message = message?.as_str()?;
-    Some(message.chars().take(MAX_ERROR_LENGTH).collect())
-}
-
+/// Counts the Applications of each agent by their status.
 pub(super) fn count(principal: &Principal) -> BTreeMap<AgentName, ApplicationCounts> {
     let mut counts = BTreeMap::<_, ApplicationCounts>::new();
     for (agent, application) in principal.applications.all() {
@@ -128,10 +146,14 @@ pub(super) fn of_agent(principal: &Principal, name: &AgentName) -> Vec<Arc<Objec
         .collect()
 }
 
-/// Lists degraded Applications first, then those with other problems, then those that are not synced.
+/// Returns at most `limit` Applications: first the degraded ones, then those with other problems, then those that are not
+/// synced, and then the rest.
 pub(super) fn worst_first(mut applications: Vec<Arc<Object>>, limit: usize) -> Vec<Application> {
-    applications.sort_by_cached_key(|it| {
-        (status(it, "health") != "Degraded", !has_problem(it), status(it, "sync") == "Synced")
+    // `false` sorts before `true`.
+    applications.sort_by_cached_key(|application| {
+        let is_degraded = health_status(application) == HealthStatus::Degraded;
+        let is_synced = sync_status(application) == SyncStatus::Synced;
+        (!is_degraded, !has_problem(application), is_synced)
     });
     let listed = applications.into_iter().take(limit);
     listed
@@ -139,8 +161,8 @@ pub(super) fn worst_first(mut applications: Vec<Arc<Object>>, limit: usize) -> V
             namespace: application.namespace().to_owned(),
             name: application.name().to_owned(),
             project: project_of(&application).to_owned(),
-            sync: status(&application, "sync").to_owned(),
-            health: status(&application, "health").to_owned(),
+            sync: sync_status(&application).into(),
+            health: health_status(&application).into(),
             revision: revisions(&application).join(","),
             error: message(&application),
         })
@@ -149,7 +171,7 @@ pub(super) fn worst_first(mut applications: Vec<Arc<Object>>, limit: usize) -> V
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 

@@ -1,4 +1,4 @@
-//! The address of Argo CD's user interface, for the page's links.
+//! Tells the web page the URL of Argo CD's user interface, for its links.
 
 use axum::Json;
 use axum::extract::State;
@@ -21,13 +21,14 @@ pub(in crate::api) async fn serve(State(parts): State<Parts>, page: OfPort) -> R
     if let Some(url) = page.and_then(|page| page.argocd_url.clone()) {
         return Ok(Json(ArgoCd { url: Some(url) }));
     }
-    // The principal may list ConfigMaps, and get only its own.
+    // The principal may list ConfigMaps, but may not get this one by name.
     let named = ListParams::default().fields(&format!("metadata.name={SETTINGS}"));
     let settings = parts.api::<ConfigMap>().list(&named).await?.items.pop();
     Ok(Json(ArgoCd { url: settings.and_then(|map| web_address(map.data?.get("url")?)) }))
 }
 
-/// Other schemes, such as `javascript:`, must not get into the page's links.
+/// Returns a URL without a slash at its end, or `None` unless it is a plain `http` or `https` one. Other schemes, such as
+/// `javascript:`, must not get into the page's links.
 fn web_address(text: &str) -> Option<String> {
     let url: Uri = text.trim().parse().ok()?;
     let is_web = matches!(url.scheme_str(), Some("http" | "https")) && url.query().is_none();

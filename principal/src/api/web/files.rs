@@ -1,10 +1,10 @@
-//! The files of the page. Browsers load them as they are, so there is no build step.
+//! Serves the files of the web page, which are embedded in the binary. Browsers load them as they are, without a build step.
 
 use axum::Router;
 use axum::routing::{MethodRouter, get};
 use http::header::CONTENT_TYPE;
 
-/// Names and contents of files in `page`.
+/// Embeds the named files of the directory `page`, as a list of their names and contents.
 macro_rules! embedded {
     ($($name:literal)*) => { &[$(($name, include_str!(concat!("page/", $name)))),*] };
 }
@@ -15,12 +15,13 @@ const SCRIPTS: &[(&str, &str)] = embedded! {
 };
 
 pub(super) fn router() -> Router {
-    let router = Router::new()
+    let mut router = Router::new()
         .route("/", file("text/html; charset=utf-8", include_str!("page/index.html")))
         .route("/page.css", file("text/css; charset=utf-8", include_str!("page/page.css")));
-    SCRIPTS.iter().fold(router, |router, (name, content)| {
-        router.route(&format!("/{name}"), file("text/javascript; charset=utf-8", content))
-    })
+    for (name, content) in SCRIPTS {
+        router = router.route(&format!("/{name}"), file("text/javascript; charset=utf-8", content));
+    }
+    router
 }
 
 fn file(kind: &'static str, content: &'static str) -> MethodRouter {

@@ -25,7 +25,7 @@ use crate::pause::agent_pauses::details;
 use crate::rollouts::Rollouts;
 use crate::servers::Principal;
 
-/// A principal that hangs must not hold up the page for longer.
+/// Time limit for the answers of the other principals, so that one which hangs does not hold up the page.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Serialize, schemars::JsonSchema)]
@@ -108,40 +108,44 @@ pub(super) struct Session {
     certificate_due: Option<Timestamp>,
 }
 
-/// An [`Agent`] in the answer of another principal.
+/// The part of an [`Agent`] that is read from the answer of another principal.
 #[derive(Debug, Deserialize)]
 pub(super) struct Reported {
     name: AgentName,
     connected_since: Option<Timestamp>,
-    /// Missing in answers of older releases.
+    /// True if the agent is not connected to that principal either. Older releases do not send this field.
     is_elsewhere: Option<bool>,
     #[serde(flatten)]
     session: Session,
 }
 
 impl Reported {
-    /// `None` unless the agent is connected to that principal.
+    /// Returns the agent's name and session, or `None` unless the agent is connected to the principal that has answered.
     pub(super) fn into_session(self) -> Option<(AgentName, Session)> {
-        (self.connected_since.is_some() && self.is_elsewhere != Some(true))
-            .then_some((self.name, self.session))
+        let is_connected_there = self.connected_since.is_some() && self.is_elsewhere != Some(true);
+        is_connected_there.then_some((self.name, self.session))
     }
 }
 
-/// The answers of the other principals to the same request. If one is missing, there are none, and `problems` says so.
+/// Sends the request `uri` to all other principals, and returns their answers. If one fails or is too slow, this returns none
+/// at all, and puts a note about that at the top of `problems`.
 pub(super) async fn ask_others<T: DeserializeOwned>(
     agents: &Agents,
     uri: &Uri,
     problems: &mut Vec<RecentError>,
 ) -> Vec<T> {
-    let asked = tokio::time::timeout(TIMEOUT, agents.ask_principals(uri)).await;
-    asked.unwrap_or_else(|_| Err("a principal does not answer in time".to_owned())).unwrap_or_else(|error| {
-        let what = format!("queues and certificates of agents at other principals are not shown: {error}");
-        problems.insert(0, RecentError { last: clock::now(), times: 1, agent: None, what });
-        Vec::new()
-    })
+    let error = match tokio::time::timeout(TIMEOUT, agents.ask_principals(uri)).await {
+        Ok(Ok(answers)) => return answers,
+        Ok(Err(error)) => error,
+        Err(_) => "a principal does not answer in time".to_owned(),
+    };
+    let what = format!("queues and certificates of agents at other principals are not shown: {error}");
+    problems.insert(0, RecentError { last: clock::now(), times: 1, agent: None, what });
+    Vec::new()
 }
 
 impl Fleet {
+    /// Asks the other principals for the queues and certificates of the agents that are connected to them, and fills them in.
     pub(super) async fn add_remote_sessions(&mut self, agents: &Agents, uri: &Uri) {
         #[derive(Deserialize)]
         struct Answer {
@@ -166,29 +170,27 @@ struct Certificate {
     due: Timestamp,
 }
 
+/// Returns the overview of the fleet as this principal knows it. `runs` are the runs of remote commands to show.
 pub(super) fn snapshot(parts: &Parts, page: &Page, runs: Vec<View>) -> Fleet {
     let principal = &parts.principal;
     let mut applications = applications::count(principal);
     let certificates = principal.certificates.iter().flat_map(|(name, tls)| tls.validity().named(name));
     let roster = parts.fleet.roster();
-    let elsewhere = principal.agents.all().into_iter().filter(|agent| agent.remote_session().is_some());
-    let reported = elsewhere.flat_map(|agent| details(&agent).agent_pauses);
-    let pauses = reported.chain(roster.iter().flat_map(|entry| entry.pauses.clone()));
-    // Pauses of single agents all have the version 0.
-    let pauses: BTreeMap<_, Record> =
-        pauses.map(|it| ((it.version, it.timestamp, it.shortened().reason), it)).collect();
-    let pauses = pauses.into_values().collect();
-    let agent = |entry: Entry| {
-        let applications = applications.remove(&entry.name).unwrap_or_default();
-        Agent::new(entry, applications, principal)
-    };
+    let pauses = distinct_pauses(&principal.agents, &roster);
+
+    let mut agents = Vec::new();
+    for entry in roster {
+        let counts = applications.remove(&entry.name).unwrap_or_default();
+        agents.push(Agent::new(entry, counts, principal));
+    }
+    let rollouts = parts.components.get::<Rollouts>().map(|rollouts| rollouts.reports().to_vec());
     Fleet {
         now: clock::now(),
         principal: PrincipalInfo::new(principal, page),
-        agents: roster.into_iter().map(agent).collect(),
+        agents,
         certificates: certificates.map(|(name, expiry, due)| Certificate { name, expiry, due }).collect(),
         pauses,
-        rollouts: parts.components.get::<Rollouts>().map(|it| it.reports().to_vec()).unwrap_or_default(),
+        rollouts: rollouts.unwrap_or_default(),
         has_catalog: parts.components.get::<Catalog>().is_some(),
         has_site: principal.site.is_some(),
         runs,
@@ -197,7 +199,23 @@ pub(super) fn snapshot(parts: &Parts, page: &Page, runs: Vec<View>) -> Fleet {
     }
 }
 
+/// Returns each pause that is in force for any agent once, including those that other principals report for their agents.
+fn distinct_pauses(agents: &Agents, roster: &[Entry]) -> Vec<Record> {
+    let elsewhere = agents.all().into_iter().filter(|agent| agent.remote_session().is_some());
+    let reported = elsewhere.flat_map(|agent| details(&agent).agent_pauses);
+    let known_here = roster.iter().flat_map(|entry| entry.pauses.clone());
+
+    let mut distinct = BTreeMap::new();
+    for pause in reported.chain(known_here) {
+        // The version alone does not identify a pause, because those of single agents all have the version 0.
+        distinct.insert((pause.version, pause.timestamp, pause.shortened().reason), pause);
+    }
+    distinct.into_values().collect()
+}
+
 impl Agent {
+    /// Builds the page's view of an agent from its entry in the roster. Facts of its connection are empty if it has not
+    /// connected since this process started.
     pub(super) fn new(entry: Entry, applications: ApplicationCounts, principal: &Principal) -> Self {
         let status = entry.status.as_ref();
         Self {

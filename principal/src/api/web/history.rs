@@ -1,4 +1,4 @@
-//! Connected agents and lag during the last hour.
+//! Samples the number of connected agents and their lag, for the web page's charts of the last hour.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -9,9 +9,12 @@ use tokio::time::MissedTickBehavior;
 
 use crate::agents::Agents;
 
+/// How often a sample is taken.
 const INTERVAL: Duration = Duration::from_secs(30);
+/// How many samples are kept, which makes one hour.
 const MAX_SAMPLES: usize = 120;
 
+/// The most recent samples, the oldest first.
 #[derive(Debug, Default)]
 pub(super) struct History(Mutex<VecDeque<Sample>>);
 
@@ -31,7 +34,7 @@ pub(super) struct Samples {
 }
 
 impl History {
-    /// Adds a sample every [`INTERVAL`] until it is dropped.
+    /// Adds a sample every [`INTERVAL`], until the future is dropped.
     pub(super) async fn record(&self, agents: &Agents) {
         let mut tick = tokio::time::interval(INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -59,6 +62,8 @@ impl History {
     }
 }
 
+/// Takes a sample. Its lag is the longest time that a change for a connected agent has waited since the last sample, whether
+/// it has been acknowledged by then or not.
 fn sample(agents: &Agents) -> Sample {
     let mut sample = Sample { connected: agents.load().all, lag: Duration::ZERO };
     for agent in agents.all() {

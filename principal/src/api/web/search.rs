@@ -11,19 +11,21 @@ use serde::Deserialize;
 use tiphys_admin::applications::{
     ApplicationGroup, ApplicationList, ApplicationRow, DEFAULT_LIMIT, RevisionUse,
 };
-use tiphys_core::model::argocd::project_of;
+use tiphys_core::model::argocd::{HealthStatus, project_of};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::selector::Selector;
 use tiphys_core::model::{AgentName, Object};
 
-use super::applications::{has_problem, message, revisions, status};
+use super::applications::{has_problem, health_status, message, revisions, sync_status};
 use crate::api::Refused;
 use crate::servers::Principal;
 
+/// Limit on the groups of Applications that an answer summarises.
 const MAX_GROUPS: usize = 50;
+/// Limit on the revisions that are listed for one group.
 const MAX_REVISIONS: usize = 5;
 
-/// Empty fields match everything.
+/// The query parameters of a search for Applications. A filter that is empty matches every Application.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(in crate::api) struct Search {
@@ -37,6 +39,7 @@ pub(in crate::api) struct Search {
     offset: usize,
 }
 
+/// Answers with one page of the Applications that match a search, and with a summary of all matches.
 pub(in crate::api) async fn serve(
     State(principal): State<Arc<Principal>>,
     Query(search): Query<Search>,
@@ -44,17 +47,26 @@ pub(in crate::api) async fn serve(
     let selector = Selector::parse(&search.selector).map_err(|why| Refused(StatusCode::BAD_REQUEST, why))?;
     // The first request decompresses every status, which takes seconds in a large fleet.
     let listing = tokio::task::spawn_blocking(move || {
-        let (clusters, mut selected) = (&principal.applications.mapping.clusters, BTreeMap::new());
-        let applications = principal.applications.all().filter(|(agent, _)| {
-            *selected.entry(agent.clone()).or_insert_with(|| selector.matches(&clusters.labels(agent)))
-        });
+        let applications = on_selected_clusters(&principal, &selector);
         let is_connected =
-            |name: &AgentName| principal.agents.get(name).is_some_and(|it| it.joined().is_some());
-        search.list(&applications.collect::<Vec<_>>(), is_connected)
+            |name: &AgentName| principal.agents.get(name).is_some_and(|agent| agent.joined().is_some());
+        search.list(&applications, is_connected)
     });
     listing.await.map(Json).map_err(|error| Refused(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))
 }
 
+/// Returns the Applications of the agents whose cluster labels match `selector`, each with its agent.
+fn on_selected_clusters(principal: &Principal, selector: &Selector) -> Vec<(AgentName, Arc<Object>)> {
+    let clusters = &principal.applications.mapping.clusters;
+    // The selector is evaluated only once for each agent.
+    let mut is_selected = BTreeMap::new();
+    let selected = principal.applications.all().filter(|(agent, _)| {
+        *is_selected.entry(agent.clone()).or_insert_with(|| selector.matches(&clusters.labels(agent)))
+    });
+    selected.collect()
+}
+
+/// An Application that matches a search.
 struct Match<'a> {
     agent: &'a AgentName,
     application: &'a Object,
@@ -62,33 +74,28 @@ struct Match<'a> {
 }
 
 impl Search {
+    /// Filters and sorts `applications`, and returns the requested page of them with totals and groups over all matches.
     fn list(
         &self,
         applications: &[(AgentName, Arc<Object>)],
         is_connected: impl Fn(&AgentName) -> bool,
     ) -> ApplicationList {
-        let text = self.search.to_lowercase();
-        let mut matches: Vec<_> = applications
-            .iter()
-            .filter(|(agent, it)| text.split_whitespace().all(|word| has_word(agent, it, word)))
-            .filter(|(_, it)| self.group.is_empty() || self.group == group_of(it))
-            .filter(|(_, it)| self.sync.is_empty() || self.sync.eq_ignore_ascii_case(status(it, "sync")))
-            .filter(|(_, it)| {
-                self.health.is_empty() || self.health.eq_ignore_ascii_case(status(it, "health"))
-            })
-            .map(|(agent, application)| Match { agent, application, has_problem: has_problem(application) })
-            .filter(|it| it.has_problem || !self.problems)
-            .collect();
-        // Applications of disconnected clusters have an error, too, and must not bury those that are known to be broken.
-        let is_unknown = |it: &Match| it.has_problem && status(it.application, "health") == "Unknown";
-        matches.sort_by_cached_key(|it| (!it.has_problem, is_unknown(it), it.application.name(), it.agent));
+        let mut matches = self.find(applications);
+        // Problems come first, and among them those with a known health. Applications of disconnected clusters have an error
+        // too, and must not bury those that are known to be broken.
+        matches.sort_by_cached_key(|found| {
+            let is_unknown = found.has_problem && health_status(found.application) == HealthStatus::Unknown;
+            (!found.has_problem, is_unknown, found.application.name(), found.agent)
+        });
+
         let limit = match self.limit {
             None => DEFAULT_LIMIT,
             Some(0) => usize::MAX,
             Some(limit) => limit,
         };
-        let listed = matches.iter().skip(self.offset).take(limit);
-        let items = listed.map(|it| it.row(is_connected(it.agent))).collect();
+        let page = matches.iter().skip(self.offset).take(limit);
+        let items = page.map(|found| found.row(is_connected(found.agent))).collect();
+
         let matches: Vec<_> = matches.iter().collect();
         let (groups, total_groups) = groups(&matches);
         ApplicationList {
@@ -99,6 +106,28 @@ impl Search {
             groups,
             total_groups,
         }
+    }
+
+    /// Returns the Applications that pass all filters of this search.
+    fn find<'a>(&self, applications: &'a [(AgentName, Arc<Object>)]) -> Vec<Match<'a>> {
+        let words = self.search.to_lowercase();
+        let mut matches = Vec::new();
+        for (agent, application) in applications {
+            let passes = words.split_whitespace().all(|word| has_word(agent, application, word))
+                && (self.group.is_empty() || self.group == group_of(application))
+                && (self.sync.is_empty()
+                    || self.sync.eq_ignore_ascii_case(sync_status(application).as_str()))
+                && (self.health.is_empty()
+                    || self.health.eq_ignore_ascii_case(health_status(application).as_str()));
+            if !passes {
+                continue;
+            }
+            let has_problem = has_problem(application);
+            if has_problem || !self.problems {
+                matches.push(Match { agent, application, has_problem });
+            }
+        }
+        matches
     }
 }
 
@@ -111,55 +140,66 @@ impl Match<'_> {
             namespace: application.namespace().to_owned(),
             name: application.name().to_owned(),
             project: project_of(application).to_owned(),
-            sync: status(application, "sync").to_owned(),
-            health: status(application, "health").to_owned(),
+            sync: sync_status(application).into(),
+            health: health_status(application).into(),
             revision: revisions(application).join(","),
             error: message(application),
         }
     }
 }
 
-/// `word` is in lower case, like the names of Kubernetes.
+/// Returns true if a search word occurs in the Application's name, namespace, project or agent, is its sync status or health,
+/// or begins one of its revisions. `word` must be in lower case, like the names in Kubernetes.
 fn has_word(agent: &AgentName, application: &Object, word: &str) -> bool {
     let names = [application.name(), application.namespace(), project_of(application), agent.as_str()];
-    let begins = |revision: &&str| revision.get(..word.len()).is_some_and(|it| it.eq_ignore_ascii_case(word));
+    let begins_with_word =
+        |revision: &&str| revision.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word));
     names.iter().any(|name| name.contains(word))
-        || ["sync", "health"].iter().any(|part| status(application, part).eq_ignore_ascii_case(word))
-        || revisions(application).iter().any(begins)
+        || sync_status(application).as_str().eq_ignore_ascii_case(word)
+        || health_status(application).as_str().eq_ignore_ascii_case(word)
+        || revisions(application).iter().any(begins_with_word)
 }
 
-/// An ApplicationSet usually gives its Applications another name for each cluster.
+/// Returns the name under which an Application is grouped with its counterparts on other clusters: that of its ApplicationSet,
+/// which usually gives it another name for each cluster, or else its own.
 fn group_of(application: &Object) -> &str {
     let mut owners = application.metadata.owner_references.iter().flatten();
-    owners.find(|owner| owner.kind == "ApplicationSet").map_or_else(|| application.name(), |set| &set.name)
+    match owners.find(|owner| owner.kind == "ApplicationSet") {
+        Some(set) => &set.name,
+        None => application.name(),
+    }
 }
 
-/// The first groups, and the number of all.
+/// Returns the summaries of the first [`MAX_GROUPS`] groups, and the number of all groups. Groups with problems come first, and
+/// then larger ones.
 fn groups(matches: &[&Match]) -> (Vec<ApplicationGroup>, usize) {
     let mut groups = split_by(matches, group_of);
     groups.sort_by_cached_key(|(_, members)| (count_problems(members) == 0, Reverse(members.len())));
-    let summarise = |(name, members): &(&str, Vec<&Match>)| {
-        let mut used = split_by(members, revisions);
-        used.retain(|(revision, _)| !revision.is_empty());
-        used.sort_by_key(|(_, users)| Reverse(users.len()));
-        let listed = used.iter().take(MAX_REVISIONS).map(|(revision, users)| RevisionUse {
-            revision: revision.join(","),
-            total: users.len(),
-            problems: count_problems(users),
-        });
-        ApplicationGroup {
-            name: (*name).to_owned(),
-            total: members.len(),
-            problems: count_problems(members),
-            clusters: count_clusters(members),
-            revisions: listed.collect(),
-            total_revisions: used.len(),
-        }
-    };
-    (groups.iter().take(MAX_GROUPS).map(summarise).collect(), groups.len())
+    let summaries = groups.iter().take(MAX_GROUPS).map(|(name, members)| summarise(name, members));
+    (summaries.collect(), groups.len())
 }
 
-/// Sorted by key.
+/// Counts the Applications of one group, and lists the revisions that most of them have.
+fn summarise(name: &str, members: &[&Match]) -> ApplicationGroup {
+    let mut by_revision = split_by(members, revisions);
+    by_revision.retain(|(revision, _)| !revision.is_empty());
+    by_revision.sort_by_key(|(_, users)| Reverse(users.len()));
+    let listed = by_revision.iter().take(MAX_REVISIONS).map(|(revision, users)| RevisionUse {
+        revision: revision.join(","),
+        total: users.len(),
+        problems: count_problems(users),
+    });
+    ApplicationGroup {
+        name: name.to_owned(),
+        total: members.len(),
+        problems: count_problems(members),
+        clusters: count_clusters(members),
+        revisions: listed.collect(),
+        total_revisions: by_revision.len(),
+    }
+}
+
+/// Groups matches by a key of their Application, and returns the groups in the order of their keys.
 fn split_by<'a, K: Ord>(
     matches: &[&'a Match<'a>],
     key: impl Fn(&'a Object) -> K,
@@ -172,11 +212,11 @@ fn split_by<'a, K: Ord>(
 }
 
 fn count_problems(matches: &[&Match]) -> usize {
-    matches.iter().filter(|it| it.has_problem).count()
+    matches.iter().filter(|found| found.has_problem).count()
 }
 
 fn count_clusters(matches: &[&Match]) -> usize {
-    matches.iter().map(|it| it.agent).collect::<BTreeSet<_>>().len()
+    matches.iter().map(|found| found.agent).collect::<BTreeSet<_>>().len()
 }
 
 #[cfg(test)]
