@@ -49,7 +49,7 @@ pub struct RedisProxyConfig {
 }
 
 /// The state that all connections to the proxy use.
-struct Shared {
+struct ProxyState {
     redis: redis::Config,
     principal: Arc<Principal>,
     subscriptions: Arc<Subscriptions>,
@@ -72,7 +72,7 @@ impl Server for RedisProxyConfig {
     async fn run(self: Box<Self>, listener: TcpListener, principal: Arc<Principal>) {
         let subscriptions = Arc::new(Subscriptions::new(self.redis.clone(), Arc::clone(&principal)));
         let trees = Arc::new(Trees::new(Arc::clone(&subscriptions)));
-        let shared = Arc::new(Shared { redis: self.redis, principal, subscriptions, trees });
+        let shared = Arc::new(ProxyState { redis: self.redis, principal, subscriptions, trees });
 
         let failures = shared.principal.metrics.redis_proxy_refused.clone();
         let count_failure = move |failure: &transport::HandshakeFailure| {

@@ -23,7 +23,7 @@ use super::access::Identity;
 use super::operator::{APPROVE, Operator, START};
 use super::{FLEET, Parts, Refused, streamed};
 use crate::commands::Runs;
-use crate::commands::store::{Error, Followed, Record, WriteMode};
+use crate::commands::store::{Error, Followed, RunRecord, WriteMode};
 
 /// Size limit of a request's body, in bytes. It is this large because the body can list the names of many agents.
 const MAX_BODY: usize = 512 << 10;
@@ -111,7 +111,7 @@ async fn submit(Parts { runs, .. }: &Parts, run: Run, is_dry_run: bool) -> Resul
 }
 
 /// Returns the current record of the run that a request's path names.
-async fn record(parts: &Parts, id: Id) -> Result<Arc<Record>, Refused> {
+async fn record(parts: &Parts, id: Id) -> Result<Arc<RunRecord>, Refused> {
     let Path(id) = id?;
     let followed = parts.runs.store.get(&id).await?;
     Ok(Arc::clone(&followed.borrow()))
@@ -161,7 +161,7 @@ pub(super) async fn approve(
     Extension(operator): Extension<Operator>,
     id: Id,
 ) -> Result<Json<View>, Refused> {
-    let Record { run, .. } = &*record(&parts, id).await?;
+    let RunRecord { run, .. } = &*record(&parts, id).await?;
     operator.require(APPROVE, &run.plan.order.command, run.agents.keys().collect()).await?;
     let approve = |run: &mut Run| run.approve(operator.name(), clock::now()).map(|()| WriteMode::IfChanged);
     let approved = parts.runs.store.update(&run.id, approve).await?;
@@ -173,7 +173,7 @@ pub(super) async fn cancel(
     Extension(operator): Extension<Operator>,
     id: Id,
 ) -> Result<Json<View>, Refused> {
-    let Record { run, .. } = &*record(&parts, id).await?;
+    let RunRecord { run, .. } = &*record(&parts, id).await?;
     operator.require(START, &run.plan.order.command, run.agents.keys().collect()).await?;
     Ok(Json(parts.runs.cancel(&run.id, &operator.caller()).await?))
 }

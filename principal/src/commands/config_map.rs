@@ -28,7 +28,7 @@ const MAX_JSON_BYTES: u64 = 8 << 20;
 
 /// A run, with the metadata of the ConfigMap that it was read from or written to.
 #[derive(Debug)]
-pub(crate) struct Record {
+pub(crate) struct RunRecord {
     pub(crate) run: Run,
     /// True if the ConfigMap has gone back to an older state than one that this process has seen. The waiting agents in
     /// `run` have then been given up, and that change still has to be written.
@@ -36,7 +36,7 @@ pub(crate) struct Record {
     pub(super) metadata: ObjectMeta,
 }
 
-impl Record {
+impl RunRecord {
     /// Returns the resource version of the ConfigMap as a number, or 0 if it is not one.
     pub(super) fn version(&self) -> u64 {
         self.metadata.resource_version.as_ref().and_then(|version| version.parse().ok()).unwrap_or_default()
@@ -75,7 +75,7 @@ pub(super) fn write(run: &Run, mut metadata: ObjectMeta, issuer: &Issuer) -> io:
 ///
 /// Fails with [`io::ErrorKind::WouldBlock`] if an unfinished run was written recently with an unknown key, because this
 /// principal may be about to get that key.
-pub(super) fn read(map: ConfigMap, issuer: &Issuer) -> io::Result<Record> {
+pub(super) fn read(map: ConfigMap, issuer: &Issuer) -> io::Result<RunRecord> {
     let ConfigMap { mut metadata, data, binary_data, .. } = map;
     let packed = binary_data.and_then(|mut data| data.remove(RUN));
     let ByteString(packed) = packed.ok_or_else(|| io::Error::other(format!("it has no {RUN}")))?;
@@ -99,7 +99,7 @@ pub(super) fn read(map: ConfigMap, issuer: &Issuer) -> io::Result<Record> {
 
     give_up_if_untrusted(&mut run, &metadata);
     metadata.managed_fields = None;
-    Ok(Record { run, is_outdated: false, metadata })
+    Ok(RunRecord { run, is_outdated: false, metadata })
 }
 
 fn unpack(packed: &[u8]) -> io::Result<Run> {

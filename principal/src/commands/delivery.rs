@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 
 use super::revocation::{self, Grant};
 use super::runner::{Failure, Runner};
-use super::store::{Error, Followed, Record, WriteMode};
+use super::store::{Error, Followed, RunRecord, WriteMode};
 use super::{RUN_URL, Runs};
 use crate::agents::Agent;
 
@@ -65,7 +65,7 @@ struct Round {
     /// How many more agents may be asked for the first time whether they can start.
     first_checks_left: usize,
     /// The unfinished runs that a queued run may have to wait for.
-    earlier_runs: Vec<Arc<Record>>,
+    earlier_runs: Vec<Arc<RunRecord>>,
     /// True if an agent waits for something that sends no notification.
     must_poll: bool,
 }
@@ -188,7 +188,7 @@ fn awaits_first_check(run: &Run, agent: &AgentName) -> bool {
 impl Delivery {
     /// Applies the collected reports, and the deadlines that have passed, to the run's record. Retries while the API server
     /// is unavailable or forbids the write. Returns the new record, or `None` if the run has ended or cannot be written.
-    async fn write(&mut self, mode: WriteMode) -> Option<Arc<Record>> {
+    async fn write(&mut self, mode: WriteMode) -> Option<Arc<RunRecord>> {
         let id = self.record.borrow().run.id.clone();
         let reports = std::mem::take(&mut self.reports);
         let update = || {
@@ -227,7 +227,7 @@ impl Delivery {
 
     /// Sends the requests that the record calls for to the runners of all unfinished agents. Returns how long the delivery
     /// may sleep if nothing happens.
-    fn send_requests(&mut self, record: &Arc<Record>) -> Duration {
+    fn send_requests(&mut self, record: &Arc<RunRecord>) -> Duration {
         let run = &record.run;
         let mut round = self.begin_round(run);
         for (name, outcome) in run.agents.iter().filter(|(_, outcome)| !outcome.state.is_final()) {
@@ -296,7 +296,7 @@ impl Delivery {
     /// postponed request. A running agent is asked for its outcome, and a waiting one whether it can start.
     fn advance_agent(
         &mut self,
-        record: &Arc<Record>,
+        record: &Arc<RunRecord>,
         name: &AgentName,
         outcome: &Outcome,
         round: &mut Round,

@@ -22,7 +22,7 @@ use tiphys_runs::{Name, Run, State, View};
 use tokio::sync::{Notify, broadcast, watch};
 
 use super::audit;
-pub(crate) use super::config_map::Record;
+pub(crate) use super::config_map::RunRecord;
 use super::config_map::{self, LABEL, PREFIX};
 
 /// The record of a run is deleted this long after the run was created.
@@ -36,7 +36,7 @@ const FORBIDDEN_DELAY: Duration = Duration::from_mins(10);
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A channel with the newest record of a run. It is closed when the run has ended or is deleted.
-pub(crate) type Followed = watch::Receiver<Arc<Record>>;
+pub(crate) type Followed = watch::Receiver<Arc<RunRecord>>;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
@@ -65,18 +65,18 @@ pub(crate) enum WriteMode {
 }
 
 /// The memory about one run.
-struct Entry {
+struct IndexedRun {
     summary: View,
     /// The resource version of its ConfigMap. It is 0 from the start of a relist until that has shown the run again.
     version: u64,
     /// The channel that publishes the whole record, or `None` if the run has ended.
-    open: Option<watch::Sender<Arc<Record>>>,
+    open: Option<watch::Sender<Arc<RunRecord>>>,
 }
 
 /// The memory about all runs.
 #[derive(Default)]
-struct Known {
-    runs: BTreeMap<Name, Entry>,
+struct RunIndex {
+    runs: BTreeMap<Name, IndexedRun>,
     /// The unfinished runs for which no delivery has been started yet.
     opened: Vec<Followed>,
     /// The last genuine summary of each recent run whose ConfigMap was deleted or edited, by ID and creation time. It
@@ -84,7 +84,7 @@ struct Known {
     deleted: BTreeMap<(Name, Timestamp), View>,
 }
 
-impl Known {
+impl RunIndex {
     fn remove(&mut self, id: &Name) {
         self.keep_last(id);
         self.runs.remove(id);
@@ -94,7 +94,7 @@ impl Known {
     fn keep_last(&mut self, id: &Name) {
         let is_recent = |summary: &View| clock::now().duration_since(summary.created) < 2 * RESTORED_AFTER;
         self.deleted.retain(|_, summary| is_recent(summary));
-        let Some(Entry { summary, .. }) = self.runs.get(id) else { return };
+        let Some(IndexedRun { summary, .. }) = self.runs.get(id) else { return };
         // An edited record must not replace the summary of the genuine one.
         if is_recent(summary) && !summary.invalid_signature {
             self.deleted.insert((id.clone(), summary.created), summary.clone());
@@ -122,7 +122,7 @@ pub(crate) struct Store {
     pub(super) issuer: Issuer,
     /// When this process began to watch runs. It cannot know whether older runs were restored from a backup.
     pub(super) started: Timestamp,
-    known: Mutex<Known>,
+    known: Mutex<RunIndex>,
     /// Whether the runs have been listed, or why that is forbidden. It is `None` while a list is awaited.
     listed: watch::Sender<Option<Result<(), String>>>,
     /// Notified when a request needs the runs, so that a forbidden list is tried again at once.
@@ -142,7 +142,7 @@ fn is_lost_race(error: &kube::Error) -> bool {
 }
 
 /// Returns a closed channel that has only this record.
-fn closed_channel(record: Record) -> Followed {
+fn closed_channel(record: RunRecord) -> Followed {
     let (_sender, receiver) = watch::channel(Arc::new(record));
     receiver
 }
@@ -269,7 +269,7 @@ impl Store {
 
     /// Puts a new record into the index, and tells the run's followers and the listeners for changes. An unfinished run
     /// that had no channel yet is queued for a delivery.
-    fn publish(&self, known: &mut Known, record: Record) -> Followed {
+    fn publish(&self, known: &mut RunIndex, record: RunRecord) -> Followed {
         let version = record.version();
         let summary = record.run.summary();
         // An outdated record needs a delivery even if it is final, because that writes the correction.
@@ -293,7 +293,9 @@ impl Store {
             let _ = self.changes.send(Arc::new(summary.clone()));
         }
         // Dropping the channel of a finished run tells its followers that it has ended.
-        known.runs.insert(summary.id.clone(), Entry { summary, version, open: is_open.then_some(channel) });
+        known
+            .runs
+            .insert(summary.id.clone(), IndexedRun { summary, version, open: is_open.then_some(channel) });
         followed
     }
 
@@ -345,7 +347,7 @@ impl Store {
     }
 
     /// Returns the unfinished runs that were created no later than `run`, which can include `run` itself.
-    pub(super) fn open_before(&self, run: &Run) -> Vec<Arc<Record>> {
+    pub(super) fn open_before(&self, run: &Run) -> Vec<Arc<RunRecord>> {
         let known = self.known.lock();
         let earlier = known.runs.values().filter(|entry| entry.summary.created <= run.created);
         let channels = earlier.filter_map(|entry| entry.open.as_ref());
@@ -384,7 +386,7 @@ impl Store {
 
     /// Records a new run. If a run with the same ID, request and author exists, returns that one, so that clients can
     /// safely repeat their request.
-    pub(crate) async fn create(&self, run: &Run) -> Result<Arc<Record>, Error> {
+    pub(crate) async fn create(&self, run: &Run) -> Result<Arc<RunRecord>, Error> {
         self.until_listed().await?;
         let unfinished = self.known.lock().runs.values().filter(|entry| entry.open.is_some()).count();
         if unfinished >= KEPT {
@@ -437,7 +439,7 @@ impl Store {
         &self,
         id: &Name,
         change: impl Fn(&mut Run) -> Result<WriteMode, String>,
-    ) -> Result<Arc<Record>, Error> {
+    ) -> Result<Arc<RunRecord>, Error> {
         let mut record = Arc::clone(&self.get(id).await?.borrow());
         loop {
             if record.run.invalid_signature {

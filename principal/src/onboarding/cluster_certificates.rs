@@ -34,12 +34,12 @@ const MIN_RETRY: Duration = Duration::from_secs(5);
 pub(crate) struct ClusterCertificates {
     secrets: Api<Secret>,
     /// The times of each certificate, by the name of its Secret.
-    known: Arc<Mutex<BTreeMap<String, Known>>>,
+    known: Arc<Mutex<BTreeMap<String, CertificateTimes>>>,
 }
 
 /// When the certificate in a cluster Secret expires, and when it is renewed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Known {
+struct CertificateTimes {
     expiry: Timestamp,
     /// From this time on, it is reported as a problem that the certificate has not been renewed.
     overdue_at: Timestamp,
@@ -62,7 +62,7 @@ impl Signer {
     }
 }
 
-impl Known {
+impl CertificateTimes {
     fn is_due(&self, now: Timestamp) -> bool {
         self.renew_at.is_some_and(|time| time <= now)
     }
@@ -205,7 +205,7 @@ fn gives_access(cluster: &Cluster, agent: &AgentName, trusted: &str, now: Timest
 /// Returns the times of the client certificate in a cluster Secret, or `None` if it has none or belongs to no agent.
 ///
 /// `lifetime` is that of the certificates which this principal issues. If it is `None`, the principal renews none.
-fn read(secret: &Secret, lifetime: Option<Duration>) -> Option<Known> {
+fn read(secret: &Secret, lifetime: Option<Duration>) -> Option<CertificateTimes> {
     let agent = cluster_secret::agent(secret)?;
     let certificate = Cluster::read(secret).ok()?.certificate()?;
     let is_renewed = lifetime.is_some_and(|lifetime| match secret.labels().get(label::RENEW) {
@@ -213,7 +213,7 @@ fn read(secret: &Secret, lifetime: Option<Duration>) -> Option<Known> {
         None => is_from_joining(&certificate, &agent, lifetime),
     });
     let renew_at = is_renewed.then(|| certificate.renew_at());
-    Some(Known { expiry: certificate.not_after, overdue_at: certificate.due(), renew_at })
+    Some(CertificateTimes { expiry: certificate.not_after, overdue_at: certificate.due(), renew_at })
 }
 
 /// Returns true if a principal issued this certificate when the agent joined, or has renewed it since.

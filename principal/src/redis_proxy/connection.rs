@@ -14,7 +14,7 @@ use tiphys_net::transport::Connection;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 
-use super::Shared;
+use super::ProxyState;
 use super::route::agent_of;
 use super::subscriptions::Follower;
 use crate::agents::pending_requests::NoAnswer;
@@ -39,7 +39,7 @@ const IDLE: Duration = Duration::from_secs(3600);
 
 /// The reason why a connection ends, other than a regular close by either side.
 #[derive(Debug, thiserror::Error)]
-enum End {
+enum ConnectionError {
     #[error("Protocol error: {0}")]
     Malformed(#[from] Malformed),
     #[error("too many commands wait for a reply")]
@@ -50,7 +50,7 @@ enum End {
     Broken(#[from] io::Error),
 }
 
-impl End {
+impl ConnectionError {
     fn label(&self) -> &'static str {
         match self {
             Self::Malformed(malformed) => malformed.label(),
@@ -74,8 +74,8 @@ enum MarkerAction {
 type Markers = ReplyMarkers<MarkerAction>;
 
 /// The state that the two directions of one client's connection share.
-struct Session<'a> {
-    shared: &'a Shared,
+struct ClientConnection<'a> {
+    shared: &'a ProxyState,
     markers: Mutex<Markers>,
     /// Notified when a marker has arrived, so that there is room for another one.
     marker_found: Notify,
@@ -89,7 +89,7 @@ struct Session<'a> {
 
 /// Connects a client to the control plane's Redis until either side closes. The client gets an error instead if `slot` is
 /// `None`, which means that the proxy has too many connections, or if Redis is unreachable.
-pub(super) async fn serve(mut client: Connection, shared: &Shared, slot: Option<OwnedSemaphorePermit>) {
+pub(super) async fn serve(mut client: Connection, shared: &ProxyState, slot: Option<OwnedSemaphorePermit>) {
     let address = client.peer().address.map(tracing::field::display);
     let refused = &shared.principal.metrics.redis_proxy_refused;
     if slot.is_none() {
@@ -107,7 +107,7 @@ pub(super) async fn serve(mut client: Connection, shared: &Shared, slot: Option<
             return;
         }
     };
-    let session = Session {
+    let session = ClientConnection {
         shared,
         markers: Mutex::default(),
         marker_found: Notify::new(),
@@ -118,7 +118,9 @@ pub(super) async fn serve(mut client: Connection, shared: &Shared, slot: Option<
     match session.run(&mut client, &mut redis).await {
         Ok(()) => {}
         // Usually the client has just disconnected.
-        Err(End::Broken(error)) => tracing::debug!(address, %error, "a connection to the redis proxy broke"),
+        Err(ConnectionError::Broken(error)) => {
+            tracing::debug!(address, %error, "a connection to the redis proxy broke");
+        }
         Err(end) => {
             refused.with_label_values(&[end.label()]).inc();
             tracing::warn!(address, reason = %end, "a connection to the redis proxy is closed");
@@ -145,13 +147,13 @@ fn error_reply(text: &str) -> Vec<u8> {
     format!("-ERR {line}\r\n").into_bytes()
 }
 
-impl Session<'_> {
+impl ClientConnection<'_> {
     /// Forwards commands and replies at the same time, until Redis closes its side, an error occurs, or the connection is idle.
     async fn run(
         &self,
         client: &mut (impl AsyncRead + AsyncWrite + Unpin),
         redis: &mut (impl AsyncRead + AsyncWrite + Unpin),
-    ) -> Result<(), End> {
+    ) -> Result<(), ConnectionError> {
         let (from_client, to_client) = tokio::io::split(client);
         let (from_redis, to_redis) = tokio::io::split(redis);
         let commands = async {
@@ -165,7 +167,7 @@ impl Session<'_> {
             biased;
             end = self.replies(from_redis, to_client) => end,
             end = commands => end,
-            () = self.idle() => Err(End::Idle),
+            () = self.idle() => Err(ConnectionError::Idle),
         }
     }
 
@@ -186,7 +188,7 @@ impl Session<'_> {
         &self,
         mut client: impl AsyncRead + Unpin,
         mut redis: impl AsyncWrite + Unpin,
-    ) -> Result<(), End> {
+    ) -> Result<(), ConnectionError> {
         let mut commands = CommandParser::default();
         let mut arrived = BytesMut::new();
         loop {
@@ -223,7 +225,7 @@ impl Session<'_> {
 
     /// Takes note of a command that concerns agents, subscriptions or the protocol version. Returns the command that Redis
     /// gets in its place, or `None` if it is forwarded unchanged.
-    async fn intercept(&self, words: &[&[u8]]) -> Result<Option<Vec<u8>>, End> {
+    async fn intercept(&self, words: &[&[u8]]) -> Result<Option<Vec<u8>>, ConnectionError> {
         let Some((verb, arguments)) = words.split_first() else { return Ok(None) };
         match (verb.to_ascii_uppercase().as_slice(), arguments) {
             (b"GET", [key]) => return self.intercept_get(key).await,
@@ -256,7 +258,7 @@ impl Session<'_> {
 
     /// Returns an `ECHO` of a new marker to replace the `GET` of a key that is on an agent's cluster. Returns `None` for
     /// any other key.
-    async fn intercept_get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, End> {
+    async fn intercept_get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ConnectionError> {
         let Ok(key) = std::str::from_utf8(key) else { return Ok(None) };
         let Some(cache_key) = CacheKey::parse(key) else { return Ok(None) };
         let Some(agent) = agent_of(&self.shared.principal, &cache_key) else { return Ok(None) };
@@ -269,13 +271,13 @@ impl Session<'_> {
     }
 
     /// Registers a marker to look for in the replies. If too many are awaited already, this first waits for one to arrive.
-    async fn expect(&self, marker: Vec<u8>, action: MarkerAction) -> Result<(), End> {
+    async fn expect(&self, marker: Vec<u8>, action: MarkerAction) -> Result<(), ConnectionError> {
         let room = async {
             while self.markers.lock().len() >= MAX_MARKERS {
                 self.marker_found.notified().await;
             }
         };
-        tokio::time::timeout(MARKER_LIMIT, room).await.map_err(|_| End::Stuck)?;
+        tokio::time::timeout(MARKER_LIMIT, room).await.map_err(|_| ConnectionError::Stuck)?;
         self.markers.lock().expect_marker(marker, action);
         Ok(())
     }
@@ -285,7 +287,7 @@ impl Session<'_> {
         &self,
         mut redis: impl AsyncRead + Unpin,
         mut client: impl AsyncWrite + Unpin,
-    ) -> Result<(), End> {
+    ) -> Result<(), ConnectionError> {
         let mut arrived = BytesMut::new();
         loop {
             arrived.reserve(CHUNK);
@@ -352,7 +354,7 @@ impl Session<'_> {
         key: &str,
         client: &mut (impl AsyncWrite + Unpin),
     ) -> io::Result<()> {
-        let Shared { principal, trees, .. } = self.shared;
+        let ProxyState { principal, trees, .. } = self.shared;
         let answer = match principal.agents.get(agent) {
             Some(agent) => trees.get(&agent, key).await,
             None => Err(Arc::new(NoAnswer::NotConnected.into())),

@@ -34,12 +34,12 @@ type Answer = Result<Option<Bytes>, Arc<Failure>>;
 
 /// The cache of resource trees, by their Redis key.
 pub(super) struct Trees {
-    entries: Mutex<HashMap<String, Entry>>,
+    entries: Mutex<HashMap<String, CachedTree>>,
     subscriptions: Arc<Subscriptions>,
 }
 
 /// The cached resource tree of one Application, and the request for a newer one.
-struct Entry {
+struct CachedTree {
     agent: AgentName,
     /// The channel on which the cluster announces changes of the tree.
     channel: String,
@@ -74,7 +74,7 @@ enum Lookup {
     },
 }
 
-impl Entry {
+impl CachedTree {
     /// Returns true if a tree is cached, the agent is subscribed to its changes, and `message`, the latest of them, is the
     /// same as when the tree was requested.
     fn is_current(&self, message: Option<MessageNumber>) -> bool {
@@ -125,7 +125,7 @@ impl Trees {
         if entries.get(key).is_some_and(|entry| entry.agent != agent.name) {
             entries.remove(key);
         }
-        let entry = entries.entry(key.to_owned()).or_insert_with(|| Entry {
+        let entry = entries.entry(key.to_owned()).or_insert_with(|| CachedTree {
             agent: agent.name.clone(),
             value: None,
             message: None,
@@ -208,8 +208,8 @@ impl Trees {
 }
 
 /// Drops trees, the least recently read first, until all together take at most [`MAX_BYTES`].
-fn evict_least_recently_read(entries: &mut HashMap<String, Entry>) {
-    let mut size: usize = entries.values().map(Entry::size).sum();
+fn evict_least_recently_read(entries: &mut HashMap<String, CachedTree>) {
+    let mut size: usize = entries.values().map(CachedTree::size).sum();
     while size > MAX_BYTES {
         let with_tree = entries.iter().filter(|(_, entry)| entry.size() > 0);
         let Some((key, oldest)) = with_tree.min_by_key(|(_, entry)| entry.last_read) else { return };

@@ -68,7 +68,7 @@ impl Proxy {
 
         // The body cannot enforce the time limit if the client does not read it, so a task does.
         let timer = if follows { None } else { Some(cancel_at(deadline, cut.clone())) };
-        let mut log = Log {
+        let mut log = LogRelay {
             agent: agent.name.clone(),
             uuid: first.request_uuid.clone(),
             first: Some(first),
@@ -105,7 +105,7 @@ fn cancel_at(deadline: Instant, token: CancellationToken) -> AbortOnDropHandle<(
 }
 
 /// A container log that is being passed from argocd-agent to a client.
-struct Log {
+struct LogRelay {
     agent: AgentName,
     /// The UUID of the request, which each message of the agent must have.
     uuid: String,
@@ -128,7 +128,7 @@ struct Log {
     _permit: OwnedSemaphorePermit,
 }
 
-impl Log {
+impl LogRelay {
     /// Returns the HTTP response whose body is `first_piece`, which was read already, followed by the rest of the log.
     fn into_response(self, first_piece: Option<Bytes>) -> Response<body::Body> {
         let rest = futures::stream::unfold(self, async |mut log| Some((log.next().await?, log)));
