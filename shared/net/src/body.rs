@@ -13,12 +13,15 @@ use tokio::sync::mpsc;
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 pub type Body = UnsyncBoxBody<Bytes, BoxError>;
 
+/// Converts any body to a [`Body`], and leaves out its empty data frames.
 pub fn boxed(body: impl http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static) -> Body {
     WithoutEmptyFrames(Box::pin(body)).map_err(Into::into).boxed_unsync()
 }
 
-/// An HTTP/2 stream often ends with an empty frame. Forwarded as data, it lacks the flag for the end, and h2 closes a
-/// connection after a hundred such frames.
+/// A body that skips the empty data frames of the body that it wraps.
+///
+/// An HTTP/2 stream often ends with an empty frame. If that frame were forwarded as data, it would lack the END_STREAM
+/// flag, and the h2 library closes a connection after a hundred such frames.
 struct WithoutEmptyFrames<B>(Pin<Box<B>>);
 
 impl<B: http_body::Body<Data = Bytes>> http_body::Body for WithoutEmptyFrames<B> {
@@ -54,23 +57,26 @@ pub fn full(bytes: impl Into<Bytes>) -> Body {
     boxed(http_body_util::Full::new(bytes.into()))
 }
 
-/// Sends each piece as it arrives. The sender sees the channel closed when the reader has gone.
+/// Returns a body that yields each piece from the channel as it arrives. Dropping the body closes the channel, which tells
+/// the sender that the reader has gone.
 pub fn from_channel(mut pieces: mpsc::Receiver<Bytes>) -> Body {
     boxed(StreamBody::new(stream::poll_fn(move |context| {
-        pieces.poll_recv(context).map(|piece| piece.map(|piece| Ok::<_, BoxError>(Frame::data(piece))))
+        let piece = ready!(pieces.poll_recv(context));
+        Poll::Ready(piece.map(|piece| Ok::<_, BoxError>(Frame::data(piece))))
     })))
 }
 
-/// Fails the body when `cut` returns before its end.
+/// Returns a body that yields the frames of `body`, but fails if `cut` completes before the last one.
 pub fn break_at(body: Body, cut: impl Future<Output = ()> + Send + 'static) -> Body {
-    let (mut frames, mut cut) = (BodyStream::new(body), cut.boxed().fuse());
+    let mut frames = BodyStream::new(body);
+    let mut cut = cut.boxed().fuse();
     boxed(StreamBody::new(stream::poll_fn(move |context| match cut.poll_unpin(context) {
         Poll::Ready(()) => Poll::Ready(Some(Err("the body was cut off".into()))),
         Poll::Pending => frames.poll_next_unpin(context),
     })))
 }
 
-/// Ends the body where it breaks off, so that its reader sees an ordinary end.
+/// Returns a body that ends at the first error of `body`, so that its reader sees an ordinary end instead of the error.
 pub fn end_where_broken<B>(body: B) -> Body
 where
     B: http_body::Body<Data = Bytes> + Send + 'static,
@@ -79,6 +85,7 @@ where
     boxed(StreamBody::new(BodyStream::new(body).take_while(|frame| std::future::ready(frame.is_ok()))))
 }
 
+/// The reason why [`read_limited`] could not read a body.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     #[error("it has more than {0} bytes")]
@@ -87,13 +94,13 @@ pub enum ReadError {
     Broken(BoxError),
 }
 
-/// Reads a body of at most `most` bytes.
-pub async fn read_limited(mut body: Body, most: usize) -> Result<Bytes, ReadError> {
+/// Reads a whole body into memory. Fails if the body has more than `max_bytes` bytes, or is interrupted.
+pub async fn read_limited(mut body: Body, max_bytes: usize) -> Result<Bytes, ReadError> {
     let mut bytes = BytesMut::new();
     while let Some(frame) = body.frame().await {
         let Ok(data) = frame.map_err(ReadError::Broken)?.into_data() else { continue };
-        if bytes.len() + data.len() > most {
-            return Err(ReadError::TooLarge(most));
+        if bytes.len() + data.len() > max_bytes {
+            return Err(ReadError::TooLarge(max_bytes));
         }
         bytes.extend_from_slice(&data);
     }

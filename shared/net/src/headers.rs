@@ -1,22 +1,23 @@
-//! Headers that are not forwarded, and headers between the two ends of the API proxy.
+//! HTTP headers that a proxy must not forward, and headers that the two ends of the resource proxy send to each other.
 
 use http::header::{
     CONNECTION, EXPECT, PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, TE, TRAILER, TRANSFER_ENCODING, UPGRADE,
 };
 use http::{HeaderMap, HeaderName};
 
-/// Request ID in the logs of both ends. The API server uses it in its own audit log, too.
+/// The header with the request's ID, which both ends of the proxy log. The API server uses it in its own audit log, too.
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("audit-id");
-/// The user, as authenticated by the principal.
+/// The header with the name of the user whom the principal has authenticated.
 pub const USER: HeaderName = HeaderName::from_static("tiphys-user");
-/// A group of the user. This header can be repeated.
+/// The header with one group of the authenticated user. It is repeated for each group.
 pub const GROUP: HeaderName = HeaderName::from_static("tiphys-group");
-/// The agent whose cluster a request is for, between two principals.
+/// The header by which one principal tells another which agent's cluster a forwarded request is for.
 pub const AGENT: HeaderName = HeaderName::from_static("tiphys-agent");
-/// Prefix of headers between principal and agent. They are removed from clients' requests.
+/// The prefix of the headers that principal and agent send to each other. Such headers are removed from clients' requests.
 pub const OURS: &str = "tiphys-";
 
-/// Headers for one connection only (RFC 9110, 7.6.1). `Connection` can name more.
+/// The headers that apply to one connection only, so a proxy must not forward them (RFC 9110, 7.6.1). The `Connection`
+/// header can name more.
 const HOP_BY_HOP: [HeaderName; 10] = [
     CONNECTION,
     EXPECT,
@@ -30,17 +31,18 @@ const HOP_BY_HOP: [HeaderName; 10] = [
     UPGRADE,
 ];
 
-/// The comma-separated items of a header, which can be repeated.
+/// Returns the comma-separated items of all headers called `name`. Values that are not ASCII text are skipped.
 pub fn items(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
     let values = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
     values.flat_map(|value| value.split(',')).map(str::trim)
 }
 
-/// True if one of the comma-separated items is `item`, in upper or lower case.
+/// Returns true if the header `name` lists `item`, ignoring case.
 pub fn has_item(headers: &HeaderMap, name: HeaderName, item: &str) -> bool {
     items(headers, name).any(|found| found.eq_ignore_ascii_case(item))
 }
 
+/// Removes the headers that apply to one connection only, including those that the `Connection` header names.
 pub fn strip_hop_by_hop(headers: &mut HeaderMap) {
     let named: Vec<HeaderName> = items(headers, CONNECTION).filter_map(|name| name.parse().ok()).collect();
     for name in named.iter().chain(&HOP_BY_HOP).chain([&TRANSFER_ENCODING]) {
@@ -48,6 +50,7 @@ pub fn strip_hop_by_hop(headers: &mut HeaderMap) {
     }
 }
 
+/// Removes all headers with a name that starts with `prefix`.
 pub fn strip_prefixed(headers: &mut HeaderMap, prefix: &str) {
     let named: Vec<HeaderName> =
         headers.keys().filter(|name| name.as_str().starts_with(prefix)).cloned().collect();

@@ -1,4 +1,5 @@
-//! The HTTP server of all ports but the agents', its common pages, and parts of the resource proxy's both ends (refusals, audit log, exec channels).
+//! The HTTP server for every port except the agents' port, and the pages that all processes serve. Also has the parts that
+//! both ends of the resource proxy share: refusals, the audit log, and the channels of `kubectl exec`.
 
 pub mod audit;
 pub mod coalesced_body;

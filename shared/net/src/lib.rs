@@ -5,7 +5,7 @@ pub mod headers;
 pub mod http;
 pub mod transport;
 
-/// The name of this host, as `hostname` prints it.
+/// Returns the name of this host, as `hostname` prints it.
 pub fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }

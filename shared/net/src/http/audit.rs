@@ -19,34 +19,37 @@ use super::refusal::Refusal;
 use crate::body::{self, Body, BoxError};
 use crate::headers::{REQUEST_ID, USER};
 
-/// Longest logged path, in characters.
+/// A request's path is cut off after this many characters in the audit log.
 const LONGEST: usize = 1024;
 
-/// Audit record of a request. It is logged when it is dropped.
+/// The audit record of one request. It is written to the log when it is dropped, so no request goes unlogged.
 #[derive(Debug)]
 pub struct AuditRecord {
-    /// Request ID, the same at both ends of the tunnel.
+    /// The ID of the request, which is the same at both ends of the tunnel.
     pub id: String,
-    /// Empty if the caller is unknown.
+    /// The name of the user who sent the request. It is empty if the caller is unknown.
     pub user: String,
-    /// The agent whose cluster is addressed; empty if unknown.
+    /// The name of the agent whose cluster the request is for. It is empty if the agent is unknown.
     pub agent: String,
     pub method: Method,
-    /// Kubernetes' verb, such as `list`.
+    /// The Kubernetes verb of the request, such as `list`.
     pub verb: &'static str,
-    /// Without host and query.
+    /// The path of the request's URL, without host and query.
     pub path: String,
     began: Instant,
     outcome: Outcome,
+    /// The number of bytes that were sent to the client.
     sent: u64,
+    /// The number of bytes that were received from the client. They are counted only for upgraded connections.
     received: u64,
 }
 
-/// The authenticated user. A server's login adds it to requests and, for [`log()`], to responses.
+/// The name of the authenticated user. A server's login middleware adds it as an extension to the request, and also to
+/// the response, where [`log()`] reads it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct User(pub String);
 
-/// Middleware that logs requests, including refused ones.
+/// An axum middleware that writes an audit record for each request, including refused ones.
 pub async fn log(request: Request, next: Next) -> Response {
     let id = uuid::Uuid::new_v4().to_string();
     let mut record = AuditRecord::new(id, request.method().clone(), request.uri().path());
@@ -59,6 +62,7 @@ pub async fn log(request: Request, next: Next) -> Response {
     response
 }
 
+/// How a request ended, as far as that is known yet.
 #[derive(Debug)]
 enum Outcome {
     /// The request was dropped before it was answered.
@@ -66,6 +70,7 @@ enum Outcome {
     Refused(Refusal),
     Answered {
         status: StatusCode,
+        /// True if the response was passed on up to its end.
         complete: bool,
     },
 }
@@ -86,7 +91,8 @@ impl AuditRecord {
         }
     }
 
-    /// For a request that a principal has authenticated and forwarded.
+    /// Starts the record of a request that a principal has authenticated and forwarded. The request's ID and user are taken
+    /// from the headers that the principal has set.
     pub fn forwarded(head: &request::Parts) -> Self {
         let text = |name| head.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
         let mut record = Self::new(text(REQUEST_ID).to_owned(), head.method.clone(), head.uri.path());
@@ -100,17 +106,18 @@ impl AuditRecord {
         tracing::info!(target: "audit", stage = "begin", id, user, agent, %method, verb, path);
     }
 
+    /// Logs the request as refused.
     pub fn finish_refused(mut self, refusal: &Refusal) {
         self.outcome = Outcome::Refused(refusal.clone());
     }
 
-    /// Records a response whose body of `length` bytes is complete.
+    /// Logs the request as answered, with a complete body of `length` bytes.
     pub fn finish_answered(mut self, status: StatusCode, length: usize) {
         self.outcome = Outcome::Answered { status, complete: true };
         self.sent = length as u64;
     }
 
-    /// Counts the bytes of the response. The record is logged when the body is dropped.
+    /// Wraps the body of the response, to count its bytes. The record is logged when the returned body is dropped.
     pub fn count_body<B>(mut self, status: StatusCode, body: B) -> Body
     where
         B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + Unpin + 'static,
@@ -119,15 +126,18 @@ impl AuditRecord {
         body::boxed(Followed { body, record: Some(self) })
     }
 
-    /// Records the bytes that an upgraded connection carried, to the cluster and from it.
+    /// Logs an upgraded connection that has ended. `outcome` has the number of bytes to the cluster, and from it.
     pub fn finish_upgraded(mut self, outcome: Result<(u64, u64), std::io::Error>) {
         self.outcome =
             Outcome::Answered { status: StatusCode::SWITCHING_PROTOCOLS, complete: outcome.is_ok() };
-        (self.received, self.sent) = outcome.unwrap_or_default();
+        let (to_cluster, from_cluster) = outcome.unwrap_or_default();
+        self.received = to_cluster;
+        self.sent = from_cluster;
     }
 }
 
 impl Drop for AuditRecord {
+    /// Writes the record to the audit log, with the fields that its outcome has.
     fn drop(&mut self) {
         let Self { id, user, agent, method, verb, path, began, outcome, sent, received } = self;
         let seconds = began.elapsed().as_secs_f64();
@@ -147,7 +157,8 @@ impl Drop for AuditRecord {
     }
 }
 
-/// Counts the bytes of a response. Trailers are dropped; Kubernetes sends none.
+/// A response body that counts its bytes in an audit record, and logs the record when it is dropped. Trailers are left
+/// out; Kubernetes sends none.
 struct Followed<B> {
     body: B,
     record: Option<AuditRecord>,
@@ -156,8 +167,8 @@ struct Followed<B> {
 impl<B> Drop for Followed<B> {
     fn drop(&mut self) {
         let record = self.record.take();
-        // Logged in a task, so that the last piece of the response does not wait for it. If the runtime stops first, it
-        // drops the task, which logs the record, too.
+        // The record is logged in a task, so that the last piece of the response does not wait for the log. If the runtime
+        // stops first, it drops the task, which also logs the record.
         if let Ok(runtime) = Handle::try_current() {
             runtime.spawn(async move { drop(record) });
         }
@@ -168,6 +179,7 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> http_body:
     type Data = Bytes;
     type Error = BoxError;
 
+    /// Returns the next data frame, and updates the record's byte count and whether the response is complete.
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -182,7 +194,7 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> http_body:
                 None => break None,
             }
         };
-        // A body of known length is not polled again after its last piece.
+        // hyper does not poll a body of known length again after its last piece, so the end must be noticed here.
         let is_over = data.is_none() || self.body.is_end_stream();
         if let Some(record) = &mut self.record
             && let Outcome::Answered { complete, .. } = &mut record.outcome
@@ -294,7 +306,7 @@ mod tests {
         let lines = written(|record| {
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
             runtime.block_on(async {
-                drain(record.count_body(StatusCode::OK, Full::new(Bytes::from("12345"))))
+                drain(record.count_body(StatusCode::OK, Full::new(Bytes::from("12345"))));
             });
         });
         assert_eq!(stages(&lines), ["end"]);

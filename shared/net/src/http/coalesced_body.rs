@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 
-/// Pieces are combined until they have this many bytes.
+/// Small pieces of a body are combined until they add up to this many bytes.
 const TARGET_SIZE: usize = 32 << 10;
 
 /// Combines pieces of a body that are available at the same time. An API server writes each object of a list
@@ -17,19 +17,22 @@ const TARGET_SIZE: usize = 32 << 10;
 #[derive(Debug)]
 pub struct CoalescedBody<B: Body> {
     body: B,
+    /// The pieces that were read from the inner body and have not been passed on yet.
     pieces: Vec<Bytes>,
+    /// The total size of `pieces`, in bytes.
     length: usize,
-    /// Result of the inner body, after its end.
+    /// How the inner body ended, or `None` while it is still open.
     end: Option<Result<(), B::Error>>,
-    /// The producer had a chance to run since the last piece.
-    asked: bool,
+    /// True if this task has yielded since the last piece, so that the producer had a chance to deliver another one.
+    has_yielded: bool,
 }
 
 impl<B: Body<Data = Bytes>> CoalescedBody<B> {
     pub fn new(body: B) -> Self {
-        Self { body, pieces: Vec::new(), length: 0, end: None, asked: false }
+        Self { body, pieces: Vec::new(), length: 0, end: None, has_yielded: false }
     }
 
+    /// Removes the collected pieces, and returns them as one.
     fn take(&mut self) -> Bytes {
         let whole = match self.pieces.as_slice() {
             [piece] => piece.clone(),
@@ -45,6 +48,8 @@ impl<B: Body<Data = Bytes, Error: Unpin> + Unpin> Body for CoalescedBody<B> {
     type Data = Bytes;
     type Error = B::Error;
 
+    /// Collects pieces until they reach the target size, the inner body ends, or no further piece is ready. The end or the
+    /// error of the inner body is reported only after all collected data has been returned.
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -53,7 +58,7 @@ impl<B: Body<Data = Bytes, Error: Unpin> + Unpin> Body for CoalescedBody<B> {
             match Pin::new(&mut self.body).poll_frame(cx) {
                 Poll::Ready(Some(Ok(frame))) => {
                     let Ok(data) = frame.into_data() else { continue };
-                    self.asked = false;
+                    self.has_yielded = false;
                     self.length += data.len();
                     self.pieces.push(data);
                     if self.body.is_end_stream() {
@@ -63,23 +68,36 @@ impl<B: Body<Data = Bytes, Error: Unpin> + Unpin> Body for CoalescedBody<B> {
                 Poll::Ready(Some(Err(error))) => self.end = Some(Err(error)),
                 Poll::Ready(None) => self.end = Some(Ok(())),
                 Poll::Pending if self.pieces.is_empty() => return Poll::Pending,
-                Poll::Pending if self.asked => break,
-                // hyper's connection task makes one piece at a time, after the previous one was taken. Let it run once.
+                Poll::Pending if self.has_yielded => break,
+                // hyper's connection task produces one piece at a time, after the previous one was taken. Yield once, so
+                // that it can produce the next.
                 Poll::Pending => {
-                    self.asked = true;
+                    self.has_yielded = true;
                     cx.waker().wake_by_ref();
                     return Poll::Pending;
                 }
             }
         }
+
         if !self.pieces.is_empty() {
             return Poll::Ready(Some(Ok(Frame::data(self.take()))));
         }
-        Poll::Ready(self.end.replace(Ok(())).and_then(Result::err).map(Err))
+
+        // An error is returned once. Later polls see an ordinary end.
+        match self.end.replace(Ok(())) {
+            Some(Err(error)) => Poll::Ready(Some(Err(error))),
+            Some(Ok(())) | None => Poll::Ready(None),
+        }
     }
 
     fn is_end_stream(&self) -> bool {
-        self.pieces.is_empty() && self.end.as_ref().map_or_else(|| self.body.is_end_stream(), Result::is_ok)
+        if !self.pieces.is_empty() {
+            return false;
+        }
+        match &self.end {
+            Some(outcome) => outcome.is_ok(),
+            None => self.body.is_end_stream(),
+        }
     }
 
     fn size_hint(&self) -> SizeHint {

@@ -11,23 +11,24 @@ use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
 
 use crate::headers::items;
 
-/// Largest message, in bytes. Clients send 32 KiB at a time.
+/// The largest WebSocket message that is accepted, in bytes. Clients send only 32 KiB at a time.
 pub const LARGEST: usize = 1 << 20;
-/// Prefix of the error text by which argocd-agent and Kubernetes' clients report an exit code.
+/// The prefix of the error text by which argocd-agent and Kubernetes' clients report a command's exit code.
 const EXIT: &str = "command terminated with exit code ";
-/// Longest error text that is passed on, in characters.
+/// A command's error text is cut off after this many characters before it is passed on.
 const TEXT: usize = 4096;
 
+/// A version of Kubernetes' WebSocket protocol for commands in containers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Version {
-    /// Cannot close stdin.
+    /// Version 4, in which the client cannot signal the end of stdin.
     V4,
-    /// Can close each channel.
+    /// Version 5, in which each channel, including stdin, can be closed by itself.
     V5,
 }
 
 impl Version {
-    /// Value of `Sec-WebSocket-Protocol` in requests to an API server.
+    /// The value of `Sec-WebSocket-Protocol` that offers both versions to an API server.
     pub const OFFER: &str = "v5.channel.k8s.io, v4.channel.k8s.io";
 
     pub fn as_str(self) -> &'static str {
@@ -37,7 +38,7 @@ impl Version {
         }
     }
 
-    /// The newest version that `Sec-WebSocket-Protocol` names.
+    /// Returns the newest version that the header `Sec-WebSocket-Protocol` names, or `None` if it names neither.
     pub fn from_headers(headers: &HeaderMap) -> Option<Self> {
         let is_named =
             |version: &Self| items(headers, SEC_WEBSOCKET_PROTOCOL).any(|name| name == version.as_str());
@@ -45,35 +46,37 @@ impl Version {
     }
 }
 
+/// Returns the WebSocket configuration that limits messages and frames to [`LARGEST`].
 pub fn config() -> WebSocketConfig {
     WebSocketConfig::default().max_message_size(Some(LARGEST)).max_frame_size(Some(LARGEST))
 }
 
-/// Each channel has the number by which messages name it.
+/// One of the streams that share the WebSocket of a command. Its number is the first byte of each message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Channel {
     Stdin = 0,
     Stdout = 1,
     Stderr = 2,
-    /// Result of the command: [`CommandResult`].
+    /// Carries the result of the command when it ends. See [`CommandResult`].
     Status = 3,
-    /// New terminal size: [`Size`].
+    /// Carries the new [`Size`] of the terminal when the user resizes it.
     Resize = 4,
-    /// Closes the channel whose number is the data.
+    /// Carries requests to close another channel. The data of a message is the number of that channel.
     Close = 255,
 }
 
 impl Channel {
     const ALL: [Self; 6] = [Self::Stdin, Self::Stdout, Self::Stderr, Self::Status, Self::Resize, Self::Close];
 
-    /// Splits a message into its channel and data. `None` if the channel is unknown.
+    /// Splits a message into its channel and its data. Returns `None` if the message is empty or the channel is unknown.
     pub fn split(mut message: Bytes) -> Option<(Self, Bytes)> {
         let number = *message.first()?;
         let channel = Self::ALL.into_iter().find(|channel| *channel as u8 == number)?;
         Some((channel, message.split_off(1)))
     }
 
+    /// Returns the message that sends `data` on this channel.
     pub fn message(self, data: &[u8]) -> Bytes {
         let mut message = BytesMut::with_capacity(1 + data.len());
         message.put_u8(self as u8);
@@ -81,18 +84,18 @@ impl Channel {
         message.freeze()
     }
 
-    /// The message that closes this channel, in version 5.
+    /// Returns the message that closes this channel. Only version 5 of the protocol understands it.
     pub fn close_message(self) -> Bytes {
         Self::Close.message(&[self as u8])
     }
 
-    /// True if `data`, received on [`Channel::Close`], closes this channel.
+    /// Returns true if `data`, received on [`Channel::Close`], closes this channel.
     pub fn is_closed_by(self, data: &[u8]) -> bool {
         data == [self as u8]
     }
 }
 
-/// Terminal size, in characters.
+/// The size of a terminal, in characters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Size {
@@ -100,45 +103,47 @@ pub struct Size {
     pub height: u16,
 }
 
-/// Result of a command.
+/// How a command in a container ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CommandResult {
     Success,
-    /// An exit code other than 0.
+    /// The command exited with this code, which is not 0.
     Exit(u32),
     /// The command could not be started, or its connection failed.
     Failed(String),
 }
 
 impl CommandResult {
-    /// Parses an error text from argocd-agent.
+    /// Parses the error text by which argocd-agent reports that a command failed or exited with a code other than 0.
     pub fn from_error_text(text: &str) -> Self {
         match text.strip_prefix(EXIT).and_then(|code| code.parse().ok()) {
             Some(code) => Self::Exit(code),
-            None => Self::Failed(text.chars().take(TEXT).collect()),
+            None => Self::failed(text),
         }
     }
 
-    /// Parses the `Status` on [`Channel::Status`].
+    /// Parses the Kubernetes `Status` object that arrives on [`Channel::Status`]. Bytes that are not JSON become the text
+    /// of a failure.
     pub fn from_status(bytes: &[u8]) -> Self {
+        // The object is read as raw JSON, so that one field of an unexpected type does not hide the others.
         let Ok(status) = serde_json::from_slice::<Value>(bytes) else {
-            return Self::Failed(String::from_utf8_lossy(bytes).chars().take(TEXT).collect());
+            return Self::failed(&String::from_utf8_lossy(bytes));
         };
         if status["status"] == "Success" {
             return Self::Success;
         }
-        let causes = status["details"]["causes"].as_array().into_iter().flatten();
-        let mut codes = causes.filter(|cause| cause["reason"] == "ExitCode");
-        let code = codes.find_map(|cause| cause["message"].as_str()?.parse().ok());
-        match code.filter(|_| status["reason"] == "NonZeroExitCode") {
+        match exit_code(&status) {
             Some(code) => Self::Exit(code),
-            None => {
-                Self::Failed(status["message"].as_str().unwrap_or("unknown").chars().take(TEXT).collect())
-            }
+            None => Self::failed(status["message"].as_str().unwrap_or("unknown")),
         }
     }
 
-    /// The error text for argocd-agent; `None` after success.
+    /// Returns a failure with `text`, which is cut off if it is too long.
+    fn failed(text: &str) -> Self {
+        Self::Failed(text.chars().take(TEXT).collect())
+    }
+
+    /// Returns the error text that reports this result to argocd-agent, or `None` if the command succeeded.
     pub fn text(&self) -> Option<String> {
         match self {
             Self::Success => None,
@@ -147,7 +152,7 @@ impl CommandResult {
         }
     }
 
-    /// The `Status` for [`Channel::Status`].
+    /// Returns the Kubernetes `Status` object that reports this result on [`Channel::Status`].
     pub fn status(&self) -> Value {
         let word = if *self == Self::Success { "Success" } else { "Failure" };
         let mut status = json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": word});
@@ -167,6 +172,18 @@ impl CommandResult {
         }
         status
     }
+}
+
+/// Returns the exit code that a Kubernetes `Status` object reports, or `None` if it reports another kind of failure.
+fn exit_code(status: &Value) -> Option<u32> {
+    if status["reason"] != "NonZeroExitCode" {
+        return None;
+    }
+    let causes = status["details"]["causes"].as_array()?;
+    causes
+        .iter()
+        .filter(|cause| cause["reason"] == "ExitCode")
+        .find_map(|cause| cause["message"].as_str()?.parse().ok())
 }
 
 #[cfg(test)]

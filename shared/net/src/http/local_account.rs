@@ -1,27 +1,34 @@
-//! The account of a process on this host that has one end of a connection.
+//! Finds the Unix account that owns one end of a TCP connection on this host.
 
 use std::net::SocketAddr;
 
 use crate::transport::Peer;
 
-/// The account of the socket at `local` that is connected to `remote`.
+/// Returns the user ID that owns the socket at `local` which is connected to `remote`, or `None` if the kernel's tables
+/// list no such socket.
 #[cfg(target_os = "linux")]
 pub fn of(local: SocketAddr, remote: SocketAddr) -> Option<u32> {
     use procfs::net::{TcpNetEntry, TcpState};
 
     let canonical = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
-    // A socket that is closed or not yet accepted would count as one of root.
+    // The kernel lists a socket that is closed or not yet accepted as belonging to root, so such sockets are ignored.
     let is_wanted = |socket: &TcpNetEntry| {
         socket.state == TcpState::Established
             && socket.inode != 0
-            && [socket.local_address, socket.remote_address].map(canonical) == [local, remote].map(canonical)
+            && canonical(socket.local_address) == canonical(local)
+            && canonical(socket.remote_address) == canonical(remote)
     };
-    let tables = [procfs::net::tcp, procfs::net::tcp6];
-    tables.into_iter().flat_map(|read| read()).flatten().find(is_wanted).map(|socket| socket.uid)
+    for read_table in [procfs::net::tcp, procfs::net::tcp6] {
+        let Ok(sockets) = read_table() else { continue };
+        if let Some(socket) = sockets.into_iter().find(is_wanted) {
+            return Some(socket.uid);
+        }
+    }
+    None
 }
 
-/// The account of the process with the socket at `local` that is connected to `remote`. It blocks while `lsof` runs, which
-/// comes with macOS and shows the processes of other accounts only to root.
+/// Returns the user ID of the process with the socket at `local` that is connected to `remote`, or `None` if it is not
+/// found. Blocks while `lsof` runs. That tool comes with macOS, and shows the processes of other accounts only to root.
 #[cfg(not(target_os = "linux"))]
 pub fn of(local: SocketAddr, remote: SocketAddr) -> Option<u32> {
     let mut lsof = std::process::Command::new("/usr/sbin/lsof");
@@ -29,10 +36,12 @@ pub fn of(local: SocketAddr, remote: SocketAddr) -> Option<u32> {
     find_in_lsof(&String::from_utf8_lossy(&lsof.output().ok()?.stdout), local, remote)
 }
 
-/// Each line is a field: `p` begins a process, `u` is its account, and `n` names one of its sockets.
+/// Finds the user ID for a connection in the output of `lsof -F`. Each line of it is one field, named by its first letter:
+/// `p` begins a process, `u` is that process's user ID, and `n` names one of its sockets.
 #[cfg(any(test, not(target_os = "linux")))]
 fn find_in_lsof(fields: &str, local: SocketAddr, remote: SocketAddr) -> Option<u32> {
-    let (wanted, mut account) = (format!("{local}->{remote}"), None);
+    let wanted = format!("{local}->{remote}");
+    let mut account = None;
     for (field, value) in fields.lines().filter_map(|line| line.split_at_checked(1)) {
         match field {
             "p" => account = None,
@@ -48,10 +57,11 @@ fn find_in_lsof(fields: &str, local: SocketAddr, remote: SocketAddr) -> Option<u
 /// count.
 #[cfg(target_os = "linux")]
 pub(super) fn is_own(peer: &Peer) -> bool {
-    let account = peer.address.zip(peer.connected_to).and_then(|(client, server)| of(client, server));
-    let own =
-        procfs::process::Process::myself().and_then(|process| process.status()).map(|status| status.euid);
-    account.is_some_and(|account| account == 0 || own.is_ok_and(|own| own == account))
+    let Some((client, server)) = peer.address.zip(peer.connected_to) else { return false };
+    let Some(client_account) = of(client, server) else { return false };
+    let is_root = client_account == 0;
+    let own_status = procfs::process::Process::myself().and_then(|process| process.status());
+    is_root || own_status.is_ok_and(|status| status.euid == client_account)
 }
 
 #[cfg(not(target_os = "linux"))]

@@ -20,25 +20,28 @@ use tiphys_core::process::telemetry::LevelControl;
 use super::local_account;
 use crate::transport::Peer;
 
-/// Largest body of a request, in bytes.
+/// The size limit for the body of a request to these pages, in bytes.
 const MAX_BODY: usize = 4096;
 
-/// Clients on this host that need no login, and may change something.
+/// Which clients on this host may change something without a login.
 #[derive(Clone, Copy, Debug)]
 pub enum TrustedClients {
-    /// All, as the API server has authorised whoever reaches a pod's loopback.
+    /// All local clients are trusted. In a pod, the API server has authorised everyone who reaches the loopback address.
     Pod,
-    /// Those of root and of this process's account.
+    /// Only local clients that run as root, or with the same account as this process, are trusted.
     OwnAccount,
 }
 
 impl TrustedClients {
+    /// Returns true if `peer` is one of the trusted clients.
     pub fn contain(self, peer: &Peer) -> bool {
-        peer.is_same_host()
-            && match self {
-                Self::Pod => true,
-                Self::OwnAccount => local_account::is_own(peer),
-            }
+        if !peer.is_same_host() {
+            return false;
+        }
+        match self {
+            Self::Pod => true,
+            Self::OwnAccount => local_account::is_own(peer),
+        }
     }
 }
 
@@ -47,6 +50,7 @@ pub fn protect(router: Router, trusted: TrustedClients) -> Router {
     router.layer(from_fn_with_state(trusted, guard)).layer(DefaultBodyLimit::max(MAX_BODY))
 }
 
+/// A middleware that refuses changes from untrusted clients and from web pages, and forbids caching of all other responses.
 async fn guard(
     State(trusted): State<TrustedClients>,
     Extension(peer): Extension<Peer>,
@@ -59,14 +63,15 @@ async fn guard(
                       process: forward the port, or use sudo\n";
         return (StatusCode::FORBIDDEN, reason).into_response();
     }
-    // Any web site can make the browser of somebody who forwards the port send a request. It names its origin.
+    // While an operator forwards the port, any web site can make their browser send a request to it. Browsers add the
+    // `Origin` header to such requests.
     if !is_read && request.headers().contains_key(ORIGIN) {
         return (StatusCode::FORBIDDEN, "changes are not accepted from web pages\n").into_response();
     }
     ([(CACHE_CONTROL, "no-store")], next.run(request).await).into_response()
 }
 
-/// Adds `/metrics`.
+/// Returns the route `/metrics`, which serves `registry` to Prometheus.
 pub fn metrics(registry: Registry) -> Router {
     async fn render(State(registry): State<Registry>) -> Response {
         match metrics::render(&registry) {
@@ -79,7 +84,7 @@ pub fn metrics(registry: Registry) -> Router {
     Router::new().route("/metrics", get(render)).with_state(registry)
 }
 
-/// `/loglevel`: GET shows the log levels, PUT changes them.
+/// Returns the route `/loglevel`, where GET shows the log levels and PUT changes them.
 pub fn log_levels(levels: LevelControl) -> Router {
     let show = async |State(levels): State<LevelControl>| format!("{}\n", levels.current());
     let change = async |State(levels): State<LevelControl>, text: String| match levels.set(&text) {
@@ -89,31 +94,32 @@ pub fn log_levels(levels: LevelControl) -> Router {
     Router::new().route("/loglevel", get(show).put(change)).with_state(levels)
 }
 
-/// A health check at `path`. It answers 200, or 503 with the reasons; with `?verbose` it lists each part, as Kubernetes
-/// API servers do.
+/// Returns a route with a health check at `path`. It answers 200, or 503 with the reasons. With `?verbose` it lists each
+/// part of the process, as Kubernetes API servers do.
 pub fn health(path: &str, readiness: Readiness) -> Router {
     Router::new().route(path, get(check)).with_state(readiness)
 }
 
+/// Answers a health check with 200 if all parts of the process are ready, and with 503 otherwise.
 async fn check(
     State(readiness): State<Readiness>,
     uri: Uri,
     Query(query): Query<HashMap<String, String>>,
 ) -> (StatusCode, String) {
     let reasons: String = readiness.reasons().iter().map(|reason| format!("{reason}\n")).collect();
-    let (status, outcome) = match reasons.is_empty() {
-        true => (StatusCode::OK, "passed"),
-        false => (StatusCode::SERVICE_UNAVAILABLE, "failed"),
-    };
+    let is_ready = reasons.is_empty();
+    let status = if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     if !query.contains_key("verbose") {
-        return (status, if reasons.is_empty() { "ok\n".to_owned() } else { reasons });
+        return (status, if is_ready { "ok\n".to_owned() } else { reasons });
     }
-    // The format of Kubernetes API servers.
+
+    // The verbose answer has the same format as that of Kubernetes API servers.
     let line = |part: Part| match part.not_ready_reason {
         None => format!("[+]{} ok\n", part.name),
-        Some(obstacle) => format!("[-]{} failed: {obstacle}\n", part.name),
+        Some(reason) => format!("[-]{} failed: {reason}\n", part.name),
     };
     let lines: String = readiness.parts().into_iter().map(line).collect();
+    let outcome = if is_ready { "passed" } else { "failed" };
     (status, format!("{lines}{} check {outcome}\n", uri.path().trim_start_matches('/')))
 }
 

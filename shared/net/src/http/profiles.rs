@@ -15,12 +15,13 @@ use tiphys_core::process::profile::COMMAND;
 use tokio::process::{Child, Command};
 use tokio::sync::Semaphore;
 
-/// Length of a profile if the request names none.
+/// The duration of a profile if the request has no `seconds` parameter.
 const DEFAULT_SECONDS: u64 = 30;
+/// The longest profile that a request may ask for.
 const MAX_SECONDS: u64 = 120;
-/// Additional time for the sampling process to finish.
+/// How long after the end of the profile's duration the sampling process may take to finish.
 const GRACE: Duration = Duration::from_secs(30);
-/// Bytes of its stderr that are reported.
+/// If the sampling process fails, at most this many bytes of its stderr are reported.
 const MAX_ERROR_BYTES: usize = 2048;
 
 const INDEX: &str = "\
@@ -28,7 +29,8 @@ const INDEX: &str = "\
 
 There are no other profiles.
 ";
-/// Only one profile is taken at a time.
+
+/// Returns the routes below `/debug/pprof`. Only one profile is taken at a time.
 pub fn pages() -> Router {
     let missing = (StatusCode::NOT_FOUND, "not a Go program: only /debug/pprof/profile is available\n");
     Router::new()
@@ -40,37 +42,56 @@ pub fn pages() -> Router {
 }
 
 #[derive(Deserialize)]
-struct Wanted {
+struct ProfileQuery {
     seconds: Option<u64>,
 }
 
-async fn profile(State(turn): State<Arc<Semaphore>>, Query(wanted): Query<Wanted>) -> Response {
+/// The reason why no profile could be taken.
+#[derive(Debug, thiserror::Error)]
+enum ProfileError {
+    #[error("cannot start the sampling process: {0}")]
+    Start(std::io::Error),
+    #[error("cannot allow the sampling process to trace this one: {0}")]
+    AllowTracing(std::io::Error),
+    #[error("the sampling process did not finish in time")]
+    Timeout,
+    #[error("cannot read the profile: {0}")]
+    Read(std::io::Error),
+    /// The sampling process failed, and wrote this text to its stderr.
+    #[error("{0}")]
+    Sampling(String),
+}
+
+/// Answers `/debug/pprof/profile` with a CPU profile of this process, or with 409 while another profile is being taken.
+async fn profile(State(only_one): State<Arc<Semaphore>>, Query(query): Query<ProfileQuery>) -> Response {
     if cfg!(not(target_os = "linux")) {
         return (StatusCode::NOT_IMPLEMENTED, "CPU profiles need Linux\n").into_response();
     }
-    let seconds = wanted.seconds.unwrap_or(DEFAULT_SECONDS);
+    let seconds = query.seconds.unwrap_or(DEFAULT_SECONDS);
     if seconds == 0 || seconds > MAX_SECONDS {
         let reason = format!("seconds must be a whole number from 1 to {MAX_SECONDS}\n");
         return (StatusCode::BAD_REQUEST, reason).into_response();
     }
-    let Ok(_turn) = turn.try_acquire() else {
+    let Ok(_permit) = only_one.try_acquire() else {
         let reason = "a profile is being taken already: try again when it is done\n";
         return (StatusCode::CONFLICT, reason).into_response();
     };
     match profile_self(Duration::from_secs(seconds)).await {
         Ok(profile) => ([(CONTENT_TYPE, "application/octet-stream")], profile).into_response(),
-        Err(reason) => {
+        Err(error) => {
+            let reason = error.to_string();
             tracing::warn!(reason, "cannot take a profile");
             (StatusCode::INTERNAL_SERVER_ERROR, format!("{reason}\n")).into_response()
         }
     }
 }
 
-/// Profiles this process. Dropping the future kills the sampling process.
-async fn profile_self(time: Duration) -> Result<Vec<u8>, String> {
+/// Takes a CPU profile of this process, by starting the same binary again as a child that samples it for `time`. Dropping
+/// the future kills the child.
+async fn profile_self(time: Duration) -> Result<Vec<u8>, ProfileError> {
     tracing::info!(seconds = time.as_secs(), "taking a profile");
     let mut child = Command::new("/proc/self/exe")
-        // Under another name the binary has other commands.
+        // The binary chooses its commands by its name, and only `tiphys` has the sampling command.
         .arg0("tiphys")
         .args([COMMAND, &std::process::id().to_string(), &time.as_secs().to_string()])
         .env_clear()
@@ -79,25 +100,25 @@ async fn profile_self(time: Duration) -> Result<Vec<u8>, String> {
         .stderr(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
-        .map_err(|error| format!("cannot start the sampling process: {error}"))?;
-    let _admitted = TracePermission::new(&child)
-        .map_err(|error| format!("cannot allow the sampling process to trace this one: {error}"))?;
+        .map_err(ProfileError::Start)?;
+    let _permission = TracePermission::new(&child).map_err(ProfileError::AllowTracing)?;
+
     // Closing stdin starts the sampling.
     drop(child.stdin.take());
     let mut output = match tokio::time::timeout(time + GRACE, child.wait_with_output()).await {
-        Err(_) => return Err("the sampling process did not finish in time".to_owned()),
-        Ok(Err(error)) => return Err(format!("cannot read the profile: {error}")),
+        Err(_) => return Err(ProfileError::Timeout),
+        Ok(Err(error)) => return Err(ProfileError::Read(error)),
         Ok(Ok(output)) => output,
     };
     if output.status.success() {
         return Ok(output.stdout);
     }
     output.stderr.truncate(MAX_ERROR_BYTES);
-    Err(String::from_utf8_lossy(&output.stderr).trim().to_owned())
+    Err(ProfileError::Sampling(String::from_utf8_lossy(&output.stderr).trim().to_owned()))
 }
 
-/// Allows a process to trace this one until dropped. Where the kernel module Yama is active, only parents may trace
-/// their children otherwise.
+/// A guard that allows a child process to trace this one, until the guard is dropped. Without it, the kernel's security
+/// module Yama lets only parents trace their children.
 struct TracePermission;
 
 impl TracePermission {

@@ -13,9 +13,11 @@ use super::audit::AuditRecord;
 use crate::body::{self, Body};
 use crate::transport::tunnel::{Requester, StrictBody, copy_both};
 
+/// A response of the resource proxy, together with the upgraded connection that may follow it.
 pub struct ProxyAnswer {
     pub response: Response<Body>,
-    /// Carries the data of an upgraded connection. Returns the number of bytes to the cluster, and from it.
+    /// If the connection was upgraded, the future that copies its data in both directions. It returns the number of bytes
+    /// to the cluster, and from it.
     pub upgraded: Option<BoxFuture<'static, io::Result<(u64, u64)>>>,
 }
 
@@ -26,13 +28,13 @@ impl From<Response<Body>> for ProxyAnswer {
 }
 
 impl ProxyAnswer {
-    /// The response for the client. `record` is logged when its body or the upgraded connection has ended.
+    /// Returns the response for the client. `record` is logged when the body or the upgraded connection has ended.
     pub fn into_response(self, record: AuditRecord) -> Response<Body> {
         let (head, body) = self.response.into_parts();
         let body = match self.upgraded {
             None => record.count_body(head.status, body),
-            Some(carried) => {
-                tasks::spawn(async move { record.finish_upgraded(carried.await) });
+            Some(copying) => {
+                tasks::spawn(async move { record.finish_upgraded(copying.await) });
                 body
             }
         };
@@ -46,32 +48,38 @@ pub async fn join_upgraded(
     cluster: OnUpgrade,
     stop: CancellationToken,
 ) -> io::Result<(u64, u64)> {
-    let carried = async {
+    let copying = async {
         let (client, cluster) = tokio::try_join!(client, cluster).map_err(io::Error::other)?;
         copy_both(TokioIo::new(client), TokioIo::new(cluster)).await
     };
-    stop.run_until_cancelled(carried).await.unwrap_or_else(|| Err(io::ErrorKind::Interrupted.into()))
+    stop.run_until_cancelled(copying).await.unwrap_or_else(|| Err(io::ErrorKind::Interrupted.into()))
 }
 
-/// Sends a request through a tunnel as it is, and returns the answer as it is. If the request is a packed upgrade that
-/// succeeds, its data is carried until `stop`.
+/// Sends a request through a tunnel unchanged, and returns the response unchanged. If the request is an upgrade that is
+/// packed as a CONNECT, and it succeeds, a task copies the connection's data until `stop`.
 pub async fn relay(
     tunnel: &Requester,
     mut request: Request<Body>,
     stop: CancellationToken,
 ) -> hyper::Result<Response<Body>> {
-    let on_client =
-        request.extensions_mut().remove::<OnUpgrade>().filter(|_| request.method() == Method::CONNECT);
-    if on_client.is_some() {
+    let mut client_upgrade = request.extensions_mut().remove::<OnUpgrade>();
+    if request.method() != Method::CONNECT {
+        client_upgrade = None;
+    }
+    if client_upgrade.is_some() {
+        // The client's data is copied after the upgrade, not sent as a body.
         *request.body_mut() = body::empty();
     }
+
     let mut answer = tunnel.send(request).await?;
-    let Some(on_client) = on_client.filter(|_| answer.status().is_success()) else {
-        return Ok(answer.map(|incoming| body::boxed(StrictBody::from(incoming))));
+    let client_upgrade = match client_upgrade {
+        Some(upgrade) if answer.status().is_success() => upgrade,
+        _ => return Ok(answer.map(|incoming| body::boxed(StrictBody::from(incoming)))),
     };
-    let on_server = hyper::upgrade::on(&mut answer);
+
+    let server_upgrade = hyper::upgrade::on(&mut answer);
     tasks::spawn(async move {
-        if let Err(error) = join_upgraded(on_client, on_server, stop).await {
+        if let Err(error) = join_upgraded(client_upgrade, server_upgrade, stop).await {
             tracing::debug!(%error, "an upgraded connection broke");
         }
     });

@@ -8,12 +8,13 @@ use tiphys_core::model::api_request::Invalid;
 
 use crate::body::{self, Body};
 
+/// The reason why the resource proxy refuses a request, from which the response is made.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
     pub code: StatusCode,
-    /// A fixed label for metrics and the audit log, such as `policy`.
+    /// A fixed word that classifies the refusal in metrics and in the audit log, such as `policy`.
     pub label: &'static str,
-    /// Cause and remedy, for people.
+    /// The text for the user, which names the cause and the remedy.
     pub message: String,
 }
 
@@ -22,7 +23,7 @@ impl Refusal {
         Self { code, label, message: message.into() }
     }
 
-    /// The `reason` that Kubernetes uses with the HTTP status.
+    /// Returns the `reason` that Kubernetes puts into a `Status` object with this HTTP status code.
     fn reason(&self) -> &'static str {
         match self.code {
             StatusCode::BAD_REQUEST => "BadRequest",
@@ -43,6 +44,7 @@ impl Refusal {
         }
     }
 
+    /// Returns the refusal as a Kubernetes `Status` object.
     pub fn status(&self) -> Value {
         json!({
             "kind": "Status",
@@ -55,11 +57,13 @@ impl Refusal {
         })
     }
 
-    /// For requests about the API itself, whose answers kubectl does not read as a `Status`: it shows a plain text.
+    /// Returns a response with the message as plain text. Use it for requests about the API itself, such as discovery:
+    /// kubectl does not parse their errors as a `Status`, but it shows plain text.
     pub fn into_plain_response(self) -> Response<Body> {
         (self.code, [(CONTENT_TYPE, "text/plain")], self.message).into_response().map(body::boxed)
     }
 
+    /// Returns a response with a Kubernetes `Status` object. A 429 also asks the client to retry after one second.
     pub fn into_response(self) -> Response<Body> {
         let status = self.status().to_string();
         let mut response =
@@ -74,7 +78,7 @@ impl Refusal {
 impl From<Invalid> for Refusal {
     fn from(invalid: Invalid) -> Self {
         match invalid {
-            // The status code of argocd-agent's proxy.
+            // The proxy of argocd-agent refuses a method with 403, too.
             Invalid::Method(_) => Self::new(StatusCode::FORBIDDEN, "policy", invalid.to_string()),
             _ => Self::new(StatusCode::BAD_REQUEST, "bad_request", invalid.to_string()),
         }

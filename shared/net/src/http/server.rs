@@ -1,4 +1,4 @@
-//! Serves HTTP on a port: TLS, limits on connections and heads, and an orderly end.
+//! Serves HTTP on a port, with TLS, limits on connections and request headers, and graceful shutdown.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -22,17 +22,19 @@ use tower::{Service, ServiceExt as _};
 use crate::body::{Body, BoxError};
 use crate::transport::{self, Limits, OnFailure, Peer, Stream};
 
-/// Concurrent requests on one HTTP/2 connection. Argo CD has a watch for each kind of resource on a cluster.
+/// The limit of concurrent requests on one HTTP/2 connection. It is high because Argo CD keeps a watch open for each kind
+/// of resource on a cluster.
 const MAX_STREAMS: u32 = 1000;
-/// Time for the first request to begin.
+/// A new connection is closed if its first request does not arrive within this time.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for the head of a request to arrive, including the wait for the next request.
+/// An HTTP/1 connection is closed if the headers of a request do not arrive within this time. The time includes the idle
+/// wait for the next request.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longest head of a request, in bytes. hyper refuses a longer one with 431 or 414, without a body.
+/// The size limit for the request line and headers, in bytes. hyper refuses more with 431 or 414, without a body.
 pub const MAX_HEAD: usize = 64 << 10;
-/// Interval of HTTP/2 pings, and time limit for the answer.
+/// The interval of HTTP/2 keepalive pings, which is also the time that a client has to answer one.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
-/// Time for running requests to end after the server was stopped.
+/// How long running requests may continue after the server was told to stop.
 const SHUTDOWN_LIMIT: Duration = Duration::from_secs(2);
 
 pub type BoxedService = BoxCloneService<Request<Incoming>, Response<Body>, Infallible>;
@@ -40,29 +42,36 @@ pub type BoxedService = BoxCloneService<Request<Incoming>, Response<Body>, Infal
 /// A port that is open, but not served yet.
 pub struct HttpServer {
     pub listener: TcpListener,
-    /// `None`: plaintext.
+    /// The TLS configuration of the port, or `None` to serve plaintext.
     pub tls: Option<ServerTls>,
-    /// Further connections are closed at once.
+    /// The limit of open connections. Further connections are closed at once.
     pub max_connections: usize,
-    /// Called for each connection that fails before it is served.
+    /// A callback that is told about each connection that fails before it is served.
     pub on_failure: Option<OnFailure>,
     pub header_case: HeaderCase,
     pub wrap: Option<Wrap>,
 }
 
-/// Gets each connection before it is served. `None` closes it.
+/// A hook that can wrap each connection before it is served. If it returns `None`, the connection is closed.
 pub type Wrap = Arc<dyn Fn(Box<dyn Stream>) -> Option<Box<dyn Stream>> + Send + Sync>;
 
-/// Spelling of the names of headers in HTTP/1.
+/// How the names of response headers are capitalised in HTTP/1.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum HeaderCase {
     Lower,
-    /// As Go's servers, for scripts that search an answer for `X-Consul-Index`.
+    /// Each word is capitalised, as by Go's servers. Some scripts search a response for exactly `X-Consul-Index`.
     Title,
 }
 
+/// Whether HTTP/2 clients may use extended CONNECT (RFC 8441), which carries upgrades through a tunnel.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ExtendedConnect {
+    Allowed,
+    Refused,
+}
+
 impl HttpServer {
-    /// A port for a few clients at a time.
+    /// Returns a server with defaults that suit a port with few clients at a time.
     pub fn new(listener: TcpListener, tls: Option<ServerTls>) -> Self {
         Self {
             listener,
@@ -85,11 +94,14 @@ impl HttpServer {
         self.serve_boxed(BoxCloneService::new(service.map_response(boxed)), stop).await;
     }
 
-    /// Not generic: each type of service would add its own HTTP/1 and HTTP/2 to the program.
+    /// Accepts and serves connections until `stop`, then waits for the open ones to end.
+    ///
+    /// This function is not generic, because each type of service would add its own copy of the HTTP/1 and HTTP/2 code to
+    /// the binary.
     async fn serve_boxed(self, service: BoxedService, stop: &CancellationToken) {
         let limits = Limits { on_failure: self.on_failure, ..Limits::default() };
         let mut incoming = transport::listen(self.listener, self.tls, limits);
-        let room = Arc::new(Semaphore::new(self.max_connections));
+        let connection_slots = Arc::new(Semaphore::new(self.max_connections));
         let mut connections = JoinSet::new();
         loop {
             let connection = tokio::select! {
@@ -98,20 +110,28 @@ impl HttpServer {
                 Some(_) = connections.join_next() => continue,
                 connection = incoming.next() => connection,
             };
-            let Ok(permit) = Arc::clone(&room).try_acquire_owned() else {
+            let Ok(permit) = Arc::clone(&connection_slots).try_acquire_owned() else {
                 incoming.turn_away(&connection);
                 continue;
             };
             let peer = connection.peer().clone();
-            let stream = Box::new(connection.with_permit(permit));
+            let stream: Box<dyn Stream> = Box::new(connection.with_permit(permit));
             let stream = match &self.wrap {
                 Some(wrap) => wrap(stream),
-                None => Some(stream as _),
+                None => Some(stream),
             };
             let Some(stream) = stream else { continue };
-            let (service, stop) = (service.clone(), stop.clone());
-            connections.spawn(serve_connection(stream, peer, false, self.header_case, service, stop));
+            connections.spawn(serve_connection(
+                stream,
+                peer,
+                ExtendedConnect::Refused,
+                self.header_case,
+                service.clone(),
+                stop.clone(),
+            ));
         }
+
+        // Close the port first, so that no client connects while the open connections drain.
         drop(incoming);
         while connections.join_next().await.is_some() {}
     }
@@ -120,25 +140,15 @@ impl HttpServer {
 /// Answers the requests of one connection that the caller has accepted, until `stop`. Over HTTP/2, upgrades may arrive
 /// packed as in a [tunnel](transport::tunnel::upgrade).
 pub async fn serve_stream(stream: Box<dyn Stream>, service: BoxedService, stop: CancellationToken) {
-    serve_connection(stream, Peer::default(), true, HeaderCase::Lower, service, stop).await;
+    serve_connection(stream, Peer::default(), ExtendedConnect::Allowed, HeaderCase::Lower, service, stop)
+        .await;
 }
 
-async fn serve_connection(
-    connection: Box<dyn Stream>,
-    peer: Peer,
-    allows_connect: bool,
+/// Returns a server for HTTP/1 and HTTP/2 connections that has this module's limits and timeouts.
+fn connection_builder(
+    extended_connect: ExtendedConnect,
     header_case: HeaderCase,
-    service: BoxedService,
-    stop: CancellationToken,
-) {
-    let from = peer.address;
-    let is_used = CancellationToken::new();
-    let used = is_used.clone();
-    let service = service.map_request(move |mut request: Request<Incoming>| {
-        used.cancel();
-        request.extensions_mut().insert(peer.clone());
-        request
-    });
+) -> auto::Builder<TokioExecutor> {
     let mut server = auto::Builder::new(TokioExecutor::new());
     server.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(MAX_HEAD);
     server.http1().title_case_headers(header_case == HeaderCase::Title);
@@ -149,21 +159,47 @@ async fn serve_connection(
         .max_concurrent_streams(MAX_STREAMS)
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_INTERVAL);
-    if allows_connect {
+    if extended_connect == ExtendedConnect::Allowed {
         server.http2().enable_connect_protocol();
     }
+    server
+}
+
+/// Answers the requests of one connection until the client closes it, or sends no first request in time. After `stop`,
+/// running requests get [`SHUTDOWN_LIMIT`] to finish.
+async fn serve_connection(
+    connection: Box<dyn Stream>,
+    peer: Peer,
+    extended_connect: ExtendedConnect,
+    header_case: HeaderCase,
+    service: BoxedService,
+    stop: CancellationToken,
+) {
+    let from = peer.address;
+    // This token is only a signal: it is cancelled when the first request arrives.
+    let first_request = CancellationToken::new();
+    let first_request_signal = first_request.clone();
+    let service = service.map_request(move |mut request: Request<Incoming>| {
+        first_request_signal.cancel();
+        request.extensions_mut().insert(peer.clone());
+        request
+    });
+
+    let server = connection_builder(extended_connect, header_case);
     let io = TokioIo::new(connection);
     let mut served =
         std::pin::pin!(server.serve_connection_with_upgrades(io, TowerToHyperService::new(service)));
-    // hyper waits without limit for the bytes that tell the version of HTTP.
-    let silent = async {
-        if tokio::time::timeout(FIRST_REQUEST_TIMEOUT, is_used.cancelled()).await.is_ok() {
-            std::future::pending().await
+    // hyper would wait for ever for the bytes that tell the version of HTTP. This future completes only if the first
+    // request is overdue.
+    let first_request_overdue = async {
+        if tokio::time::timeout(FIRST_REQUEST_TIMEOUT, first_request.cancelled()).await.is_ok() {
+            std::future::pending::<()>().await;
         }
     };
+
     let outcome = tokio::select! {
         outcome = served.as_mut() => outcome,
-        () = silent => return,
+        () = first_request_overdue => return,
         () = stop.cancelled() => {
             served.as_mut().graceful_shutdown();
             match tokio::time::timeout(SHUTDOWN_LIMIT, served).await {

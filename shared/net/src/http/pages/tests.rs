@@ -27,7 +27,7 @@ async fn start(pages: Router) -> (SocketAddr, CancellationToken, tokio::task::Jo
     let (address, stop) = (listener.local_addr().unwrap(), CancellationToken::new());
     let until = stop.clone();
     let running = tokio::spawn(async move {
-        HttpServer::new(listener, None).serve(protect(pages, TrustedClients::OwnAccount), &until).await
+        HttpServer::new(listener, None).serve(protect(pages, TrustedClients::OwnAccount), &until).await;
     });
     (address, stop, running)
 }
