@@ -8,8 +8,8 @@
 //!   ◀─ chunks and acknowledgements ──────────────────────────▶
 //! ```
 //!
-//! Each stream has a connection to the broker for itself, because the broker cuts off a whole connection that falls behind. `NAME`
-//! exists for the broker's permissions only: the principal takes identity from TLS and the login.
+//! Each stream has its own connection to the broker, because the broker cuts off a whole connection that falls behind. The
+//! agent's `NAME` is in the subjects only for the broker's permissions: the principal takes identity from TLS and the login.
 
 mod broker;
 mod flow;
@@ -33,7 +33,7 @@ use self::stream::Stream;
 use self::subjects::Subjects;
 use super::tunnel::ByteStream;
 
-/// `broker` is the value of `--bus`.
+/// The reason why a stream through the NATS broker could not be opened, or broke. `broker` is the value of `--bus`.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
     #[error("cannot reach the broker {broker}: {reason} (check --bus, and that NATS runs there)")]
@@ -67,7 +67,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// False if somebody has to change options, files or the broker's configuration first.
+    /// Returns true if a retry may succeed, and false if options, files or the broker's configuration must change first.
     pub(super) fn is_transient(&self) -> bool {
         match self {
             Self::Unreachable { .. }
@@ -87,12 +87,15 @@ impl Error {
     }
 }
 
-/// Opens a stream to one of the principals that listen on the bus.
+/// Opens a stream to one of the principals that listen on the bus. The agent subscribes to a new subject, publishes a
+/// request that names it, and waits until `deadline` for a principal's first message.
 pub(super) async fn dial(bus: &Bus, agent: &AgentName, deadline: Instant) -> Result<ByteStream, Error> {
-    let (subjects, after) = (Subjects::random(agent), deadline.saturating_duration_since(Instant::now()));
+    let subjects = Subjects::random(agent);
+    let time_allowed = deadline.saturating_duration_since(Instant::now());
     let subject = subjects::connect(agent);
     let connected = timeout_at(deadline, bus.connect(agent.as_str())).await;
     let mut connection = connected.map_err(|_| bus.unreachable("it does not answer"))??;
+
     let mut messages = connection.subscribe(subjects.down.clone(), None).await?;
     connection.publish(subject.clone(), subjects.down.clone(), Vec::new()).await?;
     let answer = tokio::select! {
@@ -100,9 +103,10 @@ pub(super) async fn dial(bus: &Bus, agent: &AgentName, deadline: Instant) -> Res
         fault = connection.fault() => return Err(fault),
         answer = timeout_at(deadline, messages.next()) => answer,
     };
+
     match answer {
         Err(_) => {
-            let after = Duration::from_secs(after.as_secs_f64().round() as u64);
+            let after = Duration::from_secs(time_allowed.as_secs_f64().round() as u64);
             Err(Error::NoAnswer { subject: subject.to_string(), after })
         }
         Ok(None) => Err(Error::Lost(None)),

@@ -18,16 +18,17 @@ use super::flow::MAX_MESSAGES;
 use super::{Error, subjects};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
-/// A broker that is silent for three of these counts as lost.
+/// The interval of pings to the broker. A broker that is silent for three intervals counts as lost.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
-/// In bytes. The largest chunk that is sent fits into it.
+/// The smallest `max_payload` that a broker must allow, in bytes. The largest chunk that is sent fits into it.
 const MIN_PAYLOAD: usize = 64 << 10;
-/// Messages that wait for the connection.
+/// How many outgoing messages may wait to be written to the connection.
 const SEND_QUEUE: usize = 16;
-/// In bytes. It grows with the messages.
+/// The initial size of a connection's read buffer, in bytes. The buffer grows when larger messages arrive.
 const READ_BUFFER: u16 = 4 << 10;
 
-/// How to reach the broker. The files are read for each connection, so they can be replaced at any time.
+/// The addresses and files for connecting to the NATS broker. The files are read for each connection, so they can be
+/// replaced at any time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bus {
     pub(super) servers: Arc<[ServerAddr]>,
@@ -43,29 +44,35 @@ impl fmt::Display for Bus {
 }
 
 impl Bus {
-    /// With the agent's name in subjects. By default that is the common name of its certificate.
+    /// Sets the agent's name that is used in subjects. By default, that is the common name of the agent's certificate.
     #[must_use]
     pub fn named(self, name: AgentName) -> Self {
         Self { name: Some(name), ..self }
     }
 
+    /// Returns the agent's name for subjects: the one that was set, or else the common name of its client certificate.
     pub(in crate::transport) fn name(&self, tls: Option<&ClientTls>) -> Result<AgentName, Error> {
-        let certified = || tls?.certificate().borrow().as_ref()?.common_name.as_ref()?.parse().ok();
-        self.name.clone().or_else(certified).ok_or(Error::NoName)
+        match &self.name {
+            Some(name) => Ok(name.clone()),
+            None => tls.and_then(name_in_certificate).ok_or(Error::NoName),
+        }
     }
 
     pub(super) fn uses_tls(&self) -> bool {
         self.ca.is_some() || self.servers.iter().any(ServerAddr::tls_required)
     }
 
+    /// Checks that the files with the broker's CA and the credentials can be used, without connecting.
+    ///
     /// # Errors
     /// If the file of the CA or of the credentials cannot be used.
     pub fn check_files(&self) -> Result<(), Problem> {
         self.with_files().map(drop)
     }
 
+    /// Reads the files with the CA and the credentials, and returns connection options that use them.
     fn with_files(&self) -> Result<ConnectOptions, Problem> {
-        // Without this, a false broker could decline TLS and get the password.
+        // Unless TLS is required, a server that poses as the broker could decline TLS and receive the password.
         let mut options = ConnectOptions::new().require_tls(self.uses_tls());
         if let Some(path) = &self.ca {
             options = with_ca(options, path)?;
@@ -76,7 +83,8 @@ impl Bus {
         }
     }
 
-    /// Tries the servers in random order. `client` is shown in the broker's list of connections.
+    /// Connects to the first server that accepts, trying them in random order. `client` is the name that the broker shows
+    /// in its list of connections.
     pub(super) async fn connect(&self, client: &str) -> Result<Connection, Error> {
         let mut servers: Vec<_> = self.servers.iter().collect();
         fastrand::shuffle(&mut servers);
@@ -84,7 +92,7 @@ impl Bus {
         for server in servers {
             match self.connect_to(server, client).await {
                 Ok(connection) => return Ok(connection),
-                // The refusal of a server that runs says more.
+                // Keep the earlier error: it may be the refusal of a running server, which tells the user more.
                 Err(Error::Unreachable { .. }) if failure.is_some() => {}
                 Err(error) => failure = Some(error),
             }
@@ -92,6 +100,8 @@ impl Bus {
         Err(failure.unwrap_or(Error::Lost(None)))
     }
 
+    /// Connects to one server, and checks that its `max_payload` is large enough. Errors that the library reports later, as
+    /// events, are passed to [`Connection::fault`].
     async fn connect_to(&self, server: &ServerAddr, client: &str) -> Result<Connection, Error> {
         let (sender, faults) = mpsc::channel(1);
         let options = self.with_files().map_err(Error::File)?;
@@ -103,11 +113,13 @@ impl Bus {
             .subscription_capacity(MAX_MESSAGES)
             .read_buffer_capacity(READ_BUFFER)
             .ignore_discovered_servers()
-            // 0 means without end, and the first attempt counts, too. No stream survives a reconnection.
+            // No stream survives a reconnection, so none is wanted. The first attempt counts, too, and 0 means no limit.
             .max_reconnects(1)
             .event_callback(move |event| {
-                // The first fault ends the connection's use, so further ones need no room.
-                _ = fault(event).map(|fault| sender.try_send(fault));
+                if let Some(fault) = fault(event) {
+                    // The first fault ends the connection's use, so further ones may be dropped.
+                    let _ = sender.try_send(fault);
+                }
                 std::future::ready(())
             })
             .connect(server);
@@ -122,13 +134,15 @@ impl Bus {
         Error::Unreachable { broker: self.to_string(), reason: reason.to_owned() }
     }
 
+    /// Converts the library's error to one that names a remedy.
     fn explain(&self, error: &ConnectError) -> Error {
-        let (broker, reason) = (self.to_string(), error.to_string());
+        let broker = self.to_string();
+        let reason = error.to_string();
         match error.kind() {
             ConnectErrorKind::Authentication | ConnectErrorKind::AuthorizationViolation => {
                 Error::Login { broker }
             }
-            // The library reports a failed handshake as an error of I/O.
+            // The library reports a failed TLS handshake and a full broker as I/O errors, so only the text tells them apart.
             ConnectErrorKind::Io if reason.contains("certificate") => Error::Tls { broker, reason },
             ConnectErrorKind::Io if reason.contains("maximum") => Error::Full { broker, reason },
             ConnectErrorKind::Tls => Error::Tls { broker, reason },
@@ -137,32 +151,46 @@ impl Bus {
     }
 }
 
-fn with_ca(options: ConnectOptions, path: &Path) -> Result<ConnectOptions, Problem> {
-    let pem = TlsCredentials::ca_only(read_text("--bus-ca", path)?);
-    let tls =
-        ClientTls::new(&pem, Policy { alpn: Alpn::None, ..Policy::default() }, false).map_err(|error| {
-            Problem::new(
-                format!("--bus-ca: {}: {error}", path.display()),
-                "give the broker's CA in PEM format",
-            )
-        })?;
-    // The library reads only plain PEM, but with a finished configuration it parses all CAs of the system for each connection.
-    let is_plain = std::fs::read(path).is_ok_and(|bytes| bytes.starts_with(b"-----BEGIN "));
-    Ok(match is_plain {
-        true => options.add_root_certificates(path.to_owned()),
-        false => options.tls_client_config(Arc::unwrap_or_clone(tls.current())),
-    })
+/// Returns the common name of the client certificate, or `None` if it is missing or not a valid name for an agent.
+fn name_in_certificate(tls: &ClientTls) -> Option<AgentName> {
+    let certificates = tls.certificate();
+    let current = certificates.borrow();
+    let common_name = current.as_ref()?.common_name.as_ref()?;
+    common_name.parse().ok()
 }
 
-/// No error quotes the file.
+/// Makes `options` trust the CA in the file at `path`. Fails if the file cannot be read or has no valid CA.
+fn with_ca(options: ConnectOptions, path: &Path) -> Result<ConnectOptions, Problem> {
+    let pem = TlsCredentials::ca_only(read_text("--bus-ca", path)?);
+    let policy = Policy { alpn: Alpn::None, ..Policy::default() };
+    let skips_verification = false;
+    let tls = ClientTls::new(&pem, policy, skips_verification).map_err(|error| {
+        Problem::new(format!("--bus-ca: {}: {error}", path.display()), "give the broker's CA in PEM format")
+    })?;
+
+    // Passing the path is cheaper: given a finished TLS configuration, the library parses all CAs of the system for each
+    // connection. But the library can read the file itself only if it is plain PEM.
+    let is_plain_pem = std::fs::read(path).is_ok_and(|bytes| bytes.starts_with(b"-----BEGIN "));
+    if is_plain_pem {
+        Ok(options.add_root_certificates(path.to_owned()))
+    } else {
+        Ok(options.tls_client_config(Arc::unwrap_or_clone(tls.current())))
+    }
+}
+
+/// Adds the login from the file at `path` to `options`. The file is a `.creds` file of NATS, or has one line with
+/// `USER:PASSWORD` or a token. Errors never quote its content, which is secret.
 fn with_credentials(options: ConnectOptions, path: &Path) -> Result<ConnectOptions, Problem> {
     let text = read_text("--bus-credentials", path)?;
     let text = text.trim();
-    let options = match text.split_once(':') {
-        _ if text.contains("BEGIN NATS USER JWT") => options.credentials(&format!("{text}\n")).ok(),
-        _ if text.is_empty() || text.contains('\n') => None,
-        Some((user, password)) => Some(options.user_and_password(user.to_owned(), password.to_owned())),
-        None => Some(options.token(text.to_owned())),
+    let options = if text.contains("BEGIN NATS USER JWT") {
+        options.credentials(&format!("{text}\n")).ok()
+    } else if text.is_empty() || text.contains('\n') {
+        None
+    } else if let Some((user, password)) = text.split_once(':') {
+        Some(options.user_and_password(user.to_owned(), password.to_owned()))
+    } else {
+        Some(options.token(text.to_owned()))
     };
     options.ok_or_else(|| {
         Problem::new(
@@ -172,13 +200,14 @@ fn with_credentials(options: ConnectOptions, path: &Path) -> Result<ConnectOptio
     })
 }
 
-/// The library reports these only as events: publishing without permission succeeds.
+/// Returns the error that an event of the NATS library stands for, or `None` if the event is harmless. The library reports
+/// these errors only as events: for example, the call to publish succeeds even without permission.
 fn fault(event: Event) -> Option<Error> {
     match event {
-        Event::ServerError(ServerError::Other(said)) if said.starts_with("Permissions Violation") => {
-            Some(Error::Permission(subjects::without_id(&said)))
+        Event::ServerError(ServerError::Other(text)) if text.starts_with("Permissions Violation") => {
+            Some(Error::Permission(subjects::without_id(&text)))
         }
-        Event::ServerError(said) => Some(Error::Lost(Some(said.to_string()))),
+        Event::ServerError(error) => Some(Error::Lost(Some(error.to_string()))),
         Event::Disconnected | Event::Closed => Some(Error::Lost(None)),
         // A stream notices dropped messages by their numbers.
         Event::SlowConsumer(_) | Event::ClientError(_) => None,
@@ -186,12 +215,12 @@ fn fault(event: Event) -> Option<Error> {
     }
 }
 
-/// The broker's answer to a message that nobody has subscribed to.
+/// Returns true if `message` is the broker's notice that a published message had no subscriber.
 pub(super) fn is_undeliverable(message: &Message) -> bool {
     message.status == Some(StatusCode::NO_RESPONDERS)
 }
 
-/// Closed when it and its subscriptions are dropped.
+/// A connection to the broker. It is closed when this value and all its subscriptions have been dropped.
 pub(super) struct Connection {
     client: Client,
     faults: mpsc::Receiver<Error>,
@@ -209,7 +238,7 @@ impl Connection {
         }
     }
 
-    /// The broker answers to `reply` if the message is [undeliverable](is_undeliverable).
+    /// Publishes `message` on the subject `to`. If it is [undeliverable](is_undeliverable), the broker says so on `reply`.
     pub(super) async fn publish(&self, to: Subject, reply: Subject, message: Vec<u8>) -> Result<(), Error> {
         self.client.publish_with_reply(to, reply, message.into()).await.map_err(lost)
     }
@@ -218,7 +247,7 @@ impl Connection {
         self.client.flush().await.map_err(lost)
     }
 
-    /// Returns when messages may have been lost. Cancel safe.
+    /// Waits for an error of the connection, after which messages may have been lost. This is cancel safe.
     pub(super) async fn fault(&mut self) -> Error {
         self.faults.recv().await.unwrap_or(Error::Lost(None))
     }

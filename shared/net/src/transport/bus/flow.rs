@@ -1,22 +1,27 @@
 //! Order and flow control of one stream, without I/O.
 //!
-//! A message begins with a big-endian 64-bit number: that of its chunk, from 0, or [`ACK`] or [`CLOSE`]. NATS drops what a
-//! subscriber cannot take, and disconnects one whose backlog is not written within seconds. So each side sends only [`WINDOW`]
-//! ahead of the other side's reader.
+//! A message begins with a big-endian 64-bit number. It is the sequence number of a chunk of data, counted from 0, or the
+//! marker [`ACK`] or [`CLOSE`]. NATS drops messages that a subscriber cannot take, and disconnects a subscriber whose backlog
+//! is not written within seconds. So each side sends at most [`WINDOW`] bytes ahead of the other side's reader.
 
 use bytes::{Buf as _, Bytes};
 
+/// The marker of the message which says that its sender will send no more chunks.
 const CLOSE: u64 = u64::MAX;
-/// Followed by the cost of all chunks that the reader has taken.
+/// The marker of an acknowledgement. It is followed by the total [`cost`] of all chunks that the reader has taken.
 const ACK: u64 = u64::MAX - 1;
+/// The largest chunk that is accepted, in bytes.
 const MAX_CHUNK: usize = 64 << 10;
-/// In bytes. A link of 210 kbit/s carries it within the broker's default write deadline of 10 s.
+/// How many unacknowledged bytes a side may send before it must wait. A link of 210 kbit/s carries this much within the
+/// broker's default write deadline of 10 s.
 const WINDOW: u64 = 256 << 10;
-/// A small chunk counts as this many bytes, which bounds the number of messages under way.
+/// A smaller chunk still uses this many bytes of the window, which bounds the number of messages in flight.
 const MIN_COST: usize = 512;
-/// Chunks under way, and as many other messages.
+/// How many messages a subscription must be able to buffer: a full window of the smallest chunks, and as many other
+/// messages.
 pub(super) const MAX_MESSAGES: usize = 2 * WINDOW as usize / MIN_COST;
 
+/// A way in which the messages that arrive for a stream break its protocol.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
     #[error("chunk {got} came instead of chunk {expected}")]
@@ -27,35 +32,41 @@ pub enum Violation {
     Overrun,
 }
 
+/// The meaning of a valid message from the other side.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Received {
-    /// Never empty.
+    /// The next chunk of the stream's data, which is never empty.
     Chunk(Bytes),
     Ack,
     Close,
 }
 
+/// The sequence numbers and flow-control windows of both directions of one stream.
 #[derive(Debug, Default)]
 pub(super) struct Flow {
     sent: Direction,
     received: Direction,
-    /// Cost of the received chunks that the reader has taken.
+    /// The total [`cost`] of the received chunks that the local reader has taken.
     taken: u64,
 }
 
+/// The counters for one direction of a stream.
 #[derive(Debug, Default)]
 struct Direction {
+    /// The number of chunks so far, which is also the sequence number of the next one.
     chunks: u64,
+    /// The total [`cost`] of all chunks so far.
     cost: u64,
+    /// The part of `cost` that the receiving side has acknowledged.
     acknowledged: u64,
 }
 
 impl Direction {
-    fn is_open(&self) -> bool {
+    fn has_room(&self) -> bool {
         self.cost - self.acknowledged < WINDOW
     }
 
-    /// Returns the chunk's number.
+    /// Counts a chunk, and returns its sequence number.
     fn add(&mut self, chunk: &[u8]) -> u64 {
         self.cost += cost(chunk);
         self.chunks += 1;
@@ -63,6 +74,7 @@ impl Direction {
     }
 }
 
+/// Returns how many bytes of the window a chunk uses.
 fn cost(chunk: &[u8]) -> u64 {
     chunk.len().max(MIN_COST) as u64
 }
@@ -72,48 +84,69 @@ fn message(number: u64, rest: &[u8]) -> Vec<u8> {
 }
 
 impl Flow {
+    /// Returns true if the window has room for another chunk.
     pub(super) fn may_send(&self) -> bool {
-        self.sent.is_open()
+        self.sent.has_room()
     }
 
+    /// Counts `chunk` as sent, and returns the message that carries it.
     pub(super) fn send(&mut self, chunk: &[u8]) -> Vec<u8> {
         message(self.sent.add(chunk), chunk)
     }
 
+    /// Returns the message that ends this side's direction of the stream.
     pub(super) fn close() -> Vec<u8> {
         message(CLOSE, &[])
     }
 
-    /// May be sent at any time, and repeated.
+    /// Returns a message that acknowledges all chunks that the reader has taken. It is safe to send one at any time, and to
+    /// repeat it.
     pub(super) fn acknowledge(&mut self) -> Vec<u8> {
         self.received.acknowledged = self.taken;
         message(ACK, &self.taken.to_be_bytes())
     }
 
-    /// The reader has got a chunk. Returns an acknowledgement if one is due.
+    /// Records that the reader has taken `chunk`. Returns an acknowledgement to send if a quarter of the window has been
+    /// taken since the last one.
     pub(super) fn take(&mut self, chunk: &[u8]) -> Option<Vec<u8>> {
         self.taken += cost(chunk);
-        (self.taken - self.received.acknowledged >= WINDOW / 4).then(|| self.acknowledge())
+        let unacknowledged = self.taken - self.received.acknowledged;
+        if unacknowledged >= WINDOW / 4 { Some(self.acknowledge()) } else { None }
     }
 
+    /// Parses a message from the other side, and updates the counters. Fails if the message breaks the protocol.
     pub(super) fn receive(&mut self, mut message: Bytes) -> Result<Received, Violation> {
-        let expected = self.received.chunks;
         match message.try_get_u64().map_err(|_| Violation::Malformed)? {
             CLOSE => Ok(Received::Close),
-            ACK => {
-                let possible = self.sent.acknowledged..=self.sent.cost;
-                let taken = message.try_get_u64().ok().filter(|taken| possible.contains(taken));
-                self.sent.acknowledged = taken.ok_or(Violation::Malformed)?;
-                Ok(Received::Ack)
-            }
-            got if got != expected => Err(Violation::Gap { expected, got }),
-            _ if !(1..=MAX_CHUNK).contains(&message.len()) => Err(Violation::Malformed),
-            _ if !self.received.is_open() => Err(Violation::Overrun),
-            _ => {
-                self.received.add(&message);
-                Ok(Received::Chunk(message))
-            }
+            ACK => self.receive_ack(message),
+            number => self.receive_chunk(number, message),
         }
+    }
+
+    /// Applies an acknowledgement. It may neither go back behind an earlier one, nor cover more than was sent.
+    fn receive_ack(&mut self, mut payload: Bytes) -> Result<Received, Violation> {
+        let acknowledged = payload.try_get_u64().map_err(|_| Violation::Malformed)?;
+        if !(self.sent.acknowledged..=self.sent.cost).contains(&acknowledged) {
+            return Err(Violation::Malformed);
+        }
+        self.sent.acknowledged = acknowledged;
+        Ok(Received::Ack)
+    }
+
+    /// Accepts a chunk if it is the next in order, has a valid size, and was sent while the window had room.
+    fn receive_chunk(&mut self, number: u64, chunk: Bytes) -> Result<Received, Violation> {
+        let expected = self.received.chunks;
+        if number != expected {
+            return Err(Violation::Gap { expected, got: number });
+        }
+        if chunk.is_empty() || chunk.len() > MAX_CHUNK {
+            return Err(Violation::Malformed);
+        }
+        if !self.received.has_room() {
+            return Err(Violation::Overrun);
+        }
+        self.received.add(&chunk);
+        Ok(Received::Chunk(chunk))
     }
 }
 

@@ -1,4 +1,4 @@
-//! The principal's side: waits for agents that ask for a stream.
+//! The principal's side of the bus, which waits for agents that ask for a stream.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -17,15 +17,15 @@ use super::subjects::{CONNECT_ALL, QUEUE_GROUP, Subjects};
 use super::{Bus, Error};
 use crate::transport::tunnel::ByteStream;
 
-/// Requests that may wait for a handshake. The agents of further ones ask again.
+/// How many agents' requests may wait for a handshake. Further requests are ignored, and their agents ask again.
 const BACKLOG: usize = 4096;
 /// The broker does not confirm a subscription. It counts as accepted if no error comes within this time.
 const REFUSAL_TIMEOUT: Duration = Duration::from_millis(500);
 const BACKOFF: Schedule = Schedule::between(Duration::from_millis(100), Duration::from_secs(1));
-/// The principal's name in the broker's list of connections.
+/// The name under which the principal appears in the broker's list of connections.
 const CLIENT: &str = "principal";
 
-/// Listens until it is dropped, and connects again whenever the broker is lost.
+/// Receives agents' requests for streams until it is dropped. It connects again whenever the broker is lost.
 pub struct Listener {
     bus: Bus,
     requests: mpsc::Receiver<Subjects>,
@@ -39,25 +39,26 @@ pub(in crate::transport) struct Request {
 }
 
 impl Listener {
-    /// `is_listening` is 1 while agents can be heard.
+    /// Starts listening in a task. The gauge `is_listening` is 1 while the subscription for agents' requests works.
     pub fn start(bus: Bus, is_listening: IntGauge) -> Self {
         let (sender, requests) = mpsc::channel(BACKLOG);
         let task = tasks::spawn(keep_listening(bus.clone(), sender, is_listening));
         Self { bus, requests, _task: AbortOnDropHandle::new(task) }
     }
 
-    /// Cancel safe.
+    /// Waits for the next request of an agent. Returns `None` if the listening task has ended. This is cancel safe.
     pub(in crate::transport) async fn next(&mut self) -> Option<Request> {
         Some(Request { subjects: self.requests.recv().await?, bus: self.bus.clone() })
     }
 }
 
 impl Request {
-    /// Not authenticated by the principal.
+    /// Returns the agent's name from the request's subject. The principal has not authenticated this name.
     pub(in crate::transport) fn agent(&self) -> &AgentName {
         &self.subjects.agent
     }
 
+    /// Opens the stream on a new connection to the broker. A first acknowledgement tells the agent that it is accepted.
     pub(in crate::transport) async fn accept(self) -> Result<ByteStream, Error> {
         let Subjects { agent, down, up } = self.subjects;
         let connection = self.bus.connect(&format!("{CLIENT} for {agent}")).await?;
@@ -68,19 +69,30 @@ impl Request {
     }
 }
 
+/// Listens for agents' requests for ever, and reconnects with backoff after each failure. An error that repeats is logged
+/// only once, unless listening worked in between.
 async fn keep_listening(bus: Bus, requests: mpsc::Sender<Subjects>, is_listening: IntGauge) {
-    let (mut backoff, mut last_error) = (Backoff::random(BACKOFF), String::new());
+    let mut backoff = Backoff::random(BACKOFF);
+    let mut last_error = String::new();
     loop {
         let Err(error) = listen(&bus, &requests, &is_listening).await;
         let has_listened = is_listening.get() == 1;
         is_listening.set(0);
-        if std::mem::replace(&mut last_error, error.to_string()) != last_error || has_listened {
+
+        let error_text = error.to_string();
+        if has_listened || error_text != last_error {
             tracing::warn!(%error, "cannot accept agents on the bus; retrying");
         }
-        sleep(backoff.next_delay(if has_listened { Duration::MAX } else { Duration::ZERO })).await;
+        last_error = error_text;
+
+        // A subscription that worked, however briefly, resets the backoff.
+        let worked_for = if has_listened { Duration::MAX } else { Duration::ZERO };
+        sleep(backoff.next_delay(worked_for)).await;
     }
 }
 
+/// Connects to the broker, and forwards agents' requests to `requests` until the connection fails. Sets `is_listening` to 1
+/// once the subscription counts as accepted.
 async fn listen(
     bus: &Bus,
     requests: &mpsc::Sender<Subjects>,
@@ -99,7 +111,11 @@ async fn listen(
     let forwarding = async {
         while let Some(message) = messages.next().await {
             let subjects = message.reply.and_then(|reply| Subjects::of_request(&message.subject, &reply));
-            if subjects.is_none_or(|subjects| requests.try_send(subjects).is_err()) {
+            let is_queued = match subjects {
+                Some(subjects) => requests.try_send(subjects).is_ok(),
+                None => false,
+            };
+            if !is_queued {
                 tracing::debug!(subject = ?message.subject, "ignored a request on the bus");
             }
         }

@@ -24,13 +24,16 @@ pub struct BusOptions {
 }
 
 impl BusOptions {
-    /// `None` without `--bus`. `is_plaintext`: the stream has no TLS of its own. The files are not read: see [`Bus::check_files`].
+    /// Validates the options, and returns the broker that they describe, or `None` if `--bus` is not set.
+    ///
+    /// `is_plaintext` says that the stream between agent and principal has no TLS of its own. The files are not read here:
+    /// see [`Bus::check_files`].
     ///
     /// # Errors
     /// If an address is invalid, or the credentials or the stream would cross a network unencrypted.
     pub fn check(&self, is_plaintext: bool) -> Result<Option<Bus>, Problem> {
-        let urls = self.bus.iter().flat_map(|urls| urls.split(',')).map(str::trim);
-        let servers = urls.filter(|url| !url.is_empty()).map(server).collect::<Result<Vec<_>, _>>()?;
+        let urls = self.bus.as_deref().unwrap_or_default().split(',').map(str::trim);
+        let servers = urls.filter(|url| !url.is_empty()).map(parse_server).collect::<Result<Vec<_>, _>>()?;
         if servers.is_empty() {
             return Ok(None);
         }
@@ -40,8 +43,10 @@ impl BusOptions {
                 "leave out --insecure-plaintext",
             ));
         }
-        let file = |path: &Option<PathBuf>| path.clone().filter(|path| !path.as_os_str().is_empty());
-        let (ca, credentials) = (file(&self.bus_ca), file(&self.bus_credentials));
+
+        let unless_empty = |path: &Option<PathBuf>| path.clone().filter(|path| !path.as_os_str().is_empty());
+        let ca = unless_empty(&self.bus_ca);
+        let credentials = unless_empty(&self.bus_credentials);
         let bus = Bus { servers: servers.into(), ca, credentials, name: None };
         if bus.credentials.is_some() && !bus.uses_tls() && !bus.servers.iter().all(is_loopback) {
             return Err(Problem::new(
@@ -52,10 +57,10 @@ impl BusOptions {
         Ok(Some(bus))
     }
 
-    /// As [`Self::check`], with the values of `other` for the options that are not given.
+    /// Validates the options like [`Self::check`], but takes those that are not given from `other`.
     ///
     /// # Errors
-    /// The same.
+    /// If an address is invalid, or the credentials would cross a network unencrypted.
     pub fn override_of(&self, other: Option<&Bus>) -> Result<Option<Bus>, Problem> {
         let merged = Self {
             bus: self.bus.clone().or_else(|| other.map(Bus::to_string)),
@@ -63,11 +68,13 @@ impl BusOptions {
             bus_credentials: self.bus_credentials.clone().or_else(|| other?.credentials.clone()),
         };
         let name = other.and_then(|other| other.name.clone());
-        Ok(merged.check(false)?.map(|bus| Bus { name, ..bus }))
+        let is_plaintext = false;
+        Ok(merged.check(is_plaintext)?.map(|bus| Bus { name, ..bus }))
     }
 }
 
-fn server(url: &str) -> Result<ServerAddr, Problem> {
+/// Parses one URL of `--bus`. It must start with `nats://` or `tls://`, name a host, and contain no credentials.
+fn parse_server(url: &str) -> Result<ServerAddr, Problem> {
     if url.contains('@') {
         return Err(Problem::new(
             "--bus has credentials, which would show in logs and process lists",
@@ -75,13 +82,13 @@ fn server(url: &str) -> Result<ServerAddr, Problem> {
         ));
     }
     let has_scheme = ["nats://", "tls://"].iter().any(|scheme| url.starts_with(scheme));
-    let server = url.parse().ok().filter(|it: &ServerAddr| has_scheme && !it.host().is_empty());
-    server.ok_or_else(|| {
-        Problem::new(
+    match url.parse::<ServerAddr>() {
+        Ok(server) if has_scheme && !server.host().is_empty() => Ok(server),
+        _ => Err(Problem::new(
             format!("--bus: {:?} is not the URL of a NATS server", without_credentials(url)),
             "write nats://HOST:PORT or tls://HOST:PORT",
-        )
-    })
+        )),
+    }
 }
 
 fn is_loopback(server: &ServerAddr) -> bool {

@@ -17,30 +17,41 @@ use super::broker::{Connection, is_undeliverable};
 use super::flow::{Flow, Received};
 use crate::transport::tunnel::{ByteStream, QUEUE};
 
-/// A silent stream is probed this often. The broker does not tell that a subscriber has left, except by refusing a message for it.
+/// How often a silent stream sends an acknowledgement, to find out whether the other side is still there. The broker
+/// reveals that a subscriber has left only by refusing a message for it.
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
-/// Time to send what was written before the stream was dropped.
+/// How long data that was already written may still be sent after the stream was dropped.
 const LINGER: Duration = Duration::from_secs(5);
 
-/// To the reader. An empty chunk is the end.
+/// The channel that passes received chunks to the stream's reader. An empty chunk marks the end of the stream.
 type Reader = mpsc::Sender<Result<Chunk, Error>>;
 
+/// One end of a byte stream through the broker.
 pub(super) struct Stream {
     connection: Connection,
     messages: Subscriber,
+    /// The subject on which this side receives.
     own: Subject,
+    /// The subject on which the other side receives.
     peer: Subject,
     flow: Flow,
-    /// Bounded by the window.
+    /// The received chunks that the reader has not taken yet. The flow-control window bounds their size.
     unread: VecDeque<Bytes>,
     is_closed_by_peer: bool,
 }
 
 impl Stream {
-    /// `messages` is the subscription to `own`.
+    /// Returns a stream that sends to the subject `peer`. `messages` must be the subscription to the subject `own`.
     pub(super) fn new(connection: Connection, messages: Subscriber, own: Subject, peer: Subject) -> Self {
-        let (flow, unread) = (Flow::default(), VecDeque::new());
-        Self { connection, messages, own, peer, flow, unread, is_closed_by_peer: false }
+        Self {
+            connection,
+            messages,
+            own,
+            peer,
+            flow: Flow::default(),
+            unread: VecDeque::new(),
+            is_closed_by_peer: false,
+        }
     }
 
     pub(super) async fn acknowledge(&mut self) -> Result<(), Error> {
@@ -52,9 +63,11 @@ impl Stream {
         self.connection.publish(self.peer.clone(), self.own.clone(), message).await
     }
 
-    /// The task ends at most [`LINGER`] after the returned stream is dropped.
+    /// Starts the task that exchanges messages with the broker, and returns the stream to read from and write to. The task
+    /// ends at most [`LINGER`] after the returned stream is dropped.
     pub(super) fn start(self) -> ByteStream {
-        let ((reader, mut incoming), (outgoing, written)) = (mpsc::channel(QUEUE), mpsc::channel(QUEUE));
+        let (reader, mut incoming) = mpsc::channel(QUEUE);
+        let (outgoing, written) = mpsc::channel(QUEUE);
         tasks::spawn(async move {
             let abandoned = async {
                 reader.closed().await;
@@ -66,13 +79,17 @@ impl Stream {
             }
         });
         let incoming = stream::poll_fn(move |context| incoming.poll_recv(context));
-        ByteStream::new(incoming.try_take_while(|chunk: &Chunk| ready(Ok(!chunk.data.is_empty()))), outgoing)
+        let until_end = incoming.try_take_while(|chunk: &Chunk| ready(Ok(!chunk.data.is_empty())));
+        ByteStream::new(until_end, outgoing)
     }
 
+    /// Exchanges messages until the stream ends. If it breaks, the reader gets the remaining chunks and then the error.
     async fn run(mut self, reader: &Reader, mut written: mpsc::Receiver<Chunk>) {
         let Err(error) = self.exchange(reader, &mut written).await else { return };
         tracing::debug!(subject = %self.own, %error, "a stream through the broker broke");
-        // The last chunks may say why, as a TLS alert does. A failed write would hide that from the reader.
+
+        // The last chunks may say why the stream broke, as a TLS alert does. Further writes are discarded instead of
+        // failing, because a failed write would stop the user before it has read those chunks.
         let delivering = async {
             let rest = self.unread.into_iter().map(|data| Ok(Chunk { data }));
             for item in rest.chain([Err(error)]) {
@@ -86,6 +103,8 @@ impl Stream {
         tokio::join!(delivering, discarding);
     }
 
+    /// Passes received chunks to `reader`, and publishes the chunks from `written` as far as the window allows. Returns when
+    /// the user has closed both directions, or with an error when the stream breaks.
     async fn exchange(&mut self, reader: &Reader, written: &mut mpsc::Receiver<Chunk>) -> Result<(), Error> {
         let mut probes = interval_at(Instant::now() + PROBE_INTERVAL, PROBE_INTERVAL);
         probes.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -99,12 +118,15 @@ impl Stream {
                 }
                 permit = reader.reserve(), if !self.unread.is_empty() => {
                     let data = self.unread.pop_front().unwrap_or_default();
-                    let ack = self.flow.take(&data).filter(|_| !data.is_empty());
-                    // Without a reader the data is discarded, so that the other side can finish.
+                    let is_end_marker = data.is_empty();
+                    let ack = self.flow.take(&data);
+                    // If the reader has gone, the data is discarded but still acknowledged, so that the other side can finish.
                     if let Ok(permit) = permit {
                         permit.send(Ok(Chunk { data }));
                     }
-                    if let Some(ack) = ack {
+                    if let Some(ack) = ack
+                        && !is_end_marker
+                    {
                         self.publish(ack).await?;
                     }
                 }
@@ -125,6 +147,7 @@ impl Stream {
         }
     }
 
+    /// Handles a message from the subscription, where `None` means that the subscription has ended.
     fn receive(&mut self, message: Option<async_nats::Message>) -> Result<(), Error> {
         let message = message.ok_or(Error::Lost(None))?;
         if is_undeliverable(&message) {
@@ -132,7 +155,9 @@ impl Stream {
         }
         match self.flow.receive(message.payload)? {
             Received::Chunk(data) => self.unread.push_back(data),
-            Received::Close if !std::mem::replace(&mut self.is_closed_by_peer, true) => {
+            Received::Close if !self.is_closed_by_peer => {
+                self.is_closed_by_peer = true;
+                // An empty chunk tells the reader that the stream has ended.
                 self.unread.push_back(Bytes::new());
             }
             Received::Close | Received::Ack => {}

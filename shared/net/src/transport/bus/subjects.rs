@@ -3,25 +3,30 @@
 use async_nats::Subject;
 use tiphys_core::model::AgentName;
 
+/// The subscription that matches the requests of all agents for a stream.
 pub(super) const CONNECT_ALL: &str = "tiphys.connect.*";
+/// The NATS queue group of the principals. The broker delivers each request to only one of its members.
 pub(super) const QUEUE_GROUP: &str = "tiphys";
 
+/// Returns the subject on which `agent` asks for a stream.
 pub(super) fn connect(agent: &AgentName) -> Subject {
     format!("tiphys.connect.{agent}").into()
 }
 
-/// Replaces the ID in a quoted subject by the wildcard that a permission needs.
+/// Replaces the random stream ID in a subject that `text` quotes by `*`, so that users can copy it into a permission.
 pub(super) fn without_id(text: &str) -> String {
     let is_id = |token: &str| token.len() == 32 && token.bytes().all(|byte| byte.is_ascii_hexdigit());
-    Vec::from_iter(text.split('.').map(|token| if is_id(token) { "*" } else { token })).join(".")
+    let tokens: Vec<&str> = text.split('.').map(|token| if is_id(token) { "*" } else { token }).collect();
+    tokens.join(".")
 }
 
-/// The two directions of one stream.
+/// The NATS subjects for the two directions of one stream.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Subjects {
     pub(super) agent: AgentName,
-    /// To the agent.
+    /// The subject for messages from the principal to the agent.
     pub(super) down: Subject,
+    /// The subject for messages from the agent to the principal.
     pub(super) up: Subject,
 }
 
@@ -31,15 +36,21 @@ impl Subjects {
     }
 
     fn new(agent: AgentName, id: uuid::Uuid) -> Self {
-        let [down, up] = ["down", "up"].map(|to| format!("tiphys.agent.{agent}.{}.{to}", id.simple()).into());
+        let id = id.simple();
+        let down = format!("tiphys.agent.{agent}.{id}.down").into();
+        let up = format!("tiphys.agent.{agent}.{id}.up").into();
         Self { agent, down, up }
     }
 
-    /// `None` unless `reply` belongs to the agent that the broker has allowed to publish to `subject`. The broker does not check
-    /// reply subjects, and the principal may publish to those of all agents.
+    /// Returns the subjects of the stream that a request asks for, or `None` if its `reply` subject does not belong to the
+    /// agent that `subject` names.
+    ///
+    /// The broker checks who may publish to `subject`, but does not check reply subjects. Without this check, one agent
+    /// could make the principal publish to the subjects of another.
     pub(super) fn of_request(subject: &str, reply: &str) -> Option<Self> {
         let agent = subject.rsplit('.').next()?.parse().ok()?;
-        let subjects = Self::new(agent, reply.rsplit('.').nth(1)?.parse().ok()?);
+        let id = reply.rsplit('.').nth(1)?.parse().ok()?;
+        let subjects = Self::new(agent, id);
         (subjects.down.as_str() == reply).then_some(subjects)
     }
 }
