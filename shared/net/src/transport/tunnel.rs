@@ -36,41 +36,43 @@ use super::Stream;
 use crate::body::Body;
 use crate::headers;
 
-/// Concurrent requests in one tunnel.
+/// The limit of concurrent requests in one tunnel.
 pub const MAX_REQUESTS: usize = 2048;
-/// Flow-control window of the gRPC connection around a tunnel, in bytes. Enough for 1 Gbit/s at a latency of 130 ms.
+/// The flow-control window of the gRPC connection that carries a tunnel, in bytes. It allows 1 Gbit/s at a latency of 130 ms.
 ///
 /// An adaptive window is not used: on links with a low latency it never grows beyond its initial size.
 pub const LINK_WINDOW: u32 = 16 << 20;
-/// Largest frame on that connection, in bytes. A whole frame of the tunnel fits into one.
+/// The largest HTTP/2 frame on the gRPC connection that carries a tunnel, in bytes. A whole frame of the tunnel fits into one.
 pub const LINK_FRAME: u32 = 64 << 10;
-/// Flow-control window of one stream, in bytes. Enough for 10 MB/s at a latency of 100 ms.
+/// The flow-control window of one request in a tunnel, in bytes. It allows 10 MB/s at a latency of 100 ms.
 const STREAM_WINDOW: u32 = 1 << 20;
-/// Flow-control window of all streams together, in bytes. Much larger than that of one stream, because answers that are
-/// not read must not block the others.
+/// The flow-control window of all requests in a tunnel together, in bytes. It is much larger than that of one request,
+/// because responses that are not read must not block the others.
 const CONNECTION_WINDOW: u32 = 256 << 20;
-/// Frame size in bytes. Larger than HTTP/2's default, which reduces their number, but small enough that a small answer
-/// does not wait long between the frames of a large one.
+/// The largest HTTP/2 frame inside a tunnel, in bytes. It is larger than HTTP/2's default, which reduces the number of
+/// frames, but small enough that a small response does not wait long between the frames of a large one.
 const FRAME: u32 = 32 << 10;
-/// Bytes of one answer that may wait to be sent. With a smaller buffer, the sender's task would be woken for every
+/// How many bytes of one response may wait to be sent. With a smaller buffer, the sender's task would be woken for every
 /// frame.
 const SEND_BUFFER: usize = 512 << 10;
-/// Longest head of a request or answer, in bytes. Larger than the limit of the resource proxy, which adds headers.
+/// The size limit for the headers of a request or response in a tunnel, in bytes. It is larger than the limit that the
+/// resource proxy has for its clients, because the proxy adds headers.
 const HEAD: u32 = 128 << 10;
 
 /// The principal's end of the tunnel, which sends requests. Clones share the tunnel.
 #[derive(Clone, Debug)]
 pub struct Requester {
     sender: SendRequest<Body>,
-    /// Set if the other end is another principal, which forwards requests to this agent.
+    /// The name of the agent that requests are for. It is set only if the other end is another principal, which forwards them.
     agent: Option<HeaderValue>,
+    /// The permits that limit concurrent requests to [`MAX_REQUESTS`].
     slots: Arc<Semaphore>,
 }
 
-/// Permit for one request. Held until the answer has been forwarded.
+/// The permit for one request in a tunnel. Hold it until the response has been forwarded.
 pub type RequestPermit = OwnedSemaphorePermit;
 
-/// Opens the principal's end. The returned future drives the tunnel: it must be polled, and completes when the tunnel
+/// Opens the principal's end of a tunnel. The returned future drives it: it must be polled, and completes when the tunnel
 /// ends. With `ping_interval`, it also ends if the other end does not answer a ping within that time.
 pub async fn open(
     io: Box<dyn Stream>,
@@ -99,19 +101,19 @@ pub async fn open(
 }
 
 impl Requester {
-    /// Requests to an agent through another principal, which is at the other end.
+    /// Returns a requester that reaches `agent` through the principal at the other end of this tunnel.
     pub fn for_agent(&self, agent: &AgentName) -> Self {
-        // The limit is one for each agent, as with a tunnel.
+        // Each agent gets its own limit of requests, as if it had its own tunnel.
         let slots = Arc::new(Semaphore::new(MAX_REQUESTS));
         Self { agent: HeaderValue::from_str(agent.as_str()).ok(), slots, ..self.clone() }
     }
 
-    /// See [`Self::for_agent`].
+    /// Returns true if requests reach the agent through another principal. See [`Self::for_agent`].
     pub fn is_through_principal(&self) -> bool {
         self.agent.is_some()
     }
 
-    /// Returns `None` if [`MAX_REQUESTS`] requests are running.
+    /// Returns the permit for one more request, or `None` if [`MAX_REQUESTS`] requests are already running.
     pub fn reserve(&self) -> Option<RequestPermit> {
         Arc::clone(&self.slots).try_acquire_owned().ok()
     }
@@ -135,8 +137,8 @@ impl Requester {
     }
 }
 
-/// Runs the end that answers requests of `agents` agents at most, until the tunnel ends. Dropping the future ends the
-/// tunnel and its requests.
+/// Runs the end of a tunnel that answers requests with `service`, until the tunnel ends. `agents` is the most agents whose
+/// requests share this tunnel, and scales the limit of streams. Dropping the future ends the tunnel and its requests.
 pub async fn serve<S>(io: Box<dyn Stream>, agents: u32, service: S) -> hyper::Result<()>
 where
     S: HttpService<Incoming, ResBody = Body, Future: Send + 'static> + Send + 'static,

@@ -10,10 +10,10 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::timeout;
 
-/// Time for one direction to end after the other has failed. Only data that has already been received is left to copy.
+/// How long one direction may go on copying after the other has failed. Only data that has already been received is left.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns the number of bytes copied from `left` to `right`, and back.
+/// Copies data in both directions until each has ended. Returns the number of bytes from `left` to `right`, and back.
 ///
 /// # Errors
 /// The first failure of a direction. Data that was received before has been passed on by then.
@@ -24,13 +24,16 @@ where
 {
     let (left_reader, left_writer) = tokio::io::split(left);
     let (right_reader, right_writer) = tokio::io::split(right);
-    let mut there = std::pin::pin!(copy_direction(left_reader, right_writer));
-    let mut back = std::pin::pin!(copy_direction(right_reader, left_writer));
+    let mut to_right = std::pin::pin!(copy_direction(left_reader, right_writer));
+    let mut to_left = std::pin::pin!(copy_direction(right_reader, left_writer));
     tokio::select! {
-        sent = &mut there => Ok((finish(sent, &mut back).await?, back.await?)),
-        received = &mut back => {
-            let received = finish(received, &mut there).await?;
-            Ok((there.await?, received))
+        sent = &mut to_right => {
+            let sent = finish(sent, &mut to_left).await?;
+            Ok((sent, to_left.await?))
+        }
+        received = &mut to_left => {
+            let received = finish(received, &mut to_right).await?;
+            Ok((to_right.await?, received))
         }
     }
 }
@@ -38,8 +41,8 @@ where
 /// Returns the outcome of one direction. After a failure, the other direction first gets time to end.
 async fn finish(outcome: io::Result<u64>, other: impl Future<Output = io::Result<u64>>) -> io::Result<u64> {
     if outcome.is_err() {
-        // Only the first failure is reported.
-        _ = timeout(CLOSE_TIMEOUT, other).await;
+        // Only the first failure is reported, so the outcome of the other direction does not matter.
+        let _ = timeout(CLOSE_TIMEOUT, other).await;
     }
     outcome
 }
@@ -51,9 +54,10 @@ async fn copy_direction(
     mut writer: impl AsyncWrite + Unpin,
 ) -> io::Result<u64> {
     let copied = tokio::io::copy(&mut reader, &mut writer).await;
-    let shut = writer.shutdown().await;
+    let shutdown = writer.shutdown().await;
     let copied = copied?;
-    shut.map(|()| copied)
+    shutdown?;
+    Ok(copied)
 }
 
 #[cfg(test)]

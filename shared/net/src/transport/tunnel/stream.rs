@@ -14,14 +14,16 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 use tokio_util::sync::PollSender;
 
-/// Chunks that may wait between the tunnel and its gRPC connection. Few, because they delay all later ones.
+/// How many chunks may wait between a tunnel and its gRPC connection. The queue is short, because waiting chunks delay all
+/// later ones.
 pub const QUEUE: usize = 4;
-/// Largest chunk that is sent, in bytes. A frame of the tunnel with its head fits into one.
+/// The largest chunk that is sent, in bytes. An HTTP/2 frame of the tunnel, including its header, fits into one.
 const CHUNK: usize = 48 << 10;
 
+/// An `AsyncRead` and `AsyncWrite` that reads from a stream of chunks, and writes chunks to a channel.
 pub struct ByteStream {
     incoming: BoxStream<'static, io::Result<Chunk>>,
-    /// Rest of the last chunk.
+    /// The part of the last received chunk that has not been read yet.
     unread: Bytes,
     outgoing: PollSender<Chunk>,
 }
@@ -69,6 +71,7 @@ impl AsyncWrite for ByteStream {
         self.poll_write_vectored(cx, &[IoSlice::new(buf)])
     }
 
+    /// Copies as much of `bufs` as fits into one chunk, and queues that chunk for sending.
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -78,7 +81,8 @@ impl AsyncWrite for ByteStream {
         let total: usize = bufs.iter().map(|buf| buf.len()).sum();
         let mut data = BytesMut::with_capacity(total.min(CHUNK));
         for buf in bufs {
-            data.extend_from_slice(&buf[..buf.len().min(CHUNK - data.len())]);
+            let room = CHUNK - data.len();
+            data.extend_from_slice(&buf[..buf.len().min(room)]);
         }
         let length = data.len();
         self.outgoing.send_item(Chunk { data: data.freeze() }).map_err(closed)?;

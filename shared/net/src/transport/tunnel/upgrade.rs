@@ -11,13 +11,13 @@ use hyper::ext::Protocol;
 
 use crate::headers;
 
-/// Original method of a packed request.
+/// The header that keeps the original method of a request that was packed into a CONNECT.
 const METHOD: HeaderName = HeaderName::from_static("tiphys-method");
-/// Protocol to which a packed answer switches.
+/// The header of a packed response that names the protocol to which the connection switches.
 const PROTOCOL: HeaderName = HeaderName::from_static("tiphys-protocol");
-/// Original status of a success without an upgrade.
+/// The header that keeps the original status of a response that succeeded without upgrading the connection.
 const STATUS: HeaderName = HeaderName::from_static("tiphys-status");
-/// Replaces the status of a success without an upgrade.
+/// The status that a successful response without an upgrade has inside the tunnel. HTTP/2 would take any 2xx for an upgrade.
 const CARRIER: StatusCode = StatusCode::MULTIPLE_CHOICES;
 
 #[derive(Debug, thiserror::Error)]
@@ -28,18 +28,19 @@ pub enum Error {
     UnknownProtocol,
 }
 
-/// True for the protocols that Kubernetes uses. After an upgrade to HTTP/2, for example, further requests could bypass
-/// the checks of the first one.
+/// Returns true for the upgrade protocols that Kubernetes uses. Others must be refused: after an upgrade to HTTP/2, for
+/// example, further requests could bypass the checks of the first one.
 pub fn is_known(protocol: &str) -> bool {
     protocol.eq_ignore_ascii_case("websocket") || protocol.eq_ignore_ascii_case("SPDY/3.1")
 }
 
-/// The protocol of a request for an upgrade; `None` for other requests.
+/// Returns the protocol to which a request asks to upgrade, or `None` if it asks for no upgrade.
 pub fn requested_protocol(headers: &HeaderMap) -> Option<&HeaderValue> {
-    headers.get(UPGRADE).filter(|_| headers::has_item(headers, CONNECTION, "upgrade"))
+    let protocol = headers.get(UPGRADE)?;
+    headers::has_item(headers, CONNECTION, "upgrade").then_some(protocol)
 }
 
-/// Packs a request for an upgrade to `protocol`. The request must not have a body.
+/// Turns a request for an upgrade to `protocol` into an extended CONNECT for the tunnel. The request must not have a body.
 pub fn pack(parts: &mut request::Parts, protocol: &str) {
     let method = std::mem::replace(&mut parts.method, Method::CONNECT);
     if let Ok(method) = HeaderValue::from_str(method.as_str()) {
@@ -49,7 +50,8 @@ pub fn pack(parts: &mut request::Parts, protocol: &str) {
     parts.extensions.insert(Protocol::from(protocol));
 }
 
-/// Unpacks a request. Returns true if it asks for an upgrade.
+/// Turns an extended CONNECT from the tunnel back into the request for an upgrade, and returns true. Other requests stay as
+/// they are, and return false.
 ///
 /// # Errors
 /// [`Error`] for a CONNECT that [`pack`] cannot have made.
@@ -68,6 +70,8 @@ pub fn unpack(parts: &mut request::Parts) -> Result<bool, Error> {
     Ok(true)
 }
 
+/// Rewrites the response to a request for an upgrade so that HTTP/2 can carry it: 101 becomes 200, and a real 2xx moves into
+/// a header. [`unpack_answer`] reverses this.
 pub fn pack_answer(parts: &mut response::Parts) {
     if parts.status == StatusCode::SWITCHING_PROTOCOLS {
         parts.status = StatusCode::OK;
@@ -80,7 +84,8 @@ pub fn pack_answer(parts: &mut response::Parts) {
     }
 }
 
-/// Unpacks the answer to a request for an upgrade. Returns true if the connection was upgraded.
+/// Restores the status and headers of a response that [`pack_answer`] has rewritten. Returns true if the connection was
+/// upgraded.
 pub fn unpack_answer(parts: &mut response::Parts) -> bool {
     let protocol = parts.headers.remove(PROTOCOL);
     let status = parts.headers.remove(STATUS);
