@@ -27,8 +27,8 @@ pub use self::error::Error;
 pub use self::grpc_server::{KEEPALIVE, Keepalive, serve_grpc, serve_grpc_briefly};
 pub use self::listen::{HandshakeError, HandshakeFailure, Incoming, Limits, OnFailure, listen};
 
-/// A connection of any kind. Servers and clients take it boxed, because each type of stream would add its own HTTP/1 and HTTP/2 to
-/// the program.
+/// A connection of any kind. Servers and clients take it boxed, because each type of stream would add its own copy of the
+/// HTTP/1 and HTTP/2 code to the binary.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}

@@ -1,4 +1,4 @@
-//! Several attempts to connect to one of several principals.
+//! Makes staggered attempts to connect to an address that several principals may share.
 
 use std::time::Duration;
 
@@ -8,17 +8,21 @@ use tokio::time::{Instant, sleep_until};
 
 use super::error::{CONNECTING, Error};
 
-/// Pause after an attempt that was turned away.
+/// The delay before the next attempt after a connection was refused, closed or broken.
 const AGAIN: Duration = Duration::from_millis(100);
 
-/// Returns the first connection that succeeds.
+/// Calls `connect` up to `max_attempts` times, and returns the first connection that succeeds, or else the most informative
+/// error.
 ///
-/// A load balancer leads connections to a principal for some seconds after it has stopped or frozen. The next attempt
-/// probably reaches another one. It begins when those before it have had no answer for the time of `time_limit`; they go on.
-/// `connect` gets the number of the attempt, and must end at some time.
+/// A load balancer still sends connections to a principal for some seconds after it has stopped or frozen, but the next
+/// attempt probably reaches another one. So a new attempt starts whenever `time_limit` passes without an answer, while the
+/// earlier attempts go on. After a refused or broken connection it starts sooner. Other errors, such as an expired
+/// certificate, end the search once no attempt is running.
+///
+/// `connect` gets the number of the attempt, counted from 0, and must have a timeout of its own.
 pub(super) async fn first_of_several<T, F>(
     time_limit: Duration,
-    most: usize,
+    max_attempts: usize,
     connect: impl Fn(usize) -> F,
 ) -> Result<T, Error>
 where
@@ -26,7 +30,8 @@ where
 {
     let mut attempts = FuturesUnordered::new();
     attempts.push(connect(0));
-    let (mut started, mut next) = (1, Instant::now() + time_limit);
+    let mut started = 1;
+    let mut next_start = Instant::now() + time_limit;
     let mut failure = None;
     loop {
         tokio::select! {
@@ -38,30 +43,35 @@ where
                 };
                 let is_turned_away =
                     matches!(error, Error::Refused { .. } | Error::Closed { .. } | Error::Network { .. });
-                let error = more_telling(failure.take(), error);
-                if is_turned_away && started < most {
-                    next = next.min(Instant::now() + AGAIN);
+                let error = more_informative(failure.take(), error);
+                if is_turned_away && started < max_attempts {
+                    next_start = next_start.min(Instant::now() + AGAIN);
                 } else if attempts.is_empty() {
                     return Err(error);
                 }
                 failure = Some(error);
             }
-            () = sleep_until(next), if started < most => {
+            () = sleep_until(next_start), if started < max_attempts => {
                 attempts.push(connect(started));
                 started += 1;
-                next = Instant::now() + time_limit;
+                next_start = Instant::now() + time_limit;
             }
         }
     }
 }
 
-/// Prefers errors that name a cause, then attempts that got further, then earlier ones.
-fn more_telling(known: Option<Error>, new: Error) -> Error {
+/// Returns the error that tells the user more. An error that names a cause is better than a timeout, and a timeout in a
+/// later step is better than one while connecting. Of two equally good errors, the earlier one is returned.
+fn more_informative(earlier: Option<Error>, new: Error) -> Error {
     let rank = |error: &Error| match error {
-        Error::Timeout { during, .. } => u8::from(*during != CONNECTING),
+        Error::Timeout { during, .. } if *during == CONNECTING => 0,
+        Error::Timeout { .. } => 1,
         _ => 2,
     };
-    known.filter(|known| rank(known) >= rank(&new)).unwrap_or(new)
+    match earlier {
+        Some(earlier) if rank(&earlier) >= rank(&new) => earlier,
+        _ => new,
+    }
 }
 
 #[cfg(test)]

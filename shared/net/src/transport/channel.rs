@@ -12,7 +12,7 @@ use tower::{Service, ServiceExt as _};
 
 use super::error::Error;
 
-/// Connection to a principal, for gRPC clients. Clones share it.
+/// A connection to a principal, over which gRPC clients make their calls. Clones share the connection.
 #[derive(Clone, Debug)]
 pub struct Channel {
     service: BoxCloneSyncService<Request<Body>, Response<Body>, StdError>,
@@ -20,7 +20,7 @@ pub struct Channel {
 }
 
 impl Channel {
-    /// `largest_message` is the most that the transport can carry, in bytes.
+    /// Wraps the service of a transport. `largest_message` is the size of the largest message that it can carry, in bytes.
     pub fn new<S>(service: S, largest_message: usize) -> Self
     where
         S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + Sync + 'static,
@@ -30,7 +30,7 @@ impl Channel {
         Self { service: BoxCloneSyncService::new(service.map_err(Into::into)), largest_message }
     }
 
-    /// Reduces a limit for messages, in bytes, to the most that the transport can carry.
+    /// Returns the size limit to use for messages, in bytes: `wanted`, or less if the transport cannot carry that much.
     pub fn largest_message(&self, wanted: usize) -> usize {
         wanted.min(self.largest_message)
     }
@@ -51,7 +51,7 @@ impl Service<Request<Body>> for Channel {
 }
 
 impl Error {
-    /// The connection error that made a call fail, if any.
+    /// Returns the connection error that made a gRPC call fail with `status`, or `None` if the call failed for another reason.
     pub fn from_status(status: &Status) -> Option<Self> {
         let source = std::error::Error::source(status)?;
         source.downcast_ref::<Self>().cloned()

@@ -20,16 +20,20 @@ use super::dial::DialOptions;
 use super::error::{CONNECTING, Error};
 use super::{Stream, bus, proxy};
 
-/// The kernel ends a WebSocket whose data the other side has not acknowledged for this long, as after a NAT has forgotten it. The
-/// WebSocket's own limit is longer, because its answers wait behind whole messages.
+/// The TCP user timeout of a WebSocket: the kernel closes the connection if sent data stays unacknowledged for this long, as
+/// after a NAT has forgotten the connection. The WebSocket's own keepalive must wait longer, because answers to its pings
+/// queue behind whole messages.
 #[cfg(target_os = "linux")]
 const UNACKNOWLEDGED: std::time::Duration = std::time::Duration::from_secs(7);
 
+/// An open byte stream to a principal, with the TLS handshake done if TLS is used.
 pub(super) type Connected = Box<dyn Stream>;
 
-/// Connects with the current TLS configuration. `alpn` replaces its protocols.
+/// Opens a byte stream to a principal before `deadline`, with the current TLS configuration. If `alpn` is given, it replaces
+/// the protocols that this configuration offers.
 ///
-/// A name can have several addresses, and several principals can share an address. See [`first_of_several`].
+/// Several attempts may be made, because a name can have several addresses, and several principals can share an address.
+/// See [`first_of_several`].
 pub(super) async fn connect(
     options: &DialOptions,
     alpn: Option<Alpn>,
@@ -43,6 +47,7 @@ pub(super) async fn connect(
         };
         return first_of_several(options.time_limit, options.attempts, attempt).await;
     }
+
     let (host, port) = match &options.proxy {
         Some(proxy) => (&proxy.host, proxy.port),
         None => (&options.host, options.port),
@@ -52,17 +57,21 @@ pub(super) async fn connect(
         Some(proxy) => Error::Proxy { proxy: proxy.to_string(), reason: error.to_string() },
         None => error,
     })?;
-    // Each address has its turn at some time, also behind many that never answer.
+
+    // Each attempt starts at another address. The shuffle gives every address its turn at some time, even one that stands
+    // behind many that never answer. The resolver's first choice stays first.
     fastrand::shuffle(&mut addresses[1..]);
     first_of_several(options.time_limit, options.attempts, |attempt| {
-        let (first, last) = addresses.split_at(attempt % addresses.len());
-        let addresses = [last, first].concat();
+        let mut addresses = addresses.clone();
+        let first = attempt % addresses.len();
+        addresses.rotate_left(first);
         async move { connect_to(&addresses, options, alpn, deadline).await }
     })
     .await
 }
 
-/// Tries the addresses in turn.
+/// Makes one attempt to connect: opens TCP to the first of `addresses` that accepts, and then starts TLS. If the options
+/// name a proxy, the addresses are those of the proxy.
 async fn connect_to(
     addresses: &[SocketAddr],
     options: &DialOptions,
@@ -89,7 +98,7 @@ async fn connect_to(
     secure(stream, options, alpn, deadline).await
 }
 
-/// Runs the TLS handshake, unless the options ask for plaintext.
+/// Runs the TLS handshake on `stream`. Returns the stream unchanged if the options ask for plaintext.
 async fn secure(
     stream: Connected,
     options: &DialOptions,
@@ -97,24 +106,28 @@ async fn secure(
     deadline: Instant,
 ) -> Result<Connected, Error> {
     let Some(tls) = &options.tls else { return Ok(stream) };
-    let (target, name) = (options.target(), options.server_name()?);
+    let target = options.target();
+    let name = options.server_name()?;
     let mut config = tls.current();
     if let Some(alpn) = alpn {
         Arc::make_mut(&mut config).alpn_protocols = alpn.protocols();
     }
+
     let handshake = TlsConnector::from(config).connect(name, ReadAhead::new(stream));
-    match options.within(deadline, "tls handshake", handshake).await? {
-        Ok(stream) => Ok(Box::new(stream)),
-        Err(error) => Err(match Error::from_tls(&target, error, "during the tls handshake") {
-            Error::NotHttp2 { target } if alpn == Some(Alpn::Http1) => {
-                Error::NotWebSocket { target, reason: "it does not speak http/1.1".to_owned() }
-            }
-            other => other,
-        }),
+    let error = match options.within(deadline, "tls handshake", handshake).await? {
+        Ok(stream) => return Ok(Box::new(stream)),
+        Err(error) => Error::from_tls(&target, error, "during the tls handshake"),
+    };
+    match error {
+        // `from_tls` assumes that a refused ALPN protocol was HTTP/2, but a WebSocket client offers HTTP/1.1.
+        Error::NotHttp2 { target } if alpn == Some(Alpn::Http1) => {
+            Err(Error::NotWebSocket { target, reason: "it does not speak http/1.1".to_owned() })
+        }
+        other => Err(other),
     }
 }
 
-/// Returns at least one address.
+/// Looks up the addresses of `host`. Fails if it has none, so the returned list is never empty.
 async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, Error> {
     let host = no_proxy::without_brackets(host);
     let not_found = |source| Error::NameNotFound { host: host.to_owned(), source: Arc::new(source) };
@@ -125,32 +138,35 @@ async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, Error> {
     Ok(addresses)
 }
 
+/// Opens a TCP connection to the first of `addresses` that accepts one. `target` names the server in errors.
 pub(super) async fn tcp(addresses: &[SocketAddr], target: &str) -> Result<TcpStream, Error> {
-    let connected = TcpStream::connect(addresses).await;
-    let configured = connected.and_then(|stream| stream.set_nodelay(true).map(|()| stream));
-    configured.map_err(|error| Error::from_connect(target, error))
+    let failed = |error| Error::from_connect(target, error);
+    let stream = TcpStream::connect(addresses).await.map_err(failed)?;
+    stream.set_nodelay(true).map_err(failed)?;
+    Ok(stream)
 }
 
-/// Starts an HTTP/1.1 client for one request for an upgrade. `head` limits the head of the response, in bytes. Dropping
-/// the returned task closes the connection, unless it has been upgraded.
+/// Starts an HTTP/1.1 client that will send one request for an upgrade. `max_head_bytes` limits the status line and headers
+/// of the response. Dropping the returned task closes the connection, unless it has been upgraded.
 pub(super) async fn http1(
     stream: Connected,
-    head: usize,
+    max_head_bytes: usize,
 ) -> hyper::Result<(SendRequest<Empty<Bytes>>, AbortOnDropHandle<hyper::Result<()>>)> {
     let (sender, connection) =
-        http1::Builder::new().max_buf_size(head).handshake(TokioIo::new(stream)).await?;
+        http1::Builder::new().max_buf_size(max_head_bytes).handshake(TokioIo::new(stream)).await?;
     Ok((sender, AbortOnDropHandle::new(tasks::spawn(connection.with_upgrades()))))
 }
 
-/// [`io::Error`] cannot be cloned. The copy keeps the kind, and the error of rustls or the bus if it contains one.
+/// Copies an [`io::Error`], which does not implement `Clone`. The copy has the same kind. An inner error of rustls or of the
+/// bus is cloned, so that it can still be classified; any other becomes text.
 pub(super) fn clone_error(error: &io::Error) -> io::Error {
-    let inner = error.get_ref();
-    match (
-        inner.and_then(|it| it.downcast_ref::<rustls::Error>()),
-        inner.and_then(|it| it.downcast_ref::<bus::Error>()),
-    ) {
-        (Some(tls), _) => io::Error::new(error.kind(), tls.clone()),
-        (None, Some(bus)) => io::Error::new(error.kind(), bus.clone()),
-        (None, None) => io::Error::new(error.kind(), error.to_string()),
+    if let Some(inner) = error.get_ref() {
+        if let Some(tls) = inner.downcast_ref::<rustls::Error>() {
+            return io::Error::new(error.kind(), tls.clone());
+        }
+        if let Some(bus) = inner.downcast_ref::<bus::Error>() {
+            return io::Error::new(error.kind(), bus.clone());
+        }
     }
+    io::Error::new(error.kind(), error.to_string())
 }

@@ -24,38 +24,40 @@ use super::error::Error;
 use super::proxy::Proxy;
 use super::websocket;
 
+/// Where and how to connect to a principal, or to another server that is reached in the same way.
 #[derive(Clone, Debug)]
 pub struct DialOptions {
-    /// Host name or IP address.
+    /// The server's host name or IP address.
     pub host: String,
     pub port: u16,
-    /// Name that the certificate must be valid for, if not `host`.
+    /// The name that the server's certificate must be valid for, if that is not `host`.
     pub server_name: Option<String>,
-    /// `None` for plaintext.
+    /// The TLS configuration, or `None` to connect in plaintext.
     pub tls: Option<ClientTls>,
-    /// gRPC over WebSocket instead of HTTP/2.
+    /// If true, gRPC calls go over WebSocket instead of HTTP/2.
     pub websocket: bool,
     pub proxy: Option<Proxy>,
-    /// Takes the place of TCP and the proxy. `host` is then only the name in the certificate.
+    /// The NATS broker to connect through, instead of TCP and the proxy. `host` is then only the name in the certificate.
     pub bus: Option<Bus>,
-    /// Time until the other side has sent its first HTTP/2 frame, including proxy and TLS.
+    /// The time allowed for connecting, including the proxy and TLS, until the server has sent its first HTTP/2 frame.
     pub connect_timeout: Duration,
-    /// Time without an answer after which another attempt begins, because another server at this address may answer.
+    /// How long an attempt may stay unanswered before another one starts beside it. Another server at the same address may
+    /// answer that one.
     pub time_limit: Duration,
-    /// Maximum number of attempts within the timeout.
+    /// The most attempts to connect that are made within `connect_timeout`.
     pub attempts: usize,
-    /// Interval of HTTP/2 pings; `None` disables them. Pings are sent only during calls, because argocd-agent's
+    /// The interval of pings, or `None` for no pings. Pings are sent only during calls, because argocd-agent's
     /// principal closes connections that have pings but no calls.
     pub keepalive_interval: Option<Duration>,
-    /// Time for the answer to a ping, after which the connection is closed.
+    /// How long the server may take to answer a ping before the connection is closed.
     pub keepalive_timeout: Duration,
-    /// Flow-control window of a stream, in bytes.
+    /// The HTTP/2 flow-control window of each stream, in bytes, or `None` for the library's default.
     pub stream_window: Option<u32>,
-    /// Flow-control window of the connection, in bytes.
+    /// The HTTP/2 flow-control window of the whole connection, in bytes, or `None` for the library's default.
     pub connection_window: Option<u32>,
-    /// Largest frame that is accepted, in bytes.
+    /// The largest HTTP/2 frame that is accepted, in bytes, or `None` for the library's default.
     pub max_frame_size: Option<u32>,
-    /// Requests that may wait for the connection.
+    /// How many requests may wait to be sent over the HTTP/2 connection.
     pub queue: usize,
 }
 
@@ -81,7 +83,7 @@ impl DialOptions {
         }
     }
 
-    /// `HOST:PORT`, with brackets around an IPv6 address.
+    /// Returns the server's address as `HOST:PORT`, with brackets around an IPv6 address.
     pub(super) fn target(&self) -> String {
         // Users write IPv6 addresses with or without brackets.
         let host = no_proxy::without_brackets(&self.host);
@@ -95,7 +97,7 @@ impl DialOptions {
             .map_err(|_| Error::BadHost { host: self.host.clone() })
     }
 
-    /// Waits for a step of connecting. `during` names it in the error.
+    /// Waits for one step of connecting, but not beyond `deadline`. `during` names the step in the timeout error.
     pub(super) async fn within<T>(
         &self,
         deadline: Instant,
@@ -123,6 +125,8 @@ impl DialOptions {
     }
 }
 
+/// Connects to a principal, and returns a channel for gRPC calls.
+///
 /// Over HTTP/2 the channel is a single connection: when it breaks, requests fail, and the caller must dial again. Over
 /// WebSocket each call opens its own connection.
 ///
@@ -149,31 +153,37 @@ async fn http2(options: &DialOptions) -> Result<transport::Channel, Error> {
     let endpoint = options.endpoint()?;
 
     let stream = connect::connect(options, None, deadline).await?;
-    let (first, first_bytes) = oneshot::channel();
-    let observed = ObservedStream { stream, first: Some(first), head: Vec::new() };
-    let once = Arc::new(Mutex::new(Some(TokioIo::new(observed))));
+    let (report_first_bytes, first_bytes) = oneshot::channel();
+    let observed = ObservedStream { stream, report: Some(report_first_bytes), head: Vec::new() };
+
+    // tonic asks its connector again after the connection has broken. This one has a stream only the first time.
+    let only_stream = Arc::new(Mutex::new(Some(TokioIo::new(observed))));
     let connector = tower::service_fn(move |_: Uri| {
-        let stream = once.lock().take();
+        let stream = only_stream.lock().take();
         async move { stream.ok_or_else(|| io::Error::new(io::ErrorKind::NotConnected, "the connection is lost")) }
     });
     let connecting = endpoint.connect_with_connector(connector);
     let connected = options.within(deadline, "http/2 handshake", connecting).await?;
-    let first = options.within(deadline, "http/2 settings", first_bytes).await;
-    Err(match (connected, first.map(|first| first.unwrap_or(FirstBytes::End))) {
-        // The stream's own error is preferred, because tonic's hides the cause.
-        (_, Ok(FirstBytes::Failed(error))) => Error::from_tls(&target, error, "before it sent anything"),
-        (Err(error), _) => Error::from_http2(&target, &error),
-        (Ok(_), Err(late)) => late,
-        (Ok(channel), Ok(FirstBytes::Http2)) => return Ok(channel),
-        (Ok(_), Ok(FirstBytes::Tls)) if options.tls.is_none() => Error::PlaintextToTls { target },
-        (Ok(_), Ok(FirstBytes::End)) if options.tls.is_some() => {
-            Error::Closed { target, during: "after the tls handshake" }
+    let first_bytes = options.within(deadline, "http/2 settings", first_bytes).await;
+    // If the stream was dropped without a report, it has ended before its first byte.
+    let first_bytes = first_bytes.map(|report| report.unwrap_or(FirstBytes::End));
+
+    // The stream's own error is preferred, because tonic's hides the cause.
+    if let Ok(FirstBytes::Failed(error)) = first_bytes {
+        return Err(Error::from_tls(&target, error, "before it sent anything"));
+    }
+    let channel = connected.map_err(|error| Error::from_http2(&target, &error))?;
+    match first_bytes? {
+        FirstBytes::Http2 => Ok(channel),
+        FirstBytes::Tls if options.tls.is_none() => Err(Error::PlaintextToTls { target }),
+        FirstBytes::End if options.tls.is_some() => {
+            Err(Error::Closed { target, during: "after the tls handshake" })
         }
-        (Ok(_), Ok(_)) => Error::NotHttp2 { target },
-    })
+        _ => Err(Error::NotHttp2 { target }),
+    }
 }
 
-/// Opens a byte stream for another protocol than gRPC.
+/// Connects like [`dial`], but returns the plain byte stream, for a protocol other than gRPC.
 ///
 /// # Errors
 /// [`Error`] if the other side cannot be reached or trusted.
@@ -181,8 +191,8 @@ pub async fn open_stream(options: &DialOptions) -> Result<Box<dyn super::Stream>
     connect::connect(options, None, Instant::now() + options.connect_timeout).await
 }
 
-/// A channel that connects on first use, and again after its connection broke. For servers that may be unavailable when
-/// the process starts, such as a collector of traces. Must be called within the runtime.
+/// Returns a channel that connects on first use, and again after its connection broke. Use it for servers that may be
+/// unavailable when the process starts, such as a collector of traces. Must be called within the tokio runtime.
 ///
 /// # Errors
 /// [`Error`] if the address is invalid.
@@ -200,7 +210,7 @@ pub fn lazy(options: &DialOptions) -> Result<transport::Channel, Error> {
     Ok(endpoint.connect_with_connector_lazy(connector))
 }
 
-/// Protocol or error found in the first bytes from the other side.
+/// The result of the first reads from a server: the protocol that it speaks, or that the stream ended or failed.
 #[derive(Debug)]
 enum FirstBytes {
     Http2,
@@ -210,17 +220,20 @@ enum FirstBytes {
     Failed(io::Error),
 }
 
-/// Reports the protocol of the first bytes received, then only passes data on.
+/// A stream that reports once which protocol its first received bytes belong to. All data passes through it unchanged.
 struct ObservedStream {
     stream: Connected,
-    first: Option<oneshot::Sender<FirstBytes>>,
+    /// The channel for the report, or `None` once the report has been sent.
+    report: Option<oneshot::Sender<FirstBytes>>,
+    /// The first received bytes, collected until they are enough to tell the protocol.
     head: Vec<u8>,
 }
 
-/// Bytes of an HTTP/2 frame's head: length, type, flags and stream.
+/// The size in bytes of an HTTP/2 frame's header, which has the frame's length, type, flags and stream ID.
 const FRAME_HEAD: usize = 9;
 
 impl ObservedStream {
+    /// Looks at the outcome of a read, and sends the report as soon as the bytes so far tell the protocol.
     fn observe(&mut self, outcome: Result<&[u8], &io::Error>) {
         let verdict = match outcome {
             Err(error) => FirstBytes::Failed(connect::clone_error(error)),
@@ -229,18 +242,19 @@ impl ObservedStream {
                 let missing = FRAME_HEAD.saturating_sub(self.head.len());
                 self.head.extend_from_slice(&bytes[..bytes.len().min(missing)]);
                 match self.head.as_slice() {
-                    // A TLS alert: 21, then version 3.x.
+                    // A TLS alert has the record type 21, followed by the version 3.x.
                     [21, 3, ..] => FirstBytes::Tls,
-                    // A SETTINGS frame (type 4) of a few entries, on stream 0.
+                    // An HTTP/2 server begins with a short SETTINGS frame (type 4) on stream 0.
                     [0, 0, _, 4, _, 0, 0, 0, 0] => FirstBytes::Http2,
+                    // These bytes may still become such a frame, so wait for more.
                     head if head.len() < FRAME_HEAD && head.first() == Some(&0) => return,
                     _ => FirstBytes::Other,
                 }
             }
         };
-        if let Some(first) = self.first.take() {
-            // The caller may have timed out.
-            let _ = first.send(verdict);
+        if let Some(report) = self.report.take() {
+            // The caller may have timed out, and then no longer needs the report.
+            let _ = report.send(verdict);
             self.head = Vec::new();
         }
     }
@@ -254,7 +268,7 @@ impl AsyncRead for ObservedStream {
     ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         let outcome = ready!(Pin::new(&mut self.stream).poll_read(cx, buf));
-        if self.first.is_some() {
+        if self.report.is_some() {
             self.observe(outcome.as_ref().map(|()| &buf.filled()[before..]));
         }
         Poll::Ready(outcome)

@@ -10,10 +10,10 @@ use tiphys_core::text;
 
 use super::bus;
 
-/// `during` of an [`Error::Timeout`] before the other side has accepted the connection.
+/// The value of `during` in an [`Error::Timeout`] if the other side has not even accepted the connection.
 pub(super) const CONNECTING: &str = "connecting";
 
-/// `target` is the host and port that was dialled.
+/// The reason why connecting to a principal failed. In all variants, `target` is the host and port that was dialled.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
     #[error("{host:?} is neither a host name nor an address")]
@@ -42,7 +42,7 @@ pub enum Error {
     )]
     NameMismatch {
         target: String,
-        /// Names for which the certificate is valid.
+        /// The names for which the certificate is valid.
         presented: Vec<String>,
     },
     #[error("certificate of {target} has expired: renew it there, or check this machine's clock")]
@@ -75,7 +75,7 @@ pub enum Error {
     WebSocketRefused {
         target: String,
         status: StatusCode,
-        /// Text of the response.
+        /// The text of the response's body. It is empty if the body had nothing to quote.
         said: String,
     },
     #[error("cannot go through the proxy {proxy} of HTTPS_PROXY: {reason}")]
@@ -97,7 +97,7 @@ pub enum Error {
     Bus(#[from] bus::Error),
 }
 
-/// The change after which a retry can succeed.
+/// The thing that must change before a retry can succeed. `Time` means that waiting is enough.
 #[derive(PartialEq, Eq)]
 enum Remedy {
     Time,
@@ -106,14 +106,16 @@ enum Remedy {
 }
 
 impl Remedy {
-    /// The proxy may be overloaded, or the principal behind it may be restarting.
+    /// Returns the remedy for an HTTP status that refuses a connection. After a 5xx or 429, waiting may help: the proxy may
+    /// be overloaded, or the principal behind it may be restarting.
     fn for_status(status: StatusCode) -> Self {
         let is_transient = status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
         if is_transient { Self::Time } else { Self::Configuration }
     }
 }
 
-/// The packets that open a connection are small, and those of a TLS handshake are the first large ones.
+/// Returns the advice for a timeout in the step `during`. A timeout after connecting can mean a wrong MTU, because the
+/// packets that open a connection are small, and those of the TLS handshake are the first large ones.
 fn timeout_remedy(during: &str) -> &'static str {
     match during {
         CONNECTING => "check the address, routes and firewalls",
@@ -125,6 +127,7 @@ fn quoted(said: &str) -> String {
     if said.is_empty() { String::new() } else { format!(" ({said:?})") }
 }
 
+/// Returns true if an I/O error of this kind means that the other side has closed the connection.
 pub(super) fn is_hang_up(kind: io::ErrorKind) -> bool {
     matches!(
         kind,
@@ -136,7 +139,7 @@ pub(super) fn is_hang_up(kind: io::ErrorKind) -> bool {
 }
 
 impl Error {
-    /// Label value for metrics, and the change that a retry needs.
+    /// Returns this error's label value for metrics, and the thing that must change before a retry can succeed.
     fn classify(&self) -> (&'static str, Remedy) {
         match self {
             Self::BadHost { .. } => ("bad-host", Remedy::Configuration),
@@ -163,29 +166,35 @@ impl Error {
             Self::Closed { .. } => ("closed", Remedy::Time),
             Self::Tls { .. } => ("tls", Remedy::Configuration),
             Self::Bus(error) if error.is_transient() => ("bus", Remedy::Time),
-            // As certificates, the broker's files and permissions change while processes run.
+            // The broker's files and permissions can change while processes run, just as certificates can.
             Self::Bus(_) => ("bus-refused", Remedy::Certificates),
         }
     }
 
-    /// Label value for metrics.
+    /// Returns the word that stands for this error in the labels of metrics.
     pub fn reason(&self) -> &'static str {
-        self.classify().0
+        let (reason, _remedy) = self.classify();
+        reason
     }
 
-    /// True if a retry may succeed without a change of the configuration or the certificates.
+    fn remedy(&self) -> Remedy {
+        let (_reason, remedy) = self.classify();
+        remedy
+    }
+
+    /// Returns true if a retry may succeed without a change of the configuration or the certificates.
     pub fn is_transient(&self) -> bool {
-        self.classify().1 == Remedy::Time
+        self.remedy() == Remedy::Time
     }
 
-    /// True if a retry is useless until the configuration of either side changes. False for errors about certificates,
-    /// because certificates are replaced while processes run.
+    /// Returns true if a retry is useless until the configuration of either side changes. Errors about certificates do not
+    /// count, because certificates are replaced while processes run.
     pub fn is_misconfiguration(&self) -> bool {
-        self.classify().1 == Remedy::Configuration
+        self.remedy() == Remedy::Configuration
     }
 
-    /// True if the other side accepted the connection and then closed it or did not respond, as an overloaded server
-    /// does.
+    /// Returns true if the other side accepted the connection and then closed it or did not respond, as an overloaded
+    /// server does.
     pub fn is_overload(&self) -> bool {
         match self {
             Self::Closed { .. } | Self::Bus(bus::Error::NoAnswer { .. }) => true,
@@ -194,6 +203,7 @@ impl Error {
         }
     }
 
+    /// Converts an error of opening a TCP connection.
     pub(super) fn from_connect(target: &str, error: io::Error) -> Self {
         let target = target.to_owned();
         match error.kind() {
@@ -202,6 +212,8 @@ impl Error {
         }
     }
 
+    /// Converts an I/O error of an open connection, which may wrap an error of rustls or of the bus. `during` says when it
+    /// happened, in case the other side has closed the connection.
     pub(super) fn from_tls(target: &str, error: io::Error, during: &'static str) -> Self {
         let target = target.to_owned();
         match error.downcast::<rustls::Error>() {
@@ -215,7 +227,8 @@ impl Error {
         }
     }
 
-    /// For errors of the HTTP/2 handshake. If the server closed the connection, writing may fail before reading does.
+    /// Converts an error of the HTTP/2 handshake. It looks for a hang-up among the causes, because if the server has closed
+    /// the connection, writing may fail before reading does.
     pub(super) fn from_http2(target: &str, error: &(dyn std::error::Error + 'static)) -> Self {
         let causes = std::iter::successors(Some(error), |error| error.source());
         let failure = causes.filter_map(|cause| cause.downcast_ref::<io::Error>()).last();
@@ -241,6 +254,7 @@ impl Error {
         }
     }
 
+    /// Converts the reason why this side has rejected the server's certificate.
     fn from_certificate(target: String, reason: CertificateError) -> Self {
         match reason {
             CertificateError::UnknownIssuer | CertificateError::BadSignature => {
@@ -259,6 +273,7 @@ impl Error {
         }
     }
 
+    /// Converts a TLS alert that the server has sent. Most alerts mean that it rejects this side's client certificate.
     fn from_alert(target: String, alert: AlertDescription) -> Self {
         let reason = match alert {
             AlertDescription::CertificateRequired => return Self::ClientCertificateRequired { target },

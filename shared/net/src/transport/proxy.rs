@@ -16,10 +16,10 @@ use tiphys_core::process::no_proxy::{self, bypasses_proxy};
 use super::connect::{self, Connected};
 use super::error::Error;
 
-/// Longest head of a response, in bytes.
+/// The size limit for the status line and headers of the proxy's response, in bytes.
 const HEAD: usize = 16 << 10;
 
-/// `Debug` and `Display` do not show the credentials.
+/// An HTTP proxy through which the principal is reached. `Debug` and `Display` do not show its credentials.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Proxy {
     pub(super) host: String,
@@ -42,7 +42,7 @@ impl fmt::Display for Proxy {
     }
 }
 
-/// The error does not contain the URL, because it may include a password.
+/// The reason why the URL of a proxy cannot be used. The error does not contain the URL, because that may include a password.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadProxy {
     #[error("it is not the url of a proxy")]
@@ -52,10 +52,11 @@ pub enum BadProxy {
 }
 
 impl Proxy {
-    /// Returns the proxy for a target; `None` if the target is reached directly. `variable` reads the environment.
+    /// Returns the proxy through which `host` and `port` are reached, or `None` if they are reached directly. `variable`
+    /// looks up an environment variable.
     ///
     /// # Errors
-    /// [`BadProxy`], and the name of the variable.
+    /// If the proxy's URL is invalid: the name of the variable that has it, and a [`BadProxy`].
     pub fn from_environment(
         variable: impl Fn(&str) -> Option<String>,
         host: &str,
@@ -67,11 +68,18 @@ impl Proxy {
         let Some(target) = no_proxy::target_url(host, port) else { return Ok(None) };
         // An invalid URL is reported even if this target needs no proxy.
         let proxy = Self::parse(&url, &target).map_err(|error| (name, error))?;
-        Ok(Some(proxy).filter(|_| !bypasses_proxy(variable, host, port)))
+        if bypasses_proxy(variable, host, port) {
+            return Ok(None);
+        }
+        Ok(Some(proxy))
     }
 
+    /// Parses the URL of a proxy, in which the scheme and the port are optional. `target` is needed only because hyper's
+    /// parser returns a proxy for a given target.
     fn parse(url: &str, target: &Uri) -> Result<Self, BadProxy> {
-        if url.contains("://") && !url.get(..7).is_some_and(|scheme| scheme.eq_ignore_ascii_case("http://")) {
+        let has_scheme = url.contains("://");
+        let is_http = url.get(.."http://".len()).is_some_and(|scheme| scheme.eq_ignore_ascii_case("http://"));
+        if has_scheme && !is_http {
             return Err(BadProxy::Scheme);
         }
         let matcher = Matcher::builder().https(url.to_owned()).build();
@@ -82,7 +90,8 @@ impl Proxy {
     }
 }
 
-/// Connects to `target` through the proxy at one of these addresses.
+/// Connects to the proxy at one of its `addresses`, asks it with CONNECT for a connection to `target`, and returns that
+/// connection.
 pub(super) async fn tunnel(
     proxy: &Proxy,
     addresses: &[SocketAddr],
@@ -91,17 +100,19 @@ pub(super) async fn tunnel(
     let name = proxy.to_string();
     let failed = |reason: String| Error::Proxy { proxy: name.clone(), reason };
     let stream = connect::tcp(addresses, &name).await.map_err(|error| failed(error.to_string()))?;
-    let broke = |error: hyper::Error| failed(format!("it does not respond like a proxy: {error}"));
-    let (mut sender, _carried) = connect::http1(Box::new(stream), HEAD).await.map_err(broke)?;
-    let bad = |_| Error::BadHost { host: target.to_owned() };
-    let mut request = Request::connect(target).header(HOST, target).body(Empty::new()).map_err(bad)?;
+    let not_a_proxy = |error: hyper::Error| failed(format!("it does not respond like a proxy: {error}"));
+    let (mut sender, _connection_task) = connect::http1(Box::new(stream), HEAD).await.map_err(not_a_proxy)?;
+
+    let request = Request::connect(target).header(HOST, target).body(Empty::new());
+    let mut request = request.map_err(|_| Error::BadHost { host: target.to_owned() })?;
     if let Some(authorization) = &proxy.authorization {
         request.headers_mut().insert(PROXY_AUTHORIZATION, authorization.clone());
     }
-    let mut answer = sender.send_request(request).await.map_err(broke)?;
+
+    let mut answer = sender.send_request(request).await.map_err(not_a_proxy)?;
     match answer.status() {
         status if status.is_success() => {
-            let upgraded = hyper::upgrade::on(&mut answer).await.map_err(broke)?;
+            let upgraded = hyper::upgrade::on(&mut answer).await.map_err(not_a_proxy)?;
             Ok(Box::new(TokioIo::new(upgraded)))
         }
         StatusCode::PROXY_AUTHENTICATION_REQUIRED => Err(Error::ProxyCredentials {
