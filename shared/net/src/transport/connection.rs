@@ -27,20 +27,21 @@ use super::tunnel::ByteStream;
 /// The client of a connection. Every request on the connection has it as an extension.
 #[derive(Clone, Debug, Default)]
 pub struct Peer {
-    /// `None` on the bus.
+    /// The client's address, or `None` if the client has connected through the bus.
     pub address: Option<SocketAddr>,
-    /// The address that the client has connected to; `None` with TLS.
+    /// The local address that the client has connected to. It is `None` for connections with TLS.
     pub connected_to: Option<SocketAddr>,
-    /// Verified in the TLS handshake.
+    /// The client's certificate, if it has presented one that the TLS handshake has verified.
     pub certificate: Option<Arc<pki::Certificate>>,
 }
 
 impl Peer {
-    /// The client is on this host. The sidecars of service meshes connect from loopback addresses, too, but to the address
-    /// of the pod.
+    /// Returns true if the client is on this host: both ends of the connection are loopback addresses. The client's address
+    /// alone is not enough, because the sidecars of service meshes connect from loopback, too, but to the pod's address.
     pub fn is_same_host(&self) -> bool {
-        let is_loopback =
-            |address: Option<SocketAddr>| address.is_some_and(|it| it.ip().to_canonical().is_loopback());
+        let is_loopback = |address: Option<SocketAddr>| {
+            address.is_some_and(|address| address.ip().to_canonical().is_loopback())
+        };
         is_loopback(self.address) && is_loopback(self.connected_to)
     }
 }
@@ -50,43 +51,55 @@ impl Peer {
 pub struct Connection {
     stream: Stream,
     peer: Peer,
-    pass: Option<Admitted>,
-    /// The peer has no certificate and requests one. It may call nothing else.
+    revocation: Option<RevocationWatch>,
+    /// True if the peer has no certificate and connects to request one. Such a peer may call nothing else.
     pub(super) is_enrolment: bool,
-    /// Always false where the listener does not detect the protocol.
+    /// True if the peer speaks HTTP/1.1. It is always false on listeners that do not detect the protocol.
     pub(super) is_http1: bool,
     /// Bytes that were read to detect the protocol. The next read returns them.
     pub(super) unread: Bytes,
     pings: Option<Box<PingLimiter>>,
-    /// Permit of a limited number of open connections.
+    /// The permit by which this connection counts against a server's limit of open connections.
     _permit: Option<OwnedSemaphorePermit>,
 }
 
-/// Admission of a client certificate. `cut` completes when the certificate is revoked.
+/// Tells a connection when its client certificate is revoked.
 #[derive(Debug)]
-struct Admitted {
-    pass: ConnectionGuard,
-    cut: Pin<Box<WaitForCancellationFutureOwned>>,
+struct RevocationWatch {
+    /// The connection's registration with the blocklist.
+    guard: ConnectionGuard,
+    /// A future that completes when the certificate is revoked, and so wakes a waiting read.
+    revoked: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
-/// TCP or the bus.
+impl RevocationWatch {
+    fn new(guard: ConnectionGuard) -> Self {
+        let revoked = Box::pin(guard.revoked().clone().cancelled_owned());
+        Self { guard, revoked }
+    }
+}
+
+/// The byte stream below TLS: a TCP connection (left), or a stream through the bus (right).
 pub(super) type Socket = Either<TcpStream, Box<ByteStream>>;
-/// Plaintext or TLS.
+/// The byte stream of an accepted connection: plaintext TCP (left), or TLS over a [`Socket`] (right).
 pub(super) type Stream = Either<TcpStream, Box<TlsStream<ReadAhead<Socket>>>>;
 
 impl Connection {
-    /// `client` is the verified client certificate with its registration.
+    /// Wraps an accepted stream. `client` is the verified client certificate, with its registration in the blocklist.
     pub(super) fn new(
         stream: Stream,
         address: Option<SocketAddr>,
         client: Option<(pki::Certificate, ConnectionGuard)>,
     ) -> Self {
-        let (certificate, pass) = client.unzip();
-        let connected_to = if let Either::Left(tcp) = &stream { tcp.local_addr().ok() } else { None };
+        let (certificate, guard) = client.unzip();
+        let connected_to = match &stream {
+            Either::Left(tcp) => tcp.local_addr().ok(),
+            Either::Right(_tls) => None,
+        };
         Self {
             stream,
             peer: Peer { address, connected_to, certificate: certificate.map(Arc::new) },
-            pass: pass.map(|pass| Admitted { cut: Box::pin(pass.revoked().clone().cancelled_owned()), pass }),
+            revocation: guard.map(RevocationWatch::new),
             is_enrolment: false,
             is_http1: false,
             unread: Bytes::new(),
@@ -95,19 +108,20 @@ impl Connection {
         }
     }
 
-    /// Disconnects the peer if its HTTP/2 pings are less than `apart` apart. Must be called before the connection is
-    /// served, because the frames are parsed from the first byte.
-    pub(super) fn limit_pings(self, apart: Option<Duration>) -> Self {
-        Self { pings: apart.map(|apart| Box::new(PingLimiter::new(apart))), ..self }
+    /// Makes the connection disconnect a peer that sends HTTP/2 pings more often than `min_interval` allows. Must be called
+    /// before the connection is served, because the frames are parsed from the first byte.
+    pub(super) fn limit_pings(self, min_interval: Option<Duration>) -> Self {
+        Self { pings: min_interval.map(|interval| Box::new(PingLimiter::new(interval))), ..self }
     }
 
-    /// The protocol negotiated in the TLS handshake.
+    /// Returns the protocol that the TLS handshake has negotiated, or `None` if there was none or no TLS.
     pub(super) fn alpn(&self) -> Option<&[u8]> {
         let Either::Right(tls) = &self.stream else { return None };
-        tls.get_ref().1.alpn_protocol()
+        let (_socket, session) = tls.get_ref();
+        session.alpn_protocol()
     }
 
-    /// The permit is released when the connection is dropped.
+    /// Makes the connection hold `permit` until it is dropped.
     pub fn with_permit(self, permit: OwnedSemaphorePermit) -> Self {
         Self { _permit: Some(permit), ..self }
     }
@@ -120,10 +134,11 @@ impl Connection {
         &self.peer
     }
 
-    /// Fails, and thereby ends the connection, if the peer pings too often.
-    fn check_pings(&mut self, cx: &mut Context<'_>, heard: &[u8]) -> io::Result<()> {
+    /// Counts the HTTP/2 pings in the `received` bytes. If the peer pings too often, sends it a GOAWAY frame and returns an
+    /// error, which ends the connection.
+    fn check_pings(&mut self, cx: &mut Context<'_>, received: &[u8]) -> io::Result<()> {
         let Some(pings) = &mut self.pings else { return Ok(()) };
-        if !pings.on_received(heard, Instant::now()) {
+        if !pings.on_received(received, Instant::now()) {
             return Ok(());
         }
         let address = self.peer.address.map(tracing::field::display);
@@ -131,12 +146,12 @@ impl Connection {
             address,
             "the peer's keepalive pings are closer together than --keepalive-min-interval"
         );
-        if let Some(goodbye) = pings.goaway_frame() {
+        if let Some(goaway) = pings.goaway_frame() {
             let mut stream = Pin::new(&mut self.stream);
-            // Best effort: the connection ends even if nothing can be written now.
-            _ = stream.as_mut().poll_write(cx, &goodbye);
-            _ = stream.as_mut().poll_flush(cx);
-            _ = stream.poll_shutdown(cx);
+            // The results do not matter: the connection ends even if nothing can be written now.
+            let _ = stream.as_mut().poll_write(cx, &goaway);
+            let _ = stream.as_mut().poll_flush(cx);
+            let _ = stream.poll_shutdown(cx);
         }
         Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the peer pings too often"))
     }
@@ -151,13 +166,15 @@ impl Connected for Connection {
 }
 
 impl AsyncRead for Connection {
+    /// Reads from the stream, beginning with the bytes that protocol detection has put back. Fails if the client's
+    /// certificate has been revoked, or the client pings too often.
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if let Some(admitted) = &mut self.pass
-            && admitted.cut.as_mut().poll(cx).is_ready()
+        if let Some(watch) = &mut self.revocation
+            && watch.revoked.as_mut().poll(cx).is_ready()
         {
             return Poll::Ready(Err(Self::revocation_error()));
         }
@@ -173,12 +190,14 @@ impl AsyncRead for Connection {
 }
 
 impl AsyncWrite for Connection {
+    /// Writes to the stream, and shows the ping limiter the bytes that were really written. Fails if the client's certificate
+    /// has been revoked.
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if self.pass.as_ref().is_some_and(|admitted| admitted.pass.revoked().is_cancelled()) {
+        if self.revocation.as_ref().is_some_and(|watch| watch.guard.revoked().is_cancelled()) {
             return Poll::Ready(Err(Self::revocation_error()));
         }
         let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, bufs))?;

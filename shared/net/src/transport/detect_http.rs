@@ -7,15 +7,19 @@ use tokio::io::AsyncReadExt as _;
 
 use super::connection::Connection;
 
-/// Start of the HTTP/2 preface. No HTTP/1.1 request starts with it.
+/// The first bytes that an HTTP/2 client sends. No HTTP/1.1 request starts with them.
 const HTTP2: &[u8] = b"PRI ";
 
-/// Uses the protocol negotiated by TLS, or else the first bytes. A connection that ends too early counts as HTTP/2.
+/// Finds out whether the peer speaks HTTP/1.1 or HTTP/2, and records that in the connection's `is_http1`.
+///
+/// The protocol that TLS has negotiated decides. Without one, the first bytes are read, and then put back for the server. A
+/// connection that ends too early to tell counts as HTTP/2.
 pub(super) async fn sniff(mut connection: Connection) -> io::Result<Connection> {
     if let Some(negotiated) = connection.alpn() {
         connection.is_http1 = negotiated == b"http/1.1";
         return Ok(connection);
     }
+
     let mut head = [0; HTTP2.len()];
     let mut length = 0;
     while length < head.len() && HTTP2.starts_with(&head[..length]) {

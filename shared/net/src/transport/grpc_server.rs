@@ -16,22 +16,24 @@ use tower::Layer as _;
 use super::tunnel::{LINK_FRAME, LINK_WINDOW};
 use super::{Connection, Incoming};
 
-/// Pings, which detect that the other side has vanished.
+/// The timing of the pings that detect that the other side of a connection has vanished.
 #[derive(Clone, Copy, Debug)]
 pub struct Keepalive {
-    /// Time between two pings.
+    /// The time between two pings.
     pub interval: Duration,
-    /// Time for an answer.
+    /// How long the other side may take to answer a ping before the connection is closed.
     pub timeout: Duration,
 }
 
-/// For every HTTP/2 connection and every WebSocket call of agents.
+/// The timing of the pings that the principal sends on every HTTP/2 connection and every WebSocket call of agents.
 pub const KEEPALIVE: Keepalive =
     Keepalive { interval: Duration::from_secs(30), timeout: Duration::from_secs(20) };
 
+/// The limit of concurrent calls on the connection of a peer that is not authenticated.
 const FEW_CALLS: u32 = 4;
 
-/// Serves connections until `stop`, and lets open streams end then. Each request has its [`super::Peer`] as an extension.
+/// Serves gRPC on the incoming connections until `stop`, and then waits for the open calls to end. Each request has its
+/// [`super::Peer`] as an extension.
 pub async fn serve_grpc(mut incoming: Incoming, routes: Routes, stop: &CancellationToken) {
     let routes = routes.prepare();
     let mut server = http2::Builder::new(TokioExecutor::new());
@@ -51,8 +53,8 @@ pub async fn serve_grpc(mut incoming: Incoming, routes: Routes, stop: &Cancellat
     connections.finish().await;
 }
 
-/// Serves one connection of a peer that is not authenticated, with few calls at once. It gets no new calls after `age` or
-/// `stop`, and is closed after twice that age.
+/// Serves gRPC on one connection of a peer that is not authenticated, with tight limits. The peer may make only a few calls
+/// at once. New calls are refused after `age` or `stop`, and the connection is closed after twice `age`.
 pub async fn serve_grpc_briefly(
     connection: Connection,
     routes: Routes,
@@ -61,11 +63,11 @@ pub async fn serve_grpc_briefly(
 ) {
     let mut server = http2::Builder::new(TokioExecutor::new());
     server.max_concurrent_streams(FEW_CALLS);
-    let end = stop.child_token();
-    let served = serve_connection(connection, &server, routes, end.clone());
+    let refuse_new_calls = stop.child_token();
+    let served = serve_connection(connection, &server, routes, refuse_new_calls.clone());
     let expired = async {
         tokio::time::sleep(age).await;
-        end.cancel();
+        refuse_new_calls.cancel();
         tokio::time::sleep(age).await;
     };
     tokio::select! {
@@ -75,6 +77,8 @@ pub async fn serve_grpc_briefly(
     }
 }
 
+/// Returns a future that serves one HTTP/2 connection until it ends. After `stop`, the connection takes no new calls, and
+/// ends when its running calls have ended.
 fn serve_connection(
     connection: Connection,
     server: &http2::Builder<TokioExecutor>,
@@ -82,7 +86,7 @@ fn serve_connection(
     stop: CancellationToken,
 ) -> impl Future<Output = ()> + use<> {
     let service = Extension(connection.peer().clone()).layer(routes);
-    // Boxed, because a task has room for its arguments and its variables, which would both have the connection.
+    // The box saves memory. Without it, the task would reserve room for the connection twice: as an argument and as a variable.
     let mut served =
         Box::pin(server.serve_connection(TokioIo::new(connection), TowerToHyperService::new(service)));
     async move {
@@ -99,8 +103,8 @@ fn serve_connection(
     }
 }
 
-/// Ends all sleeps at whole seconds. The pings of thousands of connections then wake the process once a second, and not
-/// hundreds of times.
+/// A timer that rounds all deadlines up to whole seconds. The pings of thousands of connections then wake the process once a
+/// second, and not hundreds of times.
 #[derive(Clone, Debug)]
 struct BatchTimer {
     start: Instant,

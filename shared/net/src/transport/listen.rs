@@ -23,27 +23,29 @@ use super::connection::{Connection, Socket};
 use super::detect_http::sniff;
 use super::error::is_hang_up;
 
-/// Pause when no connection can be accepted, for example without free file descriptors: a retry would fail at once.
+/// The delay after a failure to accept a connection, for example without free file descriptors. An immediate retry would
+/// fail again.
 const ACCEPT_DELAY: Duration = Duration::from_millis(200);
 
-/// Watches and terminals may be idle for hours. Only TCP keepalive then detects that the client has vanished.
+/// The TCP keepalive of accepted connections. Watches and terminals may be idle for hours, and then nothing else detects
+/// that the client has vanished.
 const KEEPALIVE: TcpKeepalive =
     TcpKeepalive::new().with_time(Duration::from_secs(30)).with_interval(Duration::from_secs(15));
-/// Time for a refused peer to read the reason.
+/// How long a connection stays open after a failed TLS handshake, so that the peer can read the reason.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// Called for each connection that fails before it is served.
+/// A callback that is told about each connection that fails before it is served.
 pub type OnFailure = Arc<dyn Fn(&HandshakeFailure) + Send + Sync>;
 
-/// Limits of a listener, most of them for peers that are not authenticated yet.
+/// The limits of a listener. Most of them protect it from peers that are not authenticated yet.
 #[derive(Clone)]
 pub struct Limits {
     pub handshake_timeout: Duration,
-    /// Concurrent handshakes. Further connections wait in the kernel's queue.
+    /// The limit of concurrent handshakes. Further connections wait in the kernel's queue.
     pub max_handshakes: usize,
     /// Peers that send HTTP/2 pings at shorter intervals are disconnected with `too_many_pings`.
     pub min_ping_interval: Option<Duration>,
-    /// For metrics: failures are logged in any case.
+    /// A callback that can count failed connections in metrics. They are logged whether or not it is set.
     pub on_failure: Option<OnFailure>,
 }
 
@@ -61,14 +63,15 @@ impl Default for Limits {
 /// A connection that failed before it was served.
 #[derive(Debug)]
 pub struct HandshakeFailure {
-    /// `None` if the connection could not be accepted, or came through the bus.
+    /// The peer's address, or `None` if the connection could not be accepted or came through the bus.
     pub address: Option<SocketAddr>,
-    /// The name in the subjects of a connection through the bus.
+    /// The agent's name in the NATS subjects, if the connection came through the bus.
     pub bus_name: Option<AgentName>,
     pub error: HandshakeError,
 }
 
 impl HandshakeFailure {
+    /// Logs the failure, and passes it to `on_failure` if there is such a callback.
     pub(super) fn report(&self, on_failure: Option<&OnFailure>) {
         let Self { address, bus_name, error } = self;
         let address = address.map(tracing::field::display);
@@ -80,6 +83,7 @@ impl HandshakeFailure {
     }
 }
 
+/// The reason why an incoming connection failed before it was served.
 #[derive(Debug, thiserror::Error)]
 pub enum HandshakeError {
     #[error("cannot accept: {0}")]
@@ -108,13 +112,13 @@ pub enum HandshakeError {
     Refused(rustls::AlertDescription),
     #[error("peer does not speak grpc over websocket: {0}")]
     WebSocket(String),
-    /// Any other error, for example no TLS version or cipher suite in common.
+    /// The TLS handshake failed for another reason, for example because the sides have no version or cipher suite in common.
     #[error("tls handshake failed: {0}")]
     Tls(rustls::Error),
 }
 
 impl HandshakeError {
-    /// Label value for metrics.
+    /// Returns the word that stands for this error in the `reason` label of metrics and in logs.
     pub fn reason(&self) -> &'static str {
         match self {
             Self::Accept(_) => "accept",
@@ -132,33 +136,37 @@ impl HandshakeError {
         }
     }
 
+    /// Converts the I/O error of a handshake, which may wrap an error of rustls or of the bus.
     fn classify(error: io::Error) -> Self {
         match error.downcast::<rustls::Error>() {
             Ok(rustls::Error::NoCertificatesPresented) => Self::NoCertificate,
             Ok(rustls::Error::InvalidCertificate(rustls::CertificateError::Revoked)) => Self::Revoked,
             Ok(rustls::Error::InvalidCertificate(reason)) => Self::BadCertificate(reason.to_string()),
-            Ok(e @ rustls::Error::InvalidMessage(_)) => Self::NotTls(e),
+            Ok(error @ rustls::Error::InvalidMessage(_)) => Self::NotTls(error),
             Ok(rustls::Error::AlertReceived(alert)) => Self::Refused(alert),
-            Ok(e) => Self::Tls(e),
-            Err(e) => e.downcast().map_or_else(Self::Closed, Self::Bus),
+            Ok(error) => Self::Tls(error),
+            Err(error) => match error.downcast::<bus::Error>() {
+                Ok(error) => Self::Bus(error),
+                Err(error) => Self::Closed(error),
+            },
         }
     }
 }
 
-/// A port and the connections that are about to be served. See [`listen`].
+/// A listening port, together with its connections that are still in their handshake. [`listen`] creates it.
 pub struct Incoming {
     listener: TcpListener,
     bus: Option<bus::Listener>,
     tls: Option<ServerTls>,
     limits: Limits,
     handshakes: JoinSet<Result<Connection, HandshakeFailure>>,
-    /// No connection is accepted before this time.
+    /// After a failure to accept a connection, the time until which no further one is accepted.
     paused_until: Option<Instant>,
     enrolments: Option<mpsc::Sender<Connection>>,
     websockets: Option<mpsc::Sender<Connection>>,
 }
 
-/// Accepts connections, which [`Incoming::next`] returns.
+/// Starts listening for connections, which [`Incoming::next`] returns once their handshake is done.
 ///
 /// Handshakes run concurrently: a slow peer does not delay others. Each handshake uses the certificates that are
 /// current when it starts. Connections that fail are logged and reported to [`Limits::on_failure`]. Dropping the returned
@@ -178,7 +186,7 @@ pub fn listen(listener: TcpListener, tls: Option<ServerTls>, limits: Limits) -> 
 }
 
 impl Incoming {
-    /// Also accepts connections through the bus, provided that this port has TLS.
+    /// Makes this listener also accept connections through the bus. They are accepted only if the port has TLS.
     pub fn with_bus(self, bus: bus::Listener) -> Self {
         Self { bus: Some(bus), ..self }
     }
@@ -194,7 +202,8 @@ impl Incoming {
         Self { websockets: Some(websockets), ..self }
     }
 
-    /// Waits for the next connection that is ready to be served. Cancel safe.
+    /// Waits for the next connection that is ready to be served. Meanwhile it accepts new connections from the port and the
+    /// bus, starts their handshakes, and reports those that fail. This is cancel safe.
     pub async fn next(&mut self) -> Connection {
         loop {
             let accepting = async {
@@ -203,9 +212,12 @@ impl Incoming {
                 }
                 self.listener.accept().await
             };
-            let requested = async { Some((self.tls.clone()?, self.bus.as_mut()?.next().await?)) };
-            let (timeout, has_room) =
-                (self.limits.handshake_timeout, self.handshakes.len() < self.limits.max_handshakes);
+            let bus_request = async {
+                let tls = self.tls.clone()?;
+                let request = self.bus.as_mut()?.next().await?;
+                Some((tls, request))
+            };
+            let has_room = self.handshakes.len() < self.limits.max_handshakes;
             tokio::select! {
                 biased;
                 Some(prepared) = self.handshakes.join_next() => match prepared {
@@ -219,12 +231,7 @@ impl Incoming {
                     Err(error) => tracing::error!(%error, "tls handshake ended abnormally"),
                 },
                 accepted = accepting, if has_room => match accepted {
-                    Ok((stream, address)) => {
-                        let sniffs = self.websockets.is_some();
-                        let preparing = prepare_connection(self.tls.clone(), stream, address, timeout, sniffs);
-                        let failure = move |error| HandshakeFailure { address: Some(address), bus_name: None, error };
-                        self.handshakes.spawn(async move { preparing.await.map_err(failure) });
-                    }
+                    Ok((stream, address)) => self.start_tcp_handshake(stream, address),
                     Err(error) => {
                         if !is_hang_up(error.kind()) {
                             self.paused_until = Some(Instant::now() + ACCEPT_DELAY);
@@ -232,24 +239,41 @@ impl Incoming {
                         self.report(None, HandshakeError::Accept(error));
                     }
                 },
-                Some((tls, request)) = requested, if has_room => {
-                    let bus_name = Some(request.agent().clone());
-                    let failure = |error| HandshakeFailure { address: None, bus_name, error };
-                    self.handshakes.spawn(async move { prepare_on_bus(tls, request, timeout).await.map_err(failure) });
-                }
+                Some((tls, request)) = bus_request, if has_room => self.start_bus_handshake(tls, request),
             }
         }
     }
 
-    /// Hands enrolments and HTTP/1.1 connections to their channels. Returns the others.
+    /// Runs the handshake of a new TCP connection in a task.
+    fn start_tcp_handshake(&mut self, stream: TcpStream, address: SocketAddr) {
+        let detects_protocol = self.websockets.is_some();
+        let timeout = self.limits.handshake_timeout;
+        let preparing = prepare_connection(self.tls.clone(), stream, address, timeout, detects_protocol);
+        let failure = move |error| HandshakeFailure { address: Some(address), bus_name: None, error };
+        self.handshakes.spawn(async move { preparing.await.map_err(failure) });
+    }
+
+    /// Accepts an agent's request for a stream through the bus, and runs the handshake, in a task.
+    fn start_bus_handshake(&mut self, tls: ServerTls, request: bus::Request) {
+        let timeout = self.limits.handshake_timeout;
+        let bus_name = Some(request.agent().clone());
+        let failure = |error| HandshakeFailure { address: None, bus_name, error };
+        self.handshakes.spawn(async move { prepare_on_bus(tls, request, timeout).await.map_err(failure) });
+    }
+
+    /// Returns `connection` if it is an ordinary one, which the caller of [`Self::next`] serves. Enrolments and HTTP/1.1
+    /// connections go to their channels instead, or are closed if the channel is missing or full.
     fn dispatch(&self, connection: Connection) -> Option<Connection> {
-        let to = match (connection.is_enrolment, connection.is_http1) {
-            (true, _) => &self.enrolments,
-            (false, true) => &self.websockets,
-            (false, false) => return Some(connection.limit_pings(self.limits.min_ping_interval)),
+        let channel = if connection.is_enrolment {
+            &self.enrolments
+        } else if connection.is_http1 {
+            &self.websockets
+        } else {
+            return Some(connection.limit_pings(self.limits.min_ping_interval));
         };
         let address = connection.peer().address;
-        if to.as_ref().is_none_or(|to| to.try_send(connection).is_err()) {
+        let is_handed_over = channel.as_ref().is_some_and(|channel| channel.try_send(connection).is_ok());
+        if !is_handed_over {
             self.report(address, HandshakeError::TooMany);
         }
         None
@@ -270,13 +294,14 @@ fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
     SockRef::from(stream).set_tcp_keepalive(&KEEPALIVE)
 }
 
-/// Sets the socket's options, runs the TLS handshake and detects the protocol, if configured.
+/// Makes an accepted TCP connection ready to be served. Sets the socket's options, runs the TLS handshake if the port has
+/// TLS, and finds out the version of HTTP if `detects_protocol` is set. The last two steps may each take `timeout`.
 async fn prepare_connection(
     tls: Option<ServerTls>,
     stream: TcpStream,
     address: SocketAddr,
     timeout: Duration,
-    sniffs: bool,
+    detects_protocol: bool,
 ) -> Result<Connection, HandshakeError> {
     if let Err(error) = set_socket_options(&stream) {
         // The peer has gone already, and the next read will fail.
@@ -286,32 +311,38 @@ async fn prepare_connection(
         None => Connection::new(Either::Left(stream), Some(address), None),
         Some(tls) => {
             let readable = async {
-                // A client that had to wait may have connected to another principal. A handshake would waste CPU time.
-                match stream.ready(Interest::READABLE).await?.is_read_closed() {
-                    true => Err(io::ErrorKind::UnexpectedEof.into()),
-                    false => Ok(Either::Left(stream)),
+                // A client that had to wait may have given up and connected to another principal. A handshake would then
+                // only waste CPU time.
+                if stream.ready(Interest::READABLE).await?.is_read_closed() {
+                    return Err(io::ErrorKind::UnexpectedEof.into());
                 }
+                Ok(Either::Left(stream))
             };
             handshake(tls, readable, Some(address), timeout).await?
         }
     };
-    if !sniffs || connection.is_enrolment {
+    if !detects_protocol || connection.is_enrolment {
         return Ok(connection);
     }
     let sniffed = tokio::time::timeout(timeout, sniff(connection)).await;
     sniffed.map_err(|_| HandshakeError::NoRequest(timeout))?.map_err(HandshakeError::classify)
 }
 
+/// Opens the stream that an agent has asked for through the bus, and runs the TLS handshake in it.
 async fn prepare_on_bus(
     tls: ServerTls,
     request: bus::Request,
     timeout: Duration,
 ) -> Result<Connection, HandshakeError> {
-    let accepted = async { Ok(Either::Right(Box::new(request.accept().await.map_err(io::Error::other)?))) };
+    let accepted = async {
+        let stream = request.accept().await.map_err(io::Error::other)?;
+        Ok(Either::Right(Box::new(stream)))
+    };
     handshake(tls, accepted, None, timeout).await
 }
 
-/// `timeout` includes the wait for `socket`.
+/// Waits for `socket` and runs the server's TLS handshake on it, both within `timeout`. The client's certificate is
+/// registered with the blocklist, so that revoking it later closes the connection.
 async fn handshake(
     tls: ServerTls,
     socket: impl Future<Output = io::Result<Socket>>,
@@ -320,14 +351,17 @@ async fn handshake(
 ) -> Result<Connection, HandshakeError> {
     let accepting = async { accept_tls(&tls, ReadAhead::new(socket.await?)).await };
     let accepted = tokio::time::timeout(timeout, accepting).await;
-    let (stream, is_enrolment) =
+    let AcceptedTls { stream, is_enrolment } =
         accepted.map_err(|_| HandshakeError::Timeout(timeout))?.map_err(HandshakeError::classify)?;
-    let client = match stream.get_ref().1.peer_certificates().and_then(|chain| chain.first()) {
+
+    let (_socket, session) = stream.get_ref();
+    let client = match session.peer_certificates().and_then(|chain| chain.first()) {
         Some(leaf) if !is_enrolment => {
             let certificate = pki::Certificate::from_der(leaf)
                 .map_err(|error| HandshakeError::BadCertificate(error.to_string()))?;
-            let pass = tls.blocklist().register_connection(&certificate);
-            Some((certificate, pass.map_err(|_| HandshakeError::Revoked)?))
+            let guard =
+                tls.blocklist().register_connection(&certificate).map_err(|_| HandshakeError::Revoked)?;
+            Some((certificate, guard))
         }
         _ => None,
     };
@@ -336,11 +370,16 @@ async fn handshake(
     Ok(connection)
 }
 
-/// Also returns whether the peer requests its first certificate.
-async fn accept_tls(
-    tls: &ServerTls,
-    stream: ReadAhead<Socket>,
-) -> io::Result<(TlsStream<ReadAhead<Socket>>, bool)> {
+/// A stream on which the TLS handshake has succeeded.
+struct AcceptedTls {
+    stream: TlsStream<ReadAhead<Socket>>,
+    /// True if the peer has no certificate yet, and connects to request its first one.
+    is_enrolment: bool,
+}
+
+/// Runs the server's side of the TLS handshake. If the port allows enrolment, the client's hello decides between the
+/// configuration for enrolment and the ordinary one.
+async fn accept_tls(tls: &ServerTls, stream: ReadAhead<Socket>) -> io::Result<AcceptedTls> {
     let (accept, is_enrolment) = match tls.enrolment() {
         None => (TlsAcceptor::from(tls.current()).accept(stream), false),
         Some(enrolment) => {
@@ -353,7 +392,7 @@ async fn accept_tls(
         }
     };
     match accept.into_fallible().await {
-        Ok(stream) => Ok((stream, is_enrolment)),
+        Ok(stream) => Ok(AcceptedTls { stream, is_enrolment }),
         Err((error, stream)) => {
             linger(stream).await;
             Err(error)
@@ -370,8 +409,8 @@ async fn linger(mut stream: ReadAhead<Socket>) {
         while stream.read(&mut unread).await? > 0 {}
         io::Result::Ok(())
     };
-    // The connection is closed in any case.
-    _ = tokio::time::timeout(LINGER, hang_up).await;
+    // The connection is closed in any case, so neither an error nor the timeout matters.
+    let _ = tokio::time::timeout(LINGER, hang_up).await;
 }
 
 #[cfg(test)]

@@ -8,20 +8,24 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Bytes that a client sends before its first frame.
+/// The length of the preface that an HTTP/2 client sends before its first frame.
 const PREFACE: usize = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".len();
-/// Bytes of a frame's head: length, type, flags and stream.
+/// The size in bytes of an HTTP/2 frame's header, which has the frame's length, type, flags and stream ID.
 const HEAD: usize = 9;
-/// Early pings that are tolerated.
+/// How many pings may come sooner than the minimum interval allows before the connection is closed.
 const MAX_EARLY_PINGS: u32 = 2;
-/// Frame types, and the flag that marks a ping as an answer.
+
+// These are the types of HTTP/2 frames that the limiter reads or writes (RFC 9113, section 6).
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const PING: u8 = 6;
 const GOAWAY: u8 = 7;
+
+/// The flag that marks a PING frame as the answer to a ping.
 const ACK: u8 = 1;
-/// Error code and debug data of the last frame. gRPC clients look for them.
+/// The error code of the GOAWAY frame that is sent to a peer which pings too often. gRPC clients look for it.
 const ENHANCE_YOUR_CALM: u32 = 11;
+/// The debug data of the GOAWAY frame that is sent to a peer which pings too often. gRPC clients look for this text.
 const TOO_MANY: &[u8] = b"too_many_pings";
 
 /// Counts the pings of one connection.
@@ -30,15 +34,17 @@ pub(super) struct PingLimiter {
     min_interval: Duration,
     incoming: FrameParser,
     outgoing: FrameParser,
-    last: Option<Instant>,
-    /// Headers or data were sent since the last ping, and the next one is allowed.
+    /// When the peer's latest ping arrived.
+    last_ping: Option<Instant>,
+    /// True if this side has sent headers or data since the last ping, which allows the next ping at any time.
     is_next_allowed: bool,
     early_pings: u32,
+    /// The ID of the latest stream on which the peer has sent headers. The GOAWAY frame must name it.
     last_stream: u32,
 }
 
 impl PingLimiter {
-    /// For a connection on which no bytes have been exchanged.
+    /// Returns a limiter for a new connection. It must see all bytes of that connection, from the first one on.
     pub(super) fn new(min_interval: Duration) -> Self {
         Self {
             min_interval,
@@ -47,33 +53,41 @@ impl PingLimiter {
         }
     }
 
-    /// Parses received bytes. Returns true if the peer has pinged too often.
+    /// Counts the pings in bytes that were received from the peer. Returns true if the peer has pinged too often.
     pub(super) fn on_received(&mut self, bytes: &[u8], now: Instant) -> bool {
-        self.incoming.parse(bytes, |frame| match (frame.kind, frame.flags & ACK) {
-            (PING, 0) => {
-                let is_early = self.last.replace(now).is_some_and(|last| now < last + self.min_interval);
-                if std::mem::take(&mut self.is_next_allowed) {
+        self.incoming.parse(bytes, |frame| match frame.kind {
+            PING if frame.flags & ACK == 0 => {
+                let is_early = self.last_ping.is_some_and(|last| now < last + self.min_interval);
+                self.last_ping = Some(now);
+                if self.is_next_allowed {
+                    self.is_next_allowed = false;
                     self.early_pings = 0;
                 } else if is_early {
                     self.early_pings += 1;
                 }
             }
-            (HEADERS, _) => self.last_stream = frame.stream,
+            HEADERS => self.last_stream = frame.stream,
             _ => {}
         });
         self.early_pings > MAX_EARLY_PINGS
     }
 
-    /// Parses sent bytes.
+    /// Looks for headers or data in bytes that were sent to the peer, because they allow its next ping.
     pub(super) fn on_sent(&mut self, bytes: &[u8]) {
-        self.outgoing.parse(bytes, |frame| self.is_next_allowed |= matches!(frame.kind, DATA | HEADERS));
+        self.outgoing.parse(bytes, |frame| {
+            if matches!(frame.kind, DATA | HEADERS) {
+                self.is_next_allowed = true;
+            }
+        });
     }
 
-    /// The GOAWAY frame; `None` while another frame is only partly sent.
+    /// Returns the GOAWAY frame that tells the peer `too_many_pings`, or `None` if it cannot be sent now because another
+    /// frame is only partly sent.
     pub(super) fn goaway_frame(&self) -> Option<Vec<u8>> {
         if !self.outgoing.is_at_boundary() {
             return None;
         }
+        // The payload has the last stream's ID and the error code, of 4 bytes each, and then the debug data.
         let length = 8 + TOO_MANY.len();
         let mut frame = vec![0, 0, u8::try_from(length).ok()?, GOAWAY, 0, 0, 0, 0, 0];
         frame.extend_from_slice(&self.last_stream.to_be_bytes());
@@ -83,7 +97,7 @@ impl PingLimiter {
     }
 }
 
-/// The head of a frame.
+/// The fields of an HTTP/2 frame's header that the limiter needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Frame {
     kind: u8,
@@ -91,32 +105,41 @@ struct Frame {
     stream: u32,
 }
 
-/// Finds the heads of frames in a stream of bytes.
+/// Finds the headers of HTTP/2 frames in a stream of bytes that may be split anywhere.
 #[derive(Debug, Default)]
 struct FrameParser {
-    /// Remaining bytes of the preface or of a frame's payload.
+    /// How many bytes of the preface or of a frame's payload must still be skipped before the next header.
     skip: usize,
+    /// The header that is being read.
     head: [u8; HEAD],
+    /// How many bytes of `head` have been read.
     filled: usize,
 }
 
 impl FrameParser {
-    fn parse(&mut self, mut bytes: &[u8], mut see: impl FnMut(Frame)) {
+    /// Consumes the next bytes of the stream, and calls `on_frame` for each frame header that they complete.
+    fn parse(&mut self, mut bytes: &[u8], mut on_frame: impl FnMut(Frame)) {
         while !bytes.is_empty() {
             let skipped = self.skip.min(bytes.len());
-            (self.skip, bytes) = (self.skip - skipped, &bytes[skipped..]);
+            self.skip -= skipped;
+            bytes = &bytes[skipped..];
+
             let taken = (HEAD - self.filled).min(bytes.len());
             self.head[self.filled..self.filled + taken].copy_from_slice(&bytes[..taken]);
-            (self.filled, bytes) = (self.filled + taken, &bytes[taken..]);
+            self.filled += taken;
+            bytes = &bytes[taken..];
+
             if self.filled == HEAD {
-                let [a, b, c, kind, flags, stream @ ..] = self.head;
-                see(Frame { kind, flags, stream: u32::from_be_bytes(stream) & 0x7fff_ffff });
-                (self.filled, self.skip) = (0, u32::from_be_bytes([0, a, b, c]) as usize);
+                // The payload's length has 24 bits. The highest bit of the stream's ID is reserved.
+                let [length_high, length_middle, length_low, kind, flags, stream @ ..] = self.head;
+                on_frame(Frame { kind, flags, stream: u32::from_be_bytes(stream) & 0x7fff_ffff });
+                self.filled = 0;
+                self.skip = u32::from_be_bytes([0, length_high, length_middle, length_low]) as usize;
             }
         }
     }
 
-    /// True if the last frame is complete.
+    /// Returns true if the bytes seen so far end with a complete frame.
     fn is_at_boundary(&self) -> bool {
         self.filled == 0 && self.skip == 0
     }
