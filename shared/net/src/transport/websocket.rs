@@ -24,13 +24,13 @@ pub(super) use self::client::Client;
 pub use self::server::{CallOptions, WebSocketServer};
 
 const PROTOCOL: &str = "grpc-ws";
-/// Largest frame with its head, in bytes. The same limit as in argocd-agent.
+/// The size limit of a frame including its header, in bytes. argocd-agent has the same limit.
 const LARGEST: usize = 64 << 20;
-/// Largest gRPC message, in bytes.
+/// The largest gRPC message that a WebSocket can carry, in bytes.
 pub const LARGEST_MESSAGE: usize = LARGEST - frame::HEAD;
-/// Longest head of a request or an answer, in bytes.
+/// The size limit for the HTTP headers of a handshake's request or response, in bytes.
 const HTTP_HEAD: usize = 64 << 10;
-/// Time to read what the other side has sent, after a call has ended or writing has failed.
+/// How long the other side's remaining data is still read after a call has ended or writing has failed.
 const LINGER: Duration = Duration::from_secs(1);
 
 #[cfg(test)]

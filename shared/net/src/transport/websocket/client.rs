@@ -31,7 +31,7 @@ use tonic::body::Body;
 
 use super::body::{self, Parts};
 use super::frame::{self, Frame, Malformed};
-use super::socket::{self, Activity, CallError, Reader, Writer};
+use super::socket::{self, CallError, OpenSocket, Reader, Writer};
 use super::{HTTP_HEAD, LARGEST_MESSAGE, LINGER, PROTOCOL};
 use crate::headers::has_item;
 use crate::transport::connect::{self, Connected};
@@ -39,16 +39,22 @@ use crate::transport::{DialOptions, Error, Keepalive};
 
 /// An unused first connection is discarded after this time, because the other side may have closed it.
 const MAX_IDLE: Duration = Duration::from_secs(5);
-/// Longest response without a WebSocket whose text is quoted in the error, in bytes.
+/// If a server refuses the WebSocket, the body of its response is quoted in the error, unless it has more bytes than this.
 const MAX_TEXT: usize = 1024;
-/// Time to read that text.
+/// The time allowed for reading the body of a response that refuses the WebSocket.
 const TEXT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Calls a principal. Every call opens its own connection.
+/// Makes gRPC calls to a principal over WebSocket. Every call has its own connection.
 pub(in crate::transport) struct Client {
     options: DialOptions,
-    /// Opened by [`Client::dial`], and used by the first call.
-    first: Mutex<Option<(Instant, Connected)>>,
+    /// The connection that [`Client::dial`] has opened, until the first call takes it.
+    first: Mutex<Option<IdleConnection>>,
+}
+
+/// An open connection that no call has used yet.
+struct IdleConnection {
+    opened_at: Instant,
+    stream: Connected,
 }
 
 impl Client {
@@ -56,10 +62,14 @@ impl Client {
     /// by the first call.
     pub(in crate::transport) async fn dial(options: &DialOptions) -> Result<Self, Error> {
         let deadline = Instant::now() + options.connect_timeout;
-        let connected = connect::connect(options, Some(Alpn::Http1), deadline).await?;
-        Ok(Self { options: options.clone(), first: Mutex::new(Some((Instant::now(), connected))) })
+        let stream = connect::connect(options, Some(Alpn::Http1), deadline).await?;
+        let first = IdleConnection { opened_at: Instant::now(), stream };
+        Ok(Self { options: options.clone(), first: Mutex::new(Some(first)) })
     }
 
+    /// Starts a gRPC call on a new WebSocket, and returns the response as soon as its headers have arrived. A task runs the
+    /// rest of the call; dropping the response's body cancels it.
+    ///
     /// # Errors
     /// If the connection fails, the status is `Unavailable`, and its source is an [`Error`].
     pub(in crate::transport) async fn call(
@@ -71,22 +81,26 @@ impl Client {
         let timeout = self.options.keepalive_timeout;
         let keepalive = self.options.keepalive_interval.map(|interval| Keepalive { interval, timeout });
         let opened = socket::open(upgraded, Role::Client, LARGEST_MESSAGE, keepalive).await;
+
         let (parts, received) = mpsc::channel(1);
-        let (answer, answered) = oneshot::channel();
-        let carried = AbortOnDropHandle::new(tasks::spawn(run_call(opened, body, answer, parts)));
-        let headers = answered.await.map_err(|_| Status::internal("the websocket's task has ended"))??;
-        let mut response = Response::new(body::body(received, None, Some(carried)));
+        let (headers_sender, headers) = oneshot::channel();
+        let call_task = AbortOnDropHandle::new(tasks::spawn(run_call(opened, body, headers_sender, parts)));
+        let headers = headers.await.map_err(|_| Status::internal("the websocket's task has ended"))??;
+
+        let mut response = Response::new(body::body(received, None, Some(call_task)));
         *response.version_mut() = Version::HTTP_2;
         *response.headers_mut() = headers;
         Ok(response)
     }
 
+    /// Opens the WebSocket for a call. It uses the connection from [`Client::dial`] if that is still unused and fresh, and a
+    /// new connection otherwise.
     async fn upgrade(&self, head: &http::request::Parts) -> Result<Upgraded, Error> {
         let options = &self.options;
         let deadline = Instant::now() + options.connect_timeout;
-        let waiting = self.first.lock().take().filter(|(since, _)| since.elapsed() < MAX_IDLE);
-        let connected = match waiting {
-            Some((_, connected)) => connected,
+        let idle = self.first.lock().take().filter(|idle| idle.opened_at.elapsed() < MAX_IDLE);
+        let connected = match idle {
+            Some(idle) => idle.stream,
             None => connect::connect(options, Some(Alpn::Http1), deadline).await?,
         };
         let handshake = shake_hands(options, connected, head);
@@ -94,36 +108,40 @@ impl Client {
     }
 }
 
-/// Upgrades the connection to a WebSocket.
+/// Sends the WebSocket handshake for the call with this `head`, checks the server's response, and returns the upgraded
+/// connection.
 async fn shake_hands(
     options: &DialOptions,
     connected: Connected,
     head: &http::request::Parts,
 ) -> Result<Upgraded, Error> {
     let target = options.target();
-    let broke = |error: hyper::Error| handshake_error(&target, &error);
-    let (mut sender, _carried) = connect::http1(connected, HTTP_HEAD).await.map_err(broke)?;
+    let failed = |error: hyper::Error| handshake_error(&target, &error);
+    let (mut sender, _connection_task) = connect::http1(connected, HTTP_HEAD).await.map_err(failed)?;
     let key = generate_key();
     let request = handshake_request(options, head, &key)?;
-    let mut answer = sender.send_request(request).await.map_err(broke)?;
+    let mut answer = sender.send_request(request).await.map_err(failed)?;
     if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
         let status = answer.status();
         return Err(Error::WebSocketRefused { target, status, said: response_text(answer).await });
     }
-    let accepts = |name, protocol| has_item(answer.headers(), name, protocol);
-    // The server of argocd-agent does not name the chosen subprotocol.
-    let names_none = !answer.headers().contains_key(SEC_WEBSOCKET_PROTOCOL);
-    if !accepts(UPGRADE, "websocket") || !(names_none || accepts(SEC_WEBSOCKET_PROTOCOL, PROTOCOL)) {
+
+    let headers = answer.headers();
+    let is_websocket = has_item(headers, UPGRADE, "websocket");
+    // The server of argocd-agent does not name the chosen subprotocol, so the header may be missing.
+    let is_our_subprotocol =
+        !headers.contains_key(SEC_WEBSOCKET_PROTOCOL) || has_item(headers, SEC_WEBSOCKET_PROTOCOL, PROTOCOL);
+    if !is_websocket || !is_our_subprotocol {
         return Err(Error::NotWebSocket { target, reason: "it upgrades to something else".to_owned() });
     }
-    let accepted = answer.headers().get(SEC_WEBSOCKET_ACCEPT);
+    let accepted = headers.get(SEC_WEBSOCKET_ACCEPT);
     if accepted.is_none_or(|value| value.as_bytes() != derive_accept_key(key.as_bytes()).as_bytes()) {
         return Err(Error::NotWebSocket { target, reason: "it answers another handshake".to_owned() });
     }
-    hyper::upgrade::on(&mut answer).await.map_err(broke)
+    hyper::upgrade::on(&mut answer).await.map_err(failed)
 }
 
-/// The request of the handshake, which also has the call's headers.
+/// Builds the request of the WebSocket handshake: a GET of the gRPC method's path, with the call's metadata as headers.
 fn handshake_request(
     options: &DialOptions,
     head: &http::request::Parts,
@@ -150,16 +168,20 @@ fn handshake_request(
     Ok(request)
 }
 
-/// Text of a response without a WebSocket. A proxy's text may explain more than its status. HTML is left out.
+/// Returns the body of a response that refuses the WebSocket, because a proxy's text may explain more than its status.
+/// Returns an empty string if the body is HTML, too long, or too slow.
 async fn response_text(answer: Response<HttpBody>) -> String {
     let collected = timeout(TEXT_TIMEOUT, Limited::new(answer.into_body(), MAX_TEXT).collect()).await;
     let Ok(Ok(body)) = collected else { return String::new() };
     let text = String::from_utf8_lossy(&body.to_bytes()).into_owned();
-    let is_text = !text.trim_start().starts_with('<');
-    if is_text { text.trim().chars().filter(|c| !c.is_control()).collect() } else { String::new() }
+    let is_html = text.trim_start().starts_with('<');
+    if is_html {
+        return String::new();
+    }
+    text.trim().chars().filter(|c| !c.is_control()).collect()
 }
 
-/// Converts an error that occurred before the response to the handshake.
+/// Converts an error of hyper during the WebSocket handshake to one that names a remedy.
 fn handshake_error(target: &str, error: &hyper::Error) -> Error {
     let target = target.to_owned();
     if error.is_parse() {
@@ -173,87 +195,98 @@ fn handshake_error(target: &str, error: &hyper::Error) -> Error {
     }
 }
 
+/// Returns the gRPC status `Unavailable` with `error` as its source, where [`Error::from_status`] finds it.
 fn unavailable(error: Error) -> Status {
     let mut status = Status::unavailable(error.to_string());
     status.set_source(Arc::new(error));
     status
 }
 
-type Answer = oneshot::Sender<Result<HeaderMap, Status>>;
+/// The channel that gives the caller the headers of the response, or the error that came instead.
+type HeadersSender = oneshot::Sender<Result<HeaderMap, Status>>;
 
-/// Runs a call to its end.
-async fn run_call(
-    (mut writer, mut reader, life): (Writer, Reader, Activity),
-    body: Body,
-    answer: Answer,
-    parts: Parts,
-) {
-    let mut answer = Some(answer);
+/// Sends the request's `body` and receives the response, until the call ends. The response's headers go to `headers_sender`,
+/// and its body to `parts`. An error goes to whichever of the two the caller is waiting for.
+async fn run_call(socket: OpenSocket, body: Body, headers_sender: HeadersSender, parts: Parts) {
+    let OpenSocket { mut writer, mut reader, activity } = socket;
+    let mut headers_sender = Some(headers_sender);
     let outcome = {
-        let mut heard = pin!(read_answer(&mut reader, &mut answer, &parts));
+        let mut reading = pin!(read_answer(&mut reader, &mut headers_sender, &parts));
         tokio::select! {
             biased;
-            heard = &mut heard => heard,
-            broken = write_request(&mut writer, body) => match broken {
-                // The other side may have said why it closed the connection.
-                CallError::Network(_) => timeout(LINGER, heard).await.unwrap_or(Err(broken)),
-                _ => Err(broken),
+            outcome = &mut reading => outcome,
+            error = write_request(&mut writer, body) => match error {
+                // Read on for a moment: the other side may have said why it closed the connection.
+                CallError::Network(_) => timeout(LINGER, reading).await.unwrap_or(Err(error)),
+                _ => Err(error),
             },
-            broken = life.timed_out() => Err(broken),
+            error = activity.timed_out() => Err(error),
         }
     };
-    let Err(broken) = outcome else {
+    let Err(error) = outcome else {
         // The answer is complete, and a failure to close the WebSocket does not matter.
-        _ = writer.close(CloseCode::Normal, "").await;
+        let _ = writer.close(CloseCode::Normal, "").await;
         return;
     };
-    tracing::debug!(error = %broken, "a call over websocket broke");
-    let status = broken.status();
-    // The caller may have dropped the call.
-    match answer {
-        Some(answer) => _ = answer.send(Err(status)),
-        None => _ = parts.send(Err(status)).await,
+
+    tracing::debug!(%error, "a call over websocket broke");
+    let status = error.status();
+    // Sending fails only if the caller has dropped the call, and then it needs no error.
+    if let Some(headers_sender) = headers_sender {
+        let _ = headers_sender.send(Err(status));
+    } else {
+        let _ = parts.send(Err(status)).await;
     }
-    if let Some(code) = broken.fault() {
-        _ = writer.close(code, &broken.to_string()).await;
+    if let Some(code) = error.fault() {
+        // The call has failed already, so a failure to say why changes nothing.
+        let _ = writer.close(code, &error.to_string()).await;
     }
 }
 
-/// Sends the request, and then pings until the call ends. Returns only on failure.
+/// Sends the request's body, and then keeps sending pings for as long as the call lasts. Returns only on failure.
 async fn write_request(writer: &mut Writer, body: Body) -> CallError {
-    let spoken = async {
+    let writing = async {
         writer.send_body(body).await?;
         writer.send_frame(frame::END).await?;
         writer.with_pings(std::future::pending::<()>()).await
     };
-    spoken.await.err().unwrap_or_else(|| CallError::Closed(String::new()))
+    match writing.await {
+        Err(error) => error,
+        Ok(()) => CallError::Closed(String::new()),
+    }
 }
 
-/// Receives the answer: first the headers, then the parts of the body.
+/// Receives the response, and passes its headers to `headers_sender` and its body to `parts`. Returns when the response is
+/// complete, or the caller has dropped the call.
 async fn read_answer(
     reader: &mut Reader,
-    answer: &mut Option<Answer>,
+    headers_sender: &mut Option<HeadersSender>,
     parts: &Parts,
 ) -> Result<(), CallError> {
     let Frame::Metadata(lines) = reader.next().await? else {
         return Err(Malformed::Order("the answer does not begin with metadata").into());
     };
     let headers = frame::headers(&lines)?;
-    let is_all = headers.contains_key("grpc-status");
-    let Some(answer) = answer.take() else { return Ok(()) };
-    if answer.send(Ok(headers)).is_err() {
+    // If the headers already have the call's status, no messages and no trailers follow.
+    let is_headers_only = headers.contains_key("grpc-status");
+    let Some(headers_sender) = headers_sender.take() else { return Ok(()) };
+    if headers_sender.send(Ok(headers)).is_err() {
         return Ok(());
     }
+    if is_headers_only {
+        // The call is over whether or not the caller still reads the body.
+        let _ = parts.send(Ok(None)).await;
+        return Ok(());
+    }
+
     loop {
-        let part = match is_all {
-            true => None,
-            false => Some(match reader.next().await? {
-                Frame::Message(message) => BodyFrame::data(message),
-                Frame::Metadata(lines) => BodyFrame::trailers(frame::headers(&lines)?),
-            }),
+        let part = match reader.next().await? {
+            Frame::Message(message) => BodyFrame::data(message),
+            Frame::Metadata(lines) => BodyFrame::trailers(frame::headers(&lines)?),
         };
-        let is_last = !part.as_ref().is_some_and(BodyFrame::is_data);
-        if parts.send(Ok(part)).await.is_err() || is_last {
+        let is_last = part.is_trailers();
+        let is_caller_gone = parts.send(Ok(Some(part))).await.is_err();
+        if is_last || is_caller_gone {
             return Ok(());
         }
     }

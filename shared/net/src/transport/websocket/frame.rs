@@ -3,28 +3,29 @@
 use bytes::{Buf as _, Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-/// Bytes of a frame's head: flag and length.
+/// The size in bytes of a frame's header: one byte of flags, and four with the payload's length.
 pub(super) const HEAD: usize = 5;
-/// Flag of a frame that contains metadata instead of a gRPC message.
+/// The flag of a frame that contains metadata instead of a gRPC message.
 const METADATA: u8 = 0x80;
-/// Flag of a compressed frame.
+/// The flag of a frame with a compressed payload.
 const COMPRESSED: u8 = 0x01;
-/// Marks the end of a client's request.
+/// The empty metadata frame with which a client marks the end of its request.
 pub(super) const END: Bytes = Bytes::from_static(&[METADATA, 0, 0, 0, 0]);
-/// Most header lines in one frame.
+/// The most header lines that one metadata frame may have.
 const LINES: usize = 128;
-/// Longest metadata, in bytes.
+/// The size limit for the payload of a metadata frame, in bytes.
 const TEXT: usize = 64 << 10;
 
+/// The content of one binary WebSocket message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Frame {
-    /// A gRPC message, with its head.
+    /// A gRPC message, including the five bytes of its header.
     Message(Bytes),
-    /// Header lines. Empty in the frame that ends a client's request.
+    /// Metadata as HTTP header lines. They are empty in the frame that ends a client's request.
     Metadata(Bytes),
 }
 
-/// The other side sent an invalid frame; for `TooLarge`, this side tried to send one.
+/// The reason why a frame is invalid. The other side sent the frame, except for `TooLarge`, where this side tried to send it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Malformed {
     #[error("a message of {0} bytes is too short")]
@@ -43,24 +44,37 @@ pub(super) enum Malformed {
     TooLarge(usize),
 }
 
+/// Parses a binary WebSocket message, which must contain exactly one frame.
 pub(super) fn parse(message: Bytes) -> Result<Frame, Malformed> {
-    let (flag, said) = head(&message).ok_or(Malformed::Short(message.len()))?;
-    let has = message.len() - HEAD;
-    if said != has {
-        return Err(Malformed::Length { said, has });
+    let header = Header::parse(&message).ok_or(Malformed::Short(message.len()))?;
+    let payload_length = message.len() - HEAD;
+    if header.payload_length != payload_length {
+        return Err(Malformed::Length { said: header.payload_length, has: payload_length });
     }
-    match (flag & METADATA != 0, flag & COMPRESSED != 0) {
-        (false, _) => Ok(Frame::Message(message)),
-        (true, true) => Err(Malformed::Compressed),
-        (true, false) if has > TEXT => Err(Malformed::Long(has)),
-        (true, false) => Ok(Frame::Metadata(message.slice(HEAD..))),
+    if header.flags & METADATA == 0 {
+        return Ok(Frame::Message(message));
     }
+    if header.flags & COMPRESSED != 0 {
+        return Err(Malformed::Compressed);
+    }
+    if payload_length > TEXT {
+        return Err(Malformed::Long(payload_length));
+    }
+    Ok(Frame::Metadata(message.slice(HEAD..)))
 }
 
-/// Flag and length; `None` if the head is incomplete.
-fn head(bytes: &[u8]) -> Option<(u8, usize)> {
-    let (flag, length) = bytes.get(..HEAD)?.split_first()?;
-    Some((*flag, u32::from_be_bytes(length.try_into().ok()?) as usize))
+/// The fields at the start of every frame.
+struct Header {
+    flags: u8,
+    payload_length: usize,
+}
+
+impl Header {
+    /// Reads the header at the start of `bytes`. Returns `None` if they are too short for one.
+    fn parse(bytes: &[u8]) -> Option<Self> {
+        let [flags, length @ ..] = *bytes.first_chunk::<HEAD>()?;
+        Some(Self { flags, payload_length: u32::from_be_bytes(length) as usize })
+    }
 }
 
 /// Encodes headers as a frame of metadata.
@@ -78,17 +92,20 @@ pub(super) fn metadata(headers: &HeaderMap) -> Bytes {
     lines.freeze()
 }
 
-/// Parses the header lines of a frame.
+/// Parses the header lines of a metadata frame.
 pub(super) fn headers(lines: &[u8]) -> Result<HeaderMap, Malformed> {
+    // The parser expects an empty line after the last header.
     let mut text = Vec::with_capacity(lines.len() + 2);
     text.extend_from_slice(lines);
     text.extend_from_slice(b"\r\n");
-    let mut found = [httparse::EMPTY_HEADER; LINES];
+
+    let mut slots = [httparse::EMPTY_HEADER; LINES];
     let unreadable = |error: &dyn std::fmt::Display| Malformed::Lines(error.to_string());
-    let found = match httparse::parse_headers(&text, &mut found).map_err(|error| unreadable(&error))? {
+    let found = match httparse::parse_headers(&text, &mut slots).map_err(|error| unreadable(&error))? {
         httparse::Status::Complete((length, found)) if length == text.len() => found,
         _ => return Err(Malformed::Lines("they do not end where they should".to_owned())),
     };
+
     let mut headers = HeaderMap::with_capacity(found.len());
     for line in found {
         let name = HeaderName::from_bytes(line.name.as_bytes()).map_err(|error| unreadable(&error))?;
@@ -109,9 +126,10 @@ impl MessageSplitter {
         self.uncut.extend_from_slice(piece);
     }
 
-    /// Returns the next message if it is complete. A message that is too large fails as soon as its head is known.
+    /// Returns the next message, or `None` if it is not complete yet. Fails as soon as a header announces a message that,
+    /// with the header, has more than `largest` bytes.
     pub(super) fn next(&mut self, largest: usize) -> Result<Option<Bytes>, Malformed> {
-        let Some((_, length)) = head(&self.uncut) else { return Ok(None) };
+        let Some(Header { payload_length: length, .. }) = Header::parse(&self.uncut) else { return Ok(None) };
         if length.saturating_add(HEAD) > largest {
             return Err(Malformed::TooLarge(length));
         }
@@ -120,13 +138,13 @@ impl MessageSplitter {
         }
         let message = self.uncut.split_to(HEAD + length).freeze();
         if !self.uncut.has_remaining() {
-            // Releases the memory of a large message.
+            // A new buffer replaces the old one, so that the memory of a large message can be freed.
             self.uncut = BytesMut::new();
         }
         Ok(Some(message))
     }
 
-    /// True if the last message is complete.
+    /// Returns true if no part of a message is left over, so that the body may end here.
     pub(super) fn is_done(&self) -> bool {
         self.uncut.is_empty()
     }

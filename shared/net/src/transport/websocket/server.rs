@@ -31,23 +31,23 @@ use tower::ServiceExt as _;
 
 use super::body::{self, Parts};
 use super::frame::{self, Frame, Malformed};
-use super::socket::{self, CallError, Reader, Writer};
+use super::socket::{self, CallError, OpenSocket, Reader, Writer};
 use super::{HTTP_HEAD, LINGER, PROTOCOL};
 use crate::headers::{has_item, strip_prefixed};
 use crate::transport::{Connection, HandshakeError, HandshakeFailure, Keepalive, OnFailure, Peer};
 
-/// Time for a client to send the head of its request.
+/// The time that a client has to send the headers of its handshake request.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for running calls to end when the principal stops.
+/// How long running calls may continue after the principal was told to stop.
 const GRACE: Duration = Duration::from_secs(2);
-/// Default for the largest message of a call, in bytes. The same as gRPC's.
+/// The size limit of a received message, in bytes, for methods that have no limit of their own. It equals gRPC's default.
 const LARGEST: usize = 4 << 20;
 
-/// Services and limits of [`WebSocketServer`].
+/// The gRPC services that a [`WebSocketServer`] serves, and the limits of their calls.
 #[derive(Clone)]
 pub struct CallOptions {
     pub routes: Routes,
-    /// Largest message, in bytes, for methods that need another limit than the default. By path.
+    /// The methods that need another size limit for received messages than the default: each one's path, and its limit in bytes.
     pub largest: Vec<(&'static str, usize)>,
     pub keepalive: Option<Keepalive>,
     pub on_failure: Option<OnFailure>,
@@ -61,15 +61,16 @@ pub struct WebSocketServer {
     cancel: CancellationToken,
 }
 
-/// Status and text of the response to a request that is not a valid handshake.
+/// The status and text of the response to a request that is not a valid WebSocket handshake.
 type Refusal = (StatusCode, &'static str);
 
 impl WebSocketServer {
-    /// Calls run as tasks of `tasks`, and end soon after `cancel`.
+    /// Returns a server that runs each call as a task of `tasks`. The calls end soon after `cancel` is cancelled.
     pub fn new(calls: CallOptions, tasks: Tasks, cancel: CancellationToken) -> Self {
         Self { calls: Arc::new(calls), tasks, cancel }
     }
 
+    /// Serves each connection from the channel in a task, until the channel closes or the server is cancelled.
     pub async fn serve(self, mut connections: mpsc::Receiver<Connection>) {
         while let Some(Some(connection)) = self.cancel.run_until_cancelled(connections.recv()).await {
             self.tasks.spawn(self.clone().connection(connection));
@@ -105,6 +106,8 @@ impl WebSocketServer {
         failure.report(self.calls.on_failure.as_ref());
     }
 
+    /// Answers the request of a WebSocket handshake. If it is valid, a task is started that runs the gRPC call once the
+    /// connection has been upgraded. Otherwise the request is reported and refused.
     fn answer(&self, mut request: Request<HttpBody>, peer: Peer) -> Response {
         let accepted = match accept(request.method(), request.headers()) {
             Ok(accepted) => accepted,
@@ -124,57 +127,70 @@ impl WebSocketServer {
         (StatusCode::SWITCHING_PROTOCOLS, headers).into_response()
     }
 
-    /// Runs a call to its end.
+    /// Returns the size limit for the messages that the method at `path` receives, in bytes.
+    fn largest_message(&self, path: &str) -> usize {
+        match self.calls.largest.iter().find(|(method, _)| *method == path) {
+            Some((_, limit)) => *limit,
+            None => LARGEST,
+        }
+    }
+
+    /// Waits for the upgrade, runs one gRPC call over the WebSocket, and closes it. If the client violates the protocol, that
+    /// is reported, and the close frame tells the client why. After other errors the connection is just dropped.
     async fn call(self, upgrade: OnUpgrade, request: Request<()>) {
         let upgraded = match upgrade.await {
             Ok(upgraded) => upgraded,
-            Err(error) => return tracing::debug!(%error, "a connection broke before it was a websocket"),
+            Err(error) => {
+                tracing::debug!(%error, "a connection broke before it was a websocket");
+                return;
+            }
         };
-        let path = request.uri().path();
-        let largest =
-            self.calls.largest.iter().find(|(of, _)| *of == path).map_or(LARGEST, |(_, size)| *size);
+        let largest = self.largest_message(request.uri().path());
         let address = request.extensions().get::<Peer>().and_then(|peer| peer.address);
-        let (mut writer, mut reader, life) =
+        let OpenSocket { mut writer, mut reader, activity } =
             socket::open(upgraded, Role::Server, largest, self.calls.keepalive).await;
+
         let (parts, received) = mpsc::channel(1);
-        let (first_poll, wanted) = oneshot::channel();
+        let (first_poll, body_polled) = oneshot::channel();
         let request = request.map(|()| body::body(received, Some(first_poll), None));
         let outcome = tokio::select! {
             biased;
-            said = write_answer(&mut writer, self.calls.routes.clone(), request) => said,
-            broken = read_request(&mut reader, wanted, &parts) => Err(broken),
-            broken = life.timed_out() => Err(broken),
-            () = too_long(&self.cancel) => Err(CallError::Body(Status::unavailable("the principal stops"))),
+            outcome = write_answer(&mut writer, self.calls.routes.clone(), request) => outcome,
+            error = read_request(&mut reader, body_polled, &parts) => Err(error),
+            error = activity.timed_out() => Err(error),
+            () = end_of_grace_period(&self.cancel) => Err(CallError::Body(Status::unavailable("the principal stops"))),
         };
+
         let (code, reason) = match outcome {
             Ok(()) => (CloseCode::Normal, String::new()),
-            Err(broken) => {
-                tracing::debug!(?address, error = %broken, "a call over websocket broke");
-                let Some(code) = broken.fault() else { return };
-                self.report(address, broken.to_string());
-                (code, broken.to_string())
+            Err(error) => {
+                tracing::debug!(?address, %error, "a call over websocket broke");
+                let Some(code) = error.fault() else { return };
+                self.report(address, error.to_string());
+                (code, error.to_string())
             }
         };
-        // The connection is closed in any case.
-        _ = timeout(LINGER, socket::close(writer, reader, code, &reason)).await;
+        // The connection is dropped in any case, so neither an error nor the timeout matters.
+        let _ = timeout(LINGER, socket::close(writer, reader, code, &reason)).await;
     }
 }
 
-async fn too_long(cancel: &CancellationToken) {
+/// Completes [`GRACE`] after the server was cancelled.
+async fn end_of_grace_period(cancel: &CancellationToken) {
     cancel.cancelled().await;
     tokio::time::sleep(GRACE).await;
 }
 
-/// Checks the request of a handshake. Returns the value of `Sec-WebSocket-Accept`.
+/// Checks that a request is a valid handshake for gRPC over WebSocket. Returns the value for the response's
+/// `Sec-WebSocket-Accept` header, or the reason to refuse the request.
 fn accept(method: &Method, headers: &HeaderMap) -> Result<HeaderValue, Refusal> {
-    let says = |name, word| has_item(headers, name, word);
-    if !says(SEC_WEBSOCKET_PROTOCOL, PROTOCOL) {
+    if !has_item(headers, SEC_WEBSOCKET_PROTOCOL, PROTOCOL) {
         return Err((
             StatusCode::UPGRADE_REQUIRED,
             "this port speaks grpc over http/2, or over websocket with the protocol grpc-ws",
         ));
     }
-    if !says(CONNECTION, "upgrade") || !says(UPGRADE, "websocket") {
+    if !has_item(headers, CONNECTION, "upgrade") || !has_item(headers, UPGRADE, "websocket") {
         return Err((
             StatusCode::BAD_REQUEST,
             "the headers that ask for the upgrade are missing: a proxy in between does not pass websockets",
@@ -183,7 +199,7 @@ fn accept(method: &Method, headers: &HeaderMap) -> Result<HeaderValue, Refusal> 
     if method != Method::GET {
         return Err((StatusCode::METHOD_NOT_ALLOWED, "a websocket must be requested with GET"));
     }
-    if !says(SEC_WEBSOCKET_VERSION, "13") {
+    if !has_item(headers, SEC_WEBSOCKET_VERSION, "13") {
         return Err((StatusCode::BAD_REQUEST, "only version 13 of websocket is supported"));
     }
     let key = headers.get(SEC_WEBSOCKET_KEY).map(HeaderValue::as_bytes).filter(|key| key.len() == 24);
@@ -193,6 +209,7 @@ fn accept(method: &Method, headers: &HeaderMap) -> Result<HeaderValue, Refusal> 
     }
 }
 
+/// Returns the response that refuses a handshake and closes the connection.
 fn refused(status: StatusCode, why: &'static str) -> Response {
     // Keep-alive is not disabled for the whole connection: hyper would add `close` to the `Connection` header of
     // upgrades, and Go clients would not recognise them.
@@ -204,7 +221,7 @@ fn refused(status: StatusCode, why: &'static str) -> Response {
     response
 }
 
-/// Converts the request of a handshake to that of the gRPC call.
+/// Converts the request of a WebSocket handshake to the HTTP/2 POST that gRPC services expect, still without a body.
 fn grpc_request(request: Request<HttpBody>, peer: Peer) -> Request<()> {
     let (mut head, _) = request.into_parts();
     for name in [HOST, CONNECTION, UPGRADE, CONTENT_LENGTH] {
@@ -218,7 +235,7 @@ fn grpc_request(request: Request<HttpBody>, peer: Peer) -> Request<()> {
     Request::from_parts(head, ())
 }
 
-/// Calls the service, and sends its answer.
+/// Calls the gRPC service, and sends its response over the WebSocket: the headers, the messages, and then the trailers.
 async fn write_answer(writer: &mut Writer, routes: Routes, request: Request<Body>) -> Result<(), CallError> {
     let answered = writer.with_pings(routes.oneshot(request)).await?;
     let response = answered.map_err(|error| CallError::Body(Status::internal(error.to_string())))?;
@@ -226,11 +243,14 @@ async fn write_answer(writer: &mut Writer, routes: Routes, request: Request<Body
     if head.status != StatusCode::OK {
         // gRPC answers always have the status 200. Others are converted to a gRPC error.
         let status = Status::unknown(format!("the principal answers with {}", head.status));
-        _ = status.add_header(&mut head.headers);
+        // This can fail only for a text that does not fit into a header, and this text is plain ASCII.
+        let _ = status.add_header(&mut head.headers);
     }
-    let is_all = head.headers.contains_key("grpc-status");
+
+    // If the headers already have the call's status, no messages and no trailers follow.
+    let is_headers_only = head.headers.contains_key("grpc-status");
     writer.send_frame(frame::metadata(&head.headers)).await?;
-    if is_all {
+    if is_headers_only {
         return Ok(());
     }
     let trailers = writer.send_body(body).await?;
@@ -238,25 +258,28 @@ async fn write_answer(writer: &mut Writer, routes: Routes, request: Request<Body
     writer.send_frame(frame::metadata(&trailers)).await
 }
 
-/// Receives the request, and continues to read after its end, because only reading shows that the client has
-/// disconnected. Nothing is read before the handler first polls the body.
-async fn read_request(reader: &mut Reader, wanted: oneshot::Receiver<()>, parts: &Parts) -> CallError {
+/// Passes the messages of the request to the handler through `parts`, and returns the error that ends the reading.
+///
+/// Nothing is read before `body_polled` says that the handler wants the body. Reading continues after the request's end,
+/// because only reading shows that the client has disconnected.
+async fn read_request(reader: &mut Reader, body_polled: oneshot::Receiver<()>, parts: &Parts) -> CallError {
     // An error means that the handler has dropped the body. Reading goes on to notice the client's end.
-    _ = wanted.await;
-    let mut is_over = false;
-    let broken: CallError = loop {
+    let _ = body_polled.await;
+    let mut has_request_ended = false;
+    let error: CallError = loop {
         let part = match reader.next().await {
-            Ok(Frame::Message(message)) if !is_over => Some(BodyFrame::data(message)),
-            Ok(Frame::Metadata(lines)) if !is_over && lines.is_empty() => None,
-            Ok(Frame::Metadata(_)) if !is_over => break Malformed::Order("a client sent metadata").into(),
-            Ok(_) => break Malformed::Order("a client sent data after the end").into(),
-            Err(broken) => break broken,
+            Err(error) => break error,
+            Ok(_) if has_request_ended => break Malformed::Order("a client sent data after the end").into(),
+            Ok(Frame::Message(message)) => Some(BodyFrame::data(message)),
+            // An empty metadata frame marks the end of the request.
+            Ok(Frame::Metadata(lines)) if lines.is_empty() => None,
+            Ok(Frame::Metadata(_)) => break Malformed::Order("a client sent metadata").into(),
         };
-        is_over = part.is_none();
+        has_request_ended = part.is_none();
         // The handler may have dropped the body, and still send an answer.
-        _ = parts.send(Ok(part)).await;
+        let _ = parts.send(Ok(part)).await;
     };
     // If the channel is full, the handler does not read the body, and does not need the error.
-    _ = parts.try_send(Err(broken.status()));
-    broken
+    let _ = parts.try_send(Err(error.status()));
+    error
 }

@@ -31,9 +31,10 @@ type Socket = WebSocketStream<TokioIo<Upgraded>>;
 /// Messages are sent in fragments of at most this size, in bytes. The write buffer grows to the largest fragment, and
 /// is kept until the stream ends.
 const MAX_FRAGMENT: usize = 64 << 10;
-/// Size of the buffers for reading and writing, in bytes.
+/// The size of a WebSocket's buffers for reading and for writing, in bytes.
 const BUFFER: usize = 16 << 10;
-/// Longest reason for closing that is sent or logged. The protocol allows 123 bytes.
+/// The longest reason for closing a WebSocket: in bytes when it is sent, in characters when it is logged. The protocol
+/// allows 123 bytes.
 const REASON: usize = 120;
 
 /// Why a call ended early.
@@ -54,7 +55,8 @@ pub(super) enum CallError {
 }
 
 impl CallError {
-    /// Code for closing the WebSocket if the other side violated the protocol.
+    /// Returns the code with which to close the WebSocket if the other side violated the protocol, and `None` for all other
+    /// errors.
     pub(super) fn fault(&self) -> Option<CloseCode> {
         match self {
             Self::Malformed(Malformed::TooLarge(_)) => None,
@@ -65,7 +67,7 @@ impl CallError {
         }
     }
 
-    /// The gRPC status for the caller or the handler.
+    /// Returns the gRPC status that reports this error to the caller or the handler.
     pub(super) fn status(&self) -> Status {
         match self {
             Self::Malformed(Malformed::TooLarge(_)) => Status::resource_exhausted(self.to_string()),
@@ -90,7 +92,7 @@ impl From<Error> for CallError {
     }
 }
 
-/// Time of the last traffic in either direction.
+/// Tracks when a WebSocket last had traffic in either direction, to detect that the other side has vanished.
 #[derive(Clone, Debug)]
 pub(super) struct Activity {
     last: Arc<Mutex<Instant>>,
@@ -102,7 +104,8 @@ impl Activity {
         *self.last.lock() = Instant::now();
     }
 
-    /// Completes after too long without traffic. Sent messages count too: a slow connection is still alive.
+    /// Completes with an error once there has been no traffic for the keepalive's interval plus its timeout; without a
+    /// keepalive it never completes. Sent messages count as traffic, too, because a slow connection is still alive.
     pub(super) async fn timed_out(self) -> CallError {
         let Some(Keepalive { interval, timeout }) = self.keepalive else {
             return std::future::pending().await;
@@ -117,24 +120,35 @@ impl Activity {
     }
 }
 
+/// The sending half of a WebSocket.
 pub(super) struct Writer {
     sink: SplitSink<Socket, Message>,
-    life: Activity,
-    beat: Option<Interval>,
+    activity: Activity,
+    /// The timer for keepalive pings, or `None` if no pings are sent.
+    ping_timer: Option<Interval>,
 }
 
+/// The receiving half of a WebSocket.
 pub(super) struct Reader {
     stream: SplitStream<Socket>,
-    life: Activity,
+    activity: Activity,
 }
 
-/// `largest` limits the gRPC messages that are received, in bytes. No frame may exceed [`LARGEST`].
+/// An open WebSocket, in parts that can be awaited side by side.
+pub(super) struct OpenSocket {
+    pub(super) writer: Writer,
+    pub(super) reader: Reader,
+    pub(super) activity: Activity,
+}
+
+/// Starts the WebSocket protocol on an upgraded connection. `largest` limits the gRPC messages that are received, in bytes;
+/// no frame may exceed [`LARGEST`] in any case.
 pub(super) async fn open(
     io: Upgraded,
     role: Role,
     largest: usize,
     keepalive: Option<Keepalive>,
-) -> (Writer, Reader, Activity) {
+) -> OpenSocket {
     let largest = Some(largest.saturating_add(frame::HEAD).min(LARGEST));
     let config = WebSocketConfig::default()
         .read_buffer_size(BUFFER)
@@ -143,23 +157,27 @@ pub(super) async fn open(
         .max_frame_size(largest);
     let socket = Socket::from_raw_socket(TokioIo::new(io), role, Some(config)).await;
     let (sink, stream) = socket.split();
-    let life = Activity { last: Arc::new(Mutex::new(Instant::now())), keepalive };
-    let beat = keepalive.map(|keepalive| {
-        let mut beat = tokio::time::interval_at(Instant::now() + keepalive.interval, keepalive.interval);
-        beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        beat
+
+    let activity = Activity { last: Arc::new(Mutex::new(Instant::now())), keepalive };
+    let ping_timer = keepalive.map(|keepalive| {
+        let mut timer = tokio::time::interval_at(Instant::now() + keepalive.interval, keepalive.interval);
+        timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        timer
     });
-    (Writer { sink, life: life.clone(), beat }, Reader { stream, life: life.clone() }, life)
+    let writer = Writer { sink, activity: activity.clone(), ping_timer };
+    let reader = Reader { stream, activity: activity.clone() };
+    OpenSocket { writer, reader, activity }
 }
 
 impl Reader {
+    /// Waits for the next frame, and skips pings and pongs. Fails if the WebSocket is closed, or a message is invalid.
     pub(super) async fn next(&mut self) -> Result<Frame, CallError> {
         loop {
             let message = match self.stream.next().await {
                 None => return Err(CallError::Closed(String::new())),
                 Some(message) => message?,
             };
-            self.life.record();
+            self.activity.record();
             match message {
                 Message::Binary(bytes) => return Ok(frame::parse(bytes)?),
                 Message::Text(_) => {
@@ -185,7 +203,7 @@ pub(super) async fn close(
     if code != CloseCode::Normal
         && let Ok(mut socket) = reader.stream.reunite(writer.sink)
     {
-        // After a fault, the stream has ended, but the connection has not.
+        // After a protocol violation, the stream of messages has ended, but the connection below it may still have data.
         let connection = socket.get_mut();
         connection.shutdown().await.map_err(CallError::Network)?;
         tokio::io::copy(connection, &mut tokio::io::sink()).await.map_err(CallError::Network)?;
@@ -193,7 +211,8 @@ pub(super) async fn close(
     Ok(())
 }
 
-/// The other side's reason for closing, without control characters, for logs.
+/// Formats the other side's reason for closing as a suffix for an error text, without control characters. Returns an empty
+/// string for a normal close without a reason.
 fn close_reason(reason: Option<&CloseFrame>) -> String {
     let Some(reason) = reason else { return String::new() };
     let text: String = reason.reason.chars().filter(|c| !c.is_control()).take(REASON).collect();
@@ -209,44 +228,47 @@ impl Writer {
     pub(super) async fn with_pings<T>(&mut self, future: impl Future<Output = T>) -> Result<T, CallError> {
         let mut future = pin!(future);
         loop {
-            let Some(beat) = &mut self.beat else { return Ok(future.await) };
+            let Some(ping_timer) = &mut self.ping_timer else { return Ok(future.await) };
             tokio::select! {
                 biased;
                 done = &mut future => return Ok(done),
-                _ = beat.tick() => {}
+                _ = ping_timer.tick() => {}
             }
             self.sink.send(Message::Ping(Bytes::new())).await?;
         }
     }
 
     pub(super) async fn send_frame(&mut self, frame: Bytes) -> Result<(), CallError> {
-        self.put(frame).await?;
+        self.write_fragments(frame).await?;
         self.flush().await
     }
 
-    /// Sends a body, and returns its trailers.
+    /// Sends each gRPC message of `body` as one WebSocket message, and pings while it waits for the next. Returns the body's
+    /// trailers, if it has any, without sending them.
     pub(super) async fn send_body(&mut self, mut body: Body) -> Result<Option<HeaderMap>, CallError> {
-        let mut cutter = MessageSplitter::default();
+        let mut splitter = MessageSplitter::default();
         loop {
             let piece = match self.with_pings(body.frame()).await? {
                 Some(Ok(piece)) => piece,
                 Some(Err(status)) => return Err(CallError::Body(status)),
-                None if cutter.is_done() => return Ok(None),
+                None if splitter.is_done() => return Ok(None),
                 None => return Err(CallError::Body(Status::internal("it ends within a message"))),
             };
             let data = match piece.into_data() {
                 Ok(data) => data,
                 Err(other) => return Ok(other.into_trailers().ok()),
             };
-            cutter.push(&data);
-            while let Some(message) = cutter.next(LARGEST)? {
-                self.put(message).await?;
+            splitter.push(&data);
+            while let Some(message) = splitter.next(LARGEST)? {
+                self.write_fragments(message).await?;
             }
             self.flush().await?;
         }
     }
 
-    async fn put(&mut self, mut message: Bytes) -> Result<(), CallError> {
+    /// Writes one message in fragments of at most [`MAX_FRAGMENT`] bytes. The last fragment is not flushed, so that several
+    /// small messages can be sent together.
+    async fn write_fragments(&mut self, mut message: Bytes) -> Result<(), CallError> {
         let mut kind = Data::Binary;
         loop {
             let piece = message.split_to(message.len().min(MAX_FRAGMENT));
@@ -263,10 +285,11 @@ impl Writer {
 
     async fn flush(&mut self) -> Result<(), CallError> {
         self.sink.flush().await?;
-        self.life.record();
+        self.activity.record();
         Ok(())
     }
 
+    /// Sends a close frame. A `reason` that is too long for it is cut off.
     pub(super) async fn close(&mut self, code: CloseCode, reason: &str) -> Result<(), CallError> {
         let close = CloseFrame { code, reason: reason[..reason.floor_char_boundary(REASON)].into() };
         Ok(self.sink.send(Message::Close(Some(close))).await?)
