@@ -20,7 +20,7 @@ use crate::body::{self, Body, BoxError};
 use crate::headers::{REQUEST_ID, USER};
 
 /// A request's path is cut off after this many characters in the audit log.
-const LONGEST: usize = 1024;
+const MAX_PATH_CHARS: usize = 1024;
 
 /// The audit record of one request. It is written to the log when it is dropped, so no request goes unlogged.
 #[derive(Debug)]
@@ -83,7 +83,7 @@ impl AuditRecord {
             agent: String::new(),
             method,
             verb: "",
-            path: path.chars().take(LONGEST).collect(),
+            path: path.chars().take(MAX_PATH_CHARS).collect(),
             began: Instant::now(),
             outcome: Outcome::Abandoned,
             sent: 0,
@@ -123,7 +123,7 @@ impl AuditRecord {
         B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + Unpin + 'static,
     {
         self.outcome = Outcome::Answered { status, complete: body.is_end_stream() };
-        body::boxed(Followed { body, record: Some(self) })
+        body::boxed(AuditedBody { body, record: Some(self) })
     }
 
     /// Logs an upgraded connection that has ended. `outcome` has the number of bytes to the cluster, and from it.
@@ -159,12 +159,12 @@ impl Drop for AuditRecord {
 
 /// A response body that counts its bytes in an audit record, and logs the record when it is dropped. Trailers are left
 /// out; Kubernetes sends none.
-struct Followed<B> {
+struct AuditedBody<B> {
     body: B,
     record: Option<AuditRecord>,
 }
 
-impl<B> Drop for Followed<B> {
+impl<B> Drop for AuditedBody<B> {
     fn drop(&mut self) {
         let record = self.record.take();
         // The record is logged in a task, so that the last piece of the response does not wait for the log. If the runtime
@@ -175,7 +175,7 @@ impl<B> Drop for Followed<B> {
     }
 }
 
-impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> http_body::Body for Followed<B> {
+impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> http_body::Body for AuditedBody<B> {
     type Data = Bytes;
     type Error = BoxError;
 

@@ -14,9 +14,9 @@ use crate::headers::items;
 /// The largest WebSocket message that is accepted, in bytes. Clients send only 32 KiB at a time.
 pub const LARGEST: usize = 1 << 20;
 /// The prefix of the error text by which argocd-agent and Kubernetes' clients report a command's exit code.
-const EXIT: &str = "command terminated with exit code ";
+const EXIT_CODE_PREFIX: &str = "command terminated with exit code ";
 /// A command's error text is cut off after this many characters before it is passed on.
-const TEXT: usize = 4096;
+const MAX_ERROR_CHARS: usize = 4096;
 
 /// A version of Kubernetes' WebSocket protocol for commands in containers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -116,7 +116,7 @@ pub enum CommandResult {
 impl CommandResult {
     /// Parses the error text by which argocd-agent reports that a command failed or exited with a code other than 0.
     pub fn from_error_text(text: &str) -> Self {
-        match text.strip_prefix(EXIT).and_then(|code| code.parse().ok()) {
+        match text.strip_prefix(EXIT_CODE_PREFIX).and_then(|code| code.parse().ok()) {
             Some(code) => Self::Exit(code),
             None => Self::failed(text),
         }
@@ -140,14 +140,14 @@ impl CommandResult {
 
     /// Returns a failure with `text`, which is cut off if it is too long.
     fn failed(text: &str) -> Self {
-        Self::Failed(text.chars().take(TEXT).collect())
+        Self::Failed(text.chars().take(MAX_ERROR_CHARS).collect())
     }
 
     /// Returns the error text that reports this result to argocd-agent, or `None` if the command succeeded.
     pub fn text(&self) -> Option<String> {
         match self {
             Self::Success => None,
-            Self::Exit(code) => Some(format!("{EXIT}{code}")),
+            Self::Exit(code) => Some(format!("{EXIT_CODE_PREFIX}{code}")),
             Self::Failed(text) => Some(text.clone()),
         }
     }
@@ -241,6 +241,6 @@ mod tests {
             35
         );
         let long = CommandResult::from_error_text(&"x".repeat(1 << 20));
-        assert_eq!(long.text().unwrap().len(), TEXT);
+        assert_eq!(long.text().unwrap().len(), MAX_ERROR_CHARS);
     }
 }

@@ -20,7 +20,7 @@ const DEFAULT_SECONDS: u64 = 30;
 /// The longest profile that a request may ask for.
 const MAX_SECONDS: u64 = 120;
 /// How long after the end of the profile's duration the sampling process may take to finish.
-const GRACE: Duration = Duration::from_secs(30);
+const FINISH_TIMEOUT: Duration = Duration::from_secs(30);
 /// If the sampling process fails, at most this many bytes of its stderr are reported.
 const MAX_ERROR_BYTES: usize = 2048;
 
@@ -105,7 +105,7 @@ async fn profile_self(time: Duration) -> Result<Vec<u8>, ProfileError> {
 
     // Closing stdin starts the sampling.
     drop(child.stdin.take());
-    let mut output = match tokio::time::timeout(time + GRACE, child.wait_with_output()).await {
+    let mut output = match tokio::time::timeout(time + FINISH_TIMEOUT, child.wait_with_output()).await {
         Err(_) => return Err(ProfileError::Timeout),
         Ok(Err(error)) => return Err(ProfileError::Read(error)),
         Ok(Ok(output)) => output,

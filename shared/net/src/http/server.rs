@@ -35,7 +35,7 @@ pub const MAX_HEAD: usize = 64 << 10;
 /// The interval of HTTP/2 keepalive pings, which is also the time that a client has to answer one.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 /// How long running requests may continue after the server was told to stop.
-const SHUTDOWN_LIMIT: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub type BoxedService = BoxCloneService<Request<Incoming>, Response<Body>, Infallible>;
 
@@ -166,7 +166,7 @@ fn connection_builder(
 }
 
 /// Answers the requests of one connection until the client closes it, or sends no first request in time. After `stop`,
-/// running requests get [`SHUTDOWN_LIMIT`] to finish.
+/// running requests get [`SHUTDOWN_TIMEOUT`] to finish.
 async fn serve_connection(
     connection: Box<dyn Stream>,
     peer: Peer,
@@ -202,7 +202,7 @@ async fn serve_connection(
         () = first_request_overdue => return,
         () = stop.cancelled() => {
             served.as_mut().graceful_shutdown();
-            match tokio::time::timeout(SHUTDOWN_LIMIT, served).await {
+            match tokio::time::timeout(SHUTDOWN_TIMEOUT, served).await {
                 Ok(outcome) => outcome,
                 Err(_) => return,
             }

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep_until};
 use super::error::{CONNECTING, Error};
 
 /// The delay before the next attempt after a connection was refused, closed or broken.
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Calls `connect` up to `max_attempts` times, and returns the first connection that succeeds, or else the most informative
 /// error.
@@ -45,7 +45,7 @@ where
                     matches!(error, Error::Refused { .. } | Error::Closed { .. } | Error::Network { .. });
                 let error = more_informative(failure.take(), error);
                 if is_turned_away && started < max_attempts {
-                    next_start = next_start.min(Instant::now() + AGAIN);
+                    next_start = next_start.min(Instant::now() + RETRY_DELAY);
                 } else if attempts.is_empty() {
                     return Err(error);
                 }
@@ -106,7 +106,7 @@ mod tests {
         let connected =
             first_of_several(TIMEOUT, MOST, async |it| if it < 3 { Err(refused()) } else { Ok(it) }).await;
         assert_eq!(connected.unwrap(), 3);
-        assert_eq!(began.elapsed(), 3 * AGAIN);
+        assert_eq!(began.elapsed(), 3 * RETRY_DELAY);
         let error = first_of_several(TIMEOUT, MOST, async |_| Err::<(), _>(refused())).await.unwrap_err();
         assert!(matches!(error, Error::Refused { .. }));
     }

@@ -24,7 +24,7 @@ use super::{Stream, bus, proxy};
 /// after a NAT has forgotten the connection. The WebSocket's own keepalive must wait longer, because answers to its pings
 /// queue behind whole messages.
 #[cfg(target_os = "linux")]
-const UNACKNOWLEDGED: std::time::Duration = std::time::Duration::from_secs(7);
+const TCP_USER_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(7);
 
 /// An open byte stream to a principal, with the TLS handshake done if TLS is used.
 pub(super) type Connected = Box<dyn Stream>;
@@ -85,7 +85,7 @@ async fn connect_to(
             let stream = options.within(deadline, CONNECTING, connecting).await??;
             #[cfg(target_os = "linux")]
             if options.websocket {
-                let limited = socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(UNACKNOWLEDGED));
+                let limited = socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(TCP_USER_TIMEOUT));
                 limited.map_err(|error| Error::from_connect(&target, error))?;
             }
             Box::new(stream)

@@ -8,7 +8,7 @@ use tokio::io::AsyncReadExt as _;
 use super::connection::Connection;
 
 /// The first bytes that an HTTP/2 client sends. No HTTP/1.1 request starts with them.
-const HTTP2: &[u8] = b"PRI ";
+const HTTP2_PREFIX: &[u8] = b"PRI ";
 
 /// Finds out whether the peer speaks HTTP/1.1 or HTTP/2, and records that in the connection's `is_http1`.
 ///
@@ -20,15 +20,15 @@ pub(super) async fn sniff(mut connection: Connection) -> io::Result<Connection> 
         return Ok(connection);
     }
 
-    let mut head = [0; HTTP2.len()];
+    let mut head = [0; HTTP2_PREFIX.len()];
     let mut length = 0;
-    while length < head.len() && HTTP2.starts_with(&head[..length]) {
+    while length < head.len() && HTTP2_PREFIX.starts_with(&head[..length]) {
         match connection.read(&mut head[length..]).await? {
             0 => break,
             more => length += more,
         }
     }
-    connection.is_http1 = !HTTP2.starts_with(&head[..length]);
+    connection.is_http1 = !HTTP2_PREFIX.starts_with(&head[..length]);
     connection.unread = Bytes::copy_from_slice(&head[..length]);
     Ok(connection)
 }

@@ -230,7 +230,7 @@ struct ObservedStream {
 }
 
 /// The size in bytes of an HTTP/2 frame's header, which has the frame's length, type, flags and stream ID.
-const FRAME_HEAD: usize = 9;
+const FRAME_HEADER_LEN: usize = 9;
 
 impl ObservedStream {
     /// Looks at the outcome of a read, and sends the report as soon as the bytes so far tell the protocol.
@@ -239,7 +239,7 @@ impl ObservedStream {
             Err(error) => FirstBytes::Failed(connect::clone_error(error)),
             Ok([]) => FirstBytes::End,
             Ok(bytes) => {
-                let missing = FRAME_HEAD.saturating_sub(self.head.len());
+                let missing = FRAME_HEADER_LEN.saturating_sub(self.head.len());
                 self.head.extend_from_slice(&bytes[..bytes.len().min(missing)]);
                 match self.head.as_slice() {
                     // A TLS alert has the record type 21, followed by the version 3.x.
@@ -247,7 +247,7 @@ impl ObservedStream {
                     // An HTTP/2 server begins with a short SETTINGS frame (type 4) on stream 0.
                     [0, 0, _, 4, _, 0, 0, 0, 0] => FirstBytes::Http2,
                     // These bytes may still become such a frame, so wait for more.
-                    head if head.len() < FRAME_HEAD && head.first() == Some(&0) => return,
+                    head if head.len() < FRAME_HEADER_LEN && head.first() == Some(&0) => return,
                     _ => FirstBytes::Other,
                 }
             }

@@ -30,7 +30,7 @@ pub const KEEPALIVE: Keepalive =
     Keepalive { interval: Duration::from_secs(30), timeout: Duration::from_secs(20) };
 
 /// The limit of concurrent calls on the connection of a peer that is not authenticated.
-const FEW_CALLS: u32 = 4;
+const MAX_UNAUTHENTICATED_CALLS: u32 = 4;
 
 /// Serves gRPC on the incoming connections until `stop`, and then waits for the open calls to end. Each request has its
 /// [`super::Peer`] as an extension.
@@ -62,7 +62,7 @@ pub async fn serve_grpc_briefly(
     stop: CancellationToken,
 ) {
     let mut server = http2::Builder::new(TokioExecutor::new());
-    server.max_concurrent_streams(FEW_CALLS);
+    server.max_concurrent_streams(MAX_UNAUTHENTICATED_CALLS);
     let refuse_new_calls = stop.child_token();
     let served = serve_connection(connection, &server, routes, refuse_new_calls.clone());
     let expired = async {

@@ -9,9 +9,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The length of the preface that an HTTP/2 client sends before its first frame.
-const PREFACE: usize = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".len();
+const PREFACE_LEN: usize = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".len();
 /// The size in bytes of an HTTP/2 frame's header, which has the frame's length, type, flags and stream ID.
-const HEAD: usize = 9;
+const FRAME_HEADER_LEN: usize = 9;
 /// How many pings may come sooner than the minimum interval allows before the connection is closed.
 const MAX_EARLY_PINGS: u32 = 2;
 
@@ -26,7 +26,7 @@ const ACK: u8 = 1;
 /// The error code of the GOAWAY frame that is sent to a peer which pings too often. gRPC clients look for it.
 const ENHANCE_YOUR_CALM: u32 = 11;
 /// The debug data of the GOAWAY frame that is sent to a peer which pings too often. gRPC clients look for this text.
-const TOO_MANY: &[u8] = b"too_many_pings";
+const TOO_MANY_PINGS: &[u8] = b"too_many_pings";
 
 /// Counts the pings of one connection.
 #[derive(Debug, Default)]
@@ -48,7 +48,7 @@ impl PingLimiter {
     pub(super) fn new(min_interval: Duration) -> Self {
         Self {
             min_interval,
-            incoming: FrameParser { skip: PREFACE, ..FrameParser::default() },
+            incoming: FrameParser { skip: PREFACE_LEN, ..FrameParser::default() },
             ..Self::default()
         }
     }
@@ -88,11 +88,11 @@ impl PingLimiter {
             return None;
         }
         // The payload has the last stream's ID and the error code, of 4 bytes each, and then the debug data.
-        let length = 8 + TOO_MANY.len();
+        let length = 8 + TOO_MANY_PINGS.len();
         let mut frame = vec![0, 0, u8::try_from(length).ok()?, GOAWAY, 0, 0, 0, 0, 0];
         frame.extend_from_slice(&self.last_stream.to_be_bytes());
         frame.extend_from_slice(&ENHANCE_YOUR_CALM.to_be_bytes());
-        frame.extend_from_slice(TOO_MANY);
+        frame.extend_from_slice(TOO_MANY_PINGS);
         Some(frame)
     }
 }
@@ -111,7 +111,7 @@ struct FrameParser {
     /// How many bytes of the preface or of a frame's payload must still be skipped before the next header.
     skip: usize,
     /// The header that is being read.
-    head: [u8; HEAD],
+    head: [u8; FRAME_HEADER_LEN],
     /// How many bytes of `head` have been read.
     filled: usize,
 }
@@ -124,12 +124,12 @@ impl FrameParser {
             self.skip -= skipped;
             bytes = &bytes[skipped..];
 
-            let taken = (HEAD - self.filled).min(bytes.len());
+            let taken = (FRAME_HEADER_LEN - self.filled).min(bytes.len());
             self.head[self.filled..self.filled + taken].copy_from_slice(&bytes[..taken]);
             self.filled += taken;
             bytes = &bytes[taken..];
 
-            if self.filled == HEAD {
+            if self.filled == FRAME_HEADER_LEN {
                 // The payload's length has 24 bits. The highest bit of the stream's ID is reserved.
                 let [length_high, length_middle, length_low, kind, flags, stream @ ..] = self.head;
                 on_frame(Frame { kind, flags, stream: u32::from_be_bytes(stream) & 0x7fff_ffff });
@@ -155,7 +155,7 @@ mod tests {
         let mut frame = u32::try_from(length).unwrap().to_be_bytes()[1..].to_vec();
         frame.extend_from_slice(&[kind, flags]);
         frame.extend_from_slice(&stream.to_be_bytes());
-        frame.resize(HEAD + length, 6);
+        frame.resize(FRAME_HEADER_LEN + length, 6);
         frame
     }
 
@@ -216,8 +216,8 @@ mod tests {
         assert_eq!(pings.goaway_frame(), None);
         pings.on_sent(&said[50..]);
         let goodbye = pings.goaway_frame().unwrap();
-        assert_eq!(&goodbye[..HEAD], &frame(GOAWAY, 0, 0, 22)[..HEAD]);
-        assert_eq!(&goodbye[HEAD..], b"\0\0\0\x07\0\0\0\x0btoo_many_pings");
+        assert_eq!(&goodbye[..FRAME_HEADER_LEN], &frame(GOAWAY, 0, 0, 22)[..FRAME_HEADER_LEN]);
+        assert_eq!(&goodbye[FRAME_HEADER_LEN..], b"\0\0\0\x07\0\0\0\x0btoo_many_pings");
     }
 
     proptest! {

@@ -17,7 +17,7 @@ use super::connect::{self, Connected};
 use super::error::Error;
 
 /// The size limit for the status line and headers of the proxy's response, in bytes.
-const HEAD: usize = 16 << 10;
+const MAX_RESPONSE_HEAD: usize = 16 << 10;
 
 /// An HTTP proxy through which the principal is reached. `Debug` and `Display` do not show its credentials.
 #[derive(Clone, PartialEq, Eq)]
@@ -101,7 +101,8 @@ pub(super) async fn tunnel(
     let failed = |reason: String| Error::Proxy { proxy: name.clone(), reason };
     let stream = connect::tcp(addresses, &name).await.map_err(|error| failed(error.to_string()))?;
     let not_a_proxy = |error: hyper::Error| failed(format!("it does not respond like a proxy: {error}"));
-    let (mut sender, _connection_task) = connect::http1(Box::new(stream), HEAD).await.map_err(not_a_proxy)?;
+    let (mut sender, _connection_task) =
+        connect::http1(Box::new(stream), MAX_RESPONSE_HEAD).await.map_err(not_a_proxy)?;
 
     let request = Request::connect(target).header(HOST, target).body(Empty::new());
     let mut request = request.map_err(|_| Error::BadHost { host: target.to_owned() })?;

@@ -51,13 +51,13 @@ const STREAM_WINDOW: u32 = 1 << 20;
 const CONNECTION_WINDOW: u32 = 256 << 20;
 /// The largest HTTP/2 frame inside a tunnel, in bytes. It is larger than HTTP/2's default, which reduces the number of
 /// frames, but small enough that a small response does not wait long between the frames of a large one.
-const FRAME: u32 = 32 << 10;
+const MAX_FRAME: u32 = 32 << 10;
 /// How many bytes of one response may wait to be sent. With a smaller buffer, the sender's task would be woken for every
 /// frame.
 const SEND_BUFFER: usize = 512 << 10;
 /// The size limit for the headers of a request or response in a tunnel, in bytes. It is larger than the limit that the
 /// resource proxy has for its clients, because the proxy adds headers.
-const HEAD: u32 = 128 << 10;
+const MAX_HEADER_LIST: u32 = 128 << 10;
 
 /// The principal's end of the tunnel, which sends requests. Clones share the tunnel.
 #[derive(Clone, Debug)]
@@ -89,8 +89,8 @@ pub async fn open(
     let (sender, connection) = client
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
-        .max_frame_size(FRAME)
-        .max_header_list_size(HEAD)
+        .max_frame_size(MAX_FRAME)
+        .max_header_list_size(MAX_HEADER_LIST)
         .initial_max_send_streams(MAX_REQUESTS)
         // Thousands of watches may be dropped at once. Frames that still arrive for them are not the peer's fault.
         .max_concurrent_reset_streams(2 * MAX_REQUESTS)
@@ -146,8 +146,8 @@ where
     hyper::server::conn::http2::Builder::new(TokioExecutor::new())
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
-        .max_frame_size(FRAME)
-        .max_header_list_size(HEAD)
+        .max_frame_size(MAX_FRAME)
+        .max_header_list_size(MAX_HEADER_LIST)
         // The principal enforces the limit. Streams that it has released may still be open here for a moment.
         .max_concurrent_streams(2 * MAX_REQUESTS as u32 * agents)
         .max_pending_accept_reset_streams(2 * MAX_REQUESTS)

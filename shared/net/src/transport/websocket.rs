@@ -25,11 +25,11 @@ pub use self::server::{CallOptions, WebSocketServer};
 
 const PROTOCOL: &str = "grpc-ws";
 /// The size limit of a frame including its header, in bytes. argocd-agent has the same limit.
-const LARGEST: usize = 64 << 20;
+const MAX_FRAME_BYTES: usize = 64 << 20;
 /// The largest gRPC message that a WebSocket can carry, in bytes.
-pub const LARGEST_MESSAGE: usize = LARGEST - frame::HEAD;
+pub const LARGEST_MESSAGE: usize = MAX_FRAME_BYTES - frame::HEADER_LEN;
 /// The size limit for the HTTP headers of a handshake's request or response, in bytes.
-const HTTP_HEAD: usize = 64 << 10;
+const MAX_HTTP_HEAD: usize = 64 << 10;
 /// How long the other side's remaining data is still read after a call has ended or writing has failed.
 const LINGER: Duration = Duration::from_secs(1);
 

@@ -23,7 +23,7 @@ const BACKLOG: usize = 4096;
 const REFUSAL_TIMEOUT: Duration = Duration::from_millis(500);
 const BACKOFF: Schedule = Schedule::between(Duration::from_millis(100), Duration::from_secs(1));
 /// The name under which the principal appears in the broker's list of connections.
-const CLIENT: &str = "principal";
+const CLIENT_NAME: &str = "principal";
 
 /// Receives agents' requests for streams until it is dropped. It connects again whenever the broker is lost.
 pub struct Listener {
@@ -61,7 +61,7 @@ impl Request {
     /// Opens the stream on a new connection to the broker. A first acknowledgement tells the agent that it is accepted.
     pub(in crate::transport) async fn accept(self) -> Result<ByteStream, Error> {
         let Subjects { agent, down, up } = self.subjects;
-        let connection = self.bus.connect(&format!("{CLIENT} for {agent}")).await?;
+        let connection = self.bus.connect(&format!("{CLIENT_NAME} for {agent}")).await?;
         let messages = connection.subscribe(up.clone(), None).await?;
         let mut stream = Stream::new(connection, messages, up, down);
         stream.acknowledge().await?;
@@ -98,7 +98,7 @@ async fn listen(
     requests: &mpsc::Sender<Subjects>,
     is_listening: &IntGauge,
 ) -> Result<Infallible, Error> {
-    let mut connection = bus.connect(CLIENT).await?;
+    let mut connection = bus.connect(CLIENT_NAME).await?;
     let mut messages = connection.subscribe(CONNECT_ALL.into(), Some(QUEUE_GROUP)).await?;
     let watching = async {
         if let Ok(fault) = timeout(REFUSAL_TIMEOUT, connection.fault()).await {

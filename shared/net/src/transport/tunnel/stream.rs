@@ -18,7 +18,7 @@ use tokio_util::sync::PollSender;
 /// later ones.
 pub const QUEUE: usize = 4;
 /// The largest chunk that is sent, in bytes. An HTTP/2 frame of the tunnel, including its header, fits into one.
-const CHUNK: usize = 48 << 10;
+const MAX_CHUNK: usize = 48 << 10;
 
 /// An `AsyncRead` and `AsyncWrite` that reads from a stream of chunks, and writes chunks to a channel.
 pub struct ByteStream {
@@ -79,9 +79,9 @@ impl AsyncWrite for ByteStream {
     ) -> Poll<io::Result<usize>> {
         ready!(self.outgoing.poll_reserve(cx)).map_err(closed)?;
         let total: usize = bufs.iter().map(|buf| buf.len()).sum();
-        let mut data = BytesMut::with_capacity(total.min(CHUNK));
+        let mut data = BytesMut::with_capacity(total.min(MAX_CHUNK));
         for buf in bufs {
-            let room = CHUNK - data.len();
+            let room = MAX_CHUNK - data.len();
             data.extend_from_slice(&buf[..buf.len().min(room)]);
         }
         let length = data.len();

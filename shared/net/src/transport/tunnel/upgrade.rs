@@ -12,13 +12,13 @@ use hyper::ext::Protocol;
 use crate::headers;
 
 /// The header that keeps the original method of a request that was packed into a CONNECT.
-const METHOD: HeaderName = HeaderName::from_static("tiphys-method");
+const METHOD_HEADER: HeaderName = HeaderName::from_static("tiphys-method");
 /// The header of a packed response that names the protocol to which the connection switches.
-const PROTOCOL: HeaderName = HeaderName::from_static("tiphys-protocol");
+const PROTOCOL_HEADER: HeaderName = HeaderName::from_static("tiphys-protocol");
 /// The header that keeps the original status of a response that succeeded without upgrading the connection.
-const STATUS: HeaderName = HeaderName::from_static("tiphys-status");
+const STATUS_HEADER: HeaderName = HeaderName::from_static("tiphys-status");
 /// The status that a successful response without an upgrade has inside the tunnel. HTTP/2 would take any 2xx for an upgrade.
-const CARRIER: StatusCode = StatusCode::MULTIPLE_CHOICES;
+const NOT_UPGRADED: StatusCode = StatusCode::MULTIPLE_CHOICES;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -44,7 +44,7 @@ pub fn requested_protocol(headers: &HeaderMap) -> Option<&HeaderValue> {
 pub fn pack(parts: &mut request::Parts, protocol: &str) {
     let method = std::mem::replace(&mut parts.method, Method::CONNECT);
     if let Ok(method) = HeaderValue::from_str(method.as_str()) {
-        parts.headers.insert(METHOD, method);
+        parts.headers.insert(METHOD_HEADER, method);
     }
     parts.headers.remove(CONTENT_LENGTH);
     parts.extensions.insert(Protocol::from(protocol));
@@ -64,7 +64,7 @@ pub fn unpack(parts: &mut request::Parts) -> Result<bool, Error> {
         return Err(Error::UnknownProtocol);
     }
     let protocol = HeaderValue::from_str(protocol.as_str()).map_err(|_| Error::NotPacked)?;
-    let method = parts.headers.remove(METHOD).ok_or(Error::NotPacked)?;
+    let method = parts.headers.remove(METHOD_HEADER).ok_or(Error::NotPacked)?;
     parts.method = Method::from_bytes(method.as_bytes()).map_err(|_| Error::NotPacked)?;
     set_upgrade_headers(&mut parts.headers, protocol);
     Ok(true)
@@ -76,26 +76,26 @@ pub fn pack_answer(parts: &mut response::Parts) {
     if parts.status == StatusCode::SWITCHING_PROTOCOLS {
         parts.status = StatusCode::OK;
         if let Some(protocol) = parts.headers.remove(UPGRADE) {
-            parts.headers.insert(PROTOCOL, protocol);
+            parts.headers.insert(PROTOCOL_HEADER, protocol);
         }
     } else if parts.status.is_success() {
-        parts.headers.insert(STATUS, parts.status.as_u16().into());
-        parts.status = CARRIER;
+        parts.headers.insert(STATUS_HEADER, parts.status.as_u16().into());
+        parts.status = NOT_UPGRADED;
     }
 }
 
 /// Restores the status and headers of a response that [`pack_answer`] has rewritten. Returns true if the connection was
 /// upgraded.
 pub fn unpack_answer(parts: &mut response::Parts) -> bool {
-    let protocol = parts.headers.remove(PROTOCOL);
-    let status = parts.headers.remove(STATUS);
+    let protocol = parts.headers.remove(PROTOCOL_HEADER);
+    let status = parts.headers.remove(STATUS_HEADER);
     match (parts.status, protocol, status) {
         (StatusCode::OK, Some(protocol), _) => {
             parts.status = StatusCode::SWITCHING_PROTOCOLS;
             set_upgrade_headers(&mut parts.headers, protocol);
             true
         }
-        (CARRIER, _, Some(status)) => {
+        (NOT_UPGRADED, _, Some(status)) => {
             parts.status = StatusCode::from_bytes(status.as_bytes()).unwrap_or(StatusCode::BAD_GATEWAY);
             false
         }

@@ -32,7 +32,7 @@ use tonic::body::Body;
 use super::body::{self, Parts};
 use super::frame::{self, Frame, Malformed};
 use super::socket::{self, CallError, OpenSocket, Reader, Writer};
-use super::{HTTP_HEAD, LARGEST_MESSAGE, LINGER, PROTOCOL};
+use super::{LARGEST_MESSAGE, LINGER, MAX_HTTP_HEAD, PROTOCOL};
 use crate::headers::has_item;
 use crate::transport::connect::{self, Connected};
 use crate::transport::{DialOptions, Error, Keepalive};
@@ -117,7 +117,7 @@ async fn shake_hands(
 ) -> Result<Upgraded, Error> {
     let target = options.target();
     let failed = |error: hyper::Error| handshake_error(&target, &error);
-    let (mut sender, _connection_task) = connect::http1(connected, HTTP_HEAD).await.map_err(failed)?;
+    let (mut sender, _connection_task) = connect::http1(connected, MAX_HTTP_HEAD).await.map_err(failed)?;
     let key = generate_key();
     let request = handshake_request(options, head, &key)?;
     let mut answer = sender.send_request(request).await.map_err(failed)?;
@@ -237,7 +237,7 @@ async fn run_call(socket: OpenSocket, body: Body, headers_sender: HeadersSender,
     } else {
         let _ = parts.send(Err(status)).await;
     }
-    if let Some(code) = error.fault() {
+    if let Some(code) = error.close_code() {
         // The call has failed already, so a failure to say why changes nothing.
         let _ = writer.close(code, &error.to_string()).await;
     }

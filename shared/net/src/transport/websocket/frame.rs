@@ -4,7 +4,7 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 /// The size in bytes of a frame's header: one byte of flags, and four with the payload's length.
-pub(super) const HEAD: usize = 5;
+pub(super) const HEADER_LEN: usize = 5;
 /// The flag of a frame that contains metadata instead of a gRPC message.
 const METADATA: u8 = 0x80;
 /// The flag of a frame with a compressed payload.
@@ -12,9 +12,9 @@ const COMPRESSED: u8 = 0x01;
 /// The empty metadata frame with which a client marks the end of its request.
 pub(super) const END: Bytes = Bytes::from_static(&[METADATA, 0, 0, 0, 0]);
 /// The most header lines that one metadata frame may have.
-const LINES: usize = 128;
+const MAX_HEADER_LINES: usize = 128;
 /// The size limit for the payload of a metadata frame, in bytes.
-const TEXT: usize = 64 << 10;
+const MAX_METADATA_BYTES: usize = 64 << 10;
 
 /// The content of one binary WebSocket message.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,7 +47,7 @@ pub(super) enum Malformed {
 /// Parses a binary WebSocket message, which must contain exactly one frame.
 pub(super) fn parse(message: Bytes) -> Result<Frame, Malformed> {
     let header = Header::parse(&message).ok_or(Malformed::Short(message.len()))?;
-    let payload_length = message.len() - HEAD;
+    let payload_length = message.len() - HEADER_LEN;
     if header.payload_length != payload_length {
         return Err(Malformed::Length { said: header.payload_length, has: payload_length });
     }
@@ -57,10 +57,10 @@ pub(super) fn parse(message: Bytes) -> Result<Frame, Malformed> {
     if header.flags & COMPRESSED != 0 {
         return Err(Malformed::Compressed);
     }
-    if payload_length > TEXT {
+    if payload_length > MAX_METADATA_BYTES {
         return Err(Malformed::Long(payload_length));
     }
-    Ok(Frame::Metadata(message.slice(HEAD..)))
+    Ok(Frame::Metadata(message.slice(HEADER_LEN..)))
 }
 
 /// The fields at the start of every frame.
@@ -72,23 +72,23 @@ struct Header {
 impl Header {
     /// Reads the header at the start of `bytes`. Returns `None` if they are too short for one.
     fn parse(bytes: &[u8]) -> Option<Self> {
-        let [flags, length @ ..] = *bytes.first_chunk::<HEAD>()?;
+        let [flags, length @ ..] = *bytes.first_chunk::<HEADER_LEN>()?;
         Some(Self { flags, payload_length: u32::from_be_bytes(length) as usize })
     }
 }
 
 /// Encodes headers as a frame of metadata.
 pub(super) fn metadata(headers: &HeaderMap) -> Bytes {
-    let mut lines = BytesMut::zeroed(HEAD);
+    let mut lines = BytesMut::zeroed(HEADER_LEN);
     for (name, value) in headers {
         lines.extend_from_slice(name.as_str().as_bytes());
         lines.extend_from_slice(b": ");
         lines.extend_from_slice(value.as_bytes());
         lines.extend_from_slice(b"\r\n");
     }
-    let length = u32::try_from(lines.len() - HEAD).unwrap_or(u32::MAX);
+    let length = u32::try_from(lines.len() - HEADER_LEN).unwrap_or(u32::MAX);
     lines[0] = METADATA;
-    lines[1..HEAD].copy_from_slice(&length.to_be_bytes());
+    lines[1..HEADER_LEN].copy_from_slice(&length.to_be_bytes());
     lines.freeze()
 }
 
@@ -99,7 +99,7 @@ pub(super) fn headers(lines: &[u8]) -> Result<HeaderMap, Malformed> {
     text.extend_from_slice(lines);
     text.extend_from_slice(b"\r\n");
 
-    let mut slots = [httparse::EMPTY_HEADER; LINES];
+    let mut slots = [httparse::EMPTY_HEADER; MAX_HEADER_LINES];
     let unreadable = |error: &dyn std::fmt::Display| Malformed::Lines(error.to_string());
     let found = match httparse::parse_headers(&text, &mut slots).map_err(|error| unreadable(&error))? {
         httparse::Status::Complete((length, found)) if length == text.len() => found,
@@ -118,35 +118,37 @@ pub(super) fn headers(lines: &[u8]) -> Result<HeaderMap, Malformed> {
 /// Splits a body into gRPC messages. The pieces of a body may begin and end anywhere.
 #[derive(Debug, Default)]
 pub(super) struct MessageSplitter {
-    uncut: BytesMut,
+    buffer: BytesMut,
 }
 
 impl MessageSplitter {
     pub(super) fn push(&mut self, piece: &Bytes) {
-        self.uncut.extend_from_slice(piece);
+        self.buffer.extend_from_slice(piece);
     }
 
     /// Returns the next message, or `None` if it is not complete yet. Fails as soon as a header announces a message that,
     /// with the header, has more than `largest` bytes.
     pub(super) fn next(&mut self, largest: usize) -> Result<Option<Bytes>, Malformed> {
-        let Some(Header { payload_length: length, .. }) = Header::parse(&self.uncut) else { return Ok(None) };
-        if length.saturating_add(HEAD) > largest {
+        let Some(Header { payload_length: length, .. }) = Header::parse(&self.buffer) else {
+            return Ok(None);
+        };
+        if length.saturating_add(HEADER_LEN) > largest {
             return Err(Malformed::TooLarge(length));
         }
-        if self.uncut.len() < HEAD + length {
+        if self.buffer.len() < HEADER_LEN + length {
             return Ok(None);
         }
-        let message = self.uncut.split_to(HEAD + length).freeze();
-        if !self.uncut.has_remaining() {
+        let message = self.buffer.split_to(HEADER_LEN + length).freeze();
+        if !self.buffer.has_remaining() {
             // A new buffer replaces the old one, so that the memory of a large message can be freed.
-            self.uncut = BytesMut::new();
+            self.buffer = BytesMut::new();
         }
         Ok(Some(message))
     }
 
     /// Returns true if no part of a message is left over, so that the body may end here.
     pub(super) fn is_done(&self) -> bool {
-        self.uncut.is_empty()
+        self.buffer.is_empty()
     }
 }
 
@@ -183,8 +185,11 @@ mod tests {
             Err(Malformed::Length { said: u32::MAX as usize, has: 0 })
         );
         assert_eq!(parse(message(0x81, 3, b"abc")), Err(Malformed::Compressed));
-        let long = vec![b'a'; TEXT + 1];
-        assert_eq!(parse(message(0x80, (TEXT + 1) as u32, &long)), Err(Malformed::Long(TEXT + 1)));
+        let long = vec![b'a'; MAX_METADATA_BYTES + 1];
+        assert_eq!(
+            parse(message(0x80, (MAX_METADATA_BYTES + 1) as u32, &long)),
+            Err(Malformed::Long(MAX_METADATA_BYTES + 1))
+        );
     }
 
     #[test]
@@ -216,7 +221,7 @@ mod tests {
             let read = headers(lines.as_bytes());
             assert!(matches!(read, Err(Malformed::Lines(_))), "{lines:?}: {read:?}");
         }
-        let many = "a: b\r\n".repeat(LINES + 1);
+        let many = "a: b\r\n".repeat(MAX_HEADER_LINES + 1);
         assert!(matches!(headers(many.as_bytes()), Err(Malformed::Lines(_))));
     }
 

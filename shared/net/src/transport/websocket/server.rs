@@ -32,16 +32,16 @@ use tower::ServiceExt as _;
 use super::body::{self, Parts};
 use super::frame::{self, Frame, Malformed};
 use super::socket::{self, CallError, OpenSocket, Reader, Writer};
-use super::{HTTP_HEAD, LINGER, PROTOCOL};
+use super::{LINGER, MAX_HTTP_HEAD, PROTOCOL};
 use crate::headers::{has_item, strip_prefixed};
 use crate::transport::{Connection, HandshakeError, HandshakeFailure, Keepalive, OnFailure, Peer};
 
 /// The time that a client has to send the headers of its handshake request.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long running calls may continue after the principal was told to stop.
-const GRACE: Duration = Duration::from_secs(2);
+const GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// The size limit of a received message, in bytes, for methods that have no limit of their own. It equals gRPC's default.
-const LARGEST: usize = 4 << 20;
+const DEFAULT_MAX_MESSAGE: usize = 4 << 20;
 
 /// The gRPC services that a [`WebSocketServer`] serves, and the limits of their calls.
 #[derive(Clone)]
@@ -87,7 +87,7 @@ impl WebSocketServer {
         let serving = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(HEAD_TIMEOUT)
-            .max_buf_size(HTTP_HEAD)
+            .max_buf_size(MAX_HTTP_HEAD)
             .serve_connection(TokioIo::new(connection), service)
             .with_upgrades();
         match self.cancel.run_until_cancelled(serving).await {
@@ -131,7 +131,7 @@ impl WebSocketServer {
     fn largest_message(&self, path: &str) -> usize {
         match self.calls.largest.iter().find(|(method, _)| *method == path) {
             Some((_, limit)) => *limit,
-            None => LARGEST,
+            None => DEFAULT_MAX_MESSAGE,
         }
     }
 
@@ -165,7 +165,7 @@ impl WebSocketServer {
             Ok(()) => (CloseCode::Normal, String::new()),
             Err(error) => {
                 tracing::debug!(?address, %error, "a call over websocket broke");
-                let Some(code) = error.fault() else { return };
+                let Some(code) = error.close_code() else { return };
                 self.report(address, error.to_string());
                 (code, error.to_string())
             }
@@ -175,10 +175,10 @@ impl WebSocketServer {
     }
 }
 
-/// Completes [`GRACE`] after the server was cancelled.
+/// Completes [`GRACE_PERIOD`] after the server was cancelled.
 async fn end_of_grace_period(cancel: &CancellationToken) {
     cancel.cancelled().await;
-    tokio::time::sleep(GRACE).await;
+    tokio::time::sleep(GRACE_PERIOD).await;
 }
 
 /// Checks that a request is a valid handshake for gRPC over WebSocket. Returns the value for the response's

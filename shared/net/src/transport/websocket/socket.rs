@@ -22,7 +22,7 @@ use tokio_tungstenite::tungstenite::{Error, Message, error::ProtocolError};
 use tonic::Status;
 use tonic::body::Body;
 
-use super::LARGEST;
+use super::MAX_FRAME_BYTES;
 use super::frame::{self, Frame, Malformed, MessageSplitter};
 use crate::transport::Keepalive;
 
@@ -32,10 +32,10 @@ type Socket = WebSocketStream<TokioIo<Upgraded>>;
 /// is kept until the stream ends.
 const MAX_FRAGMENT: usize = 64 << 10;
 /// The size of a WebSocket's buffers for reading and for writing, in bytes.
-const BUFFER: usize = 16 << 10;
+const BUFFER_SIZE: usize = 16 << 10;
 /// The longest reason for closing a WebSocket: in bytes when it is sent, in characters when it is logged. The protocol
 /// allows 123 bytes.
-const REASON: usize = 120;
+const MAX_CLOSE_REASON: usize = 120;
 
 /// Why a call ended early.
 #[derive(Debug, thiserror::Error)]
@@ -57,7 +57,7 @@ pub(super) enum CallError {
 impl CallError {
     /// Returns the code with which to close the WebSocket if the other side violated the protocol, and `None` for all other
     /// errors.
-    pub(super) fn fault(&self) -> Option<CloseCode> {
+    pub(super) fn close_code(&self) -> Option<CloseCode> {
         match self {
             Self::Malformed(Malformed::TooLarge(_)) => None,
             Self::Malformed(_) => Some(CloseCode::Protocol),
@@ -142,17 +142,17 @@ pub(super) struct OpenSocket {
 }
 
 /// Starts the WebSocket protocol on an upgraded connection. `largest` limits the gRPC messages that are received, in bytes;
-/// no frame may exceed [`LARGEST`] in any case.
+/// no frame may exceed [`MAX_FRAME_BYTES`] in any case.
 pub(super) async fn open(
     io: Upgraded,
     role: Role,
     largest: usize,
     keepalive: Option<Keepalive>,
 ) -> OpenSocket {
-    let largest = Some(largest.saturating_add(frame::HEAD).min(LARGEST));
+    let largest = Some(largest.saturating_add(frame::HEADER_LEN).min(MAX_FRAME_BYTES));
     let config = WebSocketConfig::default()
-        .read_buffer_size(BUFFER)
-        .write_buffer_size(BUFFER)
+        .read_buffer_size(BUFFER_SIZE)
+        .write_buffer_size(BUFFER_SIZE)
         .max_message_size(largest)
         .max_frame_size(largest);
     let socket = Socket::from_raw_socket(TokioIo::new(io), role, Some(config)).await;
@@ -215,7 +215,7 @@ pub(super) async fn close(
 /// string for a normal close without a reason.
 fn close_reason(reason: Option<&CloseFrame>) -> String {
     let Some(reason) = reason else { return String::new() };
-    let text: String = reason.reason.chars().filter(|c| !c.is_control()).take(REASON).collect();
+    let text: String = reason.reason.chars().filter(|c| !c.is_control()).take(MAX_CLOSE_REASON).collect();
     match (reason.code, text.is_empty()) {
         (CloseCode::Normal, true) => String::new(),
         (code, true) => format!(" ({code})"),
@@ -259,7 +259,7 @@ impl Writer {
                 Err(other) => return Ok(other.into_trailers().ok()),
             };
             splitter.push(&data);
-            while let Some(message) = splitter.next(LARGEST)? {
+            while let Some(message) = splitter.next(MAX_FRAME_BYTES)? {
                 self.write_fragments(message).await?;
             }
             self.flush().await?;
@@ -291,7 +291,8 @@ impl Writer {
 
     /// Sends a close frame. A `reason` that is too long for it is cut off.
     pub(super) async fn close(&mut self, code: CloseCode, reason: &str) -> Result<(), CallError> {
-        let close = CloseFrame { code, reason: reason[..reason.floor_char_boundary(REASON)].into() };
+        let close =
+            CloseFrame { code, reason: reason[..reason.floor_char_boundary(MAX_CLOSE_REASON)].into() };
         Ok(self.sink.send(Message::Close(Some(close))).await?)
     }
 }
