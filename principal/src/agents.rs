@@ -1,4 +1,7 @@
-//! Connected agents. Each has one session; a generation number keeps an older session from ending a newer one.
+//! The agents that this principal knows, and their sessions.
+//!
+//! An agent has at most one session here. Each session has a generation number, so that the end of an older session
+//! cannot end a newer one.
 
 pub(crate) mod authenticator;
 pub mod blocklist;
@@ -41,16 +44,22 @@ use crate::agents::recent_errors::RecentErrors;
 use crate::agents::remote_sessions::{RemoteSession, RemoteTunnel};
 use crate::agents::roster::Delivery;
 
-/// Longest wait for an agent's tunnel, which opens after the session, and for an agent that has just disconnected.
+/// How long a request waits for an agent's tunnel, which opens shortly after the session. A request also waits for an
+/// agent that has disconnected less than this long ago.
 const TUNNEL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a further call of an agent waits for the agent's session.
+/// How long an agent's gRPC call on a second connection waits until this principal knows of the agent's session.
 const SESSION_WAIT: Duration = Duration::from_secs(2);
 
-/// Longest version text of an agent to keep, in characters.
+/// The version that an agent reports is cut off after this many characters, because the agent chooses the text.
 const MAX_VERSION_LENGTH: usize = 64;
 
-/// Two processes of an agent overlap for this long in a rolling update. Later, they are reported.
+/// How long the lag of an agent's last change is shown. Without a limit, one slow change would mark an idle agent as
+/// slow for ever.
+const LAG_SHOWN_FOR: Duration = Duration::from_mins(5);
+
+/// Two processes of one agent may run side by side for this long, as in a rolling update. A longer overlap is reported
+/// as an error.
 const OVERLAP: Duration = Duration::from_secs(60);
 const RUNS_TWICE: &str = "it runs twice: scale it to one replica. If another cluster uses its certificate, give that cluster \
      a name and a certificate of its own";
@@ -61,32 +70,34 @@ pub(crate) struct Agent {
     pub(crate) name: AgentName,
     pub(crate) mode: Mode,
     pub(crate) outbox: Arc<SharedOutbox>,
-    /// Features offered at its last connection. `None`: it is an argocd-agent.
+    /// The features that the agent offered when it last connected, or `None` if it is an argocd-agent.
     features: Mutex<Option<Features>>,
     /// Notified when a tunnel opens.
     tunnel_opened: Notify,
     lag: Mutex<Lag>,
-    /// Its last report about its cluster.
+    /// The facts that the agent last reported about its cluster, such as the version of Kubernetes.
     pub(crate) facts: Mutex<ClusterFacts>,
-    /// Of its last session here.
+    /// The role and capabilities that the agent declared in its last session with this principal.
     pub(crate) profile: Mutex<Profile>,
     session: Mutex<Session>,
+    /// The state that features keep about this agent, one value for each type: see [`Self::state`].
     state: Mutex<HashMap<TypeId, Arc<dyn Any + Send + Sync>>>,
 }
 
-/// Time between a change and its acknowledgement.
+/// The time from a change at the control plane to the agent's acknowledgement of it.
 #[derive(Debug, Default)]
 struct Lag {
-    /// Of the last change, with the time of its acknowledgement.
+    /// The lag of the last acknowledged change, and when the acknowledgement arrived.
     last: Option<(Duration, tokio::time::Instant)>,
-    /// Maximum since [`Agent::take_slowest_lag`].
+    /// The longest lag since the last call of [`Agent::take_slowest_lag`].
     slowest: Duration,
 }
 
 impl Lag {
-    /// Without a limit, one slow change would mark an idle agent as slow for ever.
+    /// Returns the lag of the last change, or `None` if that was acknowledged more than [`LAG_SHOWN_FOR`] ago.
     fn recent(&self) -> Option<Duration> {
-        self.last.filter(|(_, at)| at.elapsed() < Duration::from_mins(5)).map(|(lag, _)| lag)
+        let (lag, acknowledged_at) = self.last?;
+        (acknowledged_at.elapsed() < LAG_SHOWN_FOR).then_some(lag)
     }
 }
 
@@ -97,16 +108,17 @@ impl Agent {
         known.slowest = known.slowest.max(lag);
     }
 
-    /// Maximum lag since the last call; zero if no change was acknowledged.
+    /// Returns the longest lag since the last call, or zero if the agent has acknowledged no change since then.
     pub(crate) fn take_slowest_lag(&self) -> Duration {
         std::mem::take(&mut self.lag.lock().slowest)
     }
 
+    /// Returns when the agent's session with this principal began, or `None` if it is not connected here.
     pub(crate) fn connected_since(&self) -> Option<Timestamp> {
         self.session.lock().active.as_ref().map(|live| live.since)
     }
 
-    /// Start of its session, here or with another principal.
+    /// Returns when the agent's session began, with this principal or with another one, or `None` if it has none.
     pub(crate) fn joined(&self) -> Option<Timestamp> {
         self.connected_since().or_else(|| Some(self.remote_session()?.since))
     }
@@ -115,7 +127,8 @@ impl Agent {
         self.session.lock().ended
     }
 
-    /// Why it cannot use its cluster's API server, while it is connected here or to another principal.
+    /// Returns the agent's explanation of why it cannot use its cluster's API server. Returns `None` if it reports no
+    /// problem, or is connected to no principal.
     pub(crate) fn cluster_problem(&self) -> Option<String> {
         let session = self.session.lock();
         match &session.active {
@@ -124,8 +137,11 @@ impl Agent {
         }
     }
 
-    /// Uses a tunnel until the session ends or another tunnel replaces it; the returned token is cancelled then. `None`
-    /// without a session. The session may be with another principal, because a balancer chooses one for each connection.
+    /// Registers a tunnel that the agent has opened to this principal, and closes its previous one.
+    ///
+    /// Returns a token that is cancelled when the session ends or another tunnel replaces this one, or `None` if the
+    /// agent has no session. The session may be with another principal, because a load balancer chooses one for each
+    /// connection.
     pub(crate) fn attach_tunnel(&self, requester: Requester) -> Option<CancellationToken> {
         let cancel = self.session_token()?.child_token();
         let mut session = self.session.lock();
@@ -142,64 +158,69 @@ impl Agent {
         self.wait_for_tunnel(Session::tunnel).await
     }
 
-    /// Like [`Self::tunnel`], but only if the agent has opened it here.
+    /// Like [`Self::tunnel`], but returns only a tunnel that the agent has opened to this principal.
     pub(crate) async fn own_tunnel(&self) -> Result<Requester, Unavailable> {
         self.wait_for_tunnel(Session::own_tunnel).await
     }
 
+    /// Calls `find` again each time a tunnel opens, until it succeeds or [`TUNNEL_TIMEOUT`] has passed. Fails at once
+    /// if no tunnel is to be expected: the agent opens none, or has been disconnected for a while.
     async fn wait_for_tunnel(
         &self,
         find: impl Fn(&Session) -> Result<Requester, Unavailable>,
     ) -> Result<Requester, Unavailable> {
         let deadline = tokio::time::Instant::now() + TUNNEL_TIMEOUT;
         loop {
+            // Subscribing before the look-up ensures that a tunnel which opens in between is not missed.
             let mut attached = std::pin::pin!(self.tunnel_opened.notified());
             attached.as_mut().enable();
+
             let found = find(&self.session.lock());
-            let may_come = match &found {
+            let may_open_soon = match &found {
                 Ok(_) => false,
                 Err(Unavailable::NoTunnel) => true,
                 Err(Unavailable::Disconnected { since }) => since
                     .is_some_and(|since| clock::now().duration_since(since).unsigned_abs() < TUNNEL_TIMEOUT),
             };
-            let waits = may_come && self.features.lock().as_ref().is_some_and(opens_tunnel);
-            if !waits || tokio::time::timeout_at(deadline, attached).await.is_err() {
+            let should_wait = may_open_soon && self.features.lock().as_ref().is_some_and(opens_tunnel);
+            if !should_wait || tokio::time::timeout_at(deadline, attached).await.is_err() {
                 return found;
             }
         }
     }
 
-    /// Cancelled when the current session ends, here or at another principal. `None` if the agent is not connected.
+    /// Returns a token that is cancelled when the agent's current session ends, here or at another principal. Returns
+    /// `None` if the agent is not connected.
     pub(crate) fn session_token(&self) -> Option<CancellationToken> {
         let session = self.session.lock();
         let own = session.active.as_ref().map(|live| live.cancel.clone());
         own.or_else(|| session.remote.as_ref().map(|remote| remote.cancel.clone()))
     }
 
-    /// Its last session was with another principal, which is responsible for it.
+    /// Returns true if the agent's last session was with another principal, which is then responsible for the agent.
     pub(crate) fn is_elsewhere(&self) -> bool {
         self.session.lock().is_elsewhere
     }
 
-    /// The agent's session with another principal, if it is not connected here.
+    /// Returns the agent's session with another principal, or `None` if it has none or is connected here.
     pub(crate) fn remote_session(&self) -> Option<RemoteSession> {
-        let session = self.session.lock();
-        session.remote.clone().filter(|_| session.active.is_none())
+        self.session.lock().remote_unless_active().cloned()
     }
 
-    /// `None` for an argocd-agent.
+    /// Records the features that the agent offers. Pass `None` for an argocd-agent, which negotiates none.
     pub(crate) fn set_features(&self, features: Option<Features>) {
         *self.features.lock() = features;
     }
 
-    /// State that a feature keeps about this agent between its connections, by its type.
+    /// Returns the value of type `T` that a feature keeps about this agent across its connections. The first call for a
+    /// type creates the default value.
     pub(crate) fn state<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
         let mut state = self.state.lock();
         let entry = state.entry(TypeId::of::<T>()).or_insert_with(|| Arc::new(T::default()));
         Arc::clone(entry).downcast().unwrap_or_default()
     }
 
-    /// Empty for an argocd-agent.
+    /// Returns the features that the agent offered when it last connected. An argocd-agent has none.
     pub(crate) fn features(&self) -> Features {
         self.features.lock().clone().unwrap_or_default()
     }
@@ -212,15 +233,51 @@ impl Agent {
         self.features.lock().as_ref().is_some_and(|features| features.has(feature))
     }
 
-    /// False if the agent must not hear of this kind.
+    /// Returns true if the agent understands resources of this kind. Otherwise it must be sent no event about them.
     pub(crate) fn knows(&self, kind: Kind) -> bool {
         let none = Features::default();
         self.features.lock().as_ref().unwrap_or(&none).knows(kind)
     }
 
-    /// True if its cluster has copies of this kind.
+    /// Returns true if the agent's cluster receives copies of the control plane's resources of this kind.
     pub(crate) fn gets(&self, kind: Kind) -> bool {
         kind.mode_at(self.mode) == Mode::Managed && self.knows(kind)
+    }
+
+    /// Returns a snapshot of this agent. If it is connected to another principal, the version, the start of the session
+    /// and the state of delivery are those that the other principal reports.
+    fn status(&self, login: Login) -> AgentStatus {
+        let Login { mut version, certificate } = login;
+        let session = self.session.lock();
+        let mut connected_since = session.active.as_ref().map(|live| live.since);
+        let ended = session.ended;
+        drop(session);
+
+        let remote = self.remote_session();
+        let behind = self.outbox.oldest_unacked();
+        let mut delivery = Delivery::of(behind);
+        if let Some(remote) = &remote {
+            version = remote.version.clone();
+            connected_since = Some(remote.since);
+            delivery = remote.delivery;
+        }
+
+        let long_lived = certificate.as_deref().filter(|certificate| !is_short_svid(certificate));
+        AgentStatus {
+            name: self.name.clone(),
+            mode: self.mode,
+            principal: remote.map(|remote| remote.principal),
+            connected_since,
+            disconnected_since: if connected_since.is_none() { ended } else { None },
+            outbox: self.outbox.read(|outbox| outbox.len()),
+            behind,
+            delivery,
+            cluster_problem: self.cluster_problem(),
+            lag: self.lag.lock().recent(),
+            version,
+            certificate_due: long_lived.map(Certificate::due),
+            certificate_expiry: certificate.map(|certificate| certificate.not_after),
+        }
     }
 }
 
@@ -228,36 +285,59 @@ fn opens_tunnel(features: &Features) -> bool {
     features.has(Feature::Tunnel) || features.has(Feature::Runner)
 }
 
+/// The connection state of one agent, at this principal and at others.
 #[derive(Debug, Default)]
 struct Session {
+    /// The number of sessions that were opened here. Only the handle with the newest number may end `active`.
     generation: u64,
+    /// The agent's open session with this principal.
     active: Option<ActiveSession>,
-    /// Session with another principal.
+    /// The agent's session with another principal, as that principal reports it.
     remote: Option<RemoteSession>,
     /// The tunnel to the agent's cluster, if it was opened here.
     tunnel: Option<Tunnel>,
     /// The tunnel, if it was opened at another principal.
     remote_tunnel: Option<RemoteTunnel>,
-    /// The last session was with this principal, so it knows what the agent has been told.
+    /// The last session was with this principal, which therefore knows everything that the agent has been sent.
     is_known: bool,
     /// The last session was with another principal.
     is_elsewhere: bool,
-    /// The agent's process that has or had the newest session, here or elsewhere. `None` if it does not identify itself.
+    /// The ID of the agent's process that has or had the newest session, with any principal. It is `None` for an agent
+    /// that sends no such ID.
     instance: Option<String>,
-    /// Another process that waits for the end of the session was reported.
+    /// The warning that a second process of the agent waits for this session to end has been logged already.
     is_rival_reported: bool,
-    /// End of the last session.
+    /// When the last session ended.
     ended: Option<Timestamp>,
-    /// Its last cluster Secret was deleted at some time.
+    /// The agent's last cluster Secret has been deleted at some time, which means that it was removed on purpose.
     is_removed: bool,
 }
 
 impl Session {
+    /// Returns the number for a new session: `claimed`, or a higher one if a known session has at least that number.
+    /// The claimed number comes from a clock, which may have been set back.
+    fn next_number(&self, claimed: u64) -> u64 {
+        let own = self.active.as_ref().map(|live| live.number);
+        let remote = self.remote.as_ref().map(|remote| remote.number);
+        match own.max(remote) {
+            Some(highest) => claimed.max(highest.saturating_add(1)),
+            None => claimed,
+        }
+    }
+
     fn set_instance(&mut self, instance: Option<&str>) {
         if self.instance.as_deref() != instance {
             self.instance = instance.map(str::to_owned);
             self.is_rival_reported = false;
         }
+    }
+
+    /// Returns the session with another principal, unless the agent is connected here.
+    fn remote_unless_active(&self) -> Option<&RemoteSession> {
+        if self.active.is_some() {
+            return None;
+        }
+        self.remote.as_ref()
     }
 
     fn own_tunnel(&self) -> Result<Requester, Unavailable> {
@@ -269,22 +349,29 @@ impl Session {
         }
     }
 
+    /// Returns the best way to the agent's cluster: its tunnel to this principal, or else through another principal.
     fn tunnel(&self) -> Result<Requester, Unavailable> {
-        let remote = self.remote.as_ref().filter(|_| self.active.is_none());
-        match (self.own_tunnel(), &self.remote_tunnel, remote) {
-            (Ok(tunnel), ..) => Ok(tunnel),
-            (_, Some(tunnel), _) if !tunnel.requester.is_closed() => Ok(tunnel.requester.clone()),
-            // The other principal sends requests to an argocd-agent as events.
-            (_, _, Some(remote)) if !remote.has_tunnel => Ok(remote.requester.clone()),
-            (_, _, Some(_)) => Err(Unavailable::NoTunnel),
-            (unavailable, ..) => unavailable,
+        let unavailable = match self.own_tunnel() {
+            Ok(tunnel) => return Ok(tunnel),
+            Err(unavailable) => unavailable,
+        };
+        if let Some(tunnel) = &self.remote_tunnel
+            && !tunnel.requester.is_closed()
+        {
+            return Ok(tunnel.requester.clone());
+        }
+        match self.remote_unless_active() {
+            // An argocd-agent opens no tunnel. The principal that has its session sends it requests as events.
+            Some(remote) if !remote.has_tunnel => Ok(remote.requester.clone()),
+            Some(_) => Err(Unavailable::NoTunnel),
+            None => Err(unavailable),
         }
     }
 }
 
 #[derive(Debug)]
 struct ActiveSession {
-    /// Given by the agent, see `ClusterClaims`.
+    /// The agent's own number for this session. If two principals claim an agent, the higher number wins.
     number: u64,
     cancel: CancellationToken,
     since: Timestamp,
@@ -301,29 +388,31 @@ struct Tunnel {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Unavailable {
     Disconnected {
-        /// `None`: it has not connected since this process started.
+        /// When the agent's last session ended, or `None` if it has not connected since this process started.
         since: Option<Timestamp>,
     },
     /// The agent is connected, but has not opened a tunnel.
     NoTunnel,
 }
 
-/// The stream's handle of its session. `cancel` is cancelled when a newer session replaces this one.
+/// One open session, held by the task that serves the agent's event stream. `cancel` is cancelled when a newer session
+/// replaces this one.
 #[derive(Debug)]
 pub(crate) struct SessionHandle {
     pub(crate) agent: Arc<Agent>,
     pub(crate) cancel: CancellationToken,
     pub(crate) since: Timestamp,
-    /// First session of this agent since this process started, or since it was connected to another principal. Its
-    /// resources are not known yet.
+    /// This is the agent's first session here since this process started, or since the agent was connected to another
+    /// principal. So this principal does not know yet which resources the agent has.
     pub(crate) is_first: bool,
-    /// The agent's last report in this session.
+    /// The health of its cluster, as the agent last reported it in this session.
     pub(crate) health: Arc<Mutex<Health>>,
     generation: u64,
 }
 
 impl SessionHandle {
-    /// Returns false if a newer session has replaced this one.
+    /// Ends the session and marks the agent as disconnected. Returns false, and leaves the agent connected, if a newer
+    /// session has replaced this one.
     pub(crate) fn end(self, now: Timestamp) -> bool {
         let mut session = self.agent.session.lock();
         let newest = session.generation == self.generation;
@@ -337,36 +426,37 @@ impl SessionHandle {
     }
 }
 
-/// Connection, outbox and certificate of one agent.
+/// A snapshot of one agent's connection, outbox and certificate, for the API and the metrics.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AgentStatus {
     pub name: AgentName,
     pub mode: Mode,
-    /// Address of the other principal that it is connected to.
+    /// The address of the principal that the agent is connected to, if that is not this one.
     pub principal: Option<Arc<str>>,
-    /// `None` while it is disconnected.
+    /// When the agent's session began, or `None` while it is disconnected.
     pub connected_since: Option<Timestamp>,
-    /// `None` while it is connected.
+    /// When the agent's last session ended, or `None` while it is connected.
     pub disconnected_since: Option<Timestamp>,
-    /// Number of changes that it has not acknowledged yet.
+    /// The number of changes that the agent has not acknowledged yet.
     pub outbox: usize,
-    /// Age of the oldest unacknowledged change.
+    /// The age of the oldest change that the agent has not acknowledged.
     pub behind: Duration,
-    /// Time between the last acknowledged change and its acknowledgement, for five minutes.
+    /// How long the agent took to acknowledge its last change, or `None` if that was more than five minutes ago.
     pub lag: Option<Duration>,
-    /// Empty if it has not logged in since this process started.
+    /// The version of the agent's software. It is empty if the agent has not logged in since this process started.
     pub version: String,
-    /// Expiry of the client certificate of its last login.
+    /// When the client certificate of the agent's last login expires.
     pub certificate_expiry: Option<Timestamp>,
-    /// When that certificate is [due](Certificate::due).
+    /// When the client certificate of the agent's last login [should be renewed](Certificate::due).
     pub certificate_due: Option<Timestamp>,
-    /// Also of a session with another principal.
+    /// Whether the agent acknowledges changes promptly. If it is connected to another principal, that one reports this.
     pub(crate) delivery: Delivery,
-    /// Why it cannot use its cluster's API server.
+    /// The agent's explanation of why it cannot use its cluster's API server.
     pub cluster_problem: Option<String>,
 }
 
-/// A disconnected agent gets a new one from SPIRE, so its expiry is no problem.
+/// Returns true for a short-lived certificate from SPIRE. Its expiry needs no alert, because SPIRE gives even a
+/// disconnected agent a new one.
 fn is_short_svid(certificate: &Certificate) -> bool {
     certificate.has_spiffe_id() && certificate.lifetime() <= Duration::from_hours(48)
 }
@@ -400,8 +490,9 @@ pub(crate) struct Agents {
     routing_changes: watch::Sender<u64>,
     principals: OtherPrincipals,
     moves: Moves,
+    /// The agents that have shut down, and wait at this principal for the end of the shutdown.
     pub(crate) dormant: Mutex<BTreeMap<AgentName, roster::Dormant>>,
-    /// Address of this one for the others.
+    /// The address at which other principals reach this one. It is not set without `--peer-host`.
     pub(crate) own_address: OnceLock<Arc<str>>,
 }
 
@@ -414,12 +505,13 @@ impl Agents {
         self.agents.lock().get(name).cloned()
     }
 
-    /// The agent, if it has a session here or with another principal.
+    /// Returns the agent if it has a session, with this principal or with another one.
     pub(crate) fn get_connected(&self, name: &AgentName) -> Option<Arc<Agent>> {
         self.get(name).filter(|agent| agent.session_token().is_some())
     }
 
-    /// Like [`Self::get_connected`], for a call on another connection, which may be faster than the news of the session.
+    /// Like [`Self::get_connected`], but waits up to [`SESSION_WAIT`] for the session. An agent's call on a second
+    /// connection can arrive before this principal has learned of the session.
     pub(crate) async fn wait_for_session(&self, name: &AgentName) -> Result<Arc<Agent>, tonic::Status> {
         let mut changes = self.routing_changes();
         let find = async {
@@ -439,20 +531,21 @@ impl Agents {
         self.agents.lock().values().cloned().collect()
     }
 
-    /// Changes when an agent connects or disconnects, its cluster Secret changes, or an Application may belong to another
-    /// agent than before.
+    /// Returns a receiver that is notified when an agent connects or disconnects, its cluster Secret changes, or an
+    /// Application may belong to another agent than before.
     pub(crate) fn routing_changes(&self) -> watch::Receiver<u64> {
         self.routing_changes.subscribe()
     }
 
     pub(crate) fn notify_routing_change(&self) {
-        self.routing_changes.send_modify(|moves| *moves = moves.wrapping_add(1));
+        self.routing_changes.send_modify(|count| *count = count.wrapping_add(1));
     }
 
     pub(crate) fn of_mode(&self, mode: Mode) -> impl Iterator<Item = Arc<Agent>> {
         self.all().into_iter().filter(move |agent| agent.mode == mode)
     }
 
+    /// Returns the number of agents that have a session with this principal.
     pub(crate) fn connected(&self) -> usize {
         self.all().iter().filter(|agent| agent.session.lock().active.is_some()).count()
     }
@@ -461,13 +554,14 @@ impl Agents {
         self.logins.lock().insert(name.clone(), login);
     }
 
-    /// Returns the blocklist entry of the certificate of its last login, if that is blocked now.
+    /// Returns the blocklist's entry for the certificate that the agent last logged in with, or `None` if that is not
+    /// revoked.
     pub(crate) fn revoked(&self, name: &AgentName) -> Option<RevokedCertificate> {
         let logins = self.logins.lock();
         self.blocklist.check(logins.get(name)?.certificate.as_ref()?).err()
     }
 
-    /// Version of its last login, or an empty text.
+    /// Returns the version that the agent gave at its last login, or an empty string if it has not logged in.
     pub(crate) fn version(&self, name: &AgentName) -> String {
         self.logins.lock().get(name).map(|login| login.version.clone()).unwrap_or_default()
     }
@@ -475,38 +569,14 @@ impl Agents {
     pub(crate) fn status(&self) -> Vec<AgentStatus> {
         let agents = self.all();
         let logins = self.logins.lock();
-        let status = |agent: Arc<Agent>| {
-            let Login { mut version, certificate } = logins.get(&agent.name).cloned().unwrap_or_default();
-            let (mut connected_since, ended) = {
-                let session = agent.session.lock();
-                (session.active.as_ref().map(|live| live.since), session.ended)
-            };
-            let (remote, behind) = (agent.remote_session(), agent.outbox.oldest_unacked());
-            let mut delivery = Delivery::of(behind);
-            if let Some(remote) = &remote {
-                (version, connected_since, delivery) =
-                    (remote.version.clone(), Some(remote.since), remote.delivery);
-            }
-            AgentStatus {
-                name: agent.name.clone(),
-                mode: agent.mode,
-                principal: remote.map(|remote| remote.principal),
-                connected_since,
-                disconnected_since: ended.filter(|_| connected_since.is_none()),
-                outbox: agent.outbox.read(|outbox| outbox.len()),
-                behind,
-                delivery,
-                cluster_problem: agent.cluster_problem(),
-                lag: agent.lag.lock().recent(),
-                version,
-                certificate_due: certificate.as_deref().filter(|it| !is_short_svid(it)).map(Certificate::due),
-                certificate_expiry: certificate.map(|certificate| certificate.not_after),
-            }
+        let status = |agent: &Arc<Agent>| {
+            let login = logins.get(&agent.name).cloned().unwrap_or_default();
+            agent.status(login)
         };
-        agents.into_iter().map(status).collect()
+        agents.iter().map(status).collect()
     }
 
-    /// Returns the agent of this name and mode. The first call creates it.
+    /// Returns the agent of this name. Creates it if it is unknown, or was known in another mode.
     fn get_or_create(&self, name: &AgentName, mode: Mode) -> Arc<Agent> {
         let mut agents = self.agents.lock();
         let known = agents.get(name);
@@ -534,37 +604,42 @@ impl Agents {
         fresh
     }
 
-    /// True if the agent's last session was certainly with this principal. Others can have had it if this one was frozen.
+    /// Returns true if the agent's last session was certainly with this principal. With several principals that is
+    /// never certain: another one may have served the agent while this one was frozen.
     pub(crate) fn was_only_here(&self, name: &AgentName) -> bool {
         let is_alone = self.own_address.get().is_none();
         is_alone && self.get(name).is_some_and(|agent| agent.session.lock().is_known)
     }
 
-    /// True if another process than `instance` had the agent's newest session.
+    /// Returns true if the agent's newest session was opened by another process than the one with the ID `instance`.
     pub(crate) fn is_replaced(&self, name: &AgentName, instance: &str) -> bool {
         let newest = self.get(name).and_then(|agent| agent.session.lock().instance.clone());
         newest.is_some_and(|newest| newest != instance)
     }
 
-    /// True if `instance` was replaced by another process that is still connected, here or elsewhere.
+    /// Returns true if the agent's process with the ID `instance` may not connect now, because another process has
+    /// replaced it and is still connected, to any principal. Warns once if that has lasted longer than [`OVERLAP`].
     pub(crate) fn must_wait(&self, name: &AgentName, instance: &str, now: Timestamp) -> bool {
-        let Some(agent) = self.get(name).filter(|_| self.is_replaced(name, instance)) else { return false };
+        let Some(agent) = self.get(name) else { return false };
+        if !self.is_replaced(name, instance) {
+            return false;
+        }
+
         let mut session = agent.session.lock();
         let own = session.active.as_ref().filter(|live| !live.cancel.is_cancelled()).map(|live| live.since);
         let Some(since) = own.or_else(|| session.remote.as_ref().map(|remote| remote.since)) else {
             return false;
         };
-        if now.duration_since(since).unsigned_abs() >= OVERLAP
-            && !std::mem::replace(&mut session.is_rival_reported, true)
-        {
+        if now.duration_since(since).unsigned_abs() >= OVERLAP && !session.is_rival_reported {
+            session.is_rival_reported = true;
             tracing::warn!(agent = %name, "{RUNS_TWICE}");
             self.recent_errors.record(Some(name), RUNS_TWICE);
         }
         true
     }
 
-    /// Opens a session and cancels the previous one at once. That one may still look alive, because a broken connection
-    /// is noticed late.
+    /// Opens a session for an agent, and cancels its previous session at once. The previous one may still look alive,
+    /// because a broken connection is noticed late.
     pub(crate) fn connect(
         &self,
         name: &AgentName,
@@ -576,18 +651,18 @@ impl Agents {
         let agent = self.get_or_create(name, mode);
         *agent.profile.lock() = claims.map(|claims| claims.profile.clone()).unwrap_or_default();
         let cancel = parent.child_token();
-        let number = claims.and_then(|claims| claims.session);
-        let number = number.unwrap_or_else(|| now.as_millisecond().unsigned_abs());
+        let claimed_number = claims.and_then(|claims| claims.session);
+        let claimed_number = claimed_number.unwrap_or_else(|| now.as_millisecond().unsigned_abs());
+
         let mut session = agent.session.lock();
-        // The clock that gave the number may have been set back.
-        let own = session.active.as_ref().map(|live| live.number);
-        let known = own.max(session.remote.as_ref().map(|remote| remote.number));
-        let number = known.map_or(number, |known| number.max(known.saturating_add(1)));
+        let number = session.next_number(claimed_number);
         session.generation += 1;
         let generation = session.generation;
-        let is_first = !std::mem::replace(&mut session.is_known, true);
+        let is_first = !session.is_known;
+        session.is_known = true;
         session.is_elsewhere = false;
         session.set_instance(claims.and_then(|claims| claims.instance.as_deref()));
+
         let health = Arc::default();
         let live = ActiveSession { number, cancel: cancel.clone(), since: now, health: Arc::clone(&health) };
         let older = session.active.replace(live);
@@ -599,6 +674,7 @@ impl Agents {
             agent.outbox.set_unused(false);
         }
         drop(session);
+
         self.notify_routing_change();
         SessionHandle { agent, cancel, since: now, is_first, health, generation }
     }

@@ -1,7 +1,11 @@
-//! PauseController control: holds back changes for the agents while the fleet is paused.
+//! Pauses of the fleet: holds back changes for agents while a pause is in force for them.
 //!
-//! The log of commands decides. For each agent it gives the pauses in force, which hold its outbox and close the sync
-//! windows in its AppProjects. Agents with the feature `control` also stop reverting local changes.
+//! Operators' commands are stored in a log of ConfigMaps, from which each agent's pauses are computed. A pause holds
+//! the agent's outbox, and adds deny sync windows to its AppProjects. Agents with the feature `control` also stop
+//! reverting local changes.
+//!
+//! Agents with the feature `PauseWitness` report the pauses that they follow. These *witnessed* pauses stay in force
+//! even if the log loses them, as after a restore from a backup; they are then called *unlogged*.
 
 pub(crate) mod agent_pauses;
 mod roster;
@@ -30,7 +34,7 @@ use tiphys_sync::session::topic::Topic;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use self::agent_pauses::{Pauses, details, state_of};
+use self::agent_pauses::{FleetPauses, Pauses, details, state_of};
 use self::topic::PauseTopic;
 use crate::agents::roster::AgentState;
 use crate::agents::{Agent, Agents, SessionHandle};
@@ -39,28 +43,33 @@ use crate::metrics::Metrics;
 use crate::registry::AgentRegistry;
 use crate::routing::clusters::Clusters;
 
-/// The log is applied at least this often.
+/// The longest time between two applications of the log to all agents.
 const INTERVAL: Duration = Duration::from_secs(30);
-/// Ramps are looked at this often.
+/// How often the log is applied while a resume has a ramp, that is, reaches the agents gradually.
 const RAMP_INTERVAL: Duration = Duration::from_secs(1);
-/// A new session has compared its resources within this time.
+/// The time that a new session gets for its resync. Until then, an empty outbox does not prove that the agent has all
+/// changes.
 const COMPARISON_TIME: SignedDuration = SignedDuration::from_secs(3);
-/// Acknowledgements are looked at this often before a shutdown and after a pause.
+/// How often outboxes are checked while a shutdown or the end of a pause waits for agents to acknowledge changes.
 const SENDING_INTERVAL: Duration = Duration::from_millis(200);
-/// Time for an agent to answer after it has connected.
+/// How long changes for a newly connected agent are held while it has not said whether it has pauses of its own.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Agents that get their AppProjects without a break. In a burst of changes, each break can take a millisecond.
+/// The number of agents whose AppProjects are queued before the task yields. In a burst of changes, each yield can take
+/// a millisecond, so one for each agent would be slow.
 const CHUNK: usize = 32;
-/// Time for an agent to close the sync windows before it shuts down nevertheless.
+/// How long an agent gets to close its sync windows before it is told to shut down anyway.
 const CLOSING_TIME: SignedDuration = SignedDuration::from_secs(30);
 
+/// The fleet's log of commands, as it was last read.
 #[derive(Default)]
 struct Log {
+    /// All records, by version.
     records: BTreeMap<u64, Record>,
-    /// The records on which the state depends.
+    /// The records that can still affect an agent.
     relevant: Vec<Record>,
 }
 
+/// The component that watches the log of commands, and applies it to all agents.
 pub(crate) struct PauseController {
     pub(crate) maps: Api<ConfigMap>,
     log: RwLock<Log>,
@@ -82,7 +91,7 @@ impl Component for PauseController {
         self.follow_log().await;
     }
 
-    /// A restart must not resume a paused fleet.
+    /// Waits until the log has been read. Otherwise a restart of the principal would resume a paused fleet.
     async fn ready(&self, waiting_for: WaitingFor<'_>) {
         self.status.ready(waiting_for).await;
     }
@@ -91,7 +100,7 @@ impl Component for PauseController {
         self.apply_log(cancel).await;
     }
 
-    /// Before the stream starts, so that a paused agent gets nothing.
+    /// Applies the log to the agent before its stream starts, so that a paused agent is sent no change.
     fn on_connect(&self, SessionHandle { agent, .. }: &SessionHandle, _: &ClusterClaims) {
         agent.state::<Pauses>().on_connect(agent.has(Feature::Control));
         self.update(agent);
@@ -125,6 +134,7 @@ impl PauseController {
         }
     }
 
+    /// Keeps the log in memory up to date with its ConfigMaps, and wakes everybody who waits for a change.
     async fn follow_log(&self) {
         let read = |map| pause_log::read(&map);
         let mut maps = Reflector::new(self.maps.clone(), Select::Labels(pause_log::LABEL), read)
@@ -133,7 +143,7 @@ impl PauseController {
         loop {
             if maps.changed().await.is_ok() {
                 let records: BTreeMap<_, _> =
-                    maps.objects().values().map(|it| (it.version, it.clone())).collect();
+                    maps.objects().values().map(|record| (record.version, record.clone())).collect();
                 let relevant = pause::relevant(records.values(), clock::now());
                 *self.log.write() = Log { records, relevant };
                 self.changed.send_replace(());
@@ -146,21 +156,32 @@ impl PauseController {
         let mut changes = self.changed.subscribe();
         loop {
             let now = clock::now();
-            // All agents hold before the first sync window is closed, which takes longer.
-            let mut changed = self.agents.all();
-            changed.retain(|agent| self.apply(agent, now));
-            for agents in changed.chunks(CHUNK) {
-                // Lets the streams send what was added.
-                tokio::task::yield_now().await;
-                agents.iter().for_each(|agent| (self.send_projects)(&agent.name));
+            // All outboxes are held first, because sending AppProjects with closed sync windows takes longer.
+            let mut needing_projects = Vec::new();
+            for agent in self.agents.all() {
+                if self.apply(&agent, now) {
+                    needing_projects.push(agent);
+                }
             }
-            let is_sending = self.tell_shutdowns(now) | self.tell_releases(now);
-            let wait = if is_sending { SENDING_INTERVAL } else { self.next_check(now) };
+            for agents in needing_projects.chunks(CHUNK) {
+                // Yielding lets the streams send the messages that are queued so far.
+                tokio::task::yield_now().await;
+                for agent in agents {
+                    (self.send_projects)(&agent.name);
+                }
+            }
+
+            let shutdowns_wait = self.tell_shutdowns(now);
+            let releases_wait = self.tell_releases(now);
+            let wait = if shutdowns_wait || releases_wait { SENDING_INTERVAL } else { self.next_check(now) };
             let has_selector = self.log.read().relevant.iter().any(|record| !record.selector.is_empty());
             tokio::select! {
                 biased;
-                () = cancel.cancelled() => return self.ended.cancel(),
-                // The sender belongs to `self`.
+                () = cancel.cancelled() => {
+                    self.ended.cancel();
+                    return;
+                }
+                // This cannot fail, because the sender belongs to `self`.
                 _ = changes.changed() => {}
                 () = self.clusters.changed(), if has_selector => {}
                 () = tokio::time::sleep(wait) => {}
@@ -168,57 +189,58 @@ impl PauseController {
         }
     }
 
-    /// Time until the state of an agent may change without a new command.
+    /// Returns how long the log need not be applied again if no new command arrives: until a pause begins or ends by
+    /// the clock, or a ramp advances.
     fn next_check(&self, now: Timestamp) -> Duration {
         let log = self.log.read();
         let ramp = log.relevant.iter().any(|record| !record.is_complete(now)).then_some(RAMP_INTERVAL);
         pause::next_change(&log.relevant, now).into_iter().chain(ramp).fold(INTERVAL, Duration::min)
     }
 
-    /// The fleet's pauses for an agent, including those whose schedule has not begun.
+    /// Returns the pauses that the log has for an agent, including those whose schedule has not begun.
     pub(crate) fn pauses(&self, agent: &AgentName, now: Timestamp) -> Vec<Record> {
         self.pauses_after(&self.log.read().relevant, agent, now)
     }
 
-    /// The pauses in the log for an agent that follows `witnessed`, and those of the latter that count although the log lacks
-    /// them.
-    fn standing(
-        &self,
-        log: &Log,
-        agent: &AgentName,
-        witnessed: &[Record],
-        now: Timestamp,
-    ) -> [Vec<Record>; 2] {
+    /// Returns the fleet's pauses for an agent: those in the log, and those that only the agent remembers. `witnessed`
+    /// are the pauses that the agent says it follows.
+    fn standing(&self, log: &Log, agent: &AgentName, witnessed: &[Record], now: Timestamp) -> FleetPauses {
         let labels = self.clusters.labels(agent);
         let unlogged = pause::unlogged(witnessed, &log.records, agent.as_str(), &labels, now);
         if witnessed.is_empty() || self.clusters.has(agent) {
-            return [self.pauses_after(&log.relevant, agent, now), unlogged];
+            return FleetPauses { logged: self.pauses_after(&log.relevant, agent, now), unlogged };
         }
-        // Its labels are lost with its Secret, so the selectors that matched still do.
-        let widened = |record: &Record| match witnessed.iter().any(|pause| pause.selector == record.selector)
-        {
-            true => Record { selector: String::new(), ..record.clone() },
-            false => record.clone(),
-        };
-        let pauses = self.pauses_after(&log.relevant.iter().map(widened).collect::<Vec<_>>(), agent, now);
-        [pauses.iter().filter_map(|pause| log.records.get(&pause.version)).cloned().collect(), unlogged]
+
+        // The agent's cluster Secret is gone, and its labels with it. A selector that has matched the agent before must
+        // still match, so it is replaced by the empty selector, which matches all agents.
+        let mut widened = log.relevant.clone();
+        for record in &mut widened {
+            if witnessed.iter().any(|pause| pause.selector == record.selector) {
+                record.selector.clear();
+            }
+        }
+        let pauses = self.pauses_after(&widened, agent, now);
+        // The result has the records with their real selectors.
+        let logged = pauses.iter().filter_map(|pause| log.records.get(&pause.version)).cloned().collect();
+        FleetPauses { logged, unlogged }
     }
 
-    /// The fleet's pauses for an agent by some log.
+    /// Returns the pauses that an agent has after all commands in `log`.
     fn pauses_after(&self, log: &[Record], agent: &AgentName, now: Timestamp) -> Vec<Record> {
         if self.clusters.is_read() {
             return pause::pauses(log, agent.as_str(), &self.clusters.labels(agent), now);
         }
-        // Without labels every pause counts, and a resume only if it is for all agents.
+        // The clusters' labels are not known, so this errs towards pausing: every pause counts, and a resume counts
+        // only if it is for all agents.
         let is_certain = |record: &&Record| record.command != Command::Running || record.selector.is_empty();
         let for_all = |record: &Record| Record { selector: String::new(), ..record.clone() };
         let log: Vec<Record> = log.iter().filter(is_certain).map(for_all).collect();
         pause::pauses(&log, agent.as_str(), &BTreeMap::new(), now)
     }
 
-    /// The Applications that pass during these pauses.
+    /// Returns the Applications that an operator has exempted from these pauses, so that their changes are still sent.
     fn exempt(log: &Log, pauses: &[Record], now: Timestamp) -> BTreeSet<ResourceKey> {
-        let passes = log.relevant.iter().filter(|record| {
+        let exemptions = log.relevant.iter().filter(|record| {
             record.command == Command::Pass
                 && record.until.is_some_and(|until| until > now)
                 && !pauses.iter().any(|pause| pause.ends_exemption(record))
@@ -227,104 +249,131 @@ impl PauseController {
             let (namespace, name) = record.application.split_once('/')?;
             Some(ResourceKey::new(Kind::Application, namespace, name))
         };
-        passes.filter_map(key).collect()
+        exemptions.filter_map(key).collect()
     }
 
-    /// Applies the log to an agent that has connected or answered.
+    /// Applies the log to one agent, which has just connected or acknowledged its pauses.
     pub(crate) fn update(&self, agent: &Agent) {
         if self.apply(agent, clock::now()) {
             (self.send_projects)(&agent.name);
         }
     }
 
-    /// Applies the log to an agent. Returns true if its AppProjects have to be sent again.
+    /// Applies the log to an agent: computes its pauses, holds or releases its outbox, and tells it of a change.
+    /// Returns true if the caller must send the agent its AppProjects again.
     fn apply(&self, agent: &Agent, now: Timestamp) -> bool {
         let pauses = agent.state::<Pauses>();
         let was_heard = pauses.is_heard();
-        // Held until the pauses are set, so that those of a newer log are not overwritten.
+
+        // The log stays locked until the pauses are set, so that this cannot overwrite the pauses of a newer log.
         let log = self.log.read();
-        let standing = |witnessed: &[Record]| match agent.has(Feature::NoControl) {
-            true => Default::default(),
-            false => self.standing(&log, &agent.name, witnessed, now),
+        let standing = |witnessed: &[Record]| {
+            if agent.has(Feature::NoControl) {
+                return FleetPauses::default();
+            }
+            self.standing(&log, &agent.name, witnessed, now)
         };
-        let is_new = pauses.set(standing, now);
+        let has_changed = pauses.set(standing, now);
         let exempt = Self::exempt(&log, &pauses.get(), now);
         drop(log);
+
         if agent.outbox.read(|outbox| *outbox.exemptions() != exempt) {
             agent.outbox.fill(|outbox| outbox.exempt(exempt));
         }
-        Self::hold(agent);
-        if is_new {
+        Self::hold_or_release(agent);
+
+        if has_changed {
             if pauses.awaits_shutdown() {
                 self.changed.send_replace(());
             }
-            let is_paused = !pauses.get().is_empty();
-            tracing::info!(agent = %agent.name, is_paused, "pauses of an agent have changed");
-            for Unlogged { version, name } in details(agent).unlogged_pauses {
-                let problem = format!(
-                    "the agent keeps the pause {name} (version {version}), which the fleet's log lacks: pause again to reach \
-                     all agents, or resume"
-                );
-                tracing::warn!(agent = %agent.name, "{problem}");
-                self.agents.recent_errors.record(Some(&agent.name), &problem);
-            }
+            self.log_change(agent, &pauses);
         }
-        if is_new || (agent.has(Feature::PauseWitness) && !was_heard) {
+        if has_changed || (agent.has(Feature::PauseWitness) && !was_heard) {
             Self::tell(agent);
         }
-        // An AppProject that was missing may be there now.
-        let is_here = agent.mode == Mode::Managed && agent.connected_since().is_some();
-        (is_new && !agent.has(Feature::OwnWindows))
-            || (is_here && !agent.has(Feature::PauseWitness) && pauses.may_have_unsent())
+
+        let needs_new_windows = has_changed && !agent.has(Feature::OwnWindows);
+        // An AppProject that could not be sent before, because it was missing, may exist by now.
+        let is_managed_here = agent.mode == Mode::Managed && agent.connected_since().is_some();
+        needs_new_windows
+            || (is_managed_here && !agent.has(Feature::PauseWitness) && pauses.may_have_unsent())
     }
 
-    /// False until a witness has said which pauses it follows: it would give up those that the log has lost.
+    /// Logs that an agent's pauses have changed, and warns of each one that the agent follows although the log lacks
+    /// it.
+    fn log_change(&self, agent: &Agent, pauses: &Pauses) {
+        let is_paused = !pauses.get().is_empty();
+        tracing::info!(agent = %agent.name, is_paused, "pauses of an agent have changed");
+        for Unlogged { version, name } in details(agent).unlogged_pauses {
+            let problem = format!(
+                "the agent keeps the pause {name} (version {version}), which the fleet's log lacks: pause again to reach \
+                 all agents, or resume"
+            );
+            tracing::warn!(agent = %agent.name, "{problem}");
+            self.agents.recent_errors.record(Some(&agent.name), &problem);
+        }
+    }
+
+    /// Returns true if the agent may be sent its pauses. An agent that reports the pauses it follows must do that
+    /// first. Otherwise the message would make it give up a pause that the log has lost.
     fn may_tell(agent: &Agent) -> bool {
         agent.has(Feature::Control)
             && (!agent.has(Feature::PauseWitness) || agent.state::<Pauses>().is_heard())
     }
 
-    /// Sends an agent its pauses.
+    /// Queues the message that tells an agent its pauses, if [`Self::may_tell`] allows that.
     fn tell(agent: &Agent) {
         if Self::may_tell(agent) {
             agent.outbox.fill(|outbox| outbox.set_state(Target::FleetControl, "pauses", Outgoing::State));
         }
     }
 
-    /// Keeps back changes for an agent, or sends them. An agent that has just connected may have a pause of its own, so
-    /// it gets none before it has answered.
-    fn hold(agent: &Agent) {
+    /// Holds the agent's outbox while the agent is paused, and releases it otherwise.
+    ///
+    /// An agent that has just connected may have a pause of its own. So its outbox is also held until it has
+    /// acknowledged its pauses, for at most [`ANSWER_TIMEOUT`].
+    fn hold_or_release(agent: &Agent) {
         let pauses = agent.state::<Pauses>();
-        let is_new = agent.connected_since().is_some_and(|since| {
+        let has_just_connected = agent.connected_since().is_some_and(|since| {
             Duration::try_from(clock::now().duration_since(since)).unwrap_or_default() < ANSWER_TIMEOUT
         });
-        let answers = agent.has(Feature::Control) && !agent.has(Feature::NoControl);
-        let is_held = !pauses.get().is_empty() || (is_new && answers && !pauses.is_heard());
-        if agent.outbox.read(|outbox| outbox.holds(&Target::ApplicationSet)) == is_held {
+        let will_answer = agent.has(Feature::Control) && !agent.has(Feature::NoControl);
+        let must_hold = !pauses.get().is_empty() || (has_just_connected && will_answer && !pauses.is_heard());
+
+        // All targets are held and released together, so one of them shows the state of all.
+        let is_held = agent.outbox.read(|outbox| outbox.holds(&Target::ApplicationSet));
+        if is_held == must_hold {
             return;
         }
-        let kinds = Kind::ALL.into_iter().filter(|kind| kind.info().is_held_by_pauses).map(Kind::target);
+        let targets = Kind::ALL.into_iter().filter(|kind| kind.info().is_held_by_pauses).map(Kind::target);
         agent.outbox.fill(|outbox| {
-            for target in kinds.chain([Target::ApplicationSet]) {
-                if is_held { outbox.hold(target) } else { outbox.release(&target) }
+            for target in targets.chain([Target::ApplicationSet]) {
+                if must_hold {
+                    outbox.hold(target);
+                } else {
+                    outbox.release(&target);
+                }
             }
         });
     }
 
-    /// Tells agents to shut down when their clusters have the closed sync windows. Returns true if others still wait.
+    /// Tells each agent that has to shut down to do so, once the sync windows on its cluster are closed. Returns true
+    /// if some agents are not that far yet.
     fn tell_shutdowns(&self, now: Timestamp) -> bool {
         let mut others_wait = false;
         for agent in self.agents.all() {
             let pauses = agent.state::<Pauses>();
-            let Some(connected) = agent.connected_since().filter(|_| pauses.awaits_shutdown()) else {
+            let Some(connected) = agent.connected_since() else { continue };
+            if !pauses.awaits_shutdown() {
                 continue;
-            };
+            }
+
+            // The agent's time runs from its newest pause, or from the start of its session if that is later.
             let began = pauses.get().iter().map(|pause| pause.timestamp).fold(connected, Timestamp::max);
-            let is_closing = agent.has(Feature::PauseWitness)
+            let is_closing_windows = agent.has(Feature::PauseWitness)
                 && !pauses.is_finished()
                 && now.duration_since(began) < CLOSING_TIME;
-            let is_project = |key: &Key| key.target() == Some(Target::AppProject);
-            if is_closing || agent.outbox.read(|outbox| outbox.pending().any(|(key, _)| is_project(key))) {
+            if is_closing_windows || has_pending(&agent, &Target::AppProject) {
                 others_wait = true;
                 continue;
             }
@@ -334,16 +383,19 @@ impl PauseController {
         others_wait
     }
 
-    /// Lets agents open their sync windows when they have the changes that a pause has held. Returns true if others still wait.
+    /// After a pause, lets each agent open its sync windows once it has the Applications that the pause held back, or
+    /// after [`RELEASE_TIME`]. Returns true if some agents are not that far yet.
     fn tell_releases(&self, now: Timestamp) -> bool {
         let mut others_wait = false;
         for agent in self.agents.all() {
             let pauses = agent.state::<Pauses>();
-            let Some((began, connected)) = pauses.releasing().zip(agent.connected_since()) else { continue };
-            let is_application = |key: &Key| key.target() == Some(Target::Application);
-            let is_sending = now.duration_since(connected) < COMPARISON_TIME
-                || agent.outbox.read(|outbox| outbox.pending().any(|(key, _)| is_application(key)));
-            if is_sending && now.duration_since(began.max(connected)).unsigned_abs() < RELEASE_TIME {
+            let Some(began) = pauses.releasing() else { continue };
+            let Some(connected) = agent.connected_since() else { continue };
+
+            let is_sending =
+                now.duration_since(connected) < COMPARISON_TIME || has_pending(&agent, &Target::Application);
+            let waited = now.duration_since(began.max(connected)).unsigned_abs();
+            if is_sending && waited < RELEASE_TIME {
                 others_wait = true;
                 continue;
             }
@@ -353,6 +405,7 @@ impl PauseController {
         others_wait
     }
 
+    /// Sets the gauges for the fleet's command, the version of the log, and the number of agents in each state.
     pub(crate) fn update_metrics(&self, now: Timestamp) {
         let metrics = &self.metrics;
         let command = self.command(now);
@@ -369,7 +422,8 @@ impl PauseController {
         }
     }
 
-    /// The state of each agent, including those that have not connected since the start.
+    /// Returns each listed agent's part in a pause, including agents that have not connected since this process
+    /// started.
     pub(crate) fn states(&self) -> BTreeMap<AgentName, AgentState> {
         let listed = self.registry.listed().into_iter();
         let mut states: BTreeMap<AgentName, AgentState> =
@@ -378,26 +432,32 @@ impl PauseController {
         states
     }
 
-    /// The states of the agents that a command is for.
+    /// Like [`Self::states`], but only for the agents that the command's selector matches.
     pub(crate) fn selected(&self, command: &Record) -> BTreeMap<AgentName, AgentState> {
         let mut states = self.states();
         states.retain(|agent, _| command.is_for(&self.clusters.labels(agent)));
         states
     }
 
-    /// The messages that this resume would send, by agent.
+    /// Previews a resume: returns the held messages that it would release, for each agent that has any.
     pub(crate) fn held(&self, resume: &Record, now: Timestamp) -> BTreeMap<AgentName, Held> {
         let is_deletion =
             |value: &Outgoing| matches!(value, Outgoing::Object(object) if object.is_deleting());
         let mut log = self.log.read().relevant.clone();
         log.push(Record { ramp: None, ..resume.clone() });
-        let resumes =
-            |agent: &Arc<Agent>| pause::in_force(&self.pauses_after(&log, &agent.name, now), now).is_empty();
-        let agents = self.agents.all();
-        let resumed = agents.iter().filter(|agent| resumes(agent));
-        let held =
-            resumed.map(|agent| (agent.name.clone(), agent.outbox.read(|outbox| outbox.held(is_deletion))));
-        held.filter(|(_, held)| *held != Held::default()).collect()
+
+        let mut held_by_agent = BTreeMap::new();
+        for agent in self.agents.all() {
+            let remaining = pause::in_force(&self.pauses_after(&log, &agent.name, now), now);
+            if !remaining.is_empty() {
+                continue;
+            }
+            let held = agent.outbox.read(|outbox| outbox.held(is_deletion));
+            if held != Held::default() {
+                held_by_agent.insert(agent.name.clone(), held);
+            }
+        }
+        held_by_agent
     }
 
     pub(crate) fn log(&self) -> Vec<Record> {
@@ -408,12 +468,13 @@ impl PauseController {
         self.log.read().records.values().next_back().cloned()
     }
 
-    /// The pauses that select any agents.
+    /// Returns the pauses in the log that are in force now, whichever agents they select.
     pub(crate) fn in_force(&self, now: Timestamp) -> Vec<Record> {
         pause::in_force(&pause::relevant(&self.log.read().relevant, now), now)
     }
 
-    /// [`Self::in_force`], and the pauses that only agents know.
+    /// Returns the pauses of [`Self::in_force`], and also those that only agents know: their own ones, and those that
+    /// the log has lost.
     pub(crate) fn all_pauses(&self, now: Timestamp) -> Vec<ListedPause> {
         let agents = self.registry.listed().into_values().flatten();
         let agents: Vec<_> = agents.map(|agent| (details(&agent), agent)).collect();
@@ -423,7 +484,8 @@ impl PauseController {
         )
     }
 
-    /// The strictest command to the fleet that is in force, also if the log has lost it. Agents' own pauses do not count.
+    /// Returns the strictest command to the fleet that is in force, even if the log has lost it. Pauses that were set
+    /// at an agent itself, which have version 0, do not count.
     pub(crate) fn command(&self, now: Timestamp) -> Command {
         let mut pauses = self.all_pauses(now);
         pauses.retain(|listed| listed.pause.version > 0);
@@ -432,4 +494,10 @@ impl PauseController {
         }
         if pauses.is_empty() { Command::Running } else { Command::Pause }
     }
+}
+
+/// Returns true if the agent has yet to acknowledge a message of this target.
+fn has_pending(agent: &Agent, target: &Target) -> bool {
+    let is_of_target = |key: &Key| key.target().as_ref() == Some(target);
+    agent.outbox.read(|outbox| outbox.pending().any(|(key, _)| is_of_target(key)))
 }

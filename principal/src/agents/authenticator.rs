@@ -13,7 +13,7 @@ pub(crate) struct Authenticator {
     pub(crate) rule: AuthRule,
     /// A client certificate must name the agent even if the authentication method does not use certificates.
     pub(crate) match_subject: bool,
-    /// Refused requests by cause.
+    /// The metric that counts refused requests, by cause.
     pub(crate) refusals: IntCounterVec,
 }
 
@@ -22,7 +22,8 @@ impl Authenticator {
         self.refusals.with_label_values(&[cause]).inc();
     }
 
-    /// Returns the agent in the request's token, after comparing it with the client certificate.
+    /// Authenticates a request: verifies its access token, and checks that the connection's client certificate names
+    /// the same agent. Returns the agent and its mode.
     #[allow(clippy::result_large_err, reason = "tonic's own error type")]
     pub(crate) fn identify<T>(&self, request: &Request<T>) -> Result<Subject, Status> {
         let token = request
@@ -48,6 +49,9 @@ impl Authenticator {
         self.compare_certificate(request, agent).inspect_err(|_| self.count_refusal("certificate"))
     }
 
+    /// Checks that the name in the client certificate is `agent`. With mTLS authentication, the rule extracts that
+    /// name. With another method, the common name is compared, but only if `match_subject` is set and a certificate was
+    /// sent.
     #[allow(clippy::result_large_err, reason = "tonic's own error type")]
     fn compare_certificate<T>(&self, request: &Request<T>, agent: &AgentName) -> Result<(), Status> {
         let peer = request.extensions().get::<Peer>();

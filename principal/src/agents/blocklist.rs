@@ -17,10 +17,11 @@ use tiphys_kube::client;
 use tiphys_kube::reflector::Reflector;
 use tokio_util::sync::CancellationToken;
 
-/// The name that argocd-agent uses. A key is that of a [`Revoked`]; its value may give a reason. argocd-agent knows
-/// fingerprints only, and ignores others.
+/// The name of the blocklist's ConfigMap, which is the same as in argocd-agent. Each key names a [`Revoked`]
+/// certificate or agent, and its value may give a reason. argocd-agent reads only the keys that are fingerprints, and
+/// ignores the others.
 pub const NAME: &str = "argocd-agent-tls-blocklist";
-/// Time during which the first read is retried.
+/// How long the first read of the blocklist is retried before the principal refuses to start.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 metrics_table! {
@@ -33,11 +34,15 @@ metrics_table! {
 }
 
 impl BlocklistMetrics {
+    /// Replaces the blocklist with the entries in the ConfigMap's `data`, closes the connections that it now blocks,
+    /// and updates the metrics.
     fn apply(&self, blocklist: &Blocklist, data: BTreeMap<String, String>) {
         let mut blocked = Entries::new();
         for (key, reason) in data {
             match Revoked::parse(&key) {
-                Some(revoked) => _ = blocked.insert(revoked, reason),
+                Some(revoked) => {
+                    blocked.insert(revoked, reason);
+                }
                 None => tracing::warn!(
                     config_map = NAME,
                     key,

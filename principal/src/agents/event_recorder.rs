@@ -30,7 +30,7 @@ impl AgentEventRecorder {
         self.record_about_agent(agent, Event::normal("AgentConnected", "Connect", &note));
     }
 
-    /// Writes nothing if the session was cancelled here.
+    /// Records the end of an agent's session. Records nothing if this principal has cancelled the session itself.
     pub(crate) fn disconnected(&self, agent: &AgentName, end: &End) {
         const REASON: &str = "AgentDisconnected";
         let note = format!("agent {agent} disconnected: {end}");
@@ -48,7 +48,7 @@ impl AgentEventRecorder {
         self.record_about_agent(agent, Event::warning("AgentRevoked", "Disconnect", &note));
     }
 
-    /// An authenticated agent was refused.
+    /// Records that an agent has authenticated, but may not connect.
     pub(crate) fn login_refused(&self, agent: &AgentName, why: &str) {
         let note = format!("agent {agent} may not connect: {why}");
         self.record_about_agent(agent, Event::warning("AgentRefused", "Connect", &note));
@@ -59,7 +59,7 @@ impl AgentEventRecorder {
         self.record_about_agent(agent, Event::warning("AgentEventRefused", "Receive", &note));
     }
 
-    /// The agent refused a resource, or could not carry out a request for it.
+    /// Records that the agent refused a resource, or could not carry out a request for it.
     pub(crate) fn resource_refused(&self, agent: &AgentName, kind: Kind, object: &Object, why: &str) {
         let note = format!("agent {agent} refused this: {why}");
         self.0
@@ -78,7 +78,7 @@ impl AgentEventRecorder {
         self.0.record(about, Event::warning("ManifestsNotRendered", "Render", &note));
     }
 
-    /// An Application names an autonomous agent, to which none are sent.
+    /// Records that an Application is not sent, because its agent is autonomous and receives no Applications.
     pub(crate) fn not_sent_to_autonomous(&self, agent: &AgentName, application: &Object) {
         let note = format!(
             "this is not sent to agent {agent}, which is autonomous: create it on the agent's cluster, or start the agent with \
@@ -88,7 +88,8 @@ impl AgentEventRecorder {
         self.0.record(about, Event::warning("NotSent", "Synchronize", &note));
     }
 
-    /// A repository Secret has no project, as `argocd repo add` makes it.
+    /// Records that a repository Secret is sent to no cluster, because it names no AppProject. `argocd repo add`
+    /// creates such Secrets by default.
     pub(crate) fn repository_without_project(&self, repository: &Object) {
         let note = "this is sent to no cluster, because it names no AppProject: add the entry project, as `argocd repo add \
                     --project` does";
@@ -98,7 +99,8 @@ impl AgentEventRecorder {
         );
     }
 
-    /// The namespace of an Application decides about its agent, but its destination is not this agent's cluster.
+    /// Records that an Application goes to `agent` because of its namespace, although its destination names another
+    /// cluster. `name` is the name of the agent's cluster in Argo CD.
     pub(crate) fn shown_elsewhere(&self, agent: &AgentName, application: &Object, name: &str) {
         let note = format!(
             "this is deployed to the cluster of agent {agent}, because it is in the agent's namespace; argocd shows its live resources \
@@ -108,7 +110,7 @@ impl AgentEventRecorder {
         self.0.record(about, Event::normal("DestinationIgnored", "Synchronize", &note));
     }
 
-    /// The destination of an Application is no agent's cluster.
+    /// Records that the destination of an Application is not the cluster of any agent.
     pub(crate) fn leads_nowhere(&self, application: &Object, why: &str) {
         let note = format!(
             "{why}; what it has deployed is kept, and no change is sent until the destination is corrected"
@@ -117,9 +119,9 @@ impl AgentEventRecorder {
         self.0.record(about, Event::warning("InvalidDestination", "Synchronize", &note));
     }
 
-    /// The agent keeps copies although their originals are missing here.
-    pub(crate) fn deletions_held(&self, agent: &AgentName, what: &str) {
-        self.record_about_agent(agent, Event::warning("DeletionsHeld", "Delete", what));
+    /// Records that the agent keeps copies although their originals are missing at the control plane.
+    pub(crate) fn deletions_held(&self, agent: &AgentName, note: &str) {
+        self.record_about_agent(agent, Event::warning("DeletionsHeld", "Delete", note));
     }
 
     pub(crate) fn deletion_held(&self, application: &Object, note: &str) {
@@ -138,7 +140,8 @@ impl AgentEventRecorder {
         );
     }
 
-    /// An autonomous agent's resource replaced one of the same name that users created here.
+    /// Records that an autonomous agent's resource replaced one of the same name that users had created at the control
+    /// plane.
     pub(crate) fn taken_over(&self, agent: &AgentName, kind: Kind, object: &Object) {
         let note = format!(
             "autonomous agent {agent} has a resource of this name, which replaced the one created here; change it on the agent's \
@@ -147,7 +150,8 @@ impl AgentEventRecorder {
         self.0.record(Regarding::object(kind, object), Event::warning("TakenOver", "Synchronize", &note));
     }
 
-    /// A user changed or deleted a mirrored resource, and this was reverted.
+    /// Records that the principal has reverted a user's change to, or deletion of, the copy of an autonomous agent's
+    /// resource.
     pub(crate) fn reverted(&self, kind: Kind, undone: &Reverted) {
         let (object, note) = match undone {
             Reverted::Change(object) => {

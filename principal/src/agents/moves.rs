@@ -1,5 +1,7 @@
-//! Agents that an operator moves to another principal. The other principals end their sessions and refuse new ones, until
-//! the balancer has led the agent there.
+//! Moves agents to a certain principal, at an operator's request.
+//!
+//! Every other principal ends the agent's session and refuses new ones, until the load balancer has led the agent to
+//! the requested principal.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,53 +13,62 @@ use tokio::time::Instant;
 
 use super::Agents;
 
-/// Afterwards the agent is accepted everywhere. The balancer may always choose the same principal for it.
+/// How long a principal refuses an agent that is to move. Afterwards the agent is accepted everywhere, because the load
+/// balancer may always choose the same principal for it.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 pub(super) struct Moves {
-    /// The last order for each agent.
+    /// The last requested move of each agent.
     last: Mutex<BTreeMap<AgentName, Move>>,
-    /// Orders are reported again with each change of their Lease. People give few, so none is forgotten.
+    /// The requests that have been seen. A request is an annotation of a Lease, so it is seen again whenever that Lease
+    /// changes. The set is never pruned, because people make few requests.
     known: Mutex<BTreeSet<String>>,
-    /// Agents whose next connection is refused, and since when.
+    /// The agents whose next connection is refused, each with the time of that decision.
     refused: Mutex<BTreeMap<AgentName, Instant>>,
 }
 
 #[derive(Debug)]
 struct Move {
-    /// Address of the principal.
+    /// The address of the principal that the agent is to connect to.
     to: Arc<str>,
     since: Instant,
 }
 
 impl Agents {
-    /// Moves an agent to the principal with this address, which can be this one. `order` is different for each order, and
-    /// one that is already known has no effect.
-    pub(crate) fn move_to(&self, agent: &AgentName, to: &str, order: &str) {
-        if !self.moves.known.lock().insert(format!("{agent} {order}")) {
+    /// Moves an agent to the principal with the address `to`, which can be this one. `request_id` is unique to the
+    /// operator's request; a request that was seen before has no effect.
+    pub(crate) fn move_to(&self, agent: &AgentName, to: &str, request_id: &str) {
+        let is_new = self.moves.known.lock().insert(format!("{agent} {request_id}"));
+        if !is_new {
             return;
         }
         self.moves.last.lock().insert(agent.clone(), Move { to: to.into(), since: Instant::now() });
-        if self.must_move(agent) && !self.end_sessions(1, |name| name == agent).is_empty() {
+        if !self.must_move(agent) {
+            return;
+        }
+        let ended = self.end_sessions(1, |name| name == agent);
+        if !ended.is_empty() {
             tracing::info!(%agent, principal = to, "moving the agent to another principal");
         }
     }
 
-    /// Refuses the next connection of these agents. A balancer that chooses its principals in turn would otherwise lead each
-    /// agent back here, because agents open two connections.
+    /// Refuses the next connection of each of these agents. A round-robin load balancer would otherwise lead each agent
+    /// back here, because agents open two connections.
     pub(crate) fn refuse_once(&self, agents: &[AgentName]) {
         let mut refused = self.moves.refused.lock();
         refused.retain(|_, since| since.elapsed() < TIMEOUT);
         refused.extend(agents.iter().map(|agent| (agent.clone(), Instant::now())));
     }
 
-    /// True once after [`Self::refuse_once`], unless the agent connects late.
+    /// Returns true if [`Self::refuse_once`] has named the agent within the last [`TIMEOUT`]. The call uses up that
+    /// refusal, so the agent's next attempt is accepted.
     pub(crate) fn is_refused_once(&self, agent: &AgentName) -> bool {
         self.moves.refused.lock().remove(agent).is_some_and(|since| since.elapsed() < TIMEOUT)
     }
 
-    /// True if the agent must connect to another principal. That one must be connected to this one.
+    /// Returns true if this principal must refuse the agent, because an operator is moving it to another principal and
+    /// it has not arrived there yet. A move counts only while this principal is connected to that other one.
     pub(crate) fn must_move(&self, agent: &AgentName) -> bool {
         let moves = self.moves.last.lock();
         let Some(next) = moves.get(agent).filter(|next| next.since.elapsed() < TIMEOUT) else {

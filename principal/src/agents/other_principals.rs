@@ -16,13 +16,15 @@ use tiphys_net::transport::tunnel::Requester;
 use super::Agents;
 use super::remote_sessions::DormantReport;
 
-/// Host of requests to the operator API of another principal.
+/// The host name that marks a request on a peer connection as one for the other principal's operator API.
 pub(crate) const OPERATOR_HOST: &str = "operator";
+/// How long another principal may take to answer a question.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Largest answer, in bytes.
+/// The largest answer that is read from another principal, in bytes.
 const MAX_ANSWER: usize = 64 << 20;
 
-/// Marks requests to the operator API that come from another principal. The answer is only about the agents here.
+/// An extension that marks a request to the operator API as coming from another principal. The answer then covers only
+/// the agents that are connected here.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OtherPrincipal;
 
@@ -30,14 +32,14 @@ pub(crate) struct OtherPrincipal;
 struct Connection {
     address: Arc<str>,
     requester: Option<Requester>,
-    /// The agents that wait there for the end of a shutdown.
+    /// The agents that wait at that principal for the end of a shutdown.
     dormant: BTreeMap<AgentName, DormantReport>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct OtherPrincipals {
     connections: Mutex<Vec<Connection>>,
-    /// Number of those that renew their Leases.
+    /// The number of other principals that renew their Leases, whether this one can reach them or not.
     running: AtomicUsize,
 }
 
@@ -50,7 +52,8 @@ impl OtherPrincipals {
         self.connections.lock().iter().any(|known| known.address == *address)
     }
 
-    /// `address` is the pointer that was added, because there may be a newer connection to the same principal.
+    /// Removes one connection. `address` must be the very `Arc` that was added: it is compared by pointer, so that a
+    /// newer connection to the same principal stays.
     pub(super) fn remove(&self, address: &Arc<str>) {
         self.connections.lock().retain(|known| !Arc::ptr_eq(&known.address, address));
     }
@@ -61,65 +64,87 @@ impl Agents {
         self.principals.running.store(others, Ordering::Relaxed);
     }
 
-    /// True for one of the principals that are connected to each other.
+    /// Returns true if no connected principal has a lower address than this one. This picks one principal for the work
+    /// that only one of them should do.
     pub(crate) fn has_lowest_address(&self) -> bool {
         let others = self.principals.connections.lock();
         self.own_address.get().is_none_or(|own| others.iter().all(|other| other.address >= *own))
     }
 
-    /// False while agents may be connected to a principal that this one cannot reach.
+    /// Returns true if this principal is connected to all running principals. Otherwise an agent that looks
+    /// disconnected may be connected to one of the others.
     pub(crate) fn sees_all_principals(&self) -> bool {
         self.principals.len() >= self.principals.running.load(Ordering::Relaxed)
     }
 
-    /// A connection to another principal is open. Without a requester it is asked nothing.
+    /// Records an open connection to another principal. If `requester` is `None`, that principal is never asked
+    /// questions.
     pub(crate) fn add_principal(&self, address: Arc<str>, requester: Option<Requester>) {
         self.principals.connections.lock().push(Connection { address, requester, dormant: BTreeMap::new() });
     }
 
-    /// `address` is the pointer that was added.
+    /// Records that an agent has begun or ceased to wait at another principal for the end of a shutdown. `address` must
+    /// be the very `Arc` that was passed to [`Self::add_principal`].
     pub(crate) fn set_dormant(&self, address: &Arc<str>, report: &DormantReport) {
         let mut all = self.principals.connections.lock();
         let Some(known) = all.iter_mut().find(|known| Arc::ptr_eq(&known.address, address)) else { return };
-        match report.is_dormant {
-            true => known.dormant.insert(report.agent.clone(), report.clone()),
-            false => known.dormant.remove(&report.agent),
-        };
+        if report.is_dormant {
+            known.dormant.insert(report.agent.clone(), report.clone());
+        } else {
+            known.dormant.remove(&report.agent);
+        }
     }
 
-    /// The agents that wait for the end of a shutdown, here or at another principal.
+    /// Returns the agents that wait for the end of a shutdown, here or at another principal.
     pub(crate) fn all_dormant(&self) -> BTreeMap<AgentName, DormantReport> {
         let elsewhere: Vec<_> =
             self.principals.connections.lock().iter().flat_map(|other| other.dormant.clone()).collect();
         elsewhere.into_iter().chain(self.own_dormant()).collect()
     }
 
-    /// Sends a GET request to the operator API of each other principal.
+    /// Sends a GET request to the operator API of each other principal, and returns their answers.
     ///
     /// # Errors
-    /// The first principal that does not answer.
+    /// Returns a message for users about the first principal that gives no usable answer.
     pub(crate) async fn ask_principals<T: DeserializeOwned>(&self, uri: &Uri) -> Result<Vec<T>, String> {
         let reachable = |other: &Connection| Some((Arc::clone(&other.address), other.requester.clone()?));
-        let asked: Vec<_> = self.principals.connections.lock().iter().filter_map(reachable).collect();
-        try_join_all(asked.into_iter().map(|(address, requester)| async move {
-            let asked = tokio::time::timeout(TIMEOUT, ask(&requester, uri)).await;
-            let answer = asked.unwrap_or_else(|_| Err("it does not answer".to_owned()));
+        let others: Vec<_> = self.principals.connections.lock().iter().filter_map(reachable).collect();
+        let questions = others.into_iter().map(|(address, requester)| async move {
+            let answer = tokio::time::timeout(TIMEOUT, ask(&requester, uri)).await;
+            let answer = answer.unwrap_or(Err(AskError::TimedOut));
             answer.map_err(|error| format!("the principal at {address} cannot be asked: {error}"))
-        }))
-        .await
+        });
+        try_join_all(questions).await
     }
 }
 
-async fn ask<T: DeserializeOwned>(requester: &Requester, uri: &Uri) -> Result<T, String> {
+/// The reason why another principal gave no usable answer.
+#[derive(Debug, thiserror::Error)]
+enum AskError {
+    #[error("it does not answer")]
+    TimedOut,
+    #[error(transparent)]
+    Request(#[from] http::Error),
+    #[error(transparent)]
+    Send(#[from] hyper::Error),
+    #[error("{0}")]
+    Read(String),
+    #[error("{status}: {body}")]
+    Refused { status: StatusCode, body: String },
+    #[error(transparent)]
+    Malformed(#[from] serde_json::Error),
+}
+
+async fn ask<T: DeserializeOwned>(requester: &Requester, uri: &Uri) -> Result<T, AskError> {
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
-    let request = Request::get(format!("http://{OPERATOR_HOST}{path}")).body(body::empty());
-    let response = requester.send(request.map_err(|error| error.to_string())?).await;
-    let response = response.map_err(|error| error.to_string())?;
+    let request = Request::get(format!("http://{OPERATOR_HOST}{path}")).body(body::empty())?;
+    let response = requester.send(request).await?;
+
     let status = response.status();
     let answer = body::read_limited(body::boxed(response.into_body()), MAX_ANSWER).await;
-    let answer = answer.map_err(|error| error.to_string())?;
+    let answer = answer.map_err(|error| AskError::Read(error.to_string()))?;
     if status != StatusCode::OK {
-        return Err(format!("{status}: {}", String::from_utf8_lossy(&answer)));
+        return Err(AskError::Refused { status, body: String::from_utf8_lossy(&answer).into_owned() });
     }
-    serde_json::from_slice(&answer).map_err(|error| error.to_string())
+    Ok(serde_json::from_slice(&answer)?)
 }

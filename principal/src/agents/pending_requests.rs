@@ -1,5 +1,7 @@
-//! Requests to an agent that wait for their answer, which has the UUID of the request. They are stored with their agent, so
-//! that no other agent can answer them. Each request is one event, sent once.
+//! Requests to an agent that wait for an answer.
+//!
+//! A request is one event, which is sent once; the answer carries the request's UUID. Pending requests are stored with
+//! their agent, so that no other agent can answer them.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -48,11 +50,12 @@ impl<T> PendingRequests<T> {
         awaited.is_some_and(|awaited| awaited.send(answer).is_ok())
     }
 
-    /// Sends a request, unless `most` are pending, and waits for its answer. `payload` gets the UUID of the request.
+    /// Sends a request to the agent, and waits up to [`ANSWER_TIMEOUT`] for the answer. `payload` builds the body from
+    /// the request's UUID. Fails with [`NoAnswer::Busy`] if `max_pending` requests are waiting already.
     pub(crate) async fn ask(
         &self,
         agent: &Agent,
-        most: usize,
+        max_pending: usize,
         target: Target,
         kind: EventKind,
         payload: impl FnOnce(String) -> Payload,
@@ -64,9 +67,9 @@ impl<T> PendingRequests<T> {
         let (sender, answer) = oneshot::channel();
         {
             let mut answers = self.answers.lock();
-            // Callers may have stopped waiting.
+            // Requests whose callers have stopped waiting do not count towards the limit.
             answers.retain(|_, sender| !sender.is_closed());
-            if answers.len() >= most {
+            if answers.len() >= max_pending {
                 return Err(NoAnswer::Busy);
             }
             answers.insert(event.id.0.clone(), sender);

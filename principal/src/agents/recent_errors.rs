@@ -8,9 +8,9 @@ use serde::Serialize;
 use tiphys_core::model::AgentName;
 use tiphys_core::process::clock;
 
-/// Number of errors to keep.
+/// The number of different errors that are kept. Beyond that, the one that occurred longest ago is dropped.
 const MAX_ERRORS: usize = 100;
-/// Longest text to keep, in characters. Parts of a text may come from a peer.
+/// An error's text is cut off after this many characters, because parts of it may come from a peer.
 const MAX_TEXT_LENGTH: usize = 800;
 
 /// An error, and how often it has occurred.
@@ -30,7 +30,8 @@ pub(crate) struct RecentErrors {
 }
 
 impl RecentErrors {
-    /// Adds an error, or counts a known one again.
+    /// Adds an error. If the same agent already has an error with this text, that one is counted again and becomes the
+    /// newest.
     pub(crate) fn record(&self, agent: Option<&AgentName>, what: &str) {
         let what: String =
             what.chars().map(|c| if c.is_control() { ' ' } else { c }).take(MAX_TEXT_LENGTH).collect();
@@ -48,7 +49,7 @@ impl RecentErrors {
         });
     }
 
-    /// Newest first.
+    /// Returns the errors, the newest first.
     pub(crate) fn recent(&self) -> Vec<RecentError> {
         self.errors.lock().iter().rev().cloned().collect()
     }

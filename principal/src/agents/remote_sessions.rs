@@ -16,26 +16,28 @@ use super::roster::Delivery;
 use super::{Agent, Agents};
 use crate::agents::roster::{AgentState, Dormant};
 
-/// A line of the list that a principal sends to the others.
+/// One line of the stream in which a principal tells the others about its agents.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Report {
     Session(Box<SessionReport>),
     Tunnel(TunnelReport),
-    /// Only for principals that ask for it: earlier releases end the connection at an unknown line.
+    /// This line is sent only to principals that ask for it, because earlier releases close the connection at an
+    /// unknown line.
     Dormant(DormantReport),
 }
 
-/// An agent that waits for the end of a shutdown. It has no session.
+/// Reports whether an agent waits at the sending principal for the end of a shutdown. Such an agent has no session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DormantReport {
     pub(crate) agent: AgentName,
     pub(crate) is_dormant: bool,
-    /// It has not stopped all of its Argo CD.
+    /// The agent could not stop all of its Argo CD, so the cluster may still deploy during the shutdown.
     pub(crate) may_deploy: bool,
 }
 
-/// The tunnel to an agent's cluster. A balancer may lead it to another principal than the session.
+/// Reports whether an agent has a tunnel to the sending principal. This is separate from the session, because a load
+/// balancer may lead the two connections to different principals.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TunnelReport {
     pub(crate) agent: AgentName,
@@ -43,29 +45,30 @@ pub(crate) struct TunnelReport {
     pub(crate) is_open: bool,
 }
 
+/// Reports that an agent's session with the sending principal has begun, changed or ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SessionReport {
     pub(crate) agent: AgentName,
     pub(crate) mode: Mode,
-    /// `None`: it is an argocd-agent.
+    /// The features that the agent offers, or `None` if it is an argocd-agent.
     pub(crate) features: Option<String>,
-    /// See [`ClusterClaims::session`](tiphys_core::model::cluster_claims::ClusterClaims::session). `None`: the session
-    /// has ended.
+    /// The [number of the session](tiphys_core::model::cluster_claims::ClusterClaims::session), or `None` if the
+    /// session has ended.
     pub(crate) number: Option<u64>,
     pub(crate) since: Timestamp,
-    /// Of the agent's software.
+    /// The version of the agent's software.
     pub(crate) version: String,
     pub(crate) state: AgentState,
-    /// Versions of the pauses that `state` is about. Missing in reports of older releases.
+    /// The versions of the pauses that `state` refers to. Principals of earlier releases do not send them.
     #[serde(default)]
     pub(crate) pauses: Option<Vec<u64>>,
     #[serde(default)]
     pub(crate) details: Details,
-    /// See [`ClusterClaims::instance`](tiphys_core::model::cluster_claims::ClusterClaims::instance). Missing in reports
-    /// of older releases.
+    /// The [ID of the agent's process](tiphys_core::model::cluster_claims::ClusterClaims::instance). Principals of
+    /// earlier releases do not send it.
     #[serde(default)]
     pub(crate) instance: Option<String>,
-    /// Missing in reports of older releases.
+    /// Whether the agent keeps up with its changes. Principals of earlier releases do not send this.
     #[serde(default)]
     pub(crate) delivery: Delivery,
 }
@@ -77,21 +80,22 @@ pub(super) struct RemoteTunnel {
     pub(super) requester: Requester,
 }
 
+/// An agent's session with another principal, as this principal knows it from reports.
 #[derive(Clone, Debug)]
 pub(crate) struct RemoteSession {
-    /// Address of the other principal. Each connection to it has its own pointer, so that the end of an earlier one changes
-    /// nothing.
+    /// The address of the other principal. Each connection to that principal has an `Arc` of its own, which is compared
+    /// by pointer, so that the end of an earlier connection does not end this session.
     pub(crate) principal: Arc<str>,
     pub(super) number: u64,
     pub(super) since: Timestamp,
     pub(super) version: String,
-    /// Its part in a pause.
+    /// How far the agent has carried out its pauses.
     pub(crate) state: AgentState,
-    /// See [`SessionReport::pauses`].
+    /// The versions of the pauses that `state` refers to, or `None` if the other principal is of an earlier release.
     pub(crate) pauses: Option<Vec<u64>>,
     pub(super) delivery: Delivery,
     pub(crate) details: Details,
-    /// False for an argocd-agent.
+    /// The agent is one that opens a tunnel. An argocd-agent does not.
     pub(super) has_tunnel: bool,
     /// Sends requests for the agent to the other principal.
     pub(crate) requester: Requester,
@@ -99,12 +103,32 @@ pub(crate) struct RemoteSession {
     pub(crate) cancel: CancellationToken,
 }
 
+impl RemoteSession {
+    fn new(report: &SessionReport, number: u64, principal: &Arc<str>, requester: &Requester) -> Self {
+        let features = report.features.as_deref().map(Features::parse);
+        Self {
+            principal: Arc::clone(principal),
+            number,
+            since: report.since,
+            version: report.version.clone(),
+            state: report.state,
+            pauses: report.pauses.clone(),
+            delivery: report.delivery,
+            details: report.details.clone(),
+            has_tunnel: features.as_ref().is_some_and(super::opens_tunnel),
+            requester: requester.for_agent(&report.agent),
+            cancel: CancellationToken::new(),
+        }
+    }
+}
+
 impl Agent {
     fn end_remote_tunnel(&self, principal: &Arc<str>) {
         self.session.lock().remote_tunnel.take_if(|tunnel| Arc::ptr_eq(&tunnel.principal, principal));
     }
 
-    /// Forgets the agent's session with this principal. Returns false if there is none.
+    /// Forgets the agent's session with the other principal at the address `principal`. Returns false if it has none
+    /// there.
     fn end_remote(&self, principal: &Arc<str>) -> bool {
         let mut session = self.session.lock();
         let Some(ended) = session.remote.take_if(|remote| Arc::ptr_eq(&remote.principal, principal)) else {
@@ -118,15 +142,21 @@ impl Agent {
     }
 }
 
-/// The versions of an agent's pauses, and its part in them.
-pub(crate) type PauseReport = (Vec<u64>, AgentState, Details);
+/// An agent's part in its pauses, as it goes into a [`SessionReport`].
+pub(crate) struct PauseReport {
+    /// The versions of the pauses that are in force for the agent.
+    pub(crate) versions: Vec<u64>,
+    pub(crate) state: AgentState,
+    pub(crate) details: Details,
+}
 
-/// Numbers of connected agents.
+/// How the connected agents are distributed among the principals.
 pub(crate) struct Load {
+    /// The number of agents that are connected to this principal.
     pub(crate) own: usize,
-    /// Including those of the other principals.
+    /// The number of agents that are connected to any principal, including this one.
     pub(crate) all: usize,
-    /// Number of other principals.
+    /// The number of other principals that this one is connected to.
     pub(crate) others: usize,
 }
 
@@ -148,30 +178,30 @@ impl Agents {
         self.all().into_iter().filter(|agent| may_end(&agent.name)).filter_map(end).take(number).collect()
     }
 
-    /// The tunnels that were opened here.
+    /// Returns a report for each agent that has an open tunnel to this principal.
     pub(crate) fn tunnels(&self) -> BTreeMap<AgentName, TunnelReport> {
-        let report = |agent: &Arc<Agent>| {
-            let is_open = agent.session.lock().own_tunnel().is_ok();
-            is_open.then(|| {
-                let report = TunnelReport { agent: agent.name.clone(), mode: agent.mode, is_open };
-                (agent.name.clone(), report)
-            })
-        };
-        self.all().iter().filter_map(report).collect()
+        let mut reports = BTreeMap::new();
+        for agent in self.all() {
+            if agent.session.lock().own_tunnel().is_ok() {
+                let report = TunnelReport { agent: agent.name.clone(), mode: agent.mode, is_open: true };
+                reports.insert(agent.name.clone(), report);
+            }
+        }
+        reports
     }
 
-    /// The agents that wait here for the end of a shutdown.
+    /// Returns a report for each agent that waits at this principal for the end of a shutdown.
     pub(crate) fn own_dormant(&self) -> BTreeMap<AgentName, DormantReport> {
-        let report = |(agent, dormant): (&AgentName, &Dormant)| {
-            (
-                agent.clone(),
-                DormantReport { agent: agent.clone(), is_dormant: true, may_deploy: dormant.may_deploy },
-            )
-        };
-        self.dormant.lock().iter().map(report).collect()
+        let mut reports = BTreeMap::new();
+        for (agent, &Dormant { may_deploy, .. }) in self.dormant.lock().iter() {
+            reports
+                .insert(agent.clone(), DormantReport { agent: agent.clone(), is_dormant: true, may_deploy });
+        }
+        reports
     }
 
-    /// The sessions with this principal.
+    /// Returns a report for each agent that has a session with this principal. `pause` supplies the part about its
+    /// pauses.
     pub(crate) fn sessions(&self, pause: fn(&Agent) -> PauseReport) -> BTreeMap<AgentName, SessionReport> {
         let report = |agent: &Arc<Agent>| {
             let (number, since, instance) = {
@@ -179,9 +209,9 @@ impl Agents {
                 let live = session.active.as_ref()?;
                 (live.number, live.since, session.instance.clone())
             };
-            // Not below, where the lock would still be held when the state is read.
+            // This is a statement of its own, so that the lock is released before `pause` takes it again.
             let features = agent.features.lock().as_ref().map(Features::to_metadata);
-            let (pauses, state, details) = pause(agent);
+            let PauseReport { versions, state, details } = pause(agent);
             let report = SessionReport {
                 agent: agent.name.clone(),
                 mode: agent.mode,
@@ -190,7 +220,7 @@ impl Agents {
                 since,
                 version: self.version(&agent.name),
                 state,
-                pauses: Some(pauses),
+                pauses: Some(versions),
                 details,
                 instance,
                 delivery: Delivery::of(agent.outbox.oldest_unacked()),
@@ -200,15 +230,20 @@ impl Agents {
         self.all().iter().filter_map(report).collect()
     }
 
+    /// Applies one line that the principal at the address `principal` has sent about its agents. `requester` sends
+    /// requests to that principal.
     pub(crate) fn accept_report(&self, report: &Report, principal: &Arc<str>, requester: &Requester) {
         match report {
             Report::Session(report) => self.set_remote(report, principal, requester),
             Report::Dormant(report) => self.set_dormant(principal, report),
             Report::Tunnel(TunnelReport { agent, is_open: false, .. }) => {
-                self.get(agent).into_iter().for_each(|agent| agent.end_remote_tunnel(principal));
+                if let Some(agent) = self.get(agent) {
+                    agent.end_remote_tunnel(principal);
+                }
             }
             Report::Tunnel(TunnelReport { agent, mode, .. }) => {
-                // The session in the other mode is newer, or its report is about to arrive.
+                // If the agent is known in another mode, either the report is outdated, or the report of the session
+                // that changes the mode is about to arrive.
                 if self.get(agent).is_some_and(|known| known.mode != *mode) {
                     return;
                 }
@@ -221,7 +256,8 @@ impl Agents {
         }
     }
 
-    /// Another principal reports a session, or its end.
+    /// Applies another principal's report that a session has begun, changed or ended. The report is ignored if the
+    /// agent has a session with at least the same number here or with a third principal.
     fn set_remote(&self, report: &SessionReport, principal: &Arc<str>, requester: &Requester) {
         let known = self.get(&report.agent);
         let Some(number) = report.number else {
@@ -230,55 +266,44 @@ impl Agents {
             }
             return;
         };
-        let is_older = |agent: Arc<Agent>| {
+
+        let has_newer_session_elsewhere = |agent: Arc<Agent>| {
             let session = agent.session.lock();
             let other = session.remote.as_ref().filter(|remote| !Arc::ptr_eq(&remote.principal, principal));
             other.is_some_and(|other| other.number >= number)
         };
-        if known.is_some_and(is_older) {
+        if known.is_some_and(has_newer_session_elsewhere) {
             return;
         }
         let instance = report.instance.as_deref();
         let Some(agent) = self.hand_over(&report.agent, report.mode, number, instance) else { return };
         agent.set_features(report.features.as_deref().map(Features::parse));
-        let remote = RemoteSession {
-            principal: Arc::clone(principal),
-            number,
-            since: report.since,
-            version: report.version.clone(),
-            state: report.state,
-            pauses: report.pauses.clone(),
-            delivery: report.delivery,
-            details: report.details.clone(),
-            has_tunnel: report
-                .features
-                .as_deref()
-                .is_some_and(|it| super::opens_tunnel(&Features::parse(it))),
-            requester: requester.for_agent(&report.agent),
-            cancel: CancellationToken::new(),
-        };
+
+        let remote = RemoteSession::new(report, number, principal, requester);
         let mut session = agent.session.lock();
-        match &mut session.remote {
-            // Only its state has changed.
-            Some(known) if known.number == number => {
-                (known.state, known.pauses, known.delivery, known.details) =
-                    (remote.state, remote.pauses, remote.delivery, remote.details);
-                return;
-            }
-            known => {
-                if let Some(older) = known.replace(remote) {
-                    older.cancel.cancel();
-                }
-            }
+        if let Some(known) = &mut session.remote
+            && known.number == number
+        {
+            // The session is the same, and only its state has changed.
+            known.state = remote.state;
+            known.pauses = remote.pauses;
+            known.delivery = remote.delivery;
+            known.details = remote.details;
+            return;
+        }
+        if let Some(older) = session.remote.replace(remote) {
+            older.cancel.cancel();
         }
         drop(session);
         agent.tunnel_opened.notify_waiters();
         self.notify_routing_change();
     }
 
-    /// Called when an agent has a session with another principal. An older session here is cancelled, and the next one is
-    /// like the first, because this principal does not know what the agent was told meanwhile. Returns `None` if the
-    /// session here is newer.
+    /// Gives up an agent that has opened session `number` with another principal, and returns the agent. Returns
+    /// `None`, and changes nothing, if its session here is at least as new.
+    ///
+    /// An older session here is cancelled. The agent's next session here counts as its first, because this principal
+    /// does not see the messages that the agent gets meanwhile.
     pub(crate) fn hand_over(
         &self,
         name: &AgentName,
@@ -298,13 +323,14 @@ impl Agents {
             tracing::info!(agent = %name, "the agent has a newer session with another principal");
             live.cancel.cancel();
         }
-        (session.is_known, session.is_elsewhere) = (false, true);
+        session.is_known = false;
+        session.is_elsewhere = true;
         agent.outbox.set_unused(true);
         drop(session);
         Some(agent)
     }
 
-    /// The connection to another principal has ended.
+    /// Forgets all sessions and tunnels that another principal has reported, because the connection to it has ended.
     pub(crate) fn forget_remote(&self, principal: &Arc<str>) {
         self.principals.remove(principal);
         for agent in self.all() {
@@ -321,7 +347,7 @@ mod tests {
     use tiphys_sync::pause::{Command, Depth, Record};
 
     use super::*;
-    use crate::pause::agent_pauses::{self, Pauses};
+    use crate::pause::agent_pauses::{self, FleetPauses, Pauses};
 
     #[tokio::test]
     async fn report_about_earlier_pause_is_not_paused() {
@@ -334,7 +360,7 @@ mod tests {
                 &Report::Session(Box::new(there.sessions(agent_pauses::report)[&name].clone())),
                 &address,
                 &requester,
-            )
+            );
         };
         let pause = |agents: &Agents, versions: &[u64]| {
             let record = |version: &u64| Record {
@@ -343,7 +369,8 @@ mod tests {
                 ..Record::new(Command::Pause, now)
             };
             let pauses = agents.get(&name).unwrap().state::<Pauses>();
-            pauses.set(|_| [versions.iter().map(record).collect(), Vec::new()], now);
+            let logged = versions.iter().map(record).collect();
+            pauses.set(|_| FleetPauses { logged, unlogged: Vec::new() }, now);
         };
         let state = || agent_pauses::state_of(&here.get(&name).unwrap());
         let _session = there.connect(&name, Mode::Managed, None, &CancellationToken::new(), now);

@@ -1,5 +1,5 @@
-//! The agents that people are told about, and the one word for the state of each. Commands, web page, metrics and alerts all have
-//! it from here.
+//! The roster: the agents that are shown to users, each with one word for its state. The CLI, the web page, the metrics
+//! and the alerts all take that word from here, so they agree.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use super::{Agent, AgentStatus};
 /// An agent that never had a cluster Secret is listed for this long after its last session.
 const LISTED_WITHOUT_SECRET: Duration = Duration::from_hours(24);
 
-/// How long the oldest change has been waiting for an agent's acknowledgement.
+/// Whether an agent keeps up with its changes, judged by how long the oldest one has waited for an acknowledgement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Delivery {
@@ -68,65 +68,74 @@ impl AgentState {
         (Self::Dormant, "dormant"),
         (Self::OptedOut, "opted-out"),
     ];
+
+    fn name(self) -> &'static str {
+        Self::ALL.iter().find(|(state, _)| *state == self).map_or("unknown", |(_, name)| name)
+    }
 }
 
 /// An agent that waits for the end of a shutdown.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Dormant {
-    /// Number of its requests that wait.
+    /// The number of the agent's long-polling requests that are open at this principal.
     pub(crate) requests: usize,
-    /// It has not stopped all of its Argo CD.
+    /// The agent could not stop all of its Argo CD, so the cluster may still deploy during the shutdown.
     pub(crate) may_deploy: bool,
 }
 
-/// An agent that the registry lists.
+/// One row of the roster: an agent that the registry lists, with its connection and its pauses.
 #[derive(Debug)]
 pub(crate) struct Entry {
     pub(crate) name: AgentName,
-    /// `None` if it has not connected since this process started.
+    /// The agent's connection and outbox, or `None` if it has not connected since this process started.
     pub(crate) status: Option<AgentStatus>,
-    /// Its part in a pause.
+    /// How far the agent has carried out its pauses.
     pub(crate) part: AgentState,
-    /// The pauses in force for it, whether it has confirmed them or not.
+    /// The pauses that are in force for the agent, whether it has confirmed them or not.
     pub(crate) pauses: Vec<Record>,
-    /// Why it cannot connect.
+    /// The reason why the principal refuses the agent's connections, if it does.
     pub(crate) refusal: Option<String>,
 }
 
 impl Entry {
-    /// `connected`, `slow`, `stuck`, `away` or `refused`; during a pause, the agent's part in it. Changes wait on purpose then.
-    /// `unreachable` goes before all: what else the agent says of its cluster is outdated.
+    /// Returns the word for the agent's state: `connected`, `slow`, `stuck`, `away`, `refused` or `unreachable`.
+    ///
+    /// During a pause, the word is the agent's part in the pause instead of `slow` or `stuck`, because changes then
+    /// wait on purpose. `unreachable` takes precedence: if the agent cannot reach its API server, its other reports are
+    /// outdated.
     pub(crate) fn state(&self) -> &'static str {
         let connected = self.status.as_ref().filter(|status| status.connected_since.is_some());
-        let part = match (connected, self.part) {
-            (Some(status), _) if status.cluster_problem.is_some() => return "unreachable",
-            (Some(status), AgentState::Running | AgentState::OptedOut) => {
-                return match status.delivery {
-                    Delivery::Prompt => "connected",
-                    Delivery::Slow => "slow",
-                    Delivery::Stuck => "stuck",
-                };
+        let Some(status) = connected else {
+            if self.refusal.is_some() {
+                return "refused";
             }
-            (None, _) if self.refusal.is_some() => return "refused",
-            (Some(_), part) | (None, part @ AgentState::Dormant) => part,
-            (None, _) => AgentState::Away,
+            let part = if self.part == AgentState::Dormant { AgentState::Dormant } else { AgentState::Away };
+            return part.name();
         };
-        AgentState::ALL.iter().find(|(known, _)| *known == part).map_or("unknown", |(_, name)| name)
+        if status.cluster_problem.is_some() {
+            return "unreachable";
+        }
+        if !matches!(self.part, AgentState::Running | AgentState::OptedOut) {
+            return self.part.name();
+        }
+        match status.delivery {
+            Delivery::Prompt => "connected",
+            Delivery::Slow => "slow",
+            Delivery::Stuck => "stuck",
+        }
     }
 
-    /// The strictest command that is in force for it.
+    /// Returns the strictest command that is in force for the agent: shutdown, else pause, else running.
     pub(crate) fn command(&self) -> Command {
-        let is_shutdown = self.pauses.iter().any(|pause| pause.command == Command::Shutdown);
-        match (is_shutdown, self.pauses.is_empty()) {
-            (true, _) => Command::Shutdown,
-            (false, false) => Command::Pause,
-            (false, true) => Command::Running,
+        if self.pauses.iter().any(|pause| pause.command == Command::Shutdown) {
+            return Command::Shutdown;
         }
+        if self.pauses.is_empty() { Command::Running } else { Command::Pause }
     }
 }
 
 impl Agent {
-    /// True while it is connected, and for a day afterwards unless it was removed on purpose.
+    /// Returns true while the agent is connected, and for a day afterwards unless its cluster Secret was deleted.
     pub(crate) fn has_recent_session(&self, now: Timestamp) -> bool {
         let session = self.session.lock();
         let is_long_ago =
@@ -135,7 +144,8 @@ impl Agent {
         is_connected || !(session.is_removed || session.ended.is_some_and(is_long_ago))
     }
 
-    /// Call when its last cluster Secret was deleted. Its outbox stays, because the Secret may be created again.
+    /// Records that the agent's last cluster Secret was deleted. Its outbox stays, because the Secret may be created
+    /// again.
     pub(crate) fn mark_removed(&self) {
         self.session.lock().is_removed = true;
     }

@@ -2,7 +2,7 @@
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tiphys_core::model::{Mode, Object};
 use tiphys_sync::pause::{self, Command, Depth, Details, MAX_WITNESSED, Record, Unfinished};
@@ -13,9 +13,11 @@ use crate::agents::Agent;
 use crate::agents::remote_sessions::PauseReport;
 use crate::agents::roster::AgentState;
 
-/// Pauses that an agent may set itself.
+/// The number of an agent's own pauses that the principal keeps. Any further ones that the agent reports are ignored.
 const MAX_LOCAL: usize = 16;
 
+/// Returns how far an agent has carried out its pauses. For an agent that is connected to another principal, this is
+/// the state that the other principal reports.
 pub(crate) fn state_of(agent: &Agent) -> AgentState {
     let pauses = agent.state::<Pauses>();
     if agent.has(Feature::NoControl) {
@@ -24,9 +26,9 @@ pub(crate) fn state_of(agent: &Agent) -> AgentState {
     let is_paused = !pauses.get().is_empty();
     if agent.connected_since().is_none() {
         let Some(remote) = agent.remote_session() else { return AgentState::Away };
-        // The other principal has not reported a pause yet, or hangs.
+        // The report is outdated if the other principal has not seen one of the pauses yet, or hangs.
         let is_outdated = match remote.pauses {
-            Some(reported) => pauses.0.lock().logged().any(|pause| !reported.contains(&pause.version)),
+            Some(reported) => pauses.state.lock().logged().any(|pause| !reported.contains(&pause.version)),
             None => remote.state == AgentState::Running && is_paused,
         };
         return if is_outdated { AgentState::Pausing } else { remote.state };
@@ -34,38 +36,47 @@ pub(crate) fn state_of(agent: &Agent) -> AgentState {
     if !is_paused {
         return AgentState::Running;
     }
+
     let is_sending = agent.outbox.read(Outbox::has_in_flight);
-    let answers = agent.has(Feature::Control);
-    let state = pauses.0.lock();
-    let is_finished = state.unfinished().is_some_and(|it| it.is_empty());
-    match agent.mode {
-        _ if answers && !state.is_confirmed() => AgentState::Pausing,
-        Mode::Autonomous if state.reported.is_none() => AgentState::Advisory,
-        _ if is_sending || !is_finished => AgentState::Pausing,
-        _ if answers => AgentState::Paused,
-        _ => AgentState::Held,
+    let acknowledges_pauses = agent.has(Feature::Control);
+    let state = pauses.state.lock();
+    if acknowledges_pauses && !state.is_confirmed() {
+        return AgentState::Pausing;
     }
+    if agent.mode == Mode::Autonomous && state.reported.is_none() {
+        return AgentState::Advisory;
+    }
+    let is_finished = state.unfinished().is_some_and(|unfinished| unfinished.is_empty());
+    if is_sending || !is_finished {
+        return AgentState::Pausing;
+    }
+    if acknowledges_pauses { AgentState::Paused } else { AgentState::Held }
 }
 
-/// An agent's part in a pause, for other principals.
+/// Returns an agent's part in its pauses, to be reported to other principals.
 pub(crate) fn report(agent: &Agent) -> PauseReport {
-    // Before the state, which must not be older than they are.
-    let pauses = agent.state::<Pauses>().get().iter().map(|pause| pause.version).collect();
-    (pauses, state_of(agent), details(agent))
+    // The versions are read first, so that the state is never older than the pauses that it claims to be about.
+    let versions = agent.state::<Pauses>().get().iter().map(|pause| pause.version).collect();
+    PauseReport { versions, state: state_of(agent), details: details(agent) }
 }
 
-/// The facts that operators need about an agent besides its state.
+/// Returns the details that operators see beside an agent's state during a pause, such as the syncs that still run and
+/// the pauses that only the agent knows. For an agent at another principal, these are the details that it has reported.
 pub(crate) fn details(agent: &Agent) -> Details {
     let is_connected = agent.connected_since().is_some();
-    if let (false, Some(session)) = (is_connected, agent.remote_session()) {
+    if !is_connected && let Some(session) = agent.remote_session() {
         return session.details;
     }
-    let (pauses, cluster_problem) = (agent.state::<Pauses>(), agent.cluster_problem());
-    let state = pauses.0.lock();
+
+    let pauses = agent.state::<Pauses>();
+    let cluster_problem = agent.cluster_problem();
+    let state = pauses.state.lock();
     let unlogged_pauses = state.unlogged.iter().map(Into::into).collect();
     let mut unfinished = state.unfinished().unwrap_or_default();
-    // Their end is not reported.
-    unfinished.syncs.retain(|_| is_connected);
+    if !is_connected {
+        // A disconnected agent cannot report the end of its syncs, so they would be shown for ever.
+        unfinished.syncs.clear();
+    }
     let may_deploy = state.has_selector && !state.in_force.is_empty();
     let agent_pauses =
         state.unlogged.iter().chain(&state.local).filter(|pause| state.in_force.contains(pause));
@@ -74,55 +85,74 @@ pub(crate) fn details(agent: &Agent) -> Details {
     Details { unfinished, unlogged_pauses, agent_pauses, may_deploy, cluster_problem }
 }
 
+/// The pauses of one agent, and its last acknowledgement of them. Each agent has one, as `agent.state::<Pauses>()`.
 #[derive(Debug, Default)]
-pub(crate) struct Pauses(Mutex<State>);
+pub(crate) struct Pauses {
+    state: Mutex<AgentPauseState>,
+}
+
+/// The pauses that operators have given the fleet and that apply to one agent.
+#[derive(Debug, Default)]
+pub(crate) struct FleetPauses {
+    /// The pauses that are in the log.
+    pub(crate) logged: Vec<Record>,
+    /// The pauses that the agent reports following, and that still count although the log lacks them.
+    pub(crate) unlogged: Vec<Record>,
+}
 
 #[derive(Debug, Default)]
-struct State {
-    /// Including those whose schedule has not begun.
+struct AgentPauseState {
+    /// All pauses of the agent, including its own ones and those whose schedule has not begun.
     standing: Vec<Record>,
+    /// The pauses of `standing` that apply right now.
     in_force: Vec<Record>,
-    /// Pauses that were set at the agent itself.
+    /// The pauses that were set at the agent itself.
     local: Vec<Record>,
-    /// Versions that the agent has confirmed on its present stream; `None` before its first answer.
+    /// The versions of the pauses that the agent has confirmed on its present stream, or `None` before its first
+    /// answer.
     confirmed: Option<Vec<u64>>,
-    /// Pauses of the fleet that the agent says it follows.
+    /// The pauses of the fleet that the agent says it follows.
     witnessed: Vec<Record>,
-    /// Those of them that count although the log lacks them.
+    /// The pauses of `witnessed` that still count although the log lacks them.
     unlogged: Vec<Record>,
-    /// `standing` takes into account an answer on the present stream.
+    /// `standing` has been computed since the agent's first answer on its present stream.
     is_heard: bool,
-    /// From an agent that stops its Argo CD itself.
+    /// The open AppProjects and running syncs that the agent reports. It is `None` unless the agent stops its Argo CD
+    /// itself.
     reported: Option<Unfinished>,
-    /// For other agents: the AppProjects of their Applications that they do not get. `None` until that is computed for the
-    /// present pauses.
+    /// The AppProjects that the agent's Applications use, but that the principal does not send it, and so cannot close.
+    /// This stands in for `reported` with other agents. It is `None` until it has been computed for the present pauses.
     unsent: Option<Unfinished>,
+    /// The agent asks for its pauses at an interval.
     is_polling: bool,
+    /// The agent has a label selector, which may hide Applications from it.
     has_selector: bool,
-    /// Since then, the changes that a pause has held are being sent.
+    /// When the last pause ended, as long as the changes that it held are still being sent. The agent keeps its sync
+    /// windows closed during that time.
     releasing: Option<Timestamp>,
-    /// The sync windows on the cluster are closed, so the agent may end.
+    /// The sync windows on the cluster are closed, so the agent may shut down.
     may_shut_down: bool,
 }
 
-impl State {
+impl AgentPauseState {
+    /// Returns `pauses` without those that were set at the agent itself.
     fn of_fleet<'a>(&'a self, pauses: &'a [Record]) -> impl Iterator<Item = &'a Record> {
         pauses.iter().filter(|pause| !self.local.contains(pause))
     }
 
-    /// The pauses in force that come from the log, which all principals read.
+    /// Returns the pauses in force that are in the log, and that every principal therefore gets to know.
     fn logged(&self) -> impl Iterator<Item = &Record> {
         self.of_fleet(&self.in_force).filter(|pause| !self.unlogged.contains(pause))
     }
 
-    /// True if the agent has confirmed all its pauses.
+    /// Returns true if the agent has confirmed every pause of the fleet that is in force for it.
     fn is_confirmed(&self) -> bool {
-        let has_all =
-            |confirmed: &Vec<u64>| self.of_fleet(&self.in_force).all(|it| confirmed.contains(&it.version));
-        self.confirmed.as_ref().is_some_and(has_all)
+        let Some(confirmed) = &self.confirmed else { return false };
+        self.of_fleet(&self.in_force).all(|pause| confirmed.contains(&pause.version))
     }
 
-    /// `None` if it is not known yet.
+    /// Returns the AppProjects and syncs through which the cluster can still deploy, or `None` if they are not known
+    /// yet. The result is empty if no pause in force is meant to stop Argo CD.
     fn unfinished(&self) -> Option<Unfinished> {
         if self.in_force.iter().all(|pause| pause.depth == Depth::Agents) {
             return Some(Unfinished::default());
@@ -135,159 +165,196 @@ impl State {
     }
 }
 
-/// An agent's answer to its pauses.
+/// An agent's acknowledgement of its pauses: the body of the event `control-ack`.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Confirmation {
-    /// The newest pause that it follows.
+    /// The version of the newest pause that the agent follows.
     version: u64,
-    /// All that it follows; missing from agents of earlier releases.
+    /// The versions of all pauses that the agent follows. Agents of earlier releases send only `version`.
     versions: Option<Vec<u64>>,
-    /// Pauses that were set at the agent itself.
+    /// The pauses that were set at the agent itself.
     #[serde(default)]
     local: Vec<Record>,
-    /// The last pauses of the fleet that it follows.
+    /// The newest pauses of the fleet that the agent follows, in full, so that they survive a loss of the log.
     #[serde(default)]
     witnessed: Vec<Record>,
-    /// Missing if the agent does not stop its Argo CD itself.
+    /// The AppProjects that are still open and the syncs that still run. It is absent unless the agent stops its Argo
+    /// CD itself.
     unfinished: Option<Unfinished>,
+    /// The agent asks for its pauses at an interval.
     #[serde(default)]
     is_polling: bool,
-    /// A label selector may hide Applications from it.
+    /// The agent has a label selector, which may hide Applications from it.
     #[serde(default)]
     has_selector: bool,
 }
 
 impl Pauses {
-    /// Those in force.
+    /// Returns the pauses that are in force for the agent, including its own ones.
     pub(crate) fn get(&self) -> Vec<Record> {
-        self.0.lock().in_force.clone()
+        self.state.lock().in_force.clone()
     }
 
-    /// Sets those of the fleet. `select` gets the pauses that the agent follows, and returns those of the log and the unlogged
-    /// ones. Returns true if any have changed.
-    pub(crate) fn set(&self, select: impl FnOnce(&[Record]) -> [Vec<Record>; 2], now: Timestamp) -> bool {
-        let mut state = self.0.lock();
-        let [mut standing, unlogged] = select(&state.witnessed);
+    /// Recomputes the agent's pauses, and returns true if they have changed. `select` is given the pauses that the
+    /// agent says it follows, and returns the fleet's pauses for it. The agent's own pauses are added to these.
+    pub(crate) fn set(&self, select: impl FnOnce(&[Record]) -> FleetPauses, now: Timestamp) -> bool {
+        let mut state = self.state.lock();
+        let FleetPauses { logged, unlogged } = select(&state.witnessed);
         state.unlogged = unlogged;
         state.is_heard = state.confirmed.is_some();
+
+        let mut standing = logged;
         standing.extend(state.unlogged.iter().chain(&state.local).cloned());
         let in_force = pause::in_force(&standing, now);
-        let is_new = state.standing != standing || state.in_force != in_force;
-        // The agent may have been away at the end.
+        let has_changed = state.standing != standing || state.in_force != in_force;
+
+        // An agent that was disconnected when a pause ended still reports that pause, and is released only now.
         let was_paused =
             !state.in_force.is_empty() || state.witnessed.iter().any(|pause| !standing.contains(pause));
-        let is_ending = was_paused && in_force.is_empty() && state.reported.is_some();
-        state.releasing =
-            state.releasing.or_else(|| is_ending.then_some(now)).filter(|_| in_force.is_empty());
+        if !in_force.is_empty() {
+            state.releasing = None;
+        } else if was_paused && state.reported.is_some() && state.releasing.is_none() {
+            state.releasing = Some(now);
+        }
+
         state.standing = standing;
         state.in_force = in_force;
-        state.may_shut_down &= state.is_shutdown();
-        state.unsent.take_if(|_| is_new);
-        is_new
+        if !state.is_shutdown() {
+            state.may_shut_down = false;
+        }
+        if has_changed {
+            state.unsent = None;
+        }
+        has_changed
     }
 
-    /// A stream opens. An agent that does not answer cannot tell when its own pauses end.
+    /// Forgets the agent's last acknowledgement, because a new stream opens. If the agent is one that never `answers`,
+    /// the pauses that it once reported are forgotten, too, because it could not report their end.
     pub(crate) fn on_connect(&self, answers: bool) {
-        let mut state = self.0.lock();
-        (state.confirmed, state.is_heard, state.reported) = (None, false, None);
+        let mut state = self.state.lock();
+        state.confirmed = None;
+        state.is_heard = false;
+        state.reported = None;
         if !answers {
             state.local.clear();
             state.witnessed.clear();
         }
     }
 
-    /// The pauses take into account what the agent has said on its present stream.
+    /// Returns true if the agent has answered on its present stream, and its pauses have been recomputed since then.
     pub(crate) fn is_heard(&self) -> bool {
-        self.0.lock().is_heard
+        self.state.lock().is_heard
     }
 
-    pub(crate) fn confirm(&self, answer: Confirmation) {
-        let Confirmation {
-            version,
-            versions,
-            mut local,
-            mut witnessed,
-            unfinished,
-            is_polling,
-            has_selector,
-        } = answer;
-        local.truncate(MAX_LOCAL);
-        witnessed.truncate(MAX_WITNESSED);
-        let mut state = self.0.lock();
-        let known = state.of_fleet(&state.in_force).map(|pause| pause.version);
-        let versions = versions.unwrap_or_else(|| known.filter(|known| *known <= version).collect());
-        (state.confirmed, state.has_selector) = (Some(versions), has_selector);
-        state.reported = unfinished.map(|it| Unfinished::of(it.open_projects, it.syncs));
-        (state.local, state.witnessed, state.is_polling) = (local, witnessed, is_polling);
+    /// Stores the agent's acknowledgement, with its lists cut to their limits. The pauses in force change only with the
+    /// next call of [`Self::set`].
+    pub(crate) fn confirm(&self, mut answer: Confirmation) {
+        answer.local.truncate(MAX_LOCAL);
+        answer.witnessed.truncate(MAX_WITNESSED);
+
+        let mut state = self.state.lock();
+        let versions = answer.versions.unwrap_or_else(|| {
+            // An agent of an earlier release names only its newest pause, which confirms all older ones.
+            let in_force = state.of_fleet(&state.in_force).map(|pause| pause.version);
+            in_force.filter(|version| *version <= answer.version).collect()
+        });
+        state.confirmed = Some(versions);
+        state.has_selector = answer.has_selector;
+        state.reported = answer.unfinished.map(|sent| Unfinished::of(sent.open_projects, sent.syncs));
+        state.local = answer.local;
+        state.witnessed = answer.witnessed;
+        state.is_polling = answer.is_polling;
     }
 
-    /// Sets the AppProjects that the agent's Applications use and that it does not get.
+    /// Records the AppProjects that the agent's Applications use, but that the principal does not send to the agent.
     pub(crate) fn set_unsent<'a>(&self, projects: impl IntoIterator<Item = &'a str>) {
-        self.0.lock().unsent = Some(Unfinished::of(projects, []));
+        self.state.lock().unsent = Some(Unfinished::of(projects, []));
     }
 
-    /// True if only the AppProjects that the principal sends stop Argo CD, and they may not suffice.
+    /// Returns true if the agent relies on the principal's AppProjects to stop its Argo CD, and some of those that it
+    /// needs have not been sent, or that has not been checked yet.
     pub(crate) fn may_have_unsent(&self) -> bool {
-        let state = self.0.lock();
-        state.reported.is_none() && state.unfinished().is_none_or(|it| !it.is_empty())
+        let state = self.state.lock();
+        state.reported.is_none() && state.unfinished().is_none_or(|unfinished| !unfinished.is_empty())
     }
 
-    /// The agent asks for its pauses at an interval.
+    /// Returns true if the agent asks for its pauses at an interval.
     pub(crate) fn is_polling(&self) -> bool {
-        self.0.lock().is_polling
+        self.state.lock().is_polling
     }
 
-    /// True if the agent has confirmed its pauses, and reports nothing that still deploys.
+    /// Returns true if the agent has confirmed its pauses, and reports nothing that still deploys.
     pub(crate) fn is_finished(&self) -> bool {
-        let state = self.0.lock();
+        let state = self.state.lock();
         state.is_confirmed() && state.reported.as_ref().is_none_or(Unfinished::is_empty)
     }
 
-    /// Since when the agent keeps its sync windows closed for the changes that a pause has held.
+    /// Returns when the agent's last pause ended, as long as the agent keeps its sync windows closed to wait for the
+    /// changes that the pause held. Returns `None` at all other times.
     pub(crate) fn releasing(&self) -> Option<Timestamp> {
-        self.0.lock().releasing
+        self.state.lock().releasing
     }
 
     pub(crate) fn end_release(&self) {
-        self.0.lock().releasing = None;
+        self.state.lock().releasing = None;
     }
 
-    /// The agent has to shut down, but has not been told so.
+    /// Returns true if a shutdown is in force for the agent, but the agent has not been allowed to carry it out yet.
     pub(crate) fn awaits_shutdown(&self) -> bool {
-        let state = self.0.lock();
+        let state = self.state.lock();
         state.is_shutdown() && !state.may_shut_down
     }
 
-    /// Call when the sync windows on the cluster are closed: nobody closes them after the agent has ended.
+    /// Allows the agent to shut down. Call this only when the sync windows on its cluster are closed, because nothing
+    /// can close them afterwards.
     pub(crate) fn allow_shutdown(&self) {
-        self.0.lock().may_shut_down = true;
+        self.state.lock().may_shut_down = true;
     }
 
-    /// Changes through the resource proxy are refused.
+    /// Returns true if a strict pause is in force, during which the resource proxy refuses changes to the agent's
+    /// cluster.
     pub(crate) fn is_strict(&self) -> bool {
-        self.0.lock().in_force.iter().any(|pause| pause.strict)
+        self.state.lock().in_force.iter().any(|pause| pause.strict)
     }
 
-    /// Closes the sync windows of an AppProject for the agent. `adds_own`: it does that itself for its own pauses, so that it
-    /// can end them without a principal.
-    pub(crate) fn close_windows(&self, project: &mut Object, adds_own: bool) {
+    /// Adds a deny sync window for each of the agent's pauses to an AppProject that is about to be sent to it.
+    ///
+    /// If `agent_adds_own` is true, the pauses that were set at the agent are left out. The agent adds those windows
+    /// itself, so that it can end its pauses without a principal.
+    pub(crate) fn close_windows(&self, project: &mut Object, agent_adds_own: bool) {
         if let Some(spec) = project.data.get_mut("spec") {
-            let state = self.0.lock();
-            let pauses = state.standing.iter().filter(|pause| !(adds_own && state.local.contains(pause)));
+            let state = self.state.lock();
+            let pauses =
+                state.standing.iter().filter(|pause| !(agent_adds_own && state.local.contains(pause)));
             pause::add_windows(spec, &pauses.cloned().collect::<Vec<_>>());
         }
     }
 
-    /// The message that tells the agent the fleet's pauses. Its own ones are left out, so that they end even if the
-    /// principal is lost.
+    /// Returns the message that tells the agent the fleet's pauses. The agent's own pauses are left out, so that it can
+    /// end them even if it loses the principal.
     pub(crate) fn document(&self) -> Value {
-        let state = self.0.lock();
-        let (standing, in_force) = (state.of_fleet(&state.standing), state.of_fleet(&state.in_force));
+        let state = self.state.lock();
+        let standing = state.of_fleet(&state.standing);
+        let in_force = state.of_fleet(&state.in_force);
         document(standing, in_force, state.may_shut_down, state.releasing.is_some())
     }
 }
 
-/// Agents of earlier releases know neither schedules nor shutdowns, so they get plain pauses, and a separate field.
+/// The message that tells an agent the fleet's pauses: the body of the event `control-set`.
+#[derive(Serialize)]
+struct PauseMessage<'a> {
+    /// The pauses in force, each as a plain pause, because agents of earlier releases know neither schedules nor
+    /// shutdowns.
+    pauses: Vec<Record>,
+    /// All pauses as they are in the log, including those whose schedule has not begun.
+    standing: Vec<&'a Record>,
+    /// The agent is to shut down now.
+    shutdown: bool,
+    /// The agent is to keep its sync windows closed, because the changes that a pause held are still being sent.
+    is_releasing: bool,
+}
+
+/// Returns a [`PauseMessage`] as JSON. It orders a shutdown only if one is in force and `may_shut_down` is true.
 pub(crate) fn document<'a>(
     standing: impl Iterator<Item = &'a Record>,
     in_force: impl Iterator<Item = &'a Record>,
@@ -295,10 +362,11 @@ pub(crate) fn document<'a>(
     is_releasing: bool,
 ) -> Value {
     let mut is_shutdown = false;
-    let as_pause = |pause: &Record| {
+    let mut pauses = Vec::new();
+    for pause in in_force {
         is_shutdown |= pause.command == Command::Shutdown;
-        Record { command: Command::Pause, schedule: None, ..pause.clone() }
-    };
-    let pauses: Vec<Record> = in_force.map(as_pause).collect();
-    json!({ "pauses": pauses, "standing": standing.collect::<Vec<_>>(), "shutdown": is_shutdown && may_shut_down, "is_releasing": is_releasing })
+        pauses.push(Record { command: Command::Pause, schedule: None, ..pause.clone() });
+    }
+    let shutdown = is_shutdown && may_shut_down;
+    json!(PauseMessage { pauses, standing: standing.collect(), shutdown, is_releasing })
 }

@@ -10,7 +10,8 @@ use crate::agents::roster::Entry;
 use crate::pause::agent_pauses::Pauses;
 
 impl PauseController {
-    /// The agents of [`Self::states`], by name.
+    /// Returns a row with the connection, the pauses and the refusal of each agent that is shown to users, sorted by
+    /// name.
     pub(crate) fn roster(&self) -> Vec<Entry> {
         let now = clock::now();
         let statuses = self.agents.status().into_iter();

@@ -1,8 +1,10 @@
-//! Tells agents their pauses without an event stream: agents that have shut down wait here for the end of the shutdown.
+//! The gRPC service through which agents ask for their pauses without an event stream. An agent that has shut down
+//! long-polls here until the shutdown ends.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use jiff::Timestamp;
 use tiphys_core::model::AgentName;
 use tiphys_core::process::clock;
 use tiphys_proto::control::control_server::{Control, ControlServer};
@@ -14,9 +16,9 @@ use tonic::{Request, Response, Status};
 use super::PauseController;
 use crate::agents::authenticator::Authenticator;
 use crate::agents::roster::Dormant;
-use crate::pause::agent_pauses::{Pauses, document};
+use crate::pause::agent_pauses::{FleetPauses, Pauses, document};
 
-/// Time after which a request that waits is answered without a change, because proxies close silent connections.
+/// A long poll is answered after this time even if nothing has changed, because proxies close silent connections.
 const LONGEST_WAIT: Duration = Duration::from_secs(240);
 
 pub(crate) struct ControlService {
@@ -31,30 +33,74 @@ impl ControlService {
     }
 }
 
-/// Counts an agent as dormant while its request waits.
-struct Waiting<'a>(&'a PauseController, AgentName);
+/// A guard that counts an agent as dormant while its long poll is open.
+struct DormantGuard<'a> {
+    fleet: &'a PauseController,
+    agent: AgentName,
+}
 
-impl<'a> Waiting<'a> {
+impl<'a> DormantGuard<'a> {
     fn new(fleet: &'a PauseController, agent: AgentName, may_deploy: bool) -> Self {
         let mut dormant = fleet.agents.dormant.lock();
         let entry = dormant.entry(agent.clone()).or_default();
         *entry = Dormant { requests: entry.requests + 1, may_deploy };
-        Self(fleet, agent)
+        Self { fleet, agent }
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for DormantGuard<'_> {
     fn drop(&mut self) {
-        let mut dormant = self.0.agents.dormant.lock();
-        match dormant.get_mut(&self.1) {
+        let mut dormant = self.fleet.agents.dormant.lock();
+        match dormant.get_mut(&self.agent) {
             Some(entry) if entry.requests > 1 => entry.requests -= 1,
-            _ => _ = dormant.remove(&self.1),
+            _ => {
+                dormant.remove(&self.agent);
+            }
         }
+    }
+}
+
+/// The fleet's pauses for one agent at one moment, as the service answers them.
+struct Answer {
+    standing: Vec<Record>,
+    in_force: Vec<Record>,
+    may_shut_down: bool,
+    is_releasing: bool,
+}
+
+impl Answer {
+    /// Computes the answer for an agent that says it follows the pauses `witnessed`.
+    fn new(fleet: &PauseController, agent: &AgentName, witnessed: &[Record], now: Timestamp) -> Self {
+        let FleetPauses { logged, unlogged } = fleet.standing(&fleet.log.read(), agent, witnessed, now);
+        let standing = [logged, unlogged].concat();
+        let in_force = in_force(&standing, now);
+
+        // An agent without a stream has shut down already, so it has nothing to wait for.
+        let connected = fleet.agents.get(agent).filter(|agent| agent.connected_since().is_some());
+        let is_releasing =
+            connected.as_ref().is_some_and(|agent| agent.state::<Pauses>().releasing().is_some());
+        let may_shut_down = !connected.is_some_and(|agent| agent.state::<Pauses>().awaits_shutdown());
+        Self { standing, in_force, may_shut_down, is_releasing }
+    }
+
+    /// Returns a text that changes whenever the answer does, like an ETag. It is never empty, so that an agent's first
+    /// request is always answered.
+    fn tag(&self) -> String {
+        let versions_of = |pauses: &[Record]| pauses.iter().map(|pause| pause.version).collect::<Vec<_>>();
+        let versions = [versions_of(&self.standing), versions_of(&self.in_force)];
+        format!("{versions:?} {} {}", self.may_shut_down, self.is_releasing)
+    }
+
+    fn to_json(&self) -> String {
+        document(self.standing.iter(), self.in_force.iter(), self.may_shut_down, self.is_releasing)
+            .to_string()
     }
 }
 
 #[tonic::async_trait]
 impl Control for ControlService {
+    /// Answers with the agent's pauses and their tag. If the agent knows that tag already, the answer has no body, and
+    /// a request with `wait` is first kept open until the pauses change or [`LONGEST_WAIT`] has passed.
     async fn state(&self, request: Request<StateRequest>) -> Result<Response<StateResponse>, Status> {
         let agent = self.authenticator.identify(&request)?.agent;
         let StateRequest { known, wait, witnessed, may_deploy } = request.into_inner();
@@ -63,38 +109,27 @@ impl Control for ControlService {
             text => serde_json::from_str(text).map_err(|_| Status::invalid_argument("unreadable pauses"))?,
         };
         witnessed.truncate(MAX_WITNESSED);
-        let _waiting = wait.then(|| Waiting::new(&self.fleet, agent.clone(), may_deploy));
+
+        let _dormant = wait.then(|| DormantGuard::new(&self.fleet, agent.clone(), may_deploy));
         let end = Instant::now() + LONGEST_WAIT;
         let mut changes = self.fleet.changed.subscribe();
         loop {
             let now = clock::now();
-            let standing = self.fleet.standing(&self.fleet.log.read(), &agent, &witnessed, now).concat();
-            let pauses = in_force(&standing, now);
-            // An agent without a stream has shut down already.
-            let connected = self.fleet.agents.get(&agent).filter(|agent| agent.connected_since().is_some());
-            let is_releasing =
-                connected.as_ref().is_some_and(|agent| agent.state::<Pauses>().releasing().is_some());
-            let may_shut_down = !connected.is_some_and(|agent| agent.state::<Pauses>().awaits_shutdown());
-            let versions =
-                [&standing, &pauses].map(|list| list.iter().map(|it| it.version).collect::<Vec<_>>());
-            // Never empty, so that a first request is always answered.
-            let tag = format!("{versions:?} {may_shut_down} {is_releasing}");
-            let is_known = tag == known;
-            if !is_known || !wait || Instant::now() >= end {
-                let state = match is_known {
-                    true => String::new(),
-                    false => {
-                        document(standing.iter(), pauses.iter(), may_shut_down, is_releasing).to_string()
-                    }
-                };
-                return Ok(Response::new(StateResponse { tag, state }));
+            let answer = Answer::new(&self.fleet, &agent, &witnessed, now);
+            let tag = answer.tag();
+            if tag != known {
+                return Ok(Response::new(StateResponse { tag, state: answer.to_json() }));
             }
+            if !wait || Instant::now() >= end {
+                return Ok(Response::new(StateResponse { tag, state: String::new() }));
+            }
+
             let next = Instant::now() + self.fleet.next_check(now);
             tokio::select! {
                 biased;
-                // The agent goes on to another principal or site.
+                // This error makes the agent go on to another principal or site.
                 () = self.fleet.ended.cancelled() => return Err(Status::unavailable("this principal stops")),
-                // The sender lives as long as the fleet.
+                // This cannot fail, because the sender belongs to the controller.
                 _ = changes.changed() => {}
                 () = tokio::time::sleep_until(next.min(end)) => {}
             }

@@ -1,4 +1,4 @@
-//! Tells agents their pauses.
+//! The topic on which agents are told their pauses over the event stream, and acknowledge them.
 
 use std::sync::Arc;
 
@@ -16,6 +16,19 @@ use crate::pause::agent_pauses::{Confirmation, Pauses};
 pub(crate) struct PauseTopic {
     pub(crate) agent: Arc<Agent>,
     pub(crate) fleet: Arc<PauseController>,
+}
+
+impl PauseTopic {
+    fn on_confirmation(&self, answer: Confirmation) {
+        let pauses = self.agent.state::<Pauses>();
+        pauses.confirm(answer);
+        self.fleet.update(&self.agent);
+        // The controller's loop completes shutdowns and releases. It must be woken, because an agent may start during a
+        // shutdown, or come from another principal.
+        if pauses.awaits_shutdown() || pauses.releasing().is_some() {
+            self.fleet.changed.send_replace(());
+        }
+    }
 }
 
 impl Topic for PauseTopic {
@@ -38,15 +51,7 @@ impl Topic for PauseTopic {
     fn handle(&self, event: Event) -> BoxFuture<'_, Outcome> {
         let outcome = match (&event.kind, &event.payload) {
             (EventKind::ControlAck, Payload::Document(document)) => {
-                Outcome::of_document(document, |answer: Confirmation| {
-                    let pauses = self.agent.state::<Pauses>();
-                    pauses.confirm(answer);
-                    self.fleet.update(&self.agent);
-                    // An agent may start during a shutdown, or change to this principal.
-                    if pauses.awaits_shutdown() || pauses.releasing().is_some() {
-                        self.fleet.changed.send_replace(());
-                    }
-                })
+                Outcome::of_document(document, |answer| self.on_confirmation(answer))
             }
             (kind, _) => Outcome::unsupported(kind, &event.target),
         };
