@@ -1,7 +1,9 @@
-//! The one answer to "which agents are there?", for pauses, deletions, status, alerts and the standby.
+//! The registry of agents. It answers the question "which agents exist?" for pauses, deletions, status, alerts and the
+//! standby.
 //!
-//! It joins the cluster Secrets, the sessions, and its own [stored entries](agent_registry): the agents that were accepted, the
-//! cluster of each, and why one is refused.
+//! The answer combines three sources: the cluster Secrets, the sessions, and the registry's own
+//! [stored entries](agent_registry). An entry records whether the agent was ever accepted, which cluster owns its name,
+//! and why it is refused.
 
 mod state;
 
@@ -26,7 +28,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use self::state::{Edit, Edits, State};
+use self::state::{Edit, Edits, RegistryState};
 use super::agents::{Agent, Agents, SessionHandle};
 use crate::component::{Component, Components, WaitingFor};
 use crate::routing::clusters::Clusters;
@@ -34,9 +36,10 @@ use crate::routing::clusters::Clusters;
 /// Delay before changes are written, so that those of thousands of agents are written together.
 const WRITE_DELAY: Duration = Duration::from_secs(1);
 const WRITE_BACKOFF: Schedule = Schedule::between(WRITE_DELAY, Duration::from_secs(60));
-/// An agent whose cluster Secret was deleted keeps its name for this long without a session.
+/// After an agent's cluster Secret was deleted, its entry is forgotten once it has had no session for this long.
 const RECONNECT_TIME: Duration = Duration::from_secs(10);
-/// All Applications are searched at most this often, and only while an agent has neither cluster Secret nor session.
+/// How long the set of agents that have Applications is cached, because finding it reads all Applications. It is needed
+/// only while an agent has neither a cluster Secret nor a session.
 const MAX_SEARCH_AGE: Duration = Duration::from_secs(10);
 const UNAVAILABLE: &str =
     "the registry of agents is outdated, so another cluster that uses an agent's name may not be noticed";
@@ -45,15 +48,25 @@ pub(crate) struct AgentRegistry {
     pub(crate) agents: Arc<Agents>,
     pub(crate) clusters: Clusters,
     maps: Api<ConfigMap>,
-    state: Mutex<State>,
+    state: Mutex<RegistryState>,
+    /// Wakes the task that writes the entries.
     edited: Notify,
-    /// Of the registry's ConfigMaps, and of the legacy one.
-    status: [ReadStatus; 2],
-    /// Agents whose cluster Secret was deleted during a session, and when they last had one.
+    /// Whether the registry's own ConfigMaps have been read.
+    shards_status: ReadStatus,
+    /// Whether the ConfigMap in which earlier releases record each agent's cluster has been read.
+    legacy_status: ReadStatus,
+    /// The agents whose cluster Secret was deleted during a session, each with the last time at which it was seen
+    /// connected.
     leaving: Mutex<BTreeMap<AgentName, Instant>>,
     /// Finds the agents that have Applications.
     search: Box<dyn Fn() -> BTreeSet<AgentName> + Send + Sync>,
-    found: Mutex<Option<(Instant, BTreeSet<AgentName>)>>,
+    last_search: Mutex<Option<SearchResult>>,
+}
+
+/// The agents that had Applications at a certain time.
+struct SearchResult {
+    time: Instant,
+    agents: BTreeSet<AgentName>,
 }
 
 impl fmt::Debug for AgentRegistry {
@@ -69,74 +82,87 @@ impl Component for AgentRegistry {
     }
 
     async fn ready(&self, waiting_for: WaitingFor<'_>) {
-        for status in &self.status {
-            status.ready(waiting_for).await;
-        }
+        self.shards_status.ready(waiting_for).await;
+        self.legacy_status.ready(waiting_for).await;
     }
 
     async fn run(&self, cancel: CancellationToken) {
         cancel.run_until_cancelled(self.keep_written()).await;
-        // Otherwise the next principal would not know an agent that has just connected for the first time.
-        _ = tokio::time::timeout(WRITE_DELAY, self.write()).await;
+        // Without a last write, the next principal would not know an agent that has just connected for the first time.
+        // A failure is ignored, because the process is ending and the agent will connect again.
+        let _ = tokio::time::timeout(WRITE_DELAY, self.write()).await;
     }
 
-    /// Another cluster may use the name of one whose last Secret is gone, unless the agent stays connected: the Secret is
-    /// probably being replaced.
+    /// Forgets an agent whose last cluster Secret is gone, so that another cluster may use its name. If the agent is
+    /// connected, that waits until it has disconnected, because the Secret is probably just being replaced.
     fn on_cluster(&self, agent: &AgentName) {
         if self.clusters.has(agent) {
             return;
         }
-        self.agents.get(agent).iter().for_each(|agent| agent.mark_removed());
-        match self.agents.get_connected(agent) {
-            Some(_) => _ = self.leaving.lock().insert(agent.clone(), Instant::now()),
-            None => self.edit(agent, Edit::Forget),
+        if let Some(known) = self.agents.get(agent) {
+            known.mark_removed();
+        }
+        if self.agents.get_connected(agent).is_some() {
+            self.leaving.lock().insert(agent.clone(), Instant::now());
+        } else {
+            self.edit(agent, Edit::Forget);
         }
     }
 
     fn on_connect(&self, session: &SessionHandle, claims: &ClusterClaims) {
         let agent = &session.agent.name;
-        if let Some(cluster) =
-            claims.cluster.clone().filter(|it| self.cluster(agent).is_some_and(|known| known != *it))
+        if let Some(cluster) = claims.cluster.clone()
+            && self.cluster(agent).is_some_and(|known| known != cluster)
         {
             tracing::warn!(%agent, cluster, "another cluster replaces the one that had the agent's name, as confirmed");
             self.edit(agent, Edit::Replace(cluster));
         }
-        self.edit(
-            agent,
-            Edit::Accept(claims.cluster.clone(), claims.control_planes.keys().cloned().collect()),
-        );
+        let control_planes = claims.control_planes.keys().cloned().collect();
+        self.edit(agent, Edit::Accept { cluster: claims.cluster.clone(), control_planes });
     }
 }
 
 impl AgentRegistry {
-    /// `search` finds the agents that have Applications.
+    /// Creates an empty registry. `search` must return the agents that have Applications.
     pub(crate) fn new(
         maps: Api<ConfigMap>,
         agents: Arc<Agents>,
         clusters: Clusters,
         search: impl Fn() -> BTreeSet<AgentName> + Send + Sync + 'static,
     ) -> Self {
-        let (state, edited, status, leaving, found) = Default::default();
-        Self { agents, clusters, maps, state, edited, status, leaving, search: Box::new(search), found }
+        Self {
+            agents,
+            clusters,
+            maps,
+            state: Mutex::default(),
+            edited: Notify::new(),
+            shards_status: ReadStatus::default(),
+            legacy_status: ReadStatus::default(),
+            leaving: Mutex::default(),
+            search: Box::new(search),
+            last_search: Mutex::default(),
+        }
     }
 
-    /// Empty for an unknown agent.
+    /// Returns the agent's entry, which is empty for an unknown agent.
     pub(crate) fn entry(&self, agent: &AgentName) -> Entry {
         self.state.lock().entries.get(agent).cloned().unwrap_or_default()
     }
 
-    /// The cluster that has the agent's name.
+    /// Returns the UID of the cluster that owns the agent's name, or `None` if no cluster is recorded.
     pub(crate) fn cluster(&self, agent: &AgentName) -> Option<String> {
         self.entry(agent).cluster
     }
 
-    /// True if the agent exists, so that a destination with its name is no typing error.
+    /// Returns true if the agent has a cluster Secret, was ever accepted, or is connected. A destination that names
+    /// such an agent is not a typing error.
     pub(crate) fn is_known(&self, agent: &AgentName) -> bool {
         self.clusters.has(agent) || self.entry(agent).accepted || self.agents.get_connected(agent).is_some()
     }
 
-    /// The agents that people are told about: those with a cluster Secret or a recent session, refused ones, and other known
-    /// ones with Applications. `None` for those that have not connected since this process started.
+    /// Returns the agents that are shown to users: those with a cluster Secret or a recent session, those that are
+    /// being refused, and once accepted ones that still have Applications. The value is `None` for an agent that has
+    /// not connected since this process started.
     pub(crate) fn listed(&self) -> BTreeMap<AgentName, Option<Arc<Agent>>> {
         let mut listed: BTreeMap<_, _> =
             self.clusters.agents().into_iter().map(|name| (name, None)).collect();
@@ -146,14 +172,19 @@ impl AgentRegistry {
                 listed.insert(agent.name.clone(), Some(agent));
             }
         }
-        let others: Vec<_> =
-            self.state.lock().entries.keys().filter(|it| !listed.contains_key(*it)).cloned().collect();
-        let others = others.into_iter().filter(|name| self.is_listed_by_entry(name, now));
-        listed.extend(others.map(|name| (name.clone(), self.agents.get(&name))));
+
+        let only_in_registry: Vec<AgentName> =
+            self.state.lock().entries.keys().filter(|name| !listed.contains_key(*name)).cloned().collect();
+        for name in only_in_registry {
+            if self.is_listed_by_entry(&name, now) {
+                let agent = self.agents.get(&name);
+                listed.insert(name, agent);
+            }
+        }
         listed
     }
 
-    /// True for the agents of [`Self::listed`].
+    /// Returns true if [`Self::listed`] includes this agent.
     pub(crate) fn is_listed(&self, name: &AgentName) -> bool {
         let now = clock::now();
         self.clusters.has(name)
@@ -162,22 +193,30 @@ impl AgentRegistry {
     }
 
     fn is_listed_by_entry(&self, name: &AgentName, now: Timestamp) -> bool {
-        let has_applications = || {
-            let mut found = self.found.lock();
-            found.take_if(|(at, _)| at.elapsed() > MAX_SEARCH_AGE);
-            found.get_or_insert_with(|| (Instant::now(), (self.search)())).1.contains(name)
-        };
         let entry = self.entry(name);
-        entry.refusal(now).is_some() || (entry.accepted && has_applications())
+        entry.refusal(now).is_some() || (entry.accepted && self.has_applications(name))
     }
 
-    /// Why the agent cannot connect, with the remedy.
+    /// Returns true if the agent has Applications. The answer can be up to [`MAX_SEARCH_AGE`] old.
+    fn has_applications(&self, name: &AgentName) -> bool {
+        let mut cached = self.last_search.lock();
+        cached.take_if(|result| result.time.elapsed() > MAX_SEARCH_AGE);
+        let result =
+            cached.get_or_insert_with(|| SearchResult { time: Instant::now(), agents: (self.search)() });
+        result.agents.contains(name)
+    }
+
+    /// Returns a message that says why the agent is refused and how to mend that. Returns `None` if the agent is
+    /// connected, or was not refused recently.
     pub(crate) fn refusal(&self, agent: &AgentName) -> Option<String> {
         let reason = self.entry(agent).refusal(clock::now())?.reason;
         self.agents.get_connected(agent).is_none().then(|| reason.message(agent))
     }
 
-    /// Does nothing while the agent is connected: then somebody else uses its name, and nobody should let that one in by mistake.
+    /// Records that an agent was refused. `other` is the UID of the cluster or control plane that caused the refusal.
+    ///
+    /// Nothing is recorded while the agent is connected. The refused caller is then an impostor or a second cluster
+    /// with the same name, and an operator might approve it by mistake.
     pub(crate) fn refuse(&self, agent: &AgentName, reason: RefusalReason, other: Option<String>) {
         let at = Timestamp::from_second(clock::now().as_second()).unwrap_or_default();
         let is_stored = self.entry(agent).refused.is_some_and(|known| {
@@ -192,7 +231,8 @@ impl AgentRegistry {
         self.change(|state| state.edit(agent, edit));
     }
 
-    fn change(&self, change: impl FnOnce(&mut State)) {
+    /// Changes the entries in memory, and wakes the writer if that leaves something to write.
+    fn change(&self, change: impl FnOnce(&mut RegistryState)) {
         let mut state = self.state.lock();
         change(&mut state);
         if !state.unwritten.is_empty() {
@@ -200,18 +240,19 @@ impl AgentRegistry {
         }
     }
 
+    /// Keeps the entries in memory up to date with the registry's ConfigMaps, each of which holds one shard of the
+    /// agents.
     async fn follow_shards(&self) {
-        // Copies under other names, such as backups, do not count.
         let read = |map: ConfigMap| {
-            agent_registry::shards()
-                .any(|name| name == map.name_any())
-                .then(|| Arc::new(agent_registry::entries(&map)))
+            // A copy under another name, such as a backup, has the label too, but does not count.
+            let is_shard = agent_registry::shards().any(|name| name == map.name_any());
+            is_shard.then(|| Arc::new(agent_registry::entries(&map)))
         };
         let mut shards = Reflector::new(self.maps.clone(), Select::Labels(agent_registry::LABEL), read)
             .warning(UNAVAILABLE)
-            .reporting_to(&self.status[0]);
+            .reporting_to(&self.shards_status);
         let is_connected =
-            |name: &AgentName| self.agents.get(name).is_some_and(|it| it.connected_since().is_some());
+            |name: &AgentName| self.agents.get(name).is_some_and(|agent| agent.connected_since().is_some());
         loop {
             for Change { old, new, .. } in shards.changed().await.unwrap_or_default() {
                 self.change(|state| state.set_shard(&old.unwrap_or_default(), new.as_deref(), is_connected));
@@ -222,7 +263,7 @@ impl AgentRegistry {
     async fn follow_legacy(&self) {
         let mut states = Reflector::one(self.maps.clone(), LEGACY_CLUSTERS)
             .warning(UNAVAILABLE)
-            .reporting_to(&self.status[1]);
+            .reporting_to(&self.legacy_status);
         loop {
             if let Ok(map) = states.next_state().await {
                 self.change(|state| state.set_legacy(map.and_then(|map| map.data).unwrap_or_default()));
@@ -230,25 +271,36 @@ impl AgentRegistry {
         }
     }
 
-    /// Forgets the agents without a cluster Secret whose session has ended for good.
+    /// Checks the agents whose cluster Secret was deleted during a session. Once such an agent has been disconnected
+    /// for [`RECONNECT_TIME`], all components are told again that its cluster is gone, and the registry then forgets
+    /// it.
     async fn forget_removed(&self, all: &Components) {
         loop {
             tokio::time::sleep(RECONNECT_TIME / 5).await;
-            let is_over = |agent: &AgentName, seen: &mut Instant| {
+            let has_stopped_leaving = |agent: &AgentName, last_connected: &mut Instant| {
                 if self.agents.get_connected(agent).is_some() {
-                    *seen = Instant::now();
+                    *last_connected = Instant::now();
                 }
-                self.clusters.has(agent) || seen.elapsed() >= RECONNECT_TIME
+                self.clusters.has(agent) || last_connected.elapsed() >= RECONNECT_TIME
             };
-            let over: Vec<_> = self.leaving.lock().extract_if(.., is_over).collect();
-            for (agent, _) in over.iter().filter(|(agent, _)| !self.clusters.has(agent)) {
-                all.iter().for_each(|component| component.on_cluster(agent));
+            let decided: Vec<_> = self.leaving.lock().extract_if(.., has_stopped_leaving).collect();
+            for (agent, _) in &decided {
+                // An agent whose Secret was created again stays.
+                if self.clusters.has(agent) {
+                    continue;
+                }
+                for component in all.iter() {
+                    component.on_cluster(agent);
+                }
             }
         }
     }
 
+    /// Writes edits shortly after they are made, and retries with a backoff. Only the first failure in a row is
+    /// reported.
     async fn keep_written(&self) {
-        let (mut backoff, mut is_failing) = (Backoff::random(WRITE_BACKOFF), false);
+        let mut backoff = Backoff::random(WRITE_BACKOFF);
+        let mut is_failing = false;
         loop {
             self.edited.notified().await;
             tokio::time::sleep(WRITE_DELAY).await;
@@ -257,33 +309,42 @@ impl AgentRegistry {
                 is_failing = false;
                 continue;
             };
-            if !std::mem::replace(&mut is_failing, true) {
-                let remedy = if is_forbidden(&error) {
-                    "; `tiphys validate principal` names the missing permissions"
-                } else {
-                    ""
-                };
-                let problem = format!("{UNAVAILABLE} after a restart: {}{remedy}", api_message(&error));
-                tracing::warn!("{problem}");
-                self.agents.recent_errors.record(None, &problem);
+            if !is_failing {
+                is_failing = true;
+                self.report_write_failure(&error);
             }
             tokio::time::sleep(backoff.next_delay(Duration::ZERO)).await;
             self.edited.notify_one();
         }
     }
 
-    /// A ConfigMap that cannot be written holds up no other.
+    fn report_write_failure(&self, error: &kube::Error) {
+        let remedy = if is_forbidden(error) {
+            "; `tiphys validate principal` names the missing permissions"
+        } else {
+            ""
+        };
+        let problem = format!("{UNAVAILABLE} after a restart: {}{remedy}", api_message(error));
+        tracing::warn!("{problem}");
+        self.agents.recent_errors.record(None, &problem);
+    }
+
+    /// Writes all unwritten edits to their ConfigMaps. If one ConfigMap cannot be written, the others still are, and
+    /// the last error is returned.
     async fn write(&self) -> Result<(), kube::Error> {
         let mut edits = self.state.lock().unwritten.clone();
         let mut outcome = self.write_legacy(&edits).await;
         let legacy = &self.state.lock().legacy.clone();
         if outcome.is_err() {
+            // The legacy ConfigMap would overrule these edits, so they wait until it can be written.
             edits.retain(|agent, _| !legacy.contains_key(agent.as_str()));
         }
+
         let mut shards: BTreeMap<String, Edits> = BTreeMap::new();
         for (agent, edits) in edits {
             shards.entry(agent_registry::shard_of(&agent)).or_default().insert(agent, edits);
         }
+
         for (name, edits) in &shards {
             let edit = |agent: &AgentName, entry: &mut Entry| {
                 entry.overlay(legacy.get(agent.as_str()));
@@ -298,10 +359,11 @@ impl AgentRegistry {
         outcome
     }
 
-    /// Changes the entries that the legacy ConfigMap has, because they would overrule the edits.
+    /// Applies the edits to the ConfigMap in which earlier releases record each agent's cluster, for the agents that it
+    /// has. Its entries take precedence over the registry's, so they would otherwise undo the edits.
     async fn write_legacy(&self, edits: &Edits) -> Result<(), kube::Error> {
         let has_any =
-            |legacy: &BTreeMap<String, String>| edits.keys().any(|it| legacy.contains_key(it.as_str()));
+            |legacy: &BTreeMap<String, String>| edits.keys().any(|agent| legacy.contains_key(agent.as_str()));
         if !has_any(&self.state.lock().legacy) {
             return Ok(());
         }
@@ -312,12 +374,15 @@ impl AgentRegistry {
                 let Some(cluster) = data.remove(agent.as_str()) else { continue };
                 let mut entry = Entry { cluster: Some(cluster), ..Entry::default() };
                 state::apply(edits, agent, &mut entry);
-                data.extend(entry.cluster.map(|cluster| (agent.to_string(), cluster)));
+                if let Some(cluster) = entry.cluster {
+                    data.insert(agent.to_string(), cluster);
+                }
             }
             Some(map)
         };
         let written = compare_and_swap::update(&self.maps, LEGACY_CLUSTERS, change).await?;
-        // The watch may report it after the registry's change, which the former data would then overrule.
+        // The watch may report this write later than the write to the registry. Until then, the old legacy data would
+        // overrule the new entries, so it is replaced here.
         self.change(|state| state.set_legacy(written.and_then(|map| map.data).unwrap_or_default()));
         Ok(())
     }

@@ -6,17 +6,23 @@ use std::mem::discriminant;
 use tiphys_admin::agent_registry::{Entries, Entry, Refusal};
 use tiphys_core::model::AgentName;
 
-/// A change that this principal makes. It is applied again to whatever others have stored meanwhile.
+/// A change that this principal makes to an agent's entry. Until it is written, it is applied again on top of every
+/// state that other principals store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Edit {
-    /// With the cluster, if the agent tells it, and the other control planes whose copies the cluster has.
-    Accept(Option<String>, BTreeSet<String>),
-    /// This cluster takes the name from another one.
+    /// The agent has been accepted.
+    Accept {
+        /// The UID of the agent's cluster, if the agent tells it.
+        cluster: Option<String>,
+        /// The UIDs of the control planes whose copies the cluster has. Approvals of any others are dropped.
+        control_planes: BTreeSet<String>,
+    },
+    /// The cluster with this UID takes the agent's name from another cluster.
     Replace(String),
     Refuse(Refusal),
-    /// The entry was lost. One that was written since stays.
+    /// Writes a lost entry again, unless a new one has been written since.
     Restore(Entry),
-    /// Stores the entry with its cluster from [`agent_registry::LEGACY_CLUSTERS`].
+    /// Changes nothing, but has the entry written with the cluster that the legacy ConfigMap names for it.
     Import,
     Forget,
 }
@@ -24,15 +30,21 @@ pub(super) enum Edit {
 impl Edit {
     fn apply(&self, entry: &mut Entry) {
         match self {
-            Self::Accept(cluster, control_planes) => {
-                (entry.accepted, entry.refused) = (true, None);
+            Self::Accept { cluster, control_planes } => {
+                entry.accepted = true;
+                entry.refused = None;
                 // If two principals have accepted different clusters at once, the first one keeps the name.
                 entry.cluster = entry.cluster.take().or_else(|| cluster.clone());
                 entry.approved.retain(|other| control_planes.contains(other));
             }
             Self::Replace(cluster) => {
-                let former = entry.cluster.replace(cluster.clone()).filter(|former| former != cluster);
-                (entry.replaced, entry.replace_until) = (former.or_else(|| entry.replaced.take()), None);
+                let former = entry.cluster.replace(cluster.clone());
+                if let Some(former) = former
+                    && former != *cluster
+                {
+                    entry.replaced = Some(former);
+                }
+                entry.replace_until = None;
             }
             Self::Refuse(refusal) => entry.refused = Some(refusal.clone()),
             Self::Restore(lost) if *entry == Entry::default() => entry.clone_from(lost),
@@ -45,20 +57,25 @@ impl Edit {
 /// The edits of each agent, in order.
 pub(super) type Edits = BTreeMap<AgentName, Vec<Edit>>;
 
+/// Applies the edits that belong to `agent` to its entry.
 pub(super) fn apply(edits: &Edits, agent: &AgentName, entry: &mut Entry) {
-    edits.get(agent).into_iter().flatten().for_each(|edit| edit.apply(entry));
+    let Some(edits) = edits.get(agent) else { return };
+    for edit in edits {
+        edit.apply(entry);
+    }
 }
 
 #[derive(Debug, Default)]
-pub(super) struct State {
-    /// As they will be when all is written.
+pub(super) struct RegistryState {
+    /// The entries as they will be stored once all unwritten edits are written.
     pub(super) entries: Entries,
+    /// The cluster of each agent, from the ConfigMap of earlier releases. It takes precedence over the stored entries.
     pub(super) legacy: BTreeMap<String, String>,
     pub(super) unwritten: Edits,
 }
 
-impl State {
-    /// An edit without an effect is not written.
+impl RegistryState {
+    /// Applies an edit in memory, and queues it to be written unless it has changed nothing.
     pub(super) fn edit(&mut self, agent: &AgentName, edit: Edit) {
         let mut entry = self.entries.get(agent).cloned().unwrap_or_default();
         let before = entry.clone();
@@ -69,7 +86,8 @@ impl State {
         }
     }
 
-    /// Keeps one edit of each kind, so that their number is bounded while nothing can be written.
+    /// Queues an edit to be written. It replaces the agent's earlier edit of the same variant, so that the queue stays
+    /// bounded while nothing can be written.
     fn queue(&mut self, agent: &AgentName, edit: Edit) {
         let edits = self.unwritten.entry(agent.clone()).or_default();
         edits.retain(|known| discriminant(known) != discriminant(&edit));
@@ -77,31 +95,41 @@ impl State {
     }
 
     fn set(&mut self, agent: &AgentName, entry: Entry) {
-        match entry == Entry::default() {
-            true => self.entries.remove(agent),
-            false => self.entries.insert(agent.clone(), entry),
-        };
+        if entry == Entry::default() {
+            self.entries.remove(agent);
+        } else {
+            self.entries.insert(agent.clone(), entry);
+        }
     }
 
-    /// Takes a new state of a ConfigMap. Its entries are written again if it is lost, and so are those of agents that
-    /// are connected here.
+    /// Applies a change of one of the registry's ConfigMaps from `old` to `new`, which is `None` if it was deleted.
+    ///
+    /// An entry that has disappeared is written again if the whole ConfigMap is gone, or if its agent is connected
+    /// here. Otherwise it counts as removed on purpose.
     pub(super) fn set_shard(
         &mut self,
         old: &Entries,
         new: Option<&Entries>,
         is_connected: impl Fn(&AgentName) -> bool,
     ) {
-        for (agent, stored) in new.into_iter().flatten().filter(|(agent, it)| old.get(*agent) != Some(*it)) {
-            self.set_stored(agent, stored.clone());
+        for (agent, stored) in new.into_iter().flatten() {
+            if old.get(agent) != Some(stored) {
+                self.set_stored(agent, stored.clone());
+            }
         }
-        for agent in old.keys().filter(|agent| new.is_none_or(|new| !new.contains_key(*agent))) {
-            if let Some(lost) = self.entries.get(agent).filter(|_| new.is_none() || is_connected(agent)) {
+
+        let disappeared = old.keys().filter(|agent| new.is_none_or(|new| !new.contains_key(*agent)));
+        for agent in disappeared {
+            if let Some(lost) = self.entries.get(agent)
+                && (new.is_none() || is_connected(agent))
+            {
                 self.queue(agent, Edit::Restore(lost.clone()));
             }
             self.set_stored(agent, Entry::default());
         }
     }
 
+    /// Takes an entry as it is stored, and applies the legacy cluster and the unwritten edits on top of it.
     fn set_stored(&mut self, agent: &AgentName, mut entry: Entry) {
         let legacy = self.legacy.get(agent.as_str()).cloned();
         if legacy.is_some() && legacy != entry.cluster && !self.unwritten.contains_key(agent) {
@@ -120,7 +148,7 @@ impl State {
         }
     }
 
-    /// Edits that were made during the write stay.
+    /// Removes written edits from the queue. If an agent got another edit during the write, all its edits stay queued.
     pub(super) fn set_written(&mut self, written: &Edits) {
         for (agent, edits) in written {
             if self.unwritten.get(agent) == Some(edits) {
@@ -143,12 +171,12 @@ mod tests {
     }
 
     fn accept(cluster: &str) -> Edit {
-        Edit::Accept(Some(cluster.to_owned()), BTreeSet::new())
+        Edit::Accept { cluster: Some(cluster.to_owned()), control_planes: BTreeSet::new() }
     }
 
     #[test]
     fn first_stored_cluster_keeps_the_name() {
-        let mut state = State::default();
+        let mut state = RegistryState::default();
         state.edit(&edge(), accept("ours"));
         assert_eq!(state.entries, shard("ours"));
         state.set_shard(&Entries::new(), Some(&shard("theirs")), |_| true);
@@ -157,7 +185,7 @@ mod tests {
 
     #[test]
     fn known_agent_connects_without_a_write() {
-        let mut state = State::default();
+        let mut state = RegistryState::default();
         state.set_shard(&Entries::new(), Some(&shard("a")), |_| false);
         state.set_legacy([("edge".to_owned(), "a".to_owned())].into());
         state.edit(&edge(), accept("a"));
@@ -170,7 +198,7 @@ mod tests {
         for (new, is_connected, is_restored) in
             [(None, false, true), (Some(&empty), true, true), (Some(&empty), false, false)]
         {
-            let mut state = State::default();
+            let mut state = RegistryState::default();
             state.set_shard(&empty, Some(&shard("a")), |_| false);
             state.set_shard(&shard("a"), new, |_| is_connected);
             assert_eq!(
@@ -182,7 +210,7 @@ mod tests {
 
     #[test]
     fn legacy_cluster_is_imported_until_it_is_replaced() {
-        let mut state = State::default();
+        let mut state = RegistryState::default();
         state.set_shard(&Entries::new(), Some(&shard("a")), |_| false);
         state.set_legacy([("edge".to_owned(), "patched".to_owned())].into());
         assert_eq!((&state.entries, &state.unwritten[&edge()]), (&shard("patched"), &vec![Edit::Import]));
