@@ -1,4 +1,5 @@
-//! The events of the fleet that Kafka has not acknowledged yet. Any feature may add some.
+//! The feed: a bounded queue of the records that are to be published to Kafka. Any feature may add records, and none
+//! waits.
 
 pub(crate) mod record;
 
@@ -12,7 +13,8 @@ use tokio::sync::watch;
 use self::record::{Encoded, Record, Topic};
 use crate::metrics::Metrics;
 
-/// Records of all topics together, besides those that are being written.
+/// The number of records that may be queued in all topics together, not counting those that are being written. Beyond
+/// that, the oldest are dropped.
 const CAPACITY: usize = 10_000;
 
 pub(crate) struct Feed {
@@ -23,9 +25,9 @@ pub(crate) struct Feed {
 #[derive(Default)]
 struct Queues {
     by_topic: BTreeMap<Topic, VecDeque<Encoded>>,
-    /// Taken, and not given back yet.
+    /// The number of records that publishers have taken and not finished yet.
     taken: usize,
-    /// Dropped since the feed was last half empty.
+    /// The number of records that were dropped since the feed was last less than half full.
     dropped: u64,
 }
 
@@ -38,11 +40,13 @@ impl Queues {
         self.by_topic.get(&topic).is_some_and(|queue| !queue.is_empty())
     }
 
-    /// From the longest queue, so that a topic which Kafka refuses pushes out no records of the others.
+    /// Drops one record if the feed is over its capacity, and returns that record's topic. It is the oldest of the
+    /// longest queue, so that a topic which Kafka refuses pushes out no records of the other topics.
     fn drop_excess(&mut self) -> Option<Topic> {
-        let is_over = self.queued() > CAPACITY;
-        let (topic, queue) =
-            self.by_topic.iter_mut().filter(|_| is_over).max_by_key(|(_, queue)| queue.len())?;
+        if self.queued() <= CAPACITY {
+            return None;
+        }
+        let (topic, queue) = self.by_topic.iter_mut().max_by_key(|(_, queue)| queue.len())?;
         queue.pop_front();
         self.dropped += 1;
         Some(*topic)
@@ -51,24 +55,28 @@ impl Queues {
 
 impl Feed {
     pub(crate) fn new(metrics: Arc<Metrics>) -> Self {
-        // An alert on the increase would miss drops that happen before the first scrape of a counter.
-        Topic::iter()
-            .for_each(|topic| _ = metrics.kafka_records.with_label_values(&[topic.as_str(), "dropped"]));
+        // The counters of drops start at zero. An alert on their increase would otherwise miss the drops that happen
+        // before the first scrape.
+        for topic in Topic::iter() {
+            metrics.kafka_records.with_label_values(&[topic.as_str(), "dropped"]);
+        }
         Self { queues: watch::Sender::default(), metrics }
     }
 
-    /// Never waits.
+    /// Queues a record. This never waits: if the feed is full, an old record is dropped.
     pub(crate) fn push(&self, record: &Record<'_>) {
         let (topic, record) = record.encode(clock::now());
         self.modify(|queues| queues.by_topic.entry(topic).or_default().push_back(record));
     }
 
+    /// Waits until a record of this topic is queued.
     pub(crate) async fn until_filled(&self, topic: Topic) {
         // The sender is a field of `self`, so this cannot fail.
-        _ = self.queues.subscribe().wait_for(|queues| queues.has(topic)).await;
+        let _ = self.queues.subscribe().wait_for(|queues| queues.has(topic)).await;
     }
 
-    /// Removes the oldest records. [`Self::finish`] must follow.
+    /// Takes up to `most` of a topic's oldest records for publishing. The caller must pass them to [`Self::finish`]
+    /// afterwards.
     pub(crate) fn take(&self, topic: Topic, most: usize) -> Vec<Encoded> {
         let mut taken = Vec::new();
         self.modify(|queues| {
@@ -79,19 +87,22 @@ impl Feed {
         taken
     }
 
-    /// The first `done` of the taken records need no further try. The others return to the front.
+    /// Ends an attempt to publish records from [`Self::take`]. The first `done` of them need no further try; the others
+    /// return to the front of the queue, in their order.
     pub(crate) fn finish(&self, topic: Topic, taken: Vec<Encoded>, done: usize) {
         self.modify(|queues| {
             queues.taken -= taken.len();
             let queue = queues.by_topic.entry(topic).or_default();
-            taken.into_iter().skip(done).rev().for_each(|record| queue.push_front(record));
+            for record in taken.into_iter().skip(done).rev() {
+                queue.push_front(record);
+            }
             if queues.dropped > 0 && queues.queued() < CAPACITY / 2 {
                 tracing::warn!(dropped = std::mem::take(&mut queues.dropped), "Kafka has caught up");
             }
         });
     }
 
-    /// Records that Kafka has not acknowledged.
+    /// Returns the number of records that Kafka has not acknowledged, both queued and being written.
     pub(crate) fn len(&self) -> usize {
         let queues = self.queues.borrow();
         queues.queued() + queues.taken
@@ -102,9 +113,11 @@ impl Feed {
     }
 
     pub(crate) async fn until_empty(&self) {
-        _ = self.queues.subscribe().wait_for(|queues| queues.queued() + queues.taken == 0).await;
+        // The sender is a field of `self`, so this cannot fail.
+        let _ = self.queues.subscribe().wait_for(|queues| queues.queued() + queues.taken == 0).await;
     }
 
+    /// Changes the queues, drops records until they fit the capacity again, and updates the metrics.
     fn modify(&self, change: impl FnOnce(&mut Queues)) {
         self.queues.send_modify(|queues| {
             change(queues);

@@ -1,4 +1,4 @@
-//! Tells Kafka what happens in the fleet, and takes votes and retries of rollouts from it.
+//! Publishes the fleet's events to Kafka, and reads votes and retries for rollouts from it.
 //!
 //! ```text
 //! sessions, Applications, topology, rollouts ─▶ Feed ─▶ a publisher for each topic ─▶ Kafka
@@ -35,14 +35,14 @@ use crate::feed::record::{ApplicationStatus, Presence, Record, Topic};
 use crate::metrics::Metrics;
 use crate::routing::applications::AgentApplications;
 
-/// Time for the waiting records when the principal stops.
+/// How long a stopping principal goes on publishing the records that are still queued.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Debug)]
 pub struct KafkaConfig {
     pub access: Access,
     pub topic_prefix: String,
-    /// The approvers whose votes count. Without any, nothing is read.
+    /// The approvers whose votes count. If the set is empty, the principal reads no topic at all.
     pub voters: BTreeSet<String>,
 }
 
@@ -52,14 +52,24 @@ impl KafkaConfig {
     }
 }
 
-/// The rollouts, as votes and retries need them.
+/// The access to rollouts that votes and retries from Kafka need. `app` implements it, so that this feature does not
+/// import the rollouts.
 #[tonic::async_trait]
 pub(crate) trait Steering: Send + Sync {
-    /// Waits while they cannot be read.
+    /// Returns the state of each rollout. Waits while the rollouts cannot be read.
     async fn states(&self) -> States;
 
-    /// Returns false if the rollout refuses the command, and logs why. After an error it is worth another try.
-    async fn steer(&self, rollout: &str, command: &Command, user: &str) -> Result<bool, String>;
+    /// Gives a rollout a command in the name of `user`.
+    async fn steer(&self, rollout: &str, command: &Command, user: &str) -> SteeringOutcome;
+}
+
+/// The result of giving a rollout a command.
+pub(crate) enum SteeringOutcome {
+    Taken,
+    /// The rollout does not exist or refuses the command, so another try would not help.
+    Refused,
+    /// The command was not written for this reason, and is worth another try.
+    Failed(String),
 }
 
 pub(crate) struct Kafka {
@@ -69,18 +79,25 @@ pub(crate) struct Kafka {
     pub(crate) applications: Arc<AgentApplications>,
     pub(crate) rollouts: Arc<dyn Steering>,
     pub(crate) metrics: Arc<Metrics>,
-    /// The token of `run`. Before that, the Applications are read for the first time, which changes none of them.
+    /// The token that stops `run`. It is unset while the Applications are read for the first time, so that this first
+    /// read is not published as changes.
     pub(crate) running: OnceLock<CancellationToken>,
 }
 
 #[tonic::async_trait]
 impl Component for Kafka {
+    /// Runs a publisher for each topic, and readers for votes and retries if there are voters. After `cancel`, the
+    /// publishers get [`FLUSH_TIMEOUT`] for the remaining records.
     async fn run(&self, cancel: CancellationToken) {
         let cancel = self.running.get_or_init(|| cancel);
-        let [writing, reading] = ["kafka", "kafka-votes"].map(|name| Health::new(&self.metrics, name));
+        let writing = Health::new(&self.metrics, "kafka");
+        let reading = Health::new(&self.metrics, "kafka-votes");
         let publishers = join_all(Topic::iter().map(|topic| self.keep_publishing(topic, &writing)));
-        let inputs = [Topic::Votes, Topic::Proposals].into_iter().filter(|_| !self.config.voters.is_empty());
-        let readers = join_all(inputs.map(|topic| self.keep_reading(topic, &reading)));
+
+        let inputs: &[Topic] =
+            if self.config.voters.is_empty() { &[] } else { &[Topic::Votes, Topic::Proposals] };
+        let readers = join_all(inputs.iter().map(|topic| self.keep_reading(*topic, &reading)));
+
         let stopping = async {
             tokio::join!(cancel.run_until_cancelled(readers), cancel.cancelled());
             if tokio::time::timeout(FLUSH_TIMEOUT, self.feed.until_empty()).await.is_err() {
@@ -97,7 +114,8 @@ impl Component for Kafka {
         self.feed.push(&Record::agent(&session.agent.name, Presence::AgentJoined, &claims.profile));
     }
 
-    /// An agent whose principal stops has not left: it goes to another one, whose record could come first.
+    /// Publishes that an agent has left, unless it has a session again. Nothing is published while this principal
+    /// stops: its agents then move to another principal, whose record of their joining could reach Kafka first.
     fn on_disconnect(&self, name: &AgentName) {
         if let Some(agent) = self.agents.get(name).filter(|agent| agent.joined().is_none())
             && self.running.get().is_some_and(|stop| !stop.is_cancelled())
@@ -114,21 +132,26 @@ impl Component for Kafka {
 }
 
 impl Kafka {
-    /// The watch does not report this principal's own writes, and most statuses are such.
+    /// Also publishes the changes to Applications that this principal writes itself. The watch does not report those,
+    /// and they are most changes of statuses.
     pub(crate) fn with_own_writes(self) -> Arc<Self> {
         let kafka = Arc::new(self);
         let weak = Arc::downgrade(&kafka);
         kafka.applications.store.observe_own_writes(move |change| {
-            weak.upgrade().iter().for_each(|kafka| kafka.publish_application(change, |_| true));
+            if let Some(kafka) = weak.upgrade() {
+                kafka.publish_application(change, |_| true);
+            }
         });
         kafka
     }
 
+    /// Publishes a record if an Application was deleted, or its revision, sync status or health has changed. `is_ours`
+    /// says whether this principal reports for the Application's agent.
     fn publish_application(&self, change: &Change, is_ours: impl Fn(&AgentName) -> bool) {
         if self.running.get().is_none() {
             return;
         }
-        let (application, is_deleted) = (change.object(), matches!(change, Change::Deleted(_)));
+        let application = change.object();
         let status = ApplicationStatus::of(application);
         if let Change::Applied { old, .. } = change
             && old.as_deref().map(ApplicationStatus::of).unwrap_or_default() == status
@@ -137,11 +160,14 @@ impl Kafka {
         }
         let AgentApplications { mapping, is_mirror, .. } = &*self.applications;
         if let Some(agent) = mapping.agent_running(application, is_mirror(application)).filter(is_ours) {
+            let is_deleted = matches!(change, Change::Deleted(_));
             self.feed.push(&Record::application(&agent, application, status, is_deleted));
         }
     }
 
-    /// All principals see the changes of others. The one with the agent reports them; for a disconnected agent, the first one.
+    /// Returns true if this principal publishes the watched changes of this agent's Applications. All principals see
+    /// them, so one is chosen: the one with the agent's session, or the one with the lowest address if the agent is
+    /// disconnected.
     fn reports_for(&self, name: &AgentName) -> bool {
         match self.agents.get(name).filter(|agent| agent.joined().is_some()) {
             Some(agent) => agent.connected_since().is_some(),

@@ -2,7 +2,7 @@
 
 use tiphys_rollouts::command::{Command, Refusal};
 
-use crate::kafka::{States, Steering};
+use crate::kafka::{States, Steering, SteeringOutcome};
 use crate::rollouts::{Error, Rollouts};
 
 #[tonic::async_trait]
@@ -11,13 +11,14 @@ impl Steering for Rollouts {
         self.read_states().await
     }
 
-    async fn steer(&self, rollout: &str, command: &Command, user: &str) -> Result<bool, String> {
+    async fn steer(&self, rollout: &str, command: &Command, user: &str) -> SteeringOutcome {
         match self.command(rollout, command, user).await {
-            Ok(_) => Ok(true),
-            Err(error @ Error::Refused(Refusal::NotReady)) => Err(error.to_string()),
-            Err(Error::Refused(_) | Error::Missing(_)) => Ok(false),
+            Ok(_) => SteeringOutcome::Taken,
+            // A rollout with a mistake in it may be corrected, and take the command then.
+            Err(error @ Error::Refused(Refusal::NotReady)) => SteeringOutcome::Failed(error.to_string()),
+            Err(Error::Refused(_) | Error::Missing(_)) => SteeringOutcome::Refused,
             Err(error @ (Error::NoCrds | Error::Unread | Error::Kube(_) | Error::Refresh(_))) => {
-                Err(error.to_string())
+                SteeringOutcome::Failed(error.to_string())
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The records that a principal publishes. Their topics, keys and fields are an interface.
+//! The records that a principal publishes to Kafka. Users' consumers rely on their topics, keys and fields.
 
 use std::collections::BTreeSet;
 
@@ -7,14 +7,17 @@ use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::Value;
 use strum::{EnumIter, IntoStaticStr};
+use tiphys_core::model::argocd::{Application, Comparison};
 use tiphys_core::model::profile::Profile;
 use tiphys_core::model::{AgentName, Object};
 use tiphys_rollouts::plan::key_of;
 use tiphys_rollouts::spec::Revisions;
 
-/// The CloudEvents source, by which a principal also recognises the records of principals.
-pub(crate) const SOURCE: (&str, &str) = ("ce_source", "tiphys");
-/// Longest text from a cluster, in characters.
+/// The header with a record's CloudEvents source.
+pub(crate) const SOURCE_HEADER: &str = "ce_source";
+/// The CloudEvents source of all records that principals publish. A principal that reads a topic skips these records.
+pub(crate) const SOURCE: &str = "tiphys";
+/// Texts that come from a cluster are cut off after this many characters.
 const MAX_TEXT: usize = 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, EnumIter, IntoStaticStr)]
@@ -29,7 +32,7 @@ pub(crate) enum Topic {
 }
 
 impl Topic {
-    /// Without the prefix.
+    /// Returns the topic's name without `--kafka-topic-prefix`.
     pub(crate) fn as_str(self) -> &'static str {
         self.into()
     }
@@ -48,7 +51,7 @@ pub(crate) enum Record<'a> {
     Application {
         #[serde(rename = "AgentID")]
         agent: &'a AgentName,
-        /// `NAMESPACE/NAME` at the control plane.
+        /// The Application's `NAMESPACE/NAME` at the control plane.
         application: String,
         #[serde(flatten)]
         status: ApplicationStatus,
@@ -60,7 +63,8 @@ pub(crate) enum Record<'a> {
         from: &'a AgentName,
         #[serde(rename = "ToAgentID")]
         to: &'a AgentName,
-        /// A total, so that a repeated record adds nothing.
+        /// The total number of look-ups so far. It is no increment, so a consumer that gets a record twice counts
+        /// nothing twice.
         count: u64,
     },
     Proposal {
@@ -72,7 +76,7 @@ pub(crate) enum Record<'a> {
     Vote {
         #[serde(flatten)]
         of: ProposalId<'a>,
-        /// A cluster or an approver.
+        /// The name of the cluster or of the approver that votes.
         #[serde(rename = "AgentID")]
         voter: &'a str,
         vote: &'static str,
@@ -109,11 +113,12 @@ pub(crate) struct ProposalId<'a> {
     pub(crate) wave: &'a str,
 }
 
-/// Empty before Argo CD has compared the Application.
+/// The part of an Application's status that is published. All fields are empty until Argo CD has compared the
+/// Application.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct ApplicationStatus {
-    /// With several sources, one for each, separated by commas.
+    /// The revision that was compared. An Application with several sources has one for each, separated by commas.
     revision: String,
     sync: String,
     health: String,
@@ -121,23 +126,39 @@ pub(crate) struct ApplicationStatus {
 
 impl ApplicationStatus {
     pub(crate) fn of(application: &Object) -> Self {
-        let [sync, health] =
-            ["sync", "health"].map(|part| application.parse_status(&[part]).unwrap_or_default());
-        let revisions = sync["revisions"]
-            .as_array()
-            .map_or_else(|| std::slice::from_ref(&sync["revision"]), Vec::as_slice);
-        let revision = Vec::from_iter(revisions.iter().filter_map(Value::as_str)).join(",");
-        let [sync, health] =
-            [&sync, &health].map(|part| shortened(part["status"].as_str().unwrap_or_default()));
-        Self { revision: shortened(&revision), sync, health }
+        let status = Application::of(application).status();
+        let sync = status.sync().status();
+        let health = status.health().status();
+        Self {
+            revision: shortened(&joined_revisions(status.sync())),
+            sync: sync.map(|sync| shortened(sync.as_str())).unwrap_or_default(),
+            health: health.map(|health| shortened(health.as_str())).unwrap_or_default(),
+        }
     }
+}
+
+/// Returns the compared revisions, separated by commas. A list of revisions takes precedence even if it is empty.
+fn joined_revisions(comparison: Comparison<'_>) -> String {
+    match comparison.json()["revisions"].as_array() {
+        Some(revisions) => revisions.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(","),
+        None => comparison.revisions().single().to_owned(),
+    }
+}
+
+/// The value of a Kafka record: the fields of a [`Record`], and the time at which it was queued.
+#[derive(Serialize)]
+struct Timestamped<'a> {
+    #[serde(flatten)]
+    record: &'a Record<'a>,
+    #[serde(rename = "Timestamp")]
+    timestamp: String,
 }
 
 fn shortened(text: &str) -> String {
     text.chars().take(MAX_TEXT).collect()
 }
 
-/// A CloudEvent in binary mode. Its ID stays the same when it is sent again.
+/// A record that is ready for Kafka, as a CloudEvent in binary mode. Its ID stays the same when it is sent again.
 #[derive(Clone, Debug)]
 pub(crate) struct Encoded {
     key: Bytes,
@@ -169,6 +190,7 @@ impl<'a> Record<'a> {
         Self::Result { of, status, reason: shortened(reason) }
     }
 
+    /// Serialises the record and gives it an ID. Returns it with the topic that it belongs to.
     pub(crate) fn encode(&self, now: Timestamp) -> (Topic, Encoded) {
         let (topic, key, kind) = match self {
             Self::Agent { r#type: Presence::AgentJoined, agent, .. } => {
@@ -183,9 +205,9 @@ impl<'a> Record<'a> {
             Self::Vote { of, .. } => (Topic::Votes, of.rollout, "vote"),
             Self::Result { of, .. } => (Topic::Results, of.rollout, "result"),
         };
-        let mut value = serde_json::json!(self);
-        value["Timestamp"] = now.to_string().into();
-        let (key, value) = (Bytes::copy_from_slice(key.as_bytes()), value.to_string().into());
+        let value = serde_json::json!(Timestamped { record: self, timestamp: now.to_string() });
+        let value = Bytes::from(value.to_string());
+        let key = Bytes::copy_from_slice(key.as_bytes());
         (topic, Encoded { key, value, kind, id: uuid::Uuid::new_v4(), time: now })
     }
 }
@@ -196,7 +218,7 @@ impl Encoded {
             .key(self.key)
             .header("ce_specversion", "1.0")
             .header("ce_id", self.id.to_string())
-            .header(SOURCE.0, SOURCE.1)
+            .header(SOURCE_HEADER, SOURCE)
             .header("ce_type", format!("io.tiphys.{}", self.kind))
             .header("ce_time", self.time.to_string())
             .header("content-type", "application/json")

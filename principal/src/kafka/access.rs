@@ -9,14 +9,15 @@ use tiphys_core::process::options::{Problem, read_text};
 use tiphys_core::security::secret::Secret;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// New partitions are noticed after this time.
+/// How long the client caches a topic's metadata. New partitions are noticed after this time.
 const METADATA_MAX_AGE: Duration = Duration::from_secs(10);
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The files are read again after each failure, so they can be replaced at any time.
+/// The addresses and credentials for Kafka. Files with credentials are read again at each new connection, so they can
+/// be replaced at any time.
 #[derive(Clone, Debug)]
 pub struct Access {
-    /// `HOST:PORT`, separated by commas.
+    /// The bootstrap brokers, each as `HOST:PORT`, separated by commas.
     pub brokers: String,
     pub tls: Option<Tls>,
     pub login: Option<Login>,
@@ -24,7 +25,7 @@ pub struct Access {
 
 #[derive(Clone, Debug)]
 pub struct Tls {
-    /// `None`: the system's CAs.
+    /// The file with the CA that signs the brokers' certificates, or `None` to trust the system's CAs.
     pub ca: Option<PathBuf>,
     /// The client certificate and its key.
     pub identity: Option<(PathBuf, PathBuf)>,
@@ -117,12 +118,13 @@ impl Login {
 }
 
 impl Error {
-    /// Kafka will never take this record, but may take the next.
+    /// Returns true if Kafka refuses one particular record for good, and may well take the next one.
     pub(super) fn is_about_record(&self) -> bool {
         use ErrorCode::{InvalidRecord, MessageTooLarge};
         matches!(self, Self::Kafka(KrafkaError::Broker { code: MessageTooLarge | InvalidRecord, .. }))
     }
 
+    /// Returns advice for the operator on how to end this error.
     pub(super) fn remedy(&self) -> &'static str {
         let error = match self {
             Self::File(_) => return "check the path, its permissions and its encoding",
@@ -131,17 +133,20 @@ impl Error {
             Self::Kafka(error) => error,
         };
         let text = error.to_string().to_lowercase();
-        match (REMEDIES.iter().find(|(signs, _)| signs.iter().any(|sign| text.contains(sign))), error) {
-            (Some((_, remedy)), _) => remedy,
-            (None, KrafkaError::Broker { .. }) => "see the broker's log",
-            (None, _) => {
-                "check that Kafka runs at --kafka-brokers and at the addresses that it advertises, and whether it needs TLS or SASL"
+        for (fragments, remedy) in REMEDIES {
+            if fragments.iter().any(|fragment| text.contains(fragment)) {
+                return remedy;
             }
         }
+        if matches!(error, KrafkaError::Broker { .. }) {
+            return "see the broker's log";
+        }
+        "check that Kafka runs at --kafka-brokers and at the addresses that it advertises, and whether it needs TLS or SASL"
     }
 }
 
-/// By parts of the error's text, because the library reports failed handshakes and exhausted retries as text. The first match counts.
+/// Remedies, each with the fragments of an error's lower-case text that call for it. The first match counts. The text
+/// has to be searched, because the library reports failed handshakes and exhausted retries only as text.
 const REMEDIES: [(&[&str], &str); 7] = [
     // Kafka does not tell a user without ACLs whether a topic exists.
     (
@@ -151,7 +156,7 @@ const REMEDIES: [(&[&str], &str); 7] = [
     (&["not valid for name"], "reach the brokers by a name that is in their certificates"),
     (&["certificate"], "check --kafka-ca-path and the client certificate"),
     (&["illegalsaslstate"], "this port has no SASL: use another one, or leave out --kafka-username"),
-    // A TLS alert, read as the length of a message.
+    // The client has read the first bytes of a TLS alert as the length of a Kafka message.
     (&["message size 3525"], "this port speaks TLS: set --kafka-tls-enabled, or --kafka-ca-path"),
     (
         &["tls handshake"],

@@ -10,10 +10,12 @@ use tokio::time::Instant;
 use crate::feed::record::Topic;
 use crate::metrics::Metrics;
 
+/// The delays before a publisher or a reader connects again after a failure.
 pub(super) const BACKOFF: Schedule = Schedule::between(Duration::from_millis(250), Duration::from_secs(4));
 /// A failure that lasts is logged again after this time.
 const REPEAT_AFTER: Duration = Duration::from_secs(60);
 
+/// Tracks which topics are failing, either for publishing or for reading. The metric is 1 while none of them is.
 pub(super) struct Health<'a> {
     metrics: &'a Metrics,
     broker: &'static str,
@@ -22,12 +24,12 @@ pub(super) struct Health<'a> {
 }
 
 impl<'a> Health<'a> {
-    /// `broker` is the label of the metric, which appears with the first outcome.
+    /// `broker` is the value of the metric's label. The series appears only after the first success or failure.
     pub(super) fn new(metrics: &'a Metrics, broker: &'static str) -> Self {
         Self { metrics, broker, failing: Mutex::default() }
     }
 
-    /// Returns true if the topic has been failing.
+    /// Records that the topic works. Returns true if it was failing until now.
     pub(super) fn succeeded(&self, topic: Topic) -> bool {
         let mut failing = self.failing.lock();
         let has_failed = failing.remove(&topic).is_some();
@@ -35,7 +37,8 @@ impl<'a> Health<'a> {
         has_failed
     }
 
-    /// Returns true if the failure should be logged.
+    /// Records that the topic fails. Returns true if the caller should log that: the failure is new, has another remedy
+    /// than the last one, or was last logged more than [`REPEAT_AFTER`] ago.
     pub(super) fn failed(&self, topic: Topic, remedy: &'static str) -> bool {
         let mut failing = self.failing.lock();
         self.metrics.broker_up.with_label_values(&[self.broker]).set(0);

@@ -11,20 +11,24 @@ use super::access::{Error, REQUEST_TIMEOUT};
 use super::health::{BACKOFF, Health};
 use crate::feed::record::Topic;
 
-/// Records that the client library has at once.
+/// The largest number of records that are handed to the client library at once.
 const BATCH: usize = 5000;
-/// Of one request for one partition, in bytes. Well below the default limit of brokers.
+/// The size limit of one request for one partition, in bytes. It is well below the default limit of brokers.
 const REQUEST_BATCH: usize = 256 << 10;
-/// The library's own retries, which repeat no record, last this long. Then the failure is logged.
+/// How long the client library retries a record by itself, which creates no duplicates. Afterwards the failure is
+/// logged, and the publisher connects again.
 const DELIVERY_TIMEOUT: Duration = REQUEST_TIMEOUT.saturating_add(Duration::from_secs(2));
 
 impl Kafka {
+    /// Publishes one topic for ever, and connects again with a backoff after each failure.
     pub(super) async fn keep_publishing(&self, topic: Topic, health: &Health<'_>) -> Infallible {
-        // One topic connects at once, so that a wrong option shows at the start.
+        // Publishers connect when they have a first record. One connects at once, so that a wrong option shows at the
+        // start.
         if topic != Topic::Topology {
             self.feed.until_filled(topic).await;
         }
-        let (name, mut backoff) = (self.config.name_of(topic), Backoff::random(BACKOFF));
+        let name = self.config.name_of(topic);
+        let mut backoff = Backoff::random(BACKOFF);
         loop {
             let Err(error) = Box::pin(self.publish(topic, &name, health)).await;
             let remedy = error.remedy();
@@ -36,19 +40,19 @@ impl Kafka {
         }
     }
 
+    /// Connects to Kafka, and writes the topic's records to the Kafka topic `name` until something fails.
     async fn publish(&self, topic: Topic, name: &str, health: &Health<'_>) -> Result<Infallible, Error> {
-        let builder = self
-            .config
-            .access
-            .connect()
-            .await?
-            .producer()
+        let builder = self.config.access.connect().await?.producer();
+        let producer = builder
             .acks(Acks::All)
             .batch_size(REQUEST_BATCH)
-            .metrics_push(false);
-        let producer = builder.max_block(REQUEST_TIMEOUT).delivery_timeout(DELIVERY_TIMEOUT).build().await?;
+            .metrics_push(false)
+            .max_block(REQUEST_TIMEOUT)
+            .delivery_timeout(DELIVERY_TIMEOUT)
+            .build()
+            .await?;
         producer.partitions_for(name).await?;
-        // With waiting records, only a write shows that Kafka takes them.
+        // If records are waiting, the connection alone proves nothing: Kafka may still refuse to take them.
         if !self.feed.has(topic) {
             health.succeeded(topic);
         }
@@ -60,39 +64,54 @@ impl Kafka {
         }
     }
 
+    /// Waits for records, writes up to [`BATCH`] of them, and waits for Kafka's acknowledgements.
+    ///
+    /// A record that Kafka will never take is dropped. After any other failure, that record and all later ones return
+    /// to the feed, so that their order is kept.
     async fn write_batch(&self, producer: &Producer, topic: Topic, name: &str) -> Result<(), Error> {
         self.feed.until_filled(topic).await;
-        let (records, mut done) = (self.feed.take(topic, BATCH), 0);
+        let records = self.feed.take(topic, BATCH);
+
         let mut deliveries = Vec::with_capacity(records.len());
-        let mut refusal = None;
+        let mut enqueue_error = None;
         for record in records.iter().cloned() {
             match producer.enqueue(record.into_kafka(name)).await {
                 Ok(delivery) => deliveries.push(delivery),
                 Err(error) => {
-                    refusal = Some(error.into());
+                    enqueue_error = Some(Error::from(error));
                     break;
                 }
             }
         }
-        let mut failure = None;
-        // All are awaited, so that none is still under way when it is sent again.
+
+        let mut done = 0;
+        let mut delivery_error = None;
         for delivery in deliveries {
-            let outcome = match delivery.await.map_err(Error::from) {
-                _ if failure.is_some() => continue,
+            // Even after a failure, each delivery is awaited, so that no record is still under way when it is sent
+            // again.
+            let result = delivery.await.map_err(Error::from);
+            if delivery_error.is_some() {
+                continue;
+            }
+            let outcome = match result {
                 Ok(_) => "published",
                 Err(error) if error.is_about_record() => {
                     tracing::error!(topic = name, %error, "Failed to publish: Kafka refuses a record, which is dropped");
                     "dropped"
                 }
                 Err(error) => {
-                    failure = Some(error);
+                    delivery_error = Some(error);
                     continue;
                 }
             };
             self.metrics.kafka_records.with_label_values(&[topic.as_str(), outcome]).inc();
             done += 1;
         }
+
         self.feed.finish(topic, records, done);
-        failure.or(refusal).map_or(Ok(()), Err)
+        match delivery_error.or(enqueue_error) {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! Reads one topic for votes or retries.
 //!
-//! Without a consumer group or a stored offset, each principal reads everything that can still count, and the rollout's record
-//! refuses repetitions.
+//! The reader has no consumer group and stores no offset. After each start, each principal reads all records that are
+//! recent enough to count, and the rollout's record refuses a request that was carried out before.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
@@ -17,64 +17,77 @@ use tiphys_core::process::rate_limiter::RateLimiter;
 use tiphys_core::process::retry::retry;
 use tokio::time::{Instant, sleep};
 
-use super::Kafka;
 use super::access::Error;
 use super::health::{BACKOFF, Health};
 use super::requests::{Ignored, Request, relevant_since};
-use crate::feed::record::{SOURCE, Topic};
+use super::{Kafka, SteeringOutcome};
+use crate::feed::record::{SOURCE, SOURCE_HEADER, Topic};
 
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often new partitions are looked for. That also shows a lost broker and a missing ACL, which polls keep quiet about.
+/// How often the reader asks for the topic's partitions and their ends. Besides new partitions, that reveals a lost
+/// broker or a missing ACL, for which polls return no error.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// A topic that is created on demand is unknown at first.
+/// How long an unknown topic is asked for again. A topic that the broker creates on demand is unknown at first.
 const CREATION_TIMEOUT: Duration = Duration::from_secs(3);
-/// A batch that is larger after decompression is skipped, in bytes.
+/// The size limit of a batch of records after decompression, in bytes. A larger batch is skipped.
 const MAX_BATCH: usize = 8 << 20;
-/// A record can be faster than this principal's watch of the proposal or rejection that it answers.
+/// How far this principal's watch of rollouts may be behind. A vote can arrive before the watch has reported the
+/// proposal that it answers, so a request that matches no rollout is kept for this long.
 const WATCH_LAG: Duration = Duration::from_secs(3);
-/// After a failed write, or while the rollout has a mistake.
+/// The delay before a request is tried again, after its write has failed or while its rollout has a mistake.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
-/// Requests that wait for either. Those that match no rollout are given up first.
+/// The number of requests that may wait for their rollout or for another try. Beyond that, those that match no rollout
+/// are given up first.
 const MAX_PENDING: usize = 1024;
-/// Stands for the end of a partition in a search by time.
+/// Kafka's special timestamp that asks for the end of a partition in a search by time.
 const LATEST: i64 = -1;
-/// Who has voted, in the rollout's record.
+/// The user name under which commands from Kafka appear in a rollout's record.
 const USER: &str = "Kafka";
 
-/// Offsets by partition.
+/// An offset for each partition of a topic.
 type Offsets = BTreeMap<i32, i64>;
 
 struct Reader<'a> {
     kafka: &'a Kafka,
     topic: Topic,
+    /// The topic's name in Kafka, with the prefix.
     name: String,
     /// The ends of the partitions when the connection began. Records before them may have been read already.
     replayed: Offsets,
-    pending: VecDeque<Pending>,
+    pending: VecDeque<PendingRequest>,
     warnings: RateLimiter<()>,
 }
 
-struct Pending {
+/// A request from Kafka that has been neither carried out nor given up yet.
+struct PendingRequest {
     request: Request,
-    place: Place,
+    position: Position,
+    /// The record was in the topic before this connection began, so it may have been read before.
     is_replayed: bool,
-    /// It is given up if it matches no rollout by then.
+    /// The request is given up if it matches no rollout by this time.
     until: Instant,
-    /// When to write it. `None` while it matches no rollout.
+    /// When the request is to be written to its rollout, or `None` while it matches no rollout.
     due: Option<Instant>,
 }
 
+/// The position of a record in its topic, for the log.
 #[derive(Clone, Copy)]
-struct Place {
+struct Position {
     partition: i32,
     offset: i64,
 }
 
 impl Kafka {
+    /// Reads one topic for ever, and connects again with a backoff after each failure.
     pub(super) async fn keep_reading(&self, topic: Topic, health: &Health<'_>) -> Infallible {
-        let name = self.config.name_of(topic);
-        let (replayed, pending, warnings) = Default::default();
-        let mut reader = Reader { kafka: self, topic, name, replayed, pending, warnings };
+        let mut reader = Reader {
+            kafka: self,
+            topic,
+            name: self.config.name_of(topic),
+            replayed: Offsets::new(),
+            pending: VecDeque::new(),
+            warnings: RateLimiter::default(),
+        };
         let mut backoff = Backoff::random(BACKOFF);
         loop {
             let Err(error) = Box::pin(reader.read(health)).await;
@@ -88,6 +101,8 @@ impl Kafka {
 }
 
 impl Reader<'_> {
+    /// Connects to Kafka, and handles the topic's records until something fails. After each [`CHECK_INTERVAL`] of
+    /// polling, it checks that the broker hands out its records, and picks up new partitions.
     async fn read(&mut self, health: &Health<'_>) -> Result<Infallible, Error> {
         let builder = self.kafka.config.access.connect().await?.consumer_without_group();
         let consumer = builder
@@ -101,35 +116,51 @@ impl Reader<'_> {
         let mut ends = self.seek_start(&consumer).await?;
         self.replayed = ends.clone();
         loop {
-            let (before, check) = (self.positions(&consumer, &ends).await, Instant::now() + CHECK_INTERVAL);
-            while Instant::now() < check {
-                match consumer.poll(POLL_TIMEOUT).await {
-                    Ok(records) => self.take(records).await,
-                    Err(error) => self.skip_unreadable(&consumer, &ends, error).await?,
-                }
-                self.retry_pending().await;
-            }
-            let (next, after) =
-                (self.offsets(&consumer, LATEST).await?, self.positions(&consumer, &ends).await);
-            if before
-                .iter()
-                .any(|(partition, at)| after.get(partition) == Some(at) && ends.get(partition) > Some(at))
-            {
+            let before = self.positions(&consumer, &ends).await;
+            self.poll_until(&consumer, &ends, Instant::now() + CHECK_INTERVAL).await?;
+            let new_ends = self.offsets(&consumer, LATEST).await?;
+            let after = self.positions(&consumer, &ends).await;
+
+            // A partition is stalled if it had unread records before the polls, and its position has not moved.
+            let is_stalled = |(partition, position): (&i32, &i64)| {
+                after.get(partition) == Some(position) && ends.get(partition) > Some(position)
+            };
+            if before.iter().any(is_stalled) {
                 return Err(Error::Stalled);
             }
             if health.succeeded(self.topic) {
                 tracing::info!(topic = self.name, "reading from Kafka again");
             }
-            if !next.keys().eq(ends.keys()) {
-                consumer.assign(&self.name, next.keys().copied().collect()).await?;
+
+            if !new_ends.keys().eq(ends.keys()) {
+                consumer.assign(&self.name, new_ends.keys().copied().collect()).await?;
             }
-            ends = next;
+            ends = new_ends;
         }
     }
 
-    /// Returns the ends of the partitions.
+    /// Polls for records and handles them until `deadline`. Pending requests are looked at again after each poll.
+    async fn poll_until(
+        &mut self,
+        consumer: &Consumer,
+        partitions: &Offsets,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        while Instant::now() < deadline {
+            match consumer.poll(POLL_TIMEOUT).await {
+                Ok(records) => self.handle_records(records).await,
+                Err(error) => self.skip_unreadable(consumer, partitions, error).await?,
+            }
+            self.retry_pending().await;
+        }
+        Ok(())
+    }
+
+    /// Assigns all partitions to the consumer, and positions it at the oldest record that can still count for a
+    /// rollout. Returns the ends of the partitions.
     async fn seek_start(&self, consumer: &Consumer) -> Result<Offsets, Error> {
-        // The ends first: a search by time finds nothing in a partition without a newer record, and one may come in between.
+        // A search by time finds nothing in a partition without a newer record, and reading then starts at its end. The
+        // ends are read first, so that a record which arrives between the two requests is not skipped.
         let is_unknown = |error: &KrafkaError| matches!(error, KrafkaError::UnknownTopic { .. });
         let ends = retry(CREATION_TIMEOUT, is_unknown, || self.offsets(consumer, LATEST)).await?;
         let since = relevant_since(self.topic, &self.kafka.rollouts.states().await, clock::now());
@@ -142,63 +173,71 @@ impl Reader<'_> {
         Ok(ends)
     }
 
+    /// Returns the offset of each partition's first record at or after `time`, which is in milliseconds or [`LATEST`].
     async fn offsets(&self, consumer: &Consumer, time: i64) -> Result<Offsets, KrafkaError> {
         let found = consumer.offsets_for_times_for_topic(&self.name, time).await?;
         found.into_iter().map(|(partition, offset)| Ok((partition, offset?))).collect()
     }
 
+    /// Returns the offset that the consumer will read next, for each of these partitions in which it has a position.
     async fn positions(&self, consumer: &Consumer, partitions: &Offsets) -> Offsets {
         let mut positions = Offsets::new();
         for partition in partitions.keys().copied() {
-            positions
-                .extend(consumer.position(&self.name, partition).await.map(|offset| (partition, offset)));
+            if let Some(offset) = consumer.position(&self.name, partition).await {
+                positions.insert(partition, offset);
+            }
         }
         positions
     }
 
-    /// Moves past a record whose batch cannot be decoded. Other errors are returned.
+    /// Handles the error of a poll. If it says that a batch cannot be decoded, the consumer skips one record of that
+    /// partition. Any other error is returned.
     async fn skip_unreadable(
         &self,
         consumer: &Consumer,
         partitions: &Offsets,
         error: KrafkaError,
     ) -> Result<(), Error> {
-        // The library names the partition only in its text.
+        // The library names the partition only in the text of its error.
         let text = error.to_string();
         let is_named = |(partition, _): &(i32, i64)| {
             text.contains(&format!("batch at {}-{partition} offset", self.name))
         };
-        let (partition, offset) =
-            self.positions(consumer, partitions).await.into_iter().find(is_named).ok_or(error)?;
+        let positions = self.positions(consumer, partitions).await;
+        let (partition, offset) = positions.into_iter().find(is_named).ok_or(error)?;
         let why = format!("its batch is damaged, or larger than {MAX_BATCH} bytes");
-        self.ignore(Place { partition, offset }, why, false);
+        self.ignore(Position { partition, offset }, why);
         Ok(consumer.seek(&self.name, partition, offset + 1).await?)
     }
 
-    async fn take(&mut self, records: Vec<ConsumerRecord>) {
+    /// Turns each record into a vote or a retry, and tries to carry it out. Records that principals have published are
+    /// skipped.
+    async fn handle_records(&mut self, records: Vec<ConsumerRecord>) {
         for record in records {
-            let is_source = |(key, value): &(String, Option<bytes::Bytes>)| {
-                key == SOURCE.0 && value.as_deref() == Some(SOURCE.1.as_bytes())
+            let is_from_principal = |(key, value): &(String, Option<bytes::Bytes>)| {
+                key == SOURCE_HEADER && value.as_deref() == Some(SOURCE.as_bytes())
             };
-            if record.headers.iter().any(is_source) {
+            if record.headers.iter().any(is_from_principal) {
                 continue;
             }
-            let place = Place { partition: record.partition, offset: record.offset };
-            let is_replayed = self.replayed.get(&place.partition).is_some_and(|end| place.offset < *end);
+
+            let position = Position { partition: record.partition, offset: record.offset };
+            let is_replayed =
+                self.replayed.get(&position.partition).is_some_and(|end| position.offset < *end);
             let value = record.value.unwrap_or_default();
-            let request = match self.topic {
-                Topic::Votes => Request::vote(&value, &self.kafka.config.voters),
-                _ => {
-                    let sent = Timestamp::from_millisecond(record.timestamp).unwrap_or(Timestamp::UNIX_EPOCH);
-                    Request::retry(&value, is_replayed.then_some(sent))
-                }
+            let request = if self.topic == Topic::Votes {
+                Request::vote(&value, &self.kafka.config.voters)
+            } else {
+                let sent = Timestamp::from_millisecond(record.timestamp).unwrap_or(Timestamp::UNIX_EPOCH);
+                Request::retry(&value, is_replayed.then_some(sent))
             };
+
             match request {
                 Ok(request) => {
                     let until = Instant::now() + WATCH_LAG;
-                    self.settle(Pending { request, place, is_replayed, until, due: None }).await;
+                    self.settle(PendingRequest { request, position, is_replayed, until, due: None }).await;
                 }
-                Err(why) => self.ignore(place, why, false),
+                Err(why) => self.ignore(position, why),
             }
         }
     }
@@ -209,49 +248,85 @@ impl Reader<'_> {
         }
     }
 
-    /// Carries a request out, gives it up, or keeps it for later.
-    async fn settle(&mut self, mut pending: Pending) {
-        let (Kafka { rollouts, agents, .. }, now) = (self.kafka, Instant::now());
+    /// Carries a request out, gives it up, or keeps it for later. It is kept while it may still come to match a
+    /// rollout, while another principal has the first try, and after a failed write.
+    async fn settle(&mut self, mut pending: PendingRequest) {
+        let Kafka { rollouts, agents, .. } = self.kafka;
+        let now = Instant::now();
         let states = rollouts.states().await;
-        match pending.request.command(&states) {
-            Ok(None) => return self.count("repeated"),
-            Err(why) if why == Ignored::Outdated || now >= pending.until => {
-                return self.ignore(pending.place, why, pending.is_replayed);
+        let (rollout, command) = match pending.request.command(&states) {
+            Ok(Some(found)) => found,
+            Ok(None) => {
+                self.count("repeated");
+                return;
             }
-            Err(_) => pending.due = None,
-            Ok(Some((rollout, command))) => {
-                // The other principals write only if the first has not.
-                let first_try = if agents.has_lowest_address() { now } else { now + WATCH_LAG };
-                if *pending.due.get_or_insert(first_try) <= now {
-                    match rollouts.steer(rollout, &command, USER).await {
-                        Ok(true) => return self.count("taken"),
-                        Ok(false) => return self.count("ignored"),
-                        Err(error) => {
-                            tracing::warn!(rollout, error, "cannot write a request from Kafka; retrying")
-                        }
-                    }
-                    pending.due = Some(Instant::now() + RETRY_DELAY);
-                }
+            Err(why) if why == Ignored::Outdated || now >= pending.until => {
+                self.give_up(&pending, why);
+                return;
+            }
+            Err(_) => {
+                pending.due = None;
+                self.keep_pending(pending);
+                return;
+            }
+        };
+
+        // All principals read the request. The one with the lowest address writes it at once; the others wait, and
+        // write it only if that has not happened.
+        let first_try = if agents.has_lowest_address() { now } else { now + WATCH_LAG };
+        let due = *pending.due.get_or_insert(first_try);
+        if due > now {
+            self.keep_pending(pending);
+            return;
+        }
+
+        match rollouts.steer(rollout, &command, USER).await {
+            SteeringOutcome::Taken => self.count("taken"),
+            SteeringOutcome::Refused => self.count("ignored"),
+            SteeringOutcome::Failed(error) => {
+                tracing::warn!(rollout, error, "cannot write a request from Kafka; retrying");
+                pending.due = Some(Instant::now() + RETRY_DELAY);
+                self.keep_pending(pending);
             }
         }
+    }
+
+    /// Keeps a request for later. If too many wait, this gives up the oldest that matches no rollout, or else the
+    /// oldest of all.
+    fn keep_pending(&mut self, pending: PendingRequest) {
         if self.pending.len() >= MAX_PENDING {
-            let unmatched = self.pending.iter().position(|it| it.due.is_none()).unwrap_or_default();
-            if let Some(Pending { place, is_replayed, .. }) = self.pending.remove(unmatched) {
-                self.ignore(place, "too many requests wait", is_replayed);
+            let index = self.pending.iter().position(|waiting| waiting.due.is_none()).unwrap_or_default();
+            if let Some(dropped) = self.pending.remove(index) {
+                self.give_up(&dropped, "too many requests wait");
             }
         }
         self.pending.push_back(pending);
     }
 
-    /// `is_expected`: the record may have counted when it was first read.
-    fn ignore(&self, Place { partition, offset }: Place, why: impl Display, is_expected: bool) {
-        self.count("ignored");
-        if is_expected || self.warnings.is_limited(&(), Instant::now()) {
-            tracing::debug!(topic = self.name, partition, offset, %why, "ignored a record of Kafka");
+    /// Ignores a request for good. A replayed one gets no warning, because it may have counted when it was first read.
+    fn give_up(&self, pending: &PendingRequest, why: impl Display) {
+        if pending.is_replayed {
+            self.ignore_quietly(pending.position, why);
         } else {
-            self.warnings.record((), Instant::now());
-            tracing::warn!(topic = self.name, partition, offset, %why, "ignored a record of Kafka");
+            self.ignore(pending.position, why);
         }
+    }
+
+    /// Counts a record as ignored, and warns of it unless there was such a warning recently.
+    fn ignore(&self, position: Position, why: impl Display) {
+        if self.warnings.is_limited(&(), Instant::now()) {
+            self.ignore_quietly(position, why);
+            return;
+        }
+        self.count("ignored");
+        self.warnings.record((), Instant::now());
+        let Position { partition, offset } = position;
+        tracing::warn!(topic = self.name, partition, offset, %why, "ignored a record of Kafka");
+    }
+
+    fn ignore_quietly(&self, Position { partition, offset }: Position, why: impl Display) {
+        self.count("ignored");
+        tracing::debug!(topic = self.name, partition, offset, %why, "ignored a record of Kafka");
     }
 
     fn count(&self, outcome: &str) {

@@ -1,4 +1,4 @@
-//! Turns records of other clients into commands for rollouts. Pure.
+//! Turns the records that other Kafka clients write into commands for rollouts, without any I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,16 +12,19 @@ use tiphys_rollouts::record::{Change, Phase, State};
 
 use crate::feed::record::Topic;
 
-/// In bytes.
+/// The size limit of a record's value, in bytes. A larger record is ignored.
 const MAX_VALUE: usize = 64 << 10;
-/// In characters.
+/// Texts from a record are cut off after this many characters, because they go into logs and into the rollout's record.
 const MAX_TEXT: usize = 200;
+/// The longest name that a Kubernetes object, and so a rollout, can have.
+const MAX_NAME: usize = 253;
 /// Records carry the time of their producers, whose clocks may be behind by this much.
 const CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(10);
 
-/// By the name of the rollout.
+/// The state of each rollout, by the rollout's name.
 pub(crate) type States = BTreeMap<String, Arc<State>>;
 
+/// A request that a Kafka record makes of a rollout.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Request {
     Vote {
@@ -30,7 +33,8 @@ pub(super) enum Request {
         is_yes: bool,
         reason: String,
     },
-    /// `sent` is known for a record that may have been read before.
+    /// Asks to propose a rejected change again. `sent` is the record's time, which is given only if the record may have
+    /// been read before.
     Retry {
         rollout: String,
         change: u64,
@@ -38,6 +42,7 @@ pub(super) enum Request {
     },
 }
 
+/// The reason why a record is ignored.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Ignored {
     #[error("it is larger than {MAX_VALUE} bytes")]
@@ -81,6 +86,7 @@ struct RetryRecord {
     change: u64,
 }
 
+/// Parses a record's value as a JSON object. `example` shows the expected form in the error.
 fn parse<T: DeserializeOwned>(value: &[u8], example: &'static str) -> Result<T, Ignored> {
     if value.len() > MAX_VALUE {
         return Err(Ignored::TooLarge);
@@ -90,6 +96,7 @@ fn parse<T: DeserializeOwned>(value: &[u8], example: &'static str) -> Result<T, 
     object.and_then(serde_json::from_value).map_err(|_| Ignored::Unreadable(example))
 }
 
+/// Makes a text from a record safe to show: replaces control and other misleading characters, and cuts it off.
 fn plain(text: &str) -> String {
     text.chars().map(|c| if text::is_treacherous(c) { ' ' } else { c }).take(MAX_TEXT).collect()
 }
@@ -98,12 +105,18 @@ fn changes(states: &States) -> impl Iterator<Item = (&String, &Change)> {
     states.iter().filter_map(|(name, state)| Some((name, state.change.as_ref()?)))
 }
 
-/// The time of the oldest record in this topic that can still count.
+/// Returns the time of the oldest record in this topic that can still count. Votes count for changes in progress, and
+/// retries for rejected ones, so this is the earliest time of such a change, less [`CLOCK_SKEW`].
 pub(super) fn relevant_since(topic: Topic, states: &States, now: Timestamp) -> Timestamp {
-    let waits =
-        |change: &&Change| if topic == Topic::Votes { change.is_in_progress() } else { change.is_rejected() };
-    let times = changes(states).map(|(_, change)| change).filter(waits).map(|change| change.since);
-    times.fold(now, Timestamp::min).saturating_sub(CLOCK_SKEW).unwrap_or(Timestamp::UNIX_EPOCH)
+    let mut earliest = now;
+    for (_, change) in changes(states) {
+        let awaits_records =
+            if topic == Topic::Votes { change.is_in_progress() } else { change.is_rejected() };
+        if awaits_records {
+            earliest = earliest.min(change.since);
+        }
+    }
+    earliest.saturating_sub(CLOCK_SKEW).unwrap_or(Timestamp::UNIX_EPOCH)
 }
 
 impl Request {
@@ -113,51 +126,89 @@ impl Request {
         if !voters.contains(&voter) {
             return Err(Ignored::NoVoter(plain(&voter)));
         }
-        let (is_yes, reason) = (matches!(vote, Ballot::Yes), plain(&reason.unwrap_or_default()));
+        let is_yes = matches!(vote, Ballot::Yes);
+        let reason = plain(&reason.unwrap_or_default());
         Ok(Self::Vote { proposal: plain(&proposal), voter, is_yes, reason })
     }
 
     pub(super) fn retry(value: &[u8], sent: Option<Timestamp>) -> Result<Self, Ignored> {
         let RetryRecord { rollout, change } = parse(value, r#"{"Rollout": "shop", "Change": 3}"#)?;
-        let is_name = rollout.len() <= 253;
-        if is_name { Ok(Self::Retry { rollout, change, sent }) } else { Err(Ignored::NotRejected) }
+        if rollout.len() > MAX_NAME {
+            return Err(Ignored::NotRejected);
+        }
+        Ok(Self::Retry { rollout, change, sent })
     }
 
-    /// The rollout and its command; `None` if that is done already. The command checks again when it is written.
+    /// Returns the name of the rollout that this request is for, and the command to give it. Returns `None` if the
+    /// request has been carried out already. The command checks the rollout's state again when it is written.
     pub(super) fn command<'a>(&self, states: &'a States) -> Result<Option<(&'a str, Command)>, Ignored> {
         match self {
             Self::Vote { proposal, voter, is_yes, reason } => {
-                let (rollout, change, known) = changes(states)
-                    .find_map(|(name, change)| {
-                        Some((name, change, change.proposals.iter().find(|it| it.id == *proposal)?))
-                    })
-                    .ok_or(Ignored::NotOpen)?;
-                let is_counted =
-                    if *is_yes { known.approvals.contains_key(voter) } else { change.is_rejected() };
-                if is_counted {
-                    return Ok(None);
-                }
-                if known.is_passed || change.phase != Phase::Open {
-                    return Err(Ignored::NotOpen);
-                }
-                let (approver, proposal) = (Some(voter.clone()), Some(proposal.clone()));
-                let vote = Vote { is_yes: *is_yes, approver, wave: None, proposal, reason: reason.clone() };
-                Ok(Some((rollout, Command::Vote(vote))))
+                vote_command(states, proposal, voter, *is_yes, reason)
             }
-            Self::Retry { rollout, change: number, sent } => {
-                let (rollout, state) = states.get_key_value(rollout).ok_or(Ignored::NotRejected)?;
-                match &state.change {
-                    Some(next) if next.is_retry && next.number.checked_sub(1) == Some(*number) => Ok(None),
-                    Some(change) if change.number == *number && change.is_rejected() => match sent {
-                        _ if state.is_proposed => Ok(None),
-                        Some(sent) if *sent < change.since => Err(Ignored::Outdated),
-                        Some(_) | None => Ok(Some((rollout, Command::Retry { change: *number }))),
-                    },
-                    Some(_) | None => Err(Ignored::NotRejected),
-                }
-            }
+            Self::Retry { rollout, change, sent } => retry_command(states, rollout, *change, *sent),
         }
     }
+}
+
+/// Finds the rollout that has the proposal with this ID, and returns its name and the command for the vote. Returns
+/// `None` if the vote is counted already, and an error if the proposal is unknown or no longer open.
+fn vote_command<'a>(
+    states: &'a States,
+    proposal_id: &str,
+    voter: &str,
+    is_yes: bool,
+    reason: &str,
+) -> Result<Option<(&'a str, Command)>, Ignored> {
+    let found = changes(states).find_map(|(rollout, change)| {
+        let proposal = change.proposals.iter().find(|proposal| proposal.id == proposal_id)?;
+        Some((rollout, change, proposal))
+    });
+    let (rollout, change, proposal) = found.ok_or(Ignored::NotOpen)?;
+
+    let is_counted = if is_yes { proposal.approvals.contains_key(voter) } else { change.is_rejected() };
+    if is_counted {
+        return Ok(None);
+    }
+    if proposal.is_passed || change.phase != Phase::Open {
+        return Err(Ignored::NotOpen);
+    }
+
+    let vote = Vote {
+        is_yes,
+        approver: Some(voter.to_owned()),
+        wave: None,
+        proposal: Some(proposal_id.to_owned()),
+        reason: reason.to_owned(),
+    };
+    Ok(Some((rollout, Command::Vote(vote))))
+}
+
+/// Returns the rollout's name and the command that proposes its rejected change `number` again. Returns `None` if that
+/// retry has been requested or begun already, and an error if the change is not the rollout's current, rejected one.
+fn retry_command<'a>(
+    states: &'a States,
+    rollout: &str,
+    number: u64,
+    sent: Option<Timestamp>,
+) -> Result<Option<(&'a str, Command)>, Ignored> {
+    let (rollout, state) = states.get_key_value(rollout).ok_or(Ignored::NotRejected)?;
+    let change = state.change.as_ref().ok_or(Ignored::NotRejected)?;
+
+    let has_been_retried = change.is_retry && change.number.checked_sub(1) == Some(number);
+    if has_been_retried {
+        return Ok(None);
+    }
+    if change.number != number || !change.is_rejected() {
+        return Err(Ignored::NotRejected);
+    }
+    if state.is_proposed {
+        return Ok(None);
+    }
+    if sent.is_some_and(|sent| sent < change.since) {
+        return Err(Ignored::Outdated);
+    }
+    Ok(Some((rollout, Command::Retry { change: number })))
 }
 
 #[cfg(test)]
