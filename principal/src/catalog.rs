@@ -6,8 +6,8 @@
 //!                                          └──────── watch ─────────┘
 //! ```
 //!
-//! Exports are in memory only during a session. So one principal writes each map, and that of a disconnected agent is only
-//! marked as such.
+//! The principal has an agent's exports in memory only during its session, so only one principal writes each ConfigMap.
+//! The ConfigMap of a disconnected agent keeps its exports, and gets an annotation that marks them as outdated.
 
 mod config_map;
 mod outages;
@@ -44,68 +44,85 @@ use crate::agents::{Agent, Agents, SessionHandle};
 use crate::component::{Component, Components};
 use crate::metrics::Metrics;
 
-/// Shortest time between two writes for one agent. Each write goes to all clusters.
+/// The shortest time between two writes of one agent's exports. It limits the load, because each write goes to all
+/// clusters.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Further delays after a failure.
+/// The delays that are added to [`INTERVAL`] after a failed write.
 const BACKOFF: Schedule = Schedule::between(Duration::from_millis(500), Duration::from_secs(30));
-/// Agents whose maps are read or written at the same time.
-const AT_ONCE: usize = 16;
-/// Time between two looks for agents that are lost.
-const REVIEW: Duration = Duration::from_secs(2);
-const BACKOFF_OF_MARKS: Duration = Duration::from_secs(10);
+/// The number of agents whose ConfigMaps may be read or written at the same time.
+const MAX_CONCURRENT_WRITES: usize = 16;
+/// How often the principal checks for agents that have been disconnected for too long.
+const OUTAGE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The delay after the exports of a disconnected agent could not be marked.
+const MARK_RETRY_DELAY: Duration = Duration::from_secs(10);
 
+/// The component that stores the exports of agents' catalogs at the control plane.
 pub(crate) struct Catalog {
     maps: Api<ConfigMap>,
     agents: Arc<Agents>,
-    turns: Semaphore,
+    write_permits: Semaphore,
     tasks: Tasks,
     metrics: Arc<Metrics>,
-    stored: Mutex<BTreeMap<AgentName, Stored>>,
+    stored: Mutex<BTreeMap<AgentName, StoredExports>>,
     status: ReadStatus,
 }
 
-/// The exports of an agent as the control plane has them.
+/// A summary of the exports in an agent's ConfigMap at the control plane.
 #[derive(Clone)]
-struct Stored {
+struct StoredExports {
     summary: Arc<Summary>,
+    /// The time in the annotation that marks the agent as disconnected, if the ConfigMap has it.
     disconnected_since: Option<Timestamp>,
 }
 
-impl Stored {
+impl StoredExports {
+    /// Reads a ConfigMap, or returns `None` if it is not one that a principal has written for an agent's exports.
     fn read(map: &ConfigMap) -> Option<Self> {
-        config_map::agent_of(&map.name_any()).filter(|agent| config_map::is_of(agent, map))?;
+        let agent = config_map::agent_of(&map.name_any())?;
+        if !config_map::is_of(&agent, map) {
+            return None;
+        }
         let text = map.data.as_ref().and_then(|data| data.get(EXPORTS_ENTRY));
+        let mark = map.annotations().get(DISCONNECTED_SINCE);
         Some(Self {
             summary: Summary::of(text.map_or("", String::as_str)).into(),
-            disconnected_since: map
-                .annotations()
-                .get(DISCONNECTED_SINCE)
-                .map(|it| it.parse().unwrap_or_default()),
+            disconnected_since: mark.map(|time| time.parse().unwrap_or_default()),
         })
     }
 }
 
-/// Tells the writer of an agent that its map may have changed.
+/// The reason why an agent's exports were not written.
+#[derive(Debug, thiserror::Error)]
+enum WriteError {
+    #[error("{}", api_message(.0))]
+    Kube(Box<kube::Error>),
+    #[error("ConfigMap {0} was not written for this agent: delete it, or give it another name")]
+    ForeignConfigMap(String),
+}
+
+/// Wakes the task that writes an agent's exports when its ConfigMap may have changed.
 #[derive(Default)]
 struct MapChanges(watch::Sender<()>);
 
 #[tonic::async_trait]
 impl Component for Catalog {
-    /// Watches the maps, so that changes by others are undone.
+    /// Watches the ConfigMaps with exports. Keeps a summary of each, and wakes its agent's writer, which undoes changes
+    /// by others.
     async fn watch(&self, _: &Components) {
-        let wake = |agent: Arc<Agent>| agent.state::<MapChanges>().0.send_replace(());
         let labels = format!("{FLEET_KEYS}=true");
         let mut maps =
-            Reflector::new(self.maps.clone(), Select::Labels(&labels), |map| Some(Stored::read(&map)))
+            Reflector::new(self.maps.clone(), Select::Labels(&labels), |map| Some(StoredExports::read(&map)))
                 .reporting_to(&self.status)
                 .warning("changes to the exports of agents are not undone");
         loop {
             for change in maps.changed().await.unwrap_or_default() {
-                let Some(agent) = config_map::agent_of(&change.name) else { continue };
-                self.agents.get(&agent).into_iter().for_each(wake);
+                let Some(name) = config_map::agent_of(&change.name) else { continue };
+                if let Some(agent) = self.agents.get(&name) {
+                    agent.state::<MapChanges>().0.send_replace(());
+                }
                 match change.new.flatten() {
-                    Some(stored) => self.stored.lock().insert(agent, stored),
-                    None => self.stored.lock().remove(&agent),
+                    Some(stored) => self.stored.lock().insert(name, stored),
+                    None => self.stored.lock().remove(&name),
                 };
             }
         }
@@ -115,15 +132,17 @@ impl Component for Catalog {
         cancel.run_until_cancelled(self.mark_lost_agents()).await;
     }
 
-    /// Starts the writer of a session, and returns the topic that feeds it.
+    /// Starts a task that writes the agent's exports for the length of this session, and returns the topic that passes
+    /// them to that task. Returns `None` for an agent without a catalog.
     fn topic(self: Arc<Self>, session: &SessionHandle) -> Option<Arc<dyn Topic>> {
-        session.agent.has(Feature::Exports).then(|| {
-            let (received, exports) = watch::channel(None);
-            let writer = Arc::clone(&self).keep_written(Arc::clone(&session.agent), exports);
-            self.tasks.spawn(session.cancel.clone().run_until_cancelled_owned(writer));
-            self.metrics.catalog_agents.inc();
-            Arc::new(ExportsTopic { received, metrics: Arc::clone(&self.metrics) }) as _
-        })
+        if !session.agent.has(Feature::Exports) {
+            return None;
+        }
+        let (received, exports) = watch::channel(None);
+        let writer = Arc::clone(&self).keep_written(Arc::clone(&session.agent), exports);
+        self.tasks.spawn(session.cancel.clone().run_until_cancelled_owned(writer));
+        self.metrics.catalog_agents.inc();
+        Some(Arc::new(ExportsTopic { received, metrics: Arc::clone(&self.metrics) }))
     }
 }
 
@@ -134,19 +153,27 @@ impl Catalog {
         metrics: Arc<Metrics>,
         tasks: Tasks,
     ) -> Self {
-        let (maps, turns) = (Api::namespaced(client, NAMESPACE), Semaphore::new(AT_ONCE));
-        Self { maps, agents, turns, tasks, metrics, stored: Mutex::default(), status: ReadStatus::default() }
+        Self {
+            maps: Api::namespaced(client, NAMESPACE),
+            agents,
+            write_permits: Semaphore::new(MAX_CONCURRENT_WRITES),
+            tasks,
+            metrics,
+            stored: Mutex::default(),
+            status: ReadStatus::default(),
+        }
     }
 
-    /// By name and agent. `None` until the ConfigMaps are read.
+    /// Returns the services that all agents export, sorted by service and then by agent. Returns `None` until the
+    /// ConfigMaps have been read. No instance of a disconnected agent counts as passing.
     pub(crate) fn services(&self) -> Option<Vec<ExportedService>> {
         let mut all = Vec::new();
-        for (agent, Stored { summary, disconnected_since }) in self.stored.lock().iter() {
-            all.extend(summary.services.iter().map(|(name, (instances, passing))| ExportedService {
+        for (agent, StoredExports { summary, disconnected_since }) in self.stored.lock().iter() {
+            all.extend(summary.services.iter().map(|(name, counts)| ExportedService {
                 name: name.clone(),
                 agent: agent.clone(),
-                instances: *instances,
-                passing: if disconnected_since.is_some() { 0 } else { *passing },
+                instances: counts.instances,
+                passing: if disconnected_since.is_some() { 0 } else { counts.passing },
                 disconnected_since: *disconnected_since,
             }));
         }
@@ -154,52 +181,82 @@ impl Catalog {
         self.status.is_read().then_some(all)
     }
 
-    /// Never ends. The writer of an agent's next session removes the mark.
+    /// Marks the exports of agents that stay disconnected, so that other clusters treat their services as critical.
+    /// Never returns. Only the principal with the lowest address writes marks, and the agent's next session removes the
+    /// mark.
     async fn mark_lost_agents(&self) {
         let mut outages = Outages::new(Instant::now());
         loop {
-            sleep(REVIEW).await;
-            let known = self.agents.all();
-            let is_cut_off = known.len() > 1 && known.iter().all(|agent| agent.session_token().is_none());
-            if is_cut_off || !self.agents.sees_all_principals() {
+            sleep(OUTAGE_CHECK_INTERVAL).await;
+            if self.may_be_cut_off() {
                 outages.forget(Instant::now());
             }
-            // A shutdown of agents does not stop their clusters' services.
+
+            // An agent that has shut down counts as present, because the services of its cluster go on running.
             let dormant = self.agents.all_dormant();
-            let is_there =
+            let is_present =
                 |name: &AgentName| self.agents.get_connected(name).is_some() || dormant.contains_key(name);
-            let stored = self.stored.lock().clone();
-            let unmarked = stored.into_iter().filter(|(_, stored)| stored.disconnected_since.is_none());
-            // A session can begin and end between two looks.
-            let has_just_left = |name: &AgentName| {
-                let since = self.agents.get(name).and_then(|agent| agent.disconnected_since());
-                since.is_some_and(|since| clock::now().duration_since(since).unsigned_abs() < 2 * REVIEW)
-            };
-            let exporters =
-                unmarked.map(|(name, _)| (name.clone(), is_there(&name) || has_just_left(&name))).collect();
-            let lost = outages.observe(&exporters, Instant::now());
-            for (agent, silence) in lost.into_iter().filter(|_| self.agents.has_lowest_address()) {
-                let since = clock::now() - silence;
-                let mark = |present| config_map::marked(&agent, present, since).filter(|_| !is_there(&agent));
-                match Box::pin(compare_and_swap::update(&self.maps, &config_map::name(&agent), mark)).await {
-                    Ok(_) => {
-                        tracing::warn!(%agent, "the exported services of a disconnected agent count as critical")
-                    }
-                    Err(error) => {
-                        tracing::warn!(%agent, error = api_message(&error), "cannot mark the exports of a disconnected agent");
-                        sleep(BACKOFF_OF_MARKS).await;
-                        break;
-                    }
+            let exporters = self.unmarked_exporters(is_present);
+
+            for (agent, silence) in outages.observe(&exporters, Instant::now()) {
+                if !self.agents.has_lowest_address() {
+                    continue;
                 }
+                let since = clock::now() - silence;
+                let mark = |map| {
+                    // The agent may have come back while the ConfigMap was read.
+                    if is_present(&agent) {
+                        return None;
+                    }
+                    config_map::marked(&agent, map, since)
+                };
+                let name = config_map::name(&agent);
+                if let Err(error) = Box::pin(compare_and_swap::update(&self.maps, &name, mark)).await {
+                    tracing::warn!(%agent, error = api_message(&error), "cannot mark the exports of a disconnected agent");
+                    sleep(MARK_RETRY_DELAY).await;
+                    break;
+                }
+                tracing::warn!(%agent, "the exported services of a disconnected agent count as critical");
             }
         }
     }
 
+    /// Returns true if agents may look disconnected because of a problem on this side: all of several agents are gone
+    /// at once, or another principal cannot be reached.
+    fn may_be_cut_off(&self) -> bool {
+        let known = self.agents.all();
+        let has_lost_all = known.len() > 1 && known.iter().all(|agent| agent.session_token().is_none());
+        has_lost_all || !self.agents.sees_all_principals()
+    }
+
+    /// Returns the agents whose stored exports are not marked, each with whether it is present or was a moment ago.
+    fn unmarked_exporters(&self, is_present: impl Fn(&AgentName) -> bool) -> BTreeMap<AgentName, bool> {
+        // A whole session can begin and end between two checks, and must count, too.
+        let has_just_left = |name: &AgentName| {
+            let since = self.agents.get(name).and_then(|agent| agent.disconnected_since());
+            since.is_some_and(|since| {
+                clock::now().duration_since(since).unsigned_abs() < 2 * OUTAGE_CHECK_INTERVAL
+            })
+        };
+        let stored = self.stored.lock().clone();
+        let mut exporters = BTreeMap::new();
+        for (name, exports) in stored {
+            if exports.disconnected_since.is_none() {
+                let is_connected = is_present(&name) || has_just_left(&name);
+                exporters.insert(name, is_connected);
+            }
+        }
+        exporters
+    }
+
+    /// Writes the agent's newest exports whenever they or its ConfigMap change, at most once in [`INTERVAL`]. After a
+    /// failure, it retries with a backoff. Returns when the session's topic is dropped.
     async fn keep_written(self: Arc<Self>, agent: Arc<Agent>, mut exports: watch::Receiver<Option<Exports>>) {
         let mut changes = agent.state::<MapChanges>().0.subscribe();
-        let (mut backoff, mut is_failing) = (Backoff::random(BACKOFF), false);
+        let mut backoff = Backoff::random(BACKOFF);
+        let mut is_failing = false;
         loop {
-            // Also before the first write: otherwise an agent could write more often by reconnecting.
+            // The first write waits, too. Otherwise an agent could write more often by reconnecting.
             sleep(INTERVAL).await;
             if is_failing {
                 sleep(backoff.next_delay(Duration::ZERO)).await;
@@ -208,29 +265,35 @@ impl Catalog {
                 tokio::select! {
                     biased;
                     changed = exports.changed() => if changed.is_err() { return },
-                    // The sender belongs to `agent`.
+                    // This cannot fail, because the sender belongs to `agent`.
                     _ = changes.changed() => {}
                 }
             }
-            // The semaphore is never closed.
-            let _turn = self.turns.acquire().await;
+
+            // This cannot fail, because the semaphore is never closed.
+            let _permit = self.write_permits.acquire().await;
             changes.mark_unchanged();
             let Some(newest) = exports.borrow_and_update().clone() else { continue };
-            // Boxed, because this task is idle most of the time, and each agent has one.
+            // The future is boxed to save memory: each agent has such a task, and it is idle most of the time.
             let written = Box::pin(self.write(&agent.name, &newest)).await;
-            if let (Err(error), false) = (&written, is_failing) {
+            if let Err(error) = &written
+                && !is_failing
+            {
+                let error = error.to_string();
                 tracing::warn!(agent = %agent.name, namespace = NAMESPACE, error, "cannot write the exports of an agent; retrying");
-                self.agents
-                    .recent_errors
-                    .record(Some(&agent.name), &format!("its exports are not written: {error}"));
+                let message = format!("its exports are not written: {error}");
+                self.agents.recent_errors.record(Some(&agent.name), &message);
             }
             is_failing = written.is_err();
         }
     }
 
-    async fn write(&self, agent: &AgentName, exports: &Exports) -> Result<(), String> {
+    /// Creates or updates the agent's ConfigMap so that it has these exports. Fails if a ConfigMap of that name exists
+    /// and was not written for this agent.
+    async fn write(&self, agent: &AgentName, exports: &Exports) -> Result<(), WriteError> {
         let _timer = self.metrics.catalog_sync_duration.start_timer();
-        let (name, mut is_foreign) = (config_map::name(agent), false);
+        let name = config_map::name(agent);
+        let mut is_foreign = false;
         let change = |present| match config_map::decide(agent, exports, present) {
             Decision::Create(map) | Decision::Replace(map) => Some(map),
             decision @ (Decision::Nothing | Decision::Foreign) => {
@@ -238,17 +301,17 @@ impl Catalog {
                 None
             }
         };
-        compare_and_swap::update(&self.maps, &name, change).await.map_err(|error| api_message(&error))?;
-        match is_foreign {
-            true => Err(format!(
-                "ConfigMap {name} was not written for this agent: delete it, or give it another name"
-            )),
-            false => Ok(()),
+        let written = compare_and_swap::update(&self.maps, &name, change).await;
+        written.map_err(|error| WriteError::Kube(Box::new(error)))?;
+        if is_foreign {
+            return Err(WriteError::ForeignConfigMap(name));
         }
+        Ok(())
     }
 }
 
-/// Acknowledges exports before they are written: the agent sends them again in each session.
+/// The topic that receives an agent's exports. It acknowledges them before they are written, which is safe because the
+/// agent sends them again in each session.
 pub(crate) struct ExportsTopic {
     received: watch::Sender<Option<Exports>>,
     metrics: Arc<Metrics>,
@@ -269,7 +332,9 @@ impl Topic for ExportsTopic {
         let outcome = match (&event.kind, &event.payload) {
             (EventKind::ExportsSet, Payload::Document(document)) => {
                 self.metrics.catalog_sync_requests.inc();
-                Outcome::of_document(document, |exports| _ = self.received.send_replace(Some(exports)))
+                Outcome::of_document(document, |exports| {
+                    self.received.send_replace(Some(exports));
+                })
             }
             (kind, _) => Outcome::unsupported(kind, &event.target),
         };

@@ -1,4 +1,4 @@
-//! The ConfigMap with an agent's exports. Pure.
+//! Decides the content of the ConfigMap with an agent's exports, without any I/O.
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -10,7 +10,8 @@ use tiphys_core::model::catalog::{
 
 use super::summary::Summary;
 
-/// The name of an agent has at most 63 characters and no dot, and that of a ConfigMap up to 253.
+/// The start of each such ConfigMap's name, which ends with the agent's name. The result is always valid: an agent's
+/// name has at most 63 characters and no dot, and a ConfigMap's may have 253.
 const PREFIX: &str = "exports.";
 
 pub(super) fn name(agent: &AgentName) -> String {
@@ -21,55 +22,65 @@ pub(super) fn agent_of(name: &str) -> Option<AgentName> {
     name.strip_prefix(PREFIX)?.parse().ok()
 }
 
-/// False if somebody else's map has the name.
+/// Returns true if a principal has written this ConfigMap for the agent, and false if something else merely has its
+/// name.
 pub(super) fn is_of(agent: &AgentName, map: &ConfigMap) -> bool {
     map.annotations().get(EXPORTED_BY).is_some_and(|name| name == agent.as_str())
 }
 
-/// `None` if there is nothing to mark.
+/// Returns the agent's ConfigMap with an annotation that it is disconnected `since` that time. Returns `None` if the
+/// ConfigMap is missing, was not written for the agent, or has the annotation already.
 pub(super) fn marked(agent: &AgentName, present: Option<ConfigMap>, since: Timestamp) -> Option<ConfigMap> {
-    let mut map = present.filter(|map| is_of(agent, map))?;
-    map.annotations_mut()
-        .insert(DISCONNECTED_SINCE.to_owned(), format!("{since:.0}"))
-        .is_none()
-        .then_some(map)
+    let mut map = present?;
+    if !is_of(agent, &map) || map.annotations().contains_key(DISCONNECTED_SINCE) {
+        return None;
+    }
+    map.annotations_mut().insert(DISCONNECTED_SINCE.to_owned(), format!("{since:.0}"));
+    Some(map)
 }
 
 #[derive(Debug, PartialEq)]
 pub(super) enum Decision {
     Nothing,
     Create(ConfigMap),
-    /// With the resource version of the present map.
+    /// The ConfigMap is to be replaced by this one, which has the resource version of the present one.
     Replace(ConfigMap),
-    /// Somebody else's map has the name.
+    /// A ConfigMap that was not written for this agent has the name, and must be left alone.
     Foreign,
 }
 
-/// Labels and annotations that others have added stay.
+/// Decides how to make the agent's ConfigMap hold these exports. No ConfigMap is created for empty exports.
 pub(super) fn decide(agent: &AgentName, exports: &Exports, present: Option<ConfigMap>) -> Decision {
-    let fill = |mut map: ConfigMap| {
-        map.metadata.name = Some(name(agent));
-        map.labels_mut().insert(FLEET_KEYS.to_owned(), "true".to_owned());
-        map.annotations_mut().insert(EXPORTED_BY.to_owned(), agent.to_string());
-        map.annotations_mut().retain(|name, _| name != DISCONNECTED_SINCE && name != EXPORTED_TO);
-        map.annotations_mut()
-            .extend(Summary::of(exports.as_str()).readers.map(|globs| (EXPORTED_TO.to_owned(), globs)));
-        map.data = Some([(EXPORTS_ENTRY.to_owned(), exports.as_str().to_owned())].into());
-        map.binary_data = None;
-        map
-    };
     let Some(present) = present else {
-        return if exports.as_str().is_empty() {
-            Decision::Nothing
-        } else {
-            Decision::Create(fill(ConfigMap::default()))
-        };
+        if exports.as_str().is_empty() {
+            return Decision::Nothing;
+        }
+        return Decision::Create(with_exports(ConfigMap::default(), agent, exports));
     };
     if !is_of(agent, &present) {
         return Decision::Foreign;
     }
-    let next = fill(present.clone());
+    let next = with_exports(present.clone(), agent, exports);
     if next == present { Decision::Nothing } else { Decision::Replace(next) }
+}
+
+/// Returns `map` with these exports as its only data, and without the mark of a disconnected agent. Labels and
+/// annotations that others have added stay.
+fn with_exports(mut map: ConfigMap, agent: &AgentName, exports: &Exports) -> ConfigMap {
+    map.metadata.name = Some(name(agent));
+    map.labels_mut().insert(FLEET_KEYS.to_owned(), "true".to_owned());
+
+    let annotations = map.annotations_mut();
+    annotations.insert(EXPORTED_BY.to_owned(), agent.to_string());
+    annotations.remove(DISCONNECTED_SINCE);
+    annotations.remove(EXPORTED_TO);
+    if let Some(globs) = Summary::of(exports.as_str()).readers {
+        annotations.insert(EXPORTED_TO.to_owned(), globs);
+    }
+
+    map.data = Some([(EXPORTS_ENTRY.to_owned(), exports.as_str().to_owned())].into());
+    map.binary_data = None;
+    map
 }
 
 #[cfg(test)]

@@ -1,6 +1,8 @@
-//! Decides whose exports no longer say anything about the health of their services. Pure.
+//! Decides which agents have been disconnected for so long that their exports no longer show the health of their
+//! services.
 //!
-//! A mark sends the traffic of other clusters elsewhere, so an outage of the control plane itself must not cause one.
+//! Marking such exports sends the traffic of other clusters elsewhere, so an outage of the control plane itself must
+//! not cause a mark. This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,29 +10,33 @@ use std::time::Duration;
 use tiphys_core::model::AgentName;
 use tokio::time::Instant;
 
-/// An agent that restarts, or changes to another principal, is back within this time.
+/// How long an agent may be disconnected before it counts as lost. One that restarts, or moves to another principal, is
+/// back within this time.
 const GRACE: Duration = Duration::from_secs(20);
-/// The same for all agents after a start of the principal, or after none could reach it.
-const RETURN: Duration = Duration::from_secs(90);
+/// The longer time that all agents get to connect after the principal has started, or after none of them could reach
+/// it.
+const GRACE_AFTER_OWN_OUTAGE: Duration = Duration::from_secs(90);
 
 pub(super) struct Outages {
-    /// The last time at which the principal could not tell.
-    blind: Instant,
-    /// Agents that have been connected since then need no time to return.
+    /// The last time at which the principal had just started, or may have been cut off from its agents.
+    own_outage: Instant,
+    /// When each agent was last seen connected. It has only the agents that were seen after `own_outage`.
     last_connected: BTreeMap<AgentName, Instant>,
 }
 
 impl Outages {
     pub(super) fn new(now: Instant) -> Self {
-        Self { blind: now, last_connected: BTreeMap::new() }
+        Self { own_outage: now, last_connected: BTreeMap::new() }
     }
 
-    /// The principal cannot tell its own outage from that of its agents.
+    /// Starts the grace period of all agents anew. Call this while the principal cannot tell its own outage from
+    /// theirs.
     pub(super) fn forget(&mut self, now: Instant) {
         *self = Self::new(now);
     }
 
-    /// `exporters` says for each agent whether it is connected. Returns those that are lost, with the time since when.
+    /// Records which agents are connected now, and returns those whose grace period has run out, each with the time for
+    /// which it has not been seen. `exporters` says for each agent whether it is connected.
     pub(super) fn observe(
         &mut self,
         exporters: &BTreeMap<AgentName, bool>,
@@ -42,9 +48,14 @@ impl Outages {
             if *is_connected {
                 self.last_connected.insert(name.clone(), now);
             }
-            let (since, limit) =
-                self.last_connected.get(name).map_or((self.blind, RETURN), |last| (*last, GRACE));
-            lost.extend((now - since >= limit).then(|| (name.clone(), now - since)));
+            let (since, grace) = match self.last_connected.get(name) {
+                Some(last_connected) => (*last_connected, GRACE),
+                None => (self.own_outage, GRACE_AFTER_OWN_OUTAGE),
+            };
+            let silence = now - since;
+            if silence >= grace {
+                lost.push((name.clone(), silence));
+            }
         }
         lost
     }

@@ -1,16 +1,27 @@
-//! The little that a principal reads of the exports. Pure.
+//! Reads the few facts that a principal needs from an agent's exports, which it otherwise passes on as text.
+//!
+//! The format belongs to the catalog (`catalog/src/index/exports.rs`), a crate that the principal may not depend on.
+//! The private types here are a partial view of that format, and their field names must match the catalog's.
 
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use tiphys_core::model::catalog::are_readers;
 
+/// The services in one agent's exports, and who may read them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Summary {
-    /// The number of instances and of passing ones, by name.
-    pub(super) services: BTreeMap<String, (usize, usize)>,
-    /// The value of the annotation; `None` if all agents may read the exports.
+    /// The numbers of instances of each service, by the service's name in lower case.
+    pub(super) services: BTreeMap<String, InstanceCounts>,
+    /// The globs for the agents that may read the exports, separated by commas, or `None` if all agents may.
     pub(super) readers: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct InstanceCounts {
+    pub(super) instances: usize,
+    /// The number of instances whose health checks all pass.
+    pub(super) passing: usize,
 }
 
 #[derive(Default, Deserialize)]
@@ -21,6 +32,7 @@ struct Exports {
     omitted: Omitted,
 }
 
+/// The names of the services that the catalog has left out, because the exports would have been too large.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Omitted {
@@ -50,21 +62,34 @@ struct Check {
 }
 
 impl Summary {
-    /// Empty for a text that no catalog wrote. Catalogs refuse it, too.
+    /// Summarises the text of an agent's exports. The summary is empty if the text cannot be parsed; catalogs refuse
+    /// such a text, too.
     pub(super) fn of(text: &str) -> Self {
-        let Exports { nodes, readers, omitted } = serde_json::from_str(text).unwrap_or_default();
-        let mut services = BTreeMap::from_iter(omitted.services.into_iter().map(|name| (name, (0, 0))));
-        // Catalogs write a node for each instance.
-        for Node { services: own, checks } in nodes {
-            let is_passing = checks.iter().all(|check| check.status == "passing");
-            for service in own {
-                let (instances, passing) = services.entry(service.about.name.to_lowercase()).or_default();
-                (*instances, *passing) = (*instances + 1, *passing + usize::from(is_passing));
+        let exports: Exports = serde_json::from_str(text).unwrap_or_default();
+
+        let mut services = BTreeMap::new();
+        for name in exports.omitted.services {
+            services.insert(name, InstanceCounts::default());
+        }
+        // A catalog writes a node for each instance, so all checks of a node are about that instance.
+        for node in exports.nodes {
+            let is_passing = node.checks.iter().all(|check| check.status == "passing");
+            for service in node.services {
+                let counts = services.entry(service.about.name.to_lowercase()).or_default();
+                counts.instances += 1;
+                counts.passing += usize::from(is_passing);
             }
         }
-        // An invalid list allows nobody.
-        let globs = if are_readers(&readers) { readers.join(",") } else { String::new() };
-        Self { services, readers: (!readers.is_empty()).then_some(globs) }
+
+        let readers = if exports.readers.is_empty() {
+            None
+        } else if are_readers(&exports.readers) {
+            Some(exports.readers.join(","))
+        } else {
+            // An invalid list lets no agent read the exports.
+            Some(String::new())
+        };
+        Self { services, readers }
     }
 }
 
@@ -81,6 +106,8 @@ mod tests {
         let nodes = [node("web", "passing"), node("Web", "warning"), node("db", "critical")];
         let text = json!({"nodes": nodes, "keys": [], "readers": ["eu-*", "hub"], "omitted": {"services": ["huge"]}});
         let Summary { services, readers } = Summary::of(&text.to_string());
+        let services: BTreeMap<_, _> =
+            services.iter().map(|(name, counts)| (name, [counts.instances, counts.passing])).collect();
         assert_eq!(json!(services), json!({"db": [1, 0], "huge": [0, 0], "web": [2, 1]}));
         assert_eq!(readers.as_deref(), Some("eu-*,hub"));
         assert_eq!(Summary::of("no JSON"), Summary::default());
