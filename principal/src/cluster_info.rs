@@ -29,18 +29,19 @@ use crate::agents::{Agents, SessionHandle};
 use crate::component::Component;
 use crate::routing::clusters::Clusters;
 
-/// Expiry of an entry in Redis.
+/// How long Redis keeps an entry that is not written again. Argo CD uses the same time.
 const ENTRY_EXPIRY: Duration = Duration::from_secs(600);
 /// Unchanged entries are written again this often, before they expire.
 const REFRESH: Duration = Duration::from_secs(180);
-/// Pause between two rounds of writes, because an agent's counts may change constantly.
+/// The delay between two rounds of writes. It limits the load on Redis, because an agent's counts may change
+/// constantly.
 const WRITE_DELAY: Duration = Duration::from_millis(200);
 
-/// Redis with Argo CD's cluster view.
+/// The Redis in which Argo CD keeps its cluster view.
 #[derive(Clone, Debug)]
 pub struct ClusterViewConfig {
     pub redis: redis::Config,
-    /// Must be the compression that Argo CD uses.
+    /// The compression of the entries, which must be the one that Argo CD uses.
     pub compression: Compression,
 }
 
@@ -59,6 +60,7 @@ impl ClusterView {
         }
     }
 
+    /// Has the agent's entry in Redis written again soon.
     fn mark(&self, agent: &AgentName) {
         self.marked.lock().insert(agent.clone());
         self.changed.notify_one();
@@ -69,13 +71,14 @@ impl ClusterView {
 pub(crate) struct ClusterInfoTopic {
     pub(crate) agent: AgentName,
     pub(crate) agents: Arc<Agents>,
-    /// Of this stream's session.
+    /// The health of the cluster, which this topic shares with the agent's session.
     pub(crate) health: Arc<Mutex<Health>>,
-    /// `None` if Argo CD's cluster view is not updated.
+    /// The view that is told of changes, or `None` if Argo CD's cluster view is not updated.
     pub(crate) view: Option<Arc<ClusterView>>,
 }
 
 impl ClusterInfoTopic {
+    /// Handles an agent's report: either the health of its cluster, or its numbers of Applications, APIs and resources.
     fn update(&self, event: &Event) -> Outcome {
         let Payload::Document(document) = &event.payload else {
             return Outcome::Refused("no statistics of a cluster".to_owned());
@@ -95,10 +98,13 @@ impl ClusterInfoTopic {
         }
     }
 
+    /// Stores the problem that the agent reports, or that it has none. Warns if the agent had no problem before.
     fn set_health(&self, Health { problem }: Health) {
         let problem = problem.as_deref().map(shortened);
         let former = std::mem::replace(&mut self.health.lock().problem, problem.clone());
-        if let (None, Some(problem)) = (former, problem) {
+        if former.is_none()
+            && let Some(problem) = problem
+        {
             tracing::warn!(agent = %self.agent, problem, "an agent cannot use its API server or runner");
             let about = if problem.starts_with("its runner") { "" } else { "it has lost its API server: " };
             self.agents.recent_errors.record(Some(&self.agent), &format!("{about}{problem}"));
@@ -119,10 +125,10 @@ impl Topic for ClusterInfoTopic {
     }
 }
 
-/// Takes the health and the statistics that agents report about their clusters.
+/// The component that receives the health and the resource counts that agents report about their clusters.
 pub(crate) struct ClusterReports {
     pub(crate) agents: Arc<Agents>,
-    /// `None` without Redis.
+    /// The writer of Argo CD's cluster view, or `None` if the principal has no Redis.
     pub(crate) writer: Option<ClusterViewWriter>,
 }
 
@@ -141,11 +147,15 @@ impl Component for ClusterReports {
     }
 
     fn on_connect(&self, session: &SessionHandle, _: &ClusterClaims) {
-        self.view().iter().for_each(|view| view.mark(&session.agent.name));
+        if let Some(view) = self.view() {
+            view.mark(&session.agent.name);
+        }
     }
 
     fn on_disconnect(&self, agent: &AgentName) {
-        self.view().iter().for_each(|view| view.mark(agent));
+        if let Some(view) = self.view() {
+            view.mark(agent);
+        }
     }
 
     fn topic(self: Arc<Self>, session: &SessionHandle) -> Option<Arc<dyn Topic>> {
@@ -178,23 +188,25 @@ impl ClusterViewWriter {
         }
     }
 
+    /// Writes the entries of agents as they are marked, and those of all agents every [`REFRESH`]. Never returns.
     async fn write_changes(&self) {
         let mut refresh = tokio::time::interval_at(Instant::now() + REFRESH, REFRESH);
         refresh.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let all = tokio::select! {
+            let is_refresh = tokio::select! {
                 biased;
                 _ = refresh.tick() => true,
                 () = self.view.changed.notified() => false,
             };
-            redis::until_accepted(|| self.write_marked(all)).await;
+            redis::until_accepted(|| self.write_marked(is_refresh)).await;
             tokio::time::sleep(WRITE_DELAY).await;
         }
     }
 
-    /// Writes the marked agents, or with `all` every agent that has a cluster Secret.
-    async fn write_marked(&self, all: bool) -> Result<(), redis::Error> {
-        if all {
+    /// Writes the entries of all marked agents. If `is_refresh` is true, every agent with a cluster Secret is marked
+    /// first.
+    async fn write_marked(&self, is_refresh: bool) -> Result<(), redis::Error> {
+        if is_refresh {
             self.view.marked.lock().extend(self.clusters.agents());
         }
         loop {
@@ -207,32 +219,43 @@ impl ClusterViewWriter {
         }
     }
 
+    /// Updates the entry of one agent's cluster in Redis with its connection state, resource counts and version of
+    /// Kubernetes. Does nothing for an agent that has no cluster Secret, or is connected to another principal.
     async fn write(&self, agent: &AgentName) -> Result<(), redis::Error> {
         let Some(server) = self.clusters.names(agent).server else {
             tracing::debug!(%agent, "there is no cluster secret for the agent, so argocd does not show it");
             return Ok(());
         };
         let key = ClusterInfo::key(&server, self.compression);
-        let kept = self.redis.get(&key).await?;
-        let kept = kept.and_then(|entry| ClusterInfo::decode(&entry, self.compression).ok());
+        let stored = self.redis.get(&key).await?;
+        let stored = stored.and_then(|entry| ClusterInfo::decode(&entry, self.compression).ok());
         let known = self.agents.get(agent);
         if known.as_ref().is_some_and(|agent| agent.remote_session().is_some()) {
             // The principal that has the agent writes the entry.
             return Ok(());
         }
+
         let problem = known.as_ref().and_then(|agent| agent.cluster_problem());
-        let version = known.as_ref().and_then(|agent| agent.facts.lock().kubernetes_version.clone());
-        let session = known.map(|agent| agent.connected_since());
+        let kubernetes_version =
+            known.as_ref().and_then(|agent| agent.facts.lock().kubernetes_version.clone());
+        let connection = match known {
+            Some(agent) => agent.connected_since().map_or(Connection::Ended, Connection::OpenSince),
+            None => Connection::NeverSeen,
+        };
         let counts = self.view.counts.lock().get(agent).copied();
-        let Some(mut info) = merge(agent, kept, session, counts, clock::now()) else { return Ok(()) };
-        info.rest.extend(version.map(|version| ("serverVersion".to_owned(), version.into())));
+        let Some(mut info) = merge(agent, stored, connection, counts, clock::now()) else { return Ok(()) };
+
+        if let Some(version) = kubernetes_version {
+            info.rest.insert("serverVersion".to_owned(), version.into());
+        }
         let agent_version = self.agents.version(agent);
-        if session.flatten().is_some() && !agent_version.is_empty() {
+        if matches!(connection, Connection::OpenSince(_)) && !agent_version.is_empty() {
             info.connection_state.message += &format!(", version {agent_version}");
         }
         if let Some(problem) = problem {
             info.connection_state = ConnectionState::unreachable(agent.as_str(), &problem, clock::now());
         }
+
         match info.encode(self.compression) {
             Ok(entry) => self.redis.set(&key, &entry, ENTRY_EXPIRY).await,
             Err(error) => {
@@ -243,25 +266,34 @@ impl ClusterViewWriter {
     }
 }
 
-/// Returns the current entry of an agent's cluster. `None` if there is no entry and the agent has not connected since
-/// this process started.
-///
-/// `session` is `None` if the agent has not connected since this process started, and `Some(None)` if it is
-/// disconnected.
+/// The state of an agent's connection to this principal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Connection {
+    /// The agent has not connected since this process started.
+    NeverSeen,
+    Ended,
+    OpenSince(Timestamp),
+}
+
+/// Returns the `stored` entry of an agent's cluster, updated with the agent's connection state and counts. Returns
+/// `None` if no entry is stored and the agent has not connected since this process started, so that nothing is known to
+/// write.
 fn merge(
     agent: &AgentName,
-    kept: Option<ClusterInfo>,
-    session: Option<Option<Timestamp>>,
+    stored: Option<ClusterInfo>,
+    connection: Connection,
     counts: Option<Counts>,
     now: Timestamp,
 ) -> Option<ClusterInfo> {
-    if session.is_none() && kept.is_none() {
+    if connection == Connection::NeverSeen && stored.is_none() {
         return None;
     }
-    let mut info = kept.unwrap_or_default();
-    match session.flatten() {
-        Some(since) => info.connection_state = ConnectionState::connected(agent.as_str(), since),
-        None => {
+    let mut info = stored.unwrap_or_default();
+    match connection {
+        Connection::OpenSince(since) => {
+            info.connection_state = ConnectionState::connected(agent.as_str(), since);
+        }
+        Connection::NeverSeen | Connection::Ended => {
             let state = ConnectionState::disconnected(agent.as_str(), now);
             // Keeps the time of the disconnection that was written first.
             if !info.connection_state.equals_ignoring_time(&state) {
@@ -292,26 +324,26 @@ mod tests {
     #[test]
     fn connection_state_changes_and_counts_stay() {
         let counts = Counts { applications_count: 1, apis_count: 2, resources_count: 3 };
-        let came = merge(&agent(), None, Some(Some(SINCE)), Some(counts), later()).unwrap();
+        let came = merge(&agent(), None, Connection::OpenSince(SINCE), Some(counts), later()).unwrap();
         assert_eq!(came.connection_state, ConnectionState::connected("edge-1", SINCE));
-        let went = merge(&agent(), Some(came), Some(None), Some(counts), later()).unwrap();
+        let went = merge(&agent(), Some(came), Connection::Ended, Some(counts), later()).unwrap();
         assert_eq!(went.connection_state, ConnectionState::disconnected("edge-1", later()));
         assert_eq!(went.counts(), counts);
         let again = later() + jiff::SignedDuration::from_secs(60);
-        let refreshed = merge(&agent(), Some(went.clone()), Some(None), Some(counts), again).unwrap();
+        let refreshed = merge(&agent(), Some(went.clone()), Connection::Ended, Some(counts), again).unwrap();
         assert_eq!(refreshed, went, "a refresh moves the time of the end");
     }
 
     #[test]
     fn absent_agent_is_disconnected_after_restart() {
-        assert_eq!(merge(&agent(), None, None, None, later()), None);
+        assert_eq!(merge(&agent(), None, Connection::NeverSeen, None, later()), None);
         let mut kept = ClusterInfo {
             connection_state: ConnectionState::connected("edge-1", SINCE),
             ..ClusterInfo::default()
         };
         kept.cache_info.last_cache_sync_time = Some("2026-11-21T15:00:00Z".to_owned());
         kept.applications_count = 7;
-        let info = merge(&agent(), Some(kept.clone()), None, None, later()).unwrap();
+        let info = merge(&agent(), Some(kept.clone()), Connection::NeverSeen, None, later()).unwrap();
         assert_eq!(info.connection_state, ConnectionState::disconnected("edge-1", later()));
         assert_eq!((info.applications_count, info.cache_info), (7, kept.cache_info));
     }

@@ -24,13 +24,16 @@ use super::ClusterView;
 use crate::agents::{Agent, Agents, SessionHandle};
 use crate::component::Component;
 
-/// `true` asks Argo CD's application controller for the next label.
+/// The label with which users ask for [`KUBERNETES_VERSION`] on a cluster Secret, by the value `true`. Without agents,
+/// Argo CD's application controller would set that label.
 const AUTO_LABEL: &str = "argocd.argoproj.io/auto-label-cluster-info";
 const KUBERNETES_VERSION: &str = "argocd.argoproj.io/kubernetes-version";
-/// Also the shortest time between two writes of a Secret, because each one wakes all ApplicationSets.
+/// The delay before a Secret is checked again. This is also the shortest time between two writes of a Secret, because
+/// each write wakes all ApplicationSets.
 const DELAY: Duration = Duration::from_secs(1);
 const WORKERS: usize = 4;
 
+/// The topic that receives the facts that an agent reports about its cluster.
 pub(crate) struct FactsTopic {
     pub(crate) agent: Arc<Agent>,
     pub(crate) secrets: Arc<ClusterSecrets>,
@@ -46,7 +49,9 @@ impl Topic for FactsTopic {
             facts.drop_invalid();
             *self.agent.facts.lock() = facts;
             self.secrets.check(&self.agent.name);
-            self.secrets.view.iter().for_each(|view| view.mark(&self.agent.name));
+            if let Some(view) = &self.secrets.view {
+                view.mark(&self.agent.name);
+            }
         };
         Box::pin(std::future::ready(match &event.payload {
             Payload::Document(document) => Outcome::of_document(document, accept),
@@ -55,29 +60,32 @@ impl Topic for FactsTopic {
     }
 }
 
-/// The parts of a Secret's metadata that are kept here.
+/// The labels and annotations of a cluster Secret that this module reads or writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Managed {
+struct ManagedMetadata {
     labels: BTreeMap<String, String>,
     annotations: BTreeMap<String, String>,
 }
 
-impl Managed {
+impl ManagedMetadata {
     fn of(metadata: &ObjectMeta) -> Self {
-        let (mut labels, mut annotations) =
-            (metadata.labels.clone().unwrap_or_default(), metadata.annotations.clone().unwrap_or_default());
+        let mut labels = metadata.labels.clone().unwrap_or_default();
         labels.retain(|key, _| [label::AGENT_NAME, AUTO_LABEL, KUBERNETES_VERSION].contains(&key.as_str()));
+        let mut annotations = metadata.annotations.clone().unwrap_or_default();
         annotations.retain(|key, _| is_fact(key) || is_profile(key));
         Self { labels, annotations }
     }
 
-    fn desired(&self, agent: &AgentName, (facts, profile): Reported) -> Self {
+    /// Returns this metadata as it should be after the agent's report. The parts that the agent has not reported stay
+    /// as they are.
+    fn desired(&self, agent: &AgentName, Reported { facts, profile }: Reported) -> Self {
         let mut next = self.clone();
-        // `argocd cluster set --label` replaces all labels.
+        // The label with the agent's name is restored, because `argocd cluster set --label` replaces all labels.
         next.labels.entry(label::AGENT_NAME.to_owned()).or_insert_with(|| agent.to_string());
-        if self.labels.get(AUTO_LABEL).is_some_and(|value| value == "true") {
-            next.labels
-                .extend(facts.kubernetes_version.map(|version| (KUBERNETES_VERSION.to_owned(), version)));
+        if self.labels.get(AUTO_LABEL).is_some_and(|value| value == "true")
+            && let Some(version) = facts.kubernetes_version
+        {
+            next.labels.insert(KUBERNETES_VERSION.to_owned(), version);
         }
         if let Some(facts) = facts.facts {
             next.annotations.retain(|key, _| !is_fact(key));
@@ -99,15 +107,23 @@ fn is_profile(annotation: &str) -> bool {
     [ROLE, CAPABILITIES].contains(&annotation)
 }
 
-type Reported = (ClusterFacts, Option<Profile>);
-/// Agent, and name of the Secret.
+/// An agent's description of its cluster. The default stands for an agent that is not connected here.
+#[derive(Clone, Default)]
+struct Reported {
+    facts: ClusterFacts,
+    profile: Option<Profile>,
+}
+
+/// The name of an agent, and the name of one of its cluster Secrets.
 type Key = (AgentName, String);
 
+/// The component that keeps the labels and annotations of cluster Secrets in line with the agents' reports.
 pub(crate) struct ClusterSecrets {
     api: Api<Secret>,
     agents: Arc<Agents>,
     view: Option<Arc<ClusterView>>,
-    known: Mutex<BTreeMap<Key, Managed>>,
+    /// The metadata of each cluster Secret, as the watch last reported it.
+    known: Mutex<BTreeMap<Key, ManagedMetadata>>,
     queue: WorkQueue<Key, ()>,
 }
 
@@ -116,7 +132,7 @@ impl Component for ClusterSecrets {
     fn on_cluster_secret(&self, agent: &AgentName, name: &str, metadata: Option<&ObjectMeta>) {
         let key = (agent.clone(), name.to_owned());
         match metadata {
-            Some(metadata) => self.known.lock().insert(key, Managed::of(metadata)),
+            Some(metadata) => self.known.lock().insert(key, ManagedMetadata::of(metadata)),
             None => self.known.lock().remove(&key),
         };
         self.check(agent);
@@ -133,11 +149,15 @@ impl Component for ClusterSecrets {
     async fn run(&self, cancel: CancellationToken) {
         let work = |key: Key, ()| async move {
             match self.update(&key).await {
-                Ok(false) => Progress::Done,
-                Ok(true) => Progress::Early,
-                Err(kube::Error::Api(status)) if status.code == 409 => Progress::Early,
+                Ok(Update::NotNeeded) => Progress::Done,
+                // After a write or a conflict, the Secret is checked again once the delay has passed.
+                Ok(Update::Written) => Progress::Early,
+                Err(kube::Error::Api(status)) if status.is_conflict() || status.is_already_exists() => {
+                    Progress::Early
+                }
                 Err(error) => {
-                    tracing::warn!(secret = key.1, %error, "cannot write the labels and facts of a cluster Secret; retrying");
+                    let (_, secret) = key;
+                    tracing::warn!(secret, %error, "cannot write the labels and facts of a cluster Secret; retrying");
                     Progress::Failed
                 }
             }
@@ -151,40 +171,54 @@ impl ClusterSecrets {
         Self { api, agents, view, known: Mutex::default(), queue: WorkQueue::default() }
     }
 
-    /// Only the principal that has the agent knows its present facts.
-    fn facts(&self, agent: &AgentName) -> Reported {
-        let connected = self.agents.get(agent).filter(|agent| agent.connected_since().is_some());
-        connected
-            .map(|agent| (agent.facts.lock().clone(), Some(agent.profile.lock().clone())))
-            .unwrap_or_default()
+    /// Returns the agent's facts and profile if it is connected here. Otherwise the result is empty, because only the
+    /// principal with the agent's session knows its present facts.
+    fn reported_by(&self, agent: &AgentName) -> Reported {
+        let Some(agent) = self.agents.get(agent).filter(|agent| agent.connected_since().is_some()) else {
+            return Reported::default();
+        };
+        let facts = agent.facts.lock().clone();
+        let profile = agent.profile.lock().clone();
+        Reported { facts, profile: Some(profile) }
     }
 
+    /// Queues an update of each of the agent's cluster Secrets whose metadata differs from the agent's report.
     fn check(&self, agent: &AgentName) {
-        let (facts, known) = (self.facts(agent), self.known.lock());
-        for (key, present) in
-            known.range((agent.clone(), String::new())..).take_while(|(key, _)| key.0 == *agent)
-        {
-            if present.desired(agent, facts.clone()) != *present {
+        let reported = self.reported_by(agent);
+        let known = self.known.lock();
+        let first_key = (agent.clone(), String::new());
+        let of_agent = known.range(first_key..).take_while(|((owner, _), _)| owner == agent);
+        for (key, present) in of_agent {
+            if present.desired(agent, reported.clone()) != *present {
                 self.queue.enqueue(key.clone(), ());
             }
         }
     }
 
-    /// Returns true after a write.
-    async fn update(&self, (agent, name): &Key) -> Result<bool, kube::Error> {
+    /// Reads a cluster Secret, and replaces it if its labels or annotations differ from the agent's report. A Secret
+    /// that is gone, or belongs to another agent by now, is forgotten.
+    async fn update(&self, (agent, name): &Key) -> Result<Update, kube::Error> {
         let secret = self.api.get_opt(name).await?;
-        let Some(mut secret) = secret.filter(|it| cluster_secret::agent(it).as_ref() == Some(agent)) else {
+        let Some(mut secret) = secret.filter(|secret| cluster_secret::agent(secret).as_ref() == Some(agent))
+        else {
             self.known.lock().remove(&(agent.clone(), name.clone()));
-            return Ok(false);
+            return Ok(Update::NotNeeded);
         };
-        let present = Managed::of(&secret.metadata);
-        let desired = present.desired(agent, self.facts(agent));
+        let present = ManagedMetadata::of(&secret.metadata);
+        let desired = present.desired(agent, self.reported_by(agent));
         if desired == present {
-            return Ok(false);
+            return Ok(Update::NotNeeded);
         }
+
         secret.labels_mut().extend(desired.labels);
         secret.annotations_mut().retain(|key, _| !present.annotations.contains_key(key));
         secret.annotations_mut().extend(desired.annotations);
-        self.api.replace(name, &PostParams::default(), &secret).await.map(|_| true)
+        self.api.replace(name, &PostParams::default(), &secret).await?;
+        Ok(Update::Written)
     }
+}
+
+enum Update {
+    NotNeeded,
+    Written,
 }
