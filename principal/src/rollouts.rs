@@ -6,7 +6,8 @@
 //!        └──── writer ◀─ plan ◀─┴─ Applications, sessions, pauses
 //! ```
 //!
-//! Each principal plans, so that it can answer questions and take over with its soak times. The one with the lowest address writes.
+//! Every principal plans, so that each can answer questions, and can take over with the soak times that it has
+//! measured. Only the one with the lowest address writes. One round of planning all rollouts is called a *pass*.
 
 mod applications;
 mod conditions;
@@ -53,11 +54,13 @@ pub(crate) struct Rollouts {
     feed: Option<Arc<Feed>>,
     metrics: Arc<Metrics>,
     crds: Sender<Crds>,
-    /// Of the rollouts, and of the records.
-    status: [ReadStatus; 2],
-    /// The rollouts as they are stored, for their conditions and Events.
+    /// Whether the `ProgressiveRollout`s have been read.
+    rollouts_status: ReadStatus,
+    /// Whether the `RolloutRecord`s have been read.
+    records_status: ReadStatus,
+    /// The rollouts as they are stored, which are needed to write their conditions and Events.
     objects: Mutex<BTreeMap<String, Arc<ProgressiveRollout>>>,
-    /// Of the last pass.
+    /// The report on each rollout from the planner's last pass.
     reports: Sender<Arc<[Report]>>,
 }
 
@@ -88,7 +91,8 @@ impl Component for Rollouts {
         self.follow(all).await;
     }
 
-    /// A restart must not send the originals to all clusters.
+    /// Waits until the rollouts and their records have been read. Otherwise a restart of the principal would send the
+    /// newest specs to all clusters at once.
     async fn ready(&self, waiting_for: WaitingFor<'_>) {
         self.wait_until_read(waiting_for).await;
     }
@@ -125,22 +129,25 @@ impl Rollouts {
             feed,
             metrics,
             crds: Sender::default(),
-            status: Default::default(),
+            rollouts_status: ReadStatus::default(),
+            records_status: ReadStatus::default(),
             objects: Mutex::default(),
             reports: Sender::default(),
         }
     }
 
     fn is_read(&self) -> bool {
-        self.status.iter().all(ReadStatus::is_read)
+        self.rollouts_status.is_read() && self.records_status.is_read()
     }
 
-    /// By name. Empty while rollouts cannot be read.
+    /// Returns the reports of the planner's last pass, sorted by the rollout's name. The list is empty until the
+    /// rollouts have been read.
     pub(crate) fn reports(&self) -> Arc<[Report]> {
         Arc::clone(&self.reports.borrow())
     }
 
-    /// The records of the rollouts, by name. Waits while they cannot be read, unless their CRDs are missing.
+    /// Returns the recorded state of each rollout, by its name. Waits while the records cannot be read, unless the
+    /// control plane has no CRDs for rollouts.
     pub(crate) async fn read_states(&self) -> BTreeMap<String, Arc<State>> {
         while *self.crds.borrow() != Crds::Missing && !self.is_read() {
             tokio::time::sleep(planner::MAX_WAIT).await;
@@ -148,7 +155,8 @@ impl Rollouts {
         self.holds.stored.read().records.states.clone()
     }
 
-    /// The reports of a pass that begins after this call.
+    /// Wakes the planner, and returns the reports of a pass that begins after this call. If the planner is busy for too
+    /// long, the reports of its last pass are returned instead.
     pub(crate) async fn fresh_reports(&self) -> Result<Arc<[Report]>, Error> {
         if *self.crds.borrow() != Crds::Served {
             return Err(Error::NoCrds);
@@ -156,11 +164,12 @@ impl Rollouts {
         if !self.is_read() {
             return Err(Error::Unread);
         }
-        // A pass reads and reports without a break, but on another thread.
+        // The first pass to report may have taken its snapshot before this call, on another thread. The second one has
+        // not.
         for _ in 0..2 {
             let mut reports = self.reports.subscribe();
             self.holds.changed.notify_one();
-            // The pass before may be waiting for the API server. Its reports are good enough then.
+            // The planner may be waiting for the API server. Its last reports are good enough then.
             if tokio::time::timeout(planner::MAX_WAIT, reports.changed()).await.is_err() {
                 break;
             }
@@ -177,7 +186,7 @@ impl Rollouts {
             .ok_or_else(|| Error::Missing(name.to_owned()))
     }
 
-    /// Says for people which spec of an Application the agent gets, if a rollout decides that.
+    /// Explains to a user which spec of an Application the agent gets. Returns `None` if no rollout decides that.
     pub(crate) fn explain(&self, agent: &AgentName, key: &ResourceKey) -> Option<String> {
         let original = self.applications.store.get(key)?;
         let entry = match self.holds.of(agent, key.kind, &original) {
@@ -187,7 +196,8 @@ impl Rollouts {
             }
             Hold::By(entry) => entry,
         };
-        let (rollout, revisions) = (&entry.rollout, entry.pinned().short_revisions());
+        let rollout = &entry.rollout;
+        let revisions = entry.pinned().short_revisions();
         let spec = match (entry.at, &entry.trial) {
             (At::Released, _) => return None,
             (At::Pinned, None) => format!("the accepted spec, at {revisions}"),
@@ -202,33 +212,40 @@ impl Rollouts {
         ))
     }
 
-    /// Writes a command into the rollout's record, and returns the report after it.
+    /// Applies a user's command to the rollout's record by compare-and-swap, announces the resulting steps, and returns
+    /// a report that reflects them.
     pub(crate) async fn command(&self, name: &str, command: &Command, user: &str) -> Result<Report, Error> {
         let before = self.report(name).await?;
-        let (rollout, known) = {
+        let (rollout, known_state) = {
             let records = &self.holds.stored.read().records;
             (records.rollouts.get(name).cloned(), records.states.get(name).cloned().unwrap_or_default())
         };
         let policy = rollout.as_ref().and_then(|rollout| rollout.policy.as_ref().ok());
+
+        // The closure may run several times. `outcome` gets the old and the new state of its last run, or the refusal.
         let mut outcome = Ok((State::default(), State::default()));
         let change = |record: Option<RolloutRecord>| {
-            let old = record.as_ref().map_or_else(|| State::clone(&known), RolloutRecord::state);
+            // If the record is missing at the API server, the state in memory stands in for it.
+            let old = record.as_ref().map_or_else(|| State::clone(&known_state), RolloutRecord::state);
             outcome = command.apply(old.clone(), policy, user, clock::now()).map(|new| (old, new));
             let (_, new) = outcome.as_ref().ok()?;
-            Some(RolloutRecord::of_state(record.map(|it| it.metadata).unwrap_or_default(), new))
+            let metadata = record.map(|record| record.metadata).unwrap_or_default();
+            Some(RolloutRecord::of_state(metadata, new))
         };
-        let record = objects::name_of_state(name);
-        let written = compare_and_swap::update(&self.records, &record, change).await?;
+        let record_name = objects::name_of_state(name);
+        let written = compare_and_swap::update(&self.records, &record_name, change).await?;
         let (old, new) = outcome
             .inspect_err(|why| tracing::warn!(rollout = name, user, ?command, %why, "refused a command"))?;
+
         tracing::info!(rollout = name, user, ?command, "took a command");
         if let Command::Vote(vote) = command {
             self.publish_vote(name, &old, vote);
         }
         self.announce(name, &old, &new);
-        self.until_seen(written.iter().map(|it| &it.metadata)).await;
+
+        self.until_seen(written.iter().map(|record| &record.metadata)).await;
         match self.report(name).await {
-            // It was deleted, and is released by now.
+            // A deleted rollout has a report only as long as it holds Applications, and this command has released them.
             Err(Error::Missing(_)) => Ok(Report { applications: 0, unselected: 0, ..before }),
             after => after,
         }

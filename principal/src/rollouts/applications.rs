@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
-use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::argocd::{Application, OperationPhase, annotation, field};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object, ResourceKey};
 use tiphys_kube::informer::version;
@@ -12,94 +12,120 @@ use tiphys_kube::write_result::WriteResult;
 use tiphys_rollouts::plan::{Action, Request, key_of};
 use tiphys_rollouts::record::At;
 use tiphys_rollouts::report::Report;
-use tiphys_sync::protocol::operations;
 use tiphys_sync::protocol::ownership::Decision;
 use tokio::time::{Instant, sleep};
 
 use super::writer::Writer;
 use super::{Error, Rollouts};
 
-/// A request that has had no effect is repeated after this time.
+/// A request to Argo CD that has had no effect is repeated after this time.
 const REPEAT_AFTER: Duration = Duration::from_secs(30);
-/// Requests of one rollout between two plans.
+/// The number of requests that one rollout makes before the planner runs again.
 const BATCH: usize = 16;
+/// How often a refresh checks whether the watch has reported its write.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How long a refresh waits in all for the watch to report its writes.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Writer<'_> {
+    /// Starts or terminates the syncs that a plan requests. It makes up to [`BATCH`] requests, and skips those that it
+    /// has made within the last [`REPEAT_AFTER`].
     pub(super) async fn ask_argocd(&mut self, requests: &[Request]) {
-        self.requested.retain(|_, at| at.elapsed() < REPEAT_AFTER);
-        let id =
-            |request: &Request| format!("{} {}", key_of(&request.application.object), request.last_started);
-        let due: Vec<_> =
-            requests.iter().filter(|it| !self.requested.contains_key(&id(it))).take(BATCH).collect();
+        self.requested.retain(|_, time| time.elapsed() < REPEAT_AFTER);
+        let is_due = |request: &&Request| !self.requested.contains_key(&request_id(request));
+        let due: Vec<_> = requests.iter().filter(is_due).take(BATCH).collect();
         for request in due {
-            self.requested.insert(id(request), Instant::now());
-            let (object, is_sync) = (&request.application.object, request.action != Action::Terminate);
+            self.requested.insert(request_id(request), Instant::now());
+            let object = &request.application.object;
             let key = object.key(Kind::Application);
-            let decide =
-                |existing: Option<&Object>| existing.map_or(Decision::Nothing, |it| decide(request, it));
+            let decide = |existing: Option<&Object>| match existing {
+                Some(existing) => decide(request, existing),
+                None => Decision::Nothing,
+            };
             match self.rollouts.backend.reconcile(&key, Some(Arc::clone(object)), decide).await {
                 Ok(WriteResult::Unchanged) => {}
-                Ok(_) if is_sync => {
-                    tracing::info!(%key, "a rollout syncs an Application whose last sync has failed")
+                Ok(_) if request.action == Action::Terminate => {
+                    tracing::info!(%key, "a rollout terminates the sync of a rejected change");
                 }
-                Ok(_) => tracing::info!(%key, "a rollout terminates the sync of a rejected change"),
+                Ok(_) => tracing::info!(%key, "a rollout syncs an Application whose last sync has failed"),
                 Err(error) => {
-                    tracing::warn!(%key, %error, "a rollout cannot start or terminate a sync; retrying")
+                    tracing::warn!(%key, %error, "a rollout cannot start or terminate a sync; retrying");
                 }
             }
         }
     }
 }
 
+/// Identifies a request by its Application and by the operation that it responds to.
+fn request_id(request: &Request) -> String {
+    format!("{} {}", key_of(&request.application.object), request.last_started)
+}
+
+/// Decides how to write a request into an Application: a sync as its `operation`, and a termination as the phase of the
+/// running operation. Nothing is written if another operation has started since the request was planned.
 fn decide(request: &Request, existing: &Object) -> Decision {
-    if operations::started_at(existing) != Some(&request.last_started) {
+    let application = Application::of(existing);
+    if application.operation_started_at() != Some(&request.last_started) {
         return Decision::Nothing;
     }
     let mut next = existing.clone();
     match &request.action {
-        Action::Sync(spec) if existing.field("operation").is_none() => {
-            next.set_field("operation", Some(spec.sync_operation()))
+        Action::Sync(spec) if !application.has_operation() => {
+            next.set_field(field::OPERATION, Some(spec.sync_operation()));
         }
-        Action::Terminate if operations::phase(existing) == Some("Running") => {
-            next.edit_status(|status| status["operationState"]["phase"] = json!("Terminating"));
+        Action::Terminate if application.operation_phase() == Some(OperationPhase::Running) => {
+            next.edit_status(|status| {
+                status[field::OPERATION_STATE]["phase"] = json!(OperationPhase::Terminating);
+            });
         }
         Action::Sync(_) | Action::Terminate => return Decision::Nothing,
     }
     Decision::Replace(Box::new(next))
 }
 
+/// Decides to add the annotation that requests a refresh, unless the Application is gone or has it already.
+fn decide_refresh(existing: Option<&Object>) -> Decision {
+    let Some(existing) = existing else { return Decision::Nothing };
+    if existing.annotation(annotation::REFRESH).is_some() {
+        return Decision::Nothing;
+    }
+    let mut next = existing.clone();
+    next.annotate(annotation::REFRESH, "normal");
+    Decision::Replace(Box::new(next))
+}
+
 impl Rollouts {
-    /// Has the scouts look for new commits. The report says that it waits for them.
+    /// Asks Argo CD to refresh the rollout's scouts, the Applications that follow Git directly, so that they find new
+    /// commits. Returns a report that already shows the rollout as waiting for them.
     pub(crate) async fn refresh(&self, name: &str) -> Result<Report, Error> {
-        let records = self.holds.stored.read().records.clone();
-        let entries = records.entries.values().flat_map(|entries| entries.iter());
-        let scouting =
-            entries.filter(|(_, entry)| entry.rollout == name && matches!(entry.at, At::Scout | At::Preview));
-        let keys: Vec<_> = scouting.filter_map(|(key, _)| key.split_once('/')).collect();
-        let (store, deadline) = (&self.applications.store, Instant::now() + WATCH_TIMEOUT);
-        for (namespace, application) in keys {
-            let key = ResourceKey::new(Kind::Application, namespace, application);
-            let decide = |existing: Option<&Object>| {
-                let Some(mut next) =
-                    existing.filter(|it| it.annotation(annotation::REFRESH).is_none()).cloned()
-                else {
-                    return Decision::Nothing;
-                };
-                next.annotate(annotation::REFRESH, "normal");
-                Decision::Replace(Box::new(next))
-            };
-            if let WriteResult::Updated { object, .. } =
-                self.backend.reconcile(&key, store.get(&key), decide).await?
-            {
-                while store.get(&key).is_some_and(|it| version(&it) < version(&object))
-                    && Instant::now() < deadline
-                {
-                    sleep(POLL_INTERVAL).await;
-                }
+        let scouts = self.scouts_of(name);
+        let store = &self.applications.store;
+        let deadline = Instant::now() + WATCH_TIMEOUT;
+        for key in scouts {
+            let written = self.backend.reconcile(&key, store.get(&key), decide_refresh).await?;
+            let WriteResult::Updated { object, .. } = written else { continue };
+            // The report is planned from the store, so the store must have the annotation first.
+            let is_store_behind =
+                || store.get(&key).is_some_and(|stored| version(&stored) < version(&object));
+            while is_store_behind() && Instant::now() < deadline {
+                sleep(POLL_INTERVAL).await;
             }
         }
         self.report(name).await
+    }
+
+    /// Returns the Applications that are the scouts of this rollout.
+    fn scouts_of(&self, rollout: &str) -> Vec<ResourceKey> {
+        let records = self.holds.stored.read().records.clone();
+        let mut scouts = Vec::new();
+        for (key, entry) in records.entries.values().flat_map(|entries| entries.iter()) {
+            if entry.rollout == rollout
+                && matches!(entry.at, At::Scout | At::Preview)
+                && let Some((namespace, name)) = key.split_once('/')
+            {
+                scouts.push(ResourceKey::new(Kind::Application, namespace, name));
+            }
+        }
+        scouts
     }
 }

@@ -1,14 +1,16 @@
-//! Tells of a rollout's steps in Kubernetes Events and in the log. The principal that has written a step does.
+//! Reports a rollout's steps as Kubernetes Events and in the log. Only the principal that has written a step reports
+//! it.
 
 use tiphys_kube::event_recorder::{Event, Regarding};
-use tiphys_rollouts::record::{Mode, Phase, State};
+use tiphys_rollouts::record::{Change, Mode, Phase, Proposal, State};
 
 use super::Rollouts;
 
 impl Rollouts {
+    /// Reports the steps between two states of a rollout to Kafka, in the log and as Events.
     pub(super) fn announce(&self, rollout: &str, old: &State, new: &State) {
         self.publish_steps(rollout, old, new);
-        for (reason, note) in steps(old, new) {
+        for Step { reason, note } in steps(old, new) {
             tracing::info!(rollout, reason, "{note}");
             let is_warning = matches!(reason, "Rejected" | "RolledBack");
             let event = if is_warning { Event::warning } else { Event::normal };
@@ -18,62 +20,90 @@ impl Rollouts {
 
     pub(super) fn record_event(&self, rollout: &str, event: Event) {
         if let Some(object) = self.objects.lock().get(rollout) {
-            self.pauses
-                .agents
-                .event_recorder
-                .recorder()
-                .record(Regarding::resource(&**object), event.into_step());
+            let recorder = self.pauses.agents.event_recorder.recorder();
+            recorder.record(Regarding::resource(&**object), event.into_step());
         }
     }
 }
 
-/// Reasons and notes.
-fn steps(old: &State, new: &State) -> Vec<(&'static str, String)> {
+/// One step of a rollout, as the reason and the note of a Kubernetes Event.
+struct Step {
+    reason: &'static str,
+    note: String,
+}
+
+impl Step {
+    fn new(reason: &'static str, note: impl Into<String>) -> Self {
+        Self { reason, note: note.into() }
+    }
+}
+
+/// Returns the steps that a rollout has taken between two states: a new mode, then the progress of each wave, then a
+/// new phase of its change.
+fn steps(old: &State, new: &State) -> Vec<Step> {
     let mut steps = Vec::new();
-    match new.mode {
-        _ if new.mode == old.mode => {}
-        Mode::Holding => {
-            steps.push(("Started", "each cluster is pinned to the revisions that it runs".to_owned()))
-        }
-        Mode::Released => {
-            steps.push(("Released", "all clusters follow the Applications' own specs".to_owned()))
-        }
-        Mode::Unstarted => {}
+    if new.mode != old.mode {
+        steps.extend(mode_step(new));
     }
     let Some(change) = &new.change else { return steps };
-    let (before, number) = (old.change.as_ref().filter(|it| it.number == change.number), change.number);
+
+    let before = old.change.as_ref().filter(|before| before.number == change.number);
     for proposal in &change.proposals {
-        let (known, wave) =
-            (before.and_then(|it| it.proposals.iter().find(|it| it.id == proposal.id)), &proposal.wave);
-        if known.is_none() {
-            steps.push(("WaveOpened", format!("change {number} goes to wave {wave}")));
-        }
-        for (approver, user) in proposal
-            .approvals
-            .iter()
-            .filter(|(it, _)| known.is_none_or(|known| !known.approvals.contains_key(*it)))
-        {
-            steps.push(("Approved", format!("{approver} ({user}) approves change {number} in wave {wave}")));
-        }
-        if proposal.is_passed && known.is_none_or(|known| !known.is_passed) {
-            let by = proposal
-                .overridden_by
-                .as_ref()
-                .map(|user| format!(", by the decision of {user}"))
-                .unwrap_or_default();
-            steps.push(("WavePassed", format!("change {number} has passed wave {wave}{by}")));
-        }
+        let known = before.and_then(|before| before.proposals.iter().find(|known| known.id == proposal.id));
+        steps.extend(wave_steps(change.number, known, proposal));
     }
-    let (summary, reason) = (&change.summary, &change.reason);
-    match change.phase {
-        phase if before.is_some_and(|before| before.phase == phase) => {}
-        Phase::Capturing => steps.push(("Proposed", format!("change {number}: {summary}"))),
-        Phase::Open => {}
-        Phase::Accepted => steps.push(("Accepted", format!("change {number} is accepted: {summary}"))),
-        Phase::Rejected => steps.push(("Rejected", format!("change {number} is rejected: {reason}"))),
-        Phase::RolledBack => {
-            steps.push(("RolledBack", format!("change {number} is rejected and rolled back: {reason}")))
-        }
+    if before.is_none_or(|before| before.phase != change.phase) {
+        steps.extend(phase_step(change));
     }
     steps
+}
+
+/// Returns the step by which a rollout has entered its present mode.
+fn mode_step(state: &State) -> Option<Step> {
+    match state.mode {
+        Mode::Holding => Some(Step::new("Started", "each cluster is pinned to the revisions that it runs")),
+        Mode::Released => Some(Step::new("Released", "all clusters follow the Applications' own specs")),
+        Mode::Unstarted => None,
+    }
+}
+
+/// Returns the steps of change `number` in one wave: its opening, new approvals, and its passing. `known` is the same
+/// proposal in the older state, if it existed then.
+fn wave_steps(number: u64, known: Option<&Proposal>, proposal: &Proposal) -> Vec<Step> {
+    let wave = &proposal.wave;
+    let mut steps = Vec::new();
+    if known.is_none() {
+        steps.push(Step::new("WaveOpened", format!("change {number} goes to wave {wave}")));
+    }
+    for (approver, user) in &proposal.approvals {
+        if known.is_none_or(|known| !known.approvals.contains_key(approver)) {
+            steps.push(Step::new(
+                "Approved",
+                format!("{approver} ({user}) approves change {number} in wave {wave}"),
+            ));
+        }
+    }
+    if proposal.is_passed && known.is_none_or(|known| !known.is_passed) {
+        let by = match &proposal.overridden_by {
+            Some(user) => format!(", by the decision of {user}"),
+            None => String::new(),
+        };
+        steps.push(Step::new("WavePassed", format!("change {number} has passed wave {wave}{by}")));
+    }
+    steps
+}
+
+/// Returns the step by which a change has entered its present phase. An open change has none, because its waves have
+/// their own.
+fn phase_step(change: &Change) -> Option<Step> {
+    let Change { number, summary, reason, .. } = change;
+    match change.phase {
+        Phase::Capturing => Some(Step::new("Proposed", format!("change {number}: {summary}"))),
+        Phase::Open => None,
+        Phase::Accepted => Some(Step::new("Accepted", format!("change {number} is accepted: {summary}"))),
+        Phase::Rejected => Some(Step::new("Rejected", format!("change {number} is rejected: {reason}"))),
+        Phase::RolledBack => {
+            Some(Step::new("RolledBack", format!("change {number} is rejected and rolled back: {reason}")))
+        }
+    }
 }

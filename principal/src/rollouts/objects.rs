@@ -1,4 +1,5 @@
-//! The two custom resources. Their specs are read one by one, so that a mistake in one object stops no other.
+//! The custom resources `ProgressiveRollout` and `RolloutRecord`. Their specs are kept as JSON and parsed object by
+//! object, so that a mistake in one object does not fail the watch of all.
 
 use std::borrow::Cow;
 
@@ -12,9 +13,13 @@ use tiphys_core::model::AgentName;
 use tiphys_rollouts::record::{Entries, Entry, State};
 use tiphys_rollouts::{RECORDS, ROLLOUTS};
 
+/// The start of the name of the record with an agent's entries: the spec that its cluster gets of each Application.
 const OF_AGENT: &str = "agent.";
+/// The start of the name of the record with a rollout's state.
 const OF_ROLLOUT: &str = "rollout.";
 
+/// Declares a namespaced custom resource with an untyped spec and status. `$api` is its group, version, kind and
+/// plural.
 macro_rules! custom_resource {
     ($name:ident, $api:expr) => {
         #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -91,16 +96,23 @@ impl RolloutRecord {
         Self::new(metadata, json!(state))
     }
 
-    /// An unreadable entry counts as lost: the mark on the cluster brings it back.
+    /// Reads this as an agent's record, and returns its entries. An unreadable entry is skipped with a warning; it is
+    /// recovered later from the rollout's annotation on the cluster's copy.
     pub(super) fn entries(&self) -> Entries {
-        let read = |(key, entry): (&String, &Value)| {
-            let entry = Entry::deserialize(entry).inspect_err(|error| self.warn(error)).ok()?;
-            Some((key.clone(), entry))
-        };
-        self.spec["applications"].as_object().into_iter().flatten().filter_map(read).collect()
+        let mut entries = Entries::new();
+        for (key, entry) in self.spec["applications"].as_object().into_iter().flatten() {
+            match Entry::deserialize(entry) {
+                Ok(entry) => {
+                    entries.insert(key.clone(), entry);
+                }
+                Err(error) => self.warn(&error),
+            }
+        }
+        entries
     }
 
-    /// With an unreadable one, the rollout starts anew, and each cluster keeps its spec.
+    /// Reads this as a rollout's record, and returns its state. An unreadable record gives the initial state, with a
+    /// warning: the rollout then starts anew, and each cluster keeps its spec.
     pub(super) fn state(&self) -> State {
         State::deserialize(&self.spec).inspect_err(|error| self.warn(error)).unwrap_or_default()
     }

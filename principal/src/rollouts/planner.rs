@@ -1,4 +1,5 @@
-//! The loop: takes a snapshot, plans, reports, and has the steps written.
+//! The planner's loop. Each pass takes a snapshot, plans all rollouts, publishes their reports, and has the steps
+//! written.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use jiff::Timestamp;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Kind, Mode, Object};
 use tiphys_core::process::clock;
-use tiphys_rollouts::plan::{self, Agent, Application, Memory, Records, Snapshot, key_of};
+use tiphys_rollouts::plan::{self, Agent, Application, Memory, Plan, Records, Snapshot, key_of};
 use tiphys_rollouts::report::Stage;
 use tiphys_rollouts::spec::Revisions;
 use tiphys_sync::pause::in_force;
@@ -20,101 +21,138 @@ use super::writer::Writer;
 use crate::agents::roster::AgentState;
 use crate::pause::agent_pauses::state_of;
 
-/// Shortest time between two passes, in which changes are gathered.
+/// The shortest time from the start of one pass to the start of the next. Changes that arrive meanwhile share a pass.
 const MIN_GAP: Duration = Duration::from_millis(25);
-/// In a large fleet, the gap is this many times as long as the planning.
+/// Passes begin at least this many times as far apart as the planning takes, which bounds its CPU time in a large
+/// fleet.
 const GAP_FACTOR: u32 = 4;
-/// Soak times, sessions with other principals and pauses notify nobody.
+/// How often the planner runs without being woken while a rollout is busy. It has to poll, because nothing wakes it
+/// when a soak time or a pause ends, or an agent connects to another principal.
 const TICK: Duration = Duration::from_millis(500);
+/// How often the planner runs without being woken while no rollout is busy.
 const IDLE_TICK: Duration = Duration::from_secs(5);
-/// Longest wait of a question for a pass.
+/// How long a request to the API waits for one pass of the planner.
 pub(super) const MAX_WAIT: Duration = Duration::from_millis(700);
 
+/// The Applications that the planner looks at, by `NAMESPACE/NAME`, each with the managed agent that it belongs to.
 type Applications = BTreeMap<String, (Option<AgentName>, Arc<Application>)>;
 
 impl Rollouts {
+    /// Plans all rollouts whenever something changes, and at an interval while any exist. Never returns.
     pub(super) async fn keep_planning(&self) {
-        let (mut memory, mut applications, mut writer) =
-            (Memory::default(), Applications::new(), Writer::new(self));
         let agents = &self.pauses.agents;
-        let (mut tick, mut published) = (Duration::ZERO, Published::new());
+        let mut memory = Memory::default();
+        let mut applications = Applications::new();
+        let mut writer = Writer::new(self);
+        let mut published = Published::new();
+        let mut tick = Duration::ZERO;
         loop {
-            match self.holds.is_in_use() {
-                true => _ = timeout(tick, self.holds.changed.notified()).await,
-                false => self.holds.changed.notified().await,
-            }
+            self.wait_for_next_pass(tick).await;
             if !self.is_read() {
                 tick = IDLE_TICK;
                 continue;
             }
-            let (began, now, stored) = (Instant::now(), clock::now(), self.holds.stored.read().clone());
+
+            let began = Instant::now();
+            let now = clock::now();
+            let stored = self.holds.stored.read().clone();
             applications = self.applications_of(&stored.records, &applications);
-            let mut plans = {
-                let (records, doubt) = (&stored.records, self.doubt());
-                let agent = &|name: &AgentName| self.agent(name, now);
-                let confirm = &|scout: &AgentName, original: &Object, reported: &Revisions| match self
-                    .applications
-                    .mapping
-                    .renders_for(scout)
-                {
-                    true => self.holds.confirm(scout, original.key(Kind::Application), reported),
-                    false => Ok(()),
-                };
-                plan::plan(
-                    &Snapshot { records, applications: &applications, agent, confirm, doubt, now },
-                    &mut memory,
-                )
-            };
+            let mut plans = self.plan(&stored.records, &applications, &mut memory, now);
             writer.add_problems(&mut plans);
+
             let reports: Arc<[_]> = plans.iter().map(|plan| plan.report.clone()).collect();
-            let is_busy = reports.iter().any(|it| it.state == Stage::Progressing || it.waiting_for.is_some());
+            let is_busy = reports
+                .iter()
+                .any(|report| report.state == Stage::Progressing || report.waiting_for.is_some());
             if agents.has_lowest_address() {
                 self.publish_votes(&stored.records, &reports, &mut published);
             }
             self.reports.send_replace(reports);
             let gap = MIN_GAP.max(began.elapsed() * GAP_FACTOR);
-            // Marks come to the principal that has the agent.
-            let has_written =
-                writer.recover().await || (agents.has_lowest_address() && writer.write(&stored, plans).await);
+
+            // Every principal recovers entries, because only the one with an agent's session hears which specs its
+            // cluster has. A recovery outdates the plans, so they are not written in the same pass.
+            let mut has_written = writer.recover().await;
+            if !has_written && agents.has_lowest_address() {
+                has_written = writer.write(&stored, plans).await;
+            }
             tick = if is_busy || has_written { TICK } else { IDLE_TICK };
             sleep(gap.saturating_sub(began.elapsed())).await;
         }
     }
 
+    /// Waits until the planner is woken. While rollouts are in use, it waits for at most `tick`.
+    async fn wait_for_next_pass(&self, tick: Duration) {
+        if self.holds.is_in_use() {
+            // Both a notification and the timeout start a pass.
+            let _ = timeout(tick, self.holds.changed.notified()).await;
+        } else {
+            self.holds.changed.notified().await;
+        }
+    }
+
+    /// Returns a plan for each rollout, from these records and Applications and the present state of the agents.
+    fn plan(
+        &self,
+        records: &Records,
+        applications: &Applications,
+        memory: &mut Memory,
+        now: Timestamp,
+    ) -> Vec<Plan> {
+        let doubt = self.doubt();
+        let agent = &|name: &AgentName| self.agent(name, now);
+        // If this principal renders a scout's manifests, the revisions that the scout reports must be those that it has
+        // resolved.
+        let confirm = &|scout: &AgentName, original: &Object, reported: &Revisions| {
+            if !self.applications.mapping.renders_for(scout) {
+                return Ok(());
+            }
+            self.holds.confirm(scout, original.key(Kind::Application), reported)
+        };
+        plan::plan(&Snapshot { records, applications, agent, confirm, doubt, now }, memory)
+    }
+
+    /// Returns a reason why this principal's view of the fleet may be incomplete, or `None` if there is none. While it
+    /// has a doubt, the planner captures no change and decides no wave.
     fn doubt(&self) -> Option<&'static str> {
         let store = &self.applications.store;
         if store.is_listing() || !store.is_current() {
             return Some("the principal is reading the Applications again");
         }
-        (!self.pauses.agents.sees_all_principals())
-            .then_some("a principal cannot be reached: see `tiphys principals`")
+        if !self.pauses.agents.sees_all_principals() {
+            return Some("a principal cannot be reached: see `tiphys principals`");
+        }
+        None
     }
 
-    /// Those that a rollout selects or holds. Statuses are parsed only if they have changed since `known`.
+    /// Returns the Applications that a rollout selects, or that have an entry in a record. `known` is the result of the
+    /// last pass; an Application that has not changed since then is reused, so that its status is not parsed again.
     fn applications_of(&self, records: &Records, known: &Applications) -> Applications {
         let with_entry: BTreeSet<&String> =
             records.entries.values().flat_map(|entries| entries.keys()).collect();
-        let all = if records.rollouts.is_empty() && with_entry.is_empty() {
-            Vec::new()
-        } else {
-            self.applications.store.all()
-        };
         let mut applications = Applications::new();
-        for object in all {
+        if records.rollouts.is_empty() && with_entry.is_empty() {
+            return applications;
+        }
+
+        let is_managed =
+            |name: &AgentName| self.pauses.agents.get(name).is_none_or(|agent| agent.mode == Mode::Managed);
+        for object in self.applications.store.all() {
             let key = key_of(&object);
             if !with_entry.contains(&key) && records.selecting(&object, None).is_none() {
                 continue;
             }
-            let is_managed =
-                |name: &AgentName| self.pauses.agents.get(name).is_none_or(|it| it.mode == Mode::Managed);
             let agent = self.applications.mapping.owner_of_original(&object).filter(is_managed);
-            let same = known.get(&key).map(|(_, it)| it).filter(|it| Arc::ptr_eq(&it.object, &object));
-            applications
-                .insert(key, (agent, same.map_or_else(|| Arc::new(Application::new(object)), Arc::clone)));
+            let application = match known.get(&key) {
+                Some((_, parsed)) if Arc::ptr_eq(&parsed.object, &object) => Arc::clone(parsed),
+                _ => Arc::new(Application::new(object)),
+            };
+            applications.insert(key, (agent, application));
         }
         applications
     }
 
+    /// Describes an agent for the planner. An agent that cannot use its cluster's API server counts as disconnected.
     fn agent(&self, name: &AgentName, now: Timestamp) -> Agent {
         let connected = self.pauses.agents.get_connected(name);
         let is_paused = match &connected {

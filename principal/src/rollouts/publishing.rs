@@ -1,4 +1,5 @@
-//! Tells Kafka of proposals, votes and results. The principal that has written a step does.
+//! Publishes the proposals, votes and results of rollouts to Kafka. Only the principal that has written a step
+//! publishes it.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,7 @@ use tiphys_rollouts::report::{Report, Vote};
 use super::Rollouts;
 use crate::feed::record::{ProposalId, Record, Verdict};
 
-/// The clusters' votes that were published, by the ID of a proposal of a change in progress.
+/// The last published vote of each cluster, by the ID of the proposal. It covers only the changes that are in progress.
 pub(super) type Published = BTreeMap<String, BTreeMap<AgentName, Vote>>;
 
 fn id<'a>(rollout: &'a str, change: &Change, proposal: &'a Proposal) -> ProposalId<'a> {
@@ -19,15 +20,18 @@ fn id<'a>(rollout: &'a str, change: &Change, proposal: &'a Proposal) -> Proposal
 }
 
 impl Rollouts {
+    /// Publishes the proposals and results that lie between two states of a rollout.
     pub(super) fn publish_steps(&self, rollout: &str, old: &State, new: &State) {
         let Some(feed) = &self.feed else { return };
         let reports = self.reports();
         let report = reports.iter().find(|report| report.name == rollout);
         let strength = report.and_then(|report| report.change.as_ref()).map_or(0, |change| change.strength);
-        steps(rollout, old, new, strength).iter().for_each(|record| feed.push(record));
+        for record in steps(rollout, old, new, strength) {
+            feed.push(&record);
+        }
     }
 
-    /// `before` is the state in which the vote was cast.
+    /// Publishes an approver's vote on the open proposal. `before` is the rollout's state in which the vote was cast.
     pub(super) fn publish_vote(&self, rollout: &str, before: &State, vote: &command::Vote) {
         if let (Some(feed), Some(approver), Some(change)) = (&self.feed, &vote.approver, &before.change)
             && let Some(proposal) = change.proposal()
@@ -36,42 +40,49 @@ impl Rollouts {
         }
     }
 
-    /// Publishes the votes of clusters that have become yes or no. They are derived in each pass, and stored nowhere.
+    /// Publishes each cluster's vote that has become yes or no since the last pass. The planner derives these votes
+    /// anew in each pass and stores them nowhere, so `published` remembers which ones Kafka has.
     pub(super) fn publish_votes(&self, records: &Records, reports: &[Report], published: &mut Published) {
         let Some(feed) = &self.feed else { return };
+        // Only the proposals that are still in progress are carried over.
         let mut before = std::mem::take(published);
         for report in reports {
-            let change = records.states.get(&report.name).and_then(|state| state.change.as_ref());
-            let is_reported =
-                |change: &&Change| report.change.as_ref().is_some_and(|it| it.number == change.number);
-            let Some(change) = change.filter(|it| it.is_in_progress()).filter(is_reported) else { continue };
+            let Some(change) = change_in_progress(records, report) else { continue };
             for proposal in &change.proposals {
-                let mut known = before.remove(&proposal.id).unwrap_or_default();
-                for cluster in
-                    report.waves.iter().filter(|it| it.name == proposal.wave).flat_map(|it| &it.clusters)
-                {
+                let mut votes = before.remove(&proposal.id).unwrap_or_default();
+                let waves = report.waves.iter().filter(|wave| wave.name == proposal.wave);
+                for cluster in waves.flat_map(|wave| &wave.clusters) {
                     let Some(vote @ (Vote::Yes | Vote::No)) = cluster.vote else { continue };
-                    if known.insert(cluster.agent.clone(), vote) != Some(vote) {
+                    let former = votes.insert(cluster.agent.clone(), vote);
+                    if former != Some(vote) {
                         let of = id(&report.name, change, proposal);
-                        feed.push(&Record::vote(
-                            of,
-                            cluster.agent.as_str(),
-                            vote == Vote::Yes,
-                            &cluster.reason,
-                        ));
+                        let is_yes = vote == Vote::Yes;
+                        feed.push(&Record::vote(of, cluster.agent.as_str(), is_yes, &cluster.reason));
                     }
                 }
-                published.insert(proposal.id.clone(), known);
+                published.insert(proposal.id.clone(), votes);
             }
         }
     }
 }
 
-/// Each proposal gets a result, also if its change ends without a decision.
+/// Returns the recorded change of a report's rollout, if it is in progress and the report is about that same change.
+fn change_in_progress<'a>(records: &'a Records, report: &Report) -> Option<&'a Change> {
+    let change = records.states.get(&report.name)?.change.as_ref()?;
+    let reported = report.change.as_ref()?;
+    (change.is_in_progress() && reported.number == change.number).then_some(change)
+}
+
+/// Returns the Kafka records for the steps between two states of a rollout: a proposal for each wave that has opened,
+/// and a result for each that has passed or was rejected. A proposal whose change ends without a decision gets a
+/// rejection, so that consumers see a result for every proposal.
 fn steps<'a>(rollout: &'a str, old: &'a State, new: &'a State, strength: usize) -> Vec<Record<'a>> {
     let mut records = Vec::new();
+    // `before` is the older state of the present change. It is `None` if the change is a new one, or has ended.
     let before = old.change.as_ref().filter(|old| new.change.as_ref().is_some_and(|new| new.id == old.id));
-    if let (None, Some(ended @ Change { phase: Phase::Open, .. })) = (before, &old.change)
+    if before.is_none()
+        && let Some(ended) = &old.change
+        && ended.phase == Phase::Open
         && let Some(open) = ended.proposal()
     {
         let reason = "a newer change has superseded it, or the rollout was released";
@@ -80,7 +91,7 @@ fn steps<'a>(rollout: &'a str, old: &'a State, new: &'a State, strength: usize) 
     let Some(change) = &new.change else { return records };
     for proposal in &change.proposals {
         let of = id(rollout, change, proposal);
-        let known = before.and_then(|before| before.proposals.iter().find(|it| it.id == proposal.id));
+        let known = before.and_then(|before| before.proposals.iter().find(|known| known.id == proposal.id));
         if known.is_none() {
             records.push(Record::Proposal { of, revisions: &change.revisions, strength });
         }
@@ -89,9 +100,10 @@ fn steps<'a>(rollout: &'a str, old: &'a State, new: &'a State, strength: usize) 
             records.push(Record::result(of, Verdict::Accepted, &reason.unwrap_or_default()));
         }
     }
-    if change.is_rejected() && before.is_none_or(|before| !before.is_rejected()) {
-        let last = change.proposals.last().map(|last| id(rollout, change, last));
-        records.extend(last.map(|of| Record::result(of, Verdict::Rejected, &change.reason)));
+
+    let is_newly_rejected = change.is_rejected() && before.is_none_or(|before| !before.is_rejected());
+    if is_newly_rejected && let Some(last) = change.proposals.last() {
+        records.push(Record::result(id(rollout, change, last), Verdict::Rejected, &change.reason));
     }
     records
 }

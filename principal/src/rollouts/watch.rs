@@ -1,6 +1,6 @@
 //! Follows rollouts and their records once the API server has their CRDs. Until then this needs no permission, and logs nothing.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,14 +21,16 @@ use super::objects::{self, ProgressiveRollout, RolloutRecord};
 use crate::component::{Components, WaitingFor};
 use crate::routing::holds::{Hold, Stored};
 
-/// Missing CRDs are looked for this often.
+/// How often the principal looks for the CRDs of rollouts while they are missing.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(10);
+/// The delay before the principal looks for the CRDs again after the API server has not answered.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Longest wait for the watch to report a write.
+/// How long a writer waits for the watch to report its writes.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const UNAVAILABLE: &str = "rollouts take no steps";
 
+/// Whether the API server has the CRDs of rollouts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) enum Crds {
     #[default]
@@ -39,6 +41,7 @@ pub(super) enum Crds {
     Served,
 }
 
+/// The parsed spec of a `RolloutRecord`: the entries of an agent, or the state of the rollout with this name.
 #[derive(Clone)]
 enum Content {
     Entries(AgentName, Arc<Entries>),
@@ -46,6 +49,7 @@ enum Content {
 }
 
 impl Rollouts {
+    /// Waits until the API server has the CRDs, and then watches rollouts and their records for ever.
     pub(super) async fn follow(&self, all: &Components) {
         loop {
             let (crds, delay) = match crd::are_served(&self.client, &[ROLLOUTS, RECORDS]).await {
@@ -60,6 +64,7 @@ impl Rollouts {
         tokio::join!(self.follow_rollouts(all), self.follow_records(all));
     }
 
+    /// Waits until the rollouts and their records have been read, or their CRDs are known to be missing.
     pub(super) async fn wait_until_read(&self, waiting_for: WaitingFor<'_>) {
         let is_known = |crds: &Crds| {
             if let Crds::Unavailable(why) = crds {
@@ -67,14 +72,17 @@ impl Rollouts {
             }
             matches!(crds, Crds::Missing | Crds::Served)
         };
-        // The sender belongs to `self`.
-        if self.crds.subscribe().wait_for(is_known).await.is_ok_and(|crds| *crds == Crds::Served) {
-            for status in &self.status {
-                status.ready(waiting_for).await;
-            }
+        // The wait cannot fail, because the sender belongs to `self`.
+        let are_served =
+            self.crds.subscribe().wait_for(is_known).await.is_ok_and(|crds| *crds == Crds::Served);
+        if are_served {
+            self.rollouts_status.ready(waiting_for).await;
+            self.records_status.ready(waiting_for).await;
         }
     }
 
+    /// Watches the `ProgressiveRollout`s. After each change, it replaces both the parsed rollouts, which the planner
+    /// reads, and the stored objects, which are needed for their conditions and Events.
     async fn follow_rollouts(&self, all: &Components) {
         let read = |mut object: ProgressiveRollout| {
             object.metadata.managed_fields = None;
@@ -84,19 +92,25 @@ impl Rollouts {
         };
         let mut reflector = Reflector::new(self.rollouts.clone(), Select::All, read)
             .warning(UNAVAILABLE)
-            .reporting_to(&self.status[0]);
+            .reporting_to(&self.rollouts_status);
         loop {
-            if reflector.changed().await.is_ok() {
-                let both = reflector.objects().iter();
-                let (rollouts, objects) = both
-                    .map(|(name, it)| ((name.clone(), it.0.clone()), (name.clone(), it.1.clone())))
-                    .unzip();
-                (self.holds.stored.write().records.rollouts, *self.objects.lock()) = (rollouts, objects);
-                self.send_withheld(all);
+            if reflector.changed().await.is_err() {
+                continue;
             }
+            let mut rollouts = BTreeMap::new();
+            let mut objects = BTreeMap::new();
+            for (name, (rollout, object)) in reflector.objects() {
+                rollouts.insert(name.clone(), Arc::clone(rollout));
+                objects.insert(name.clone(), Arc::clone(object));
+            }
+            self.holds.stored.write().records.rollouts = rollouts;
+            *self.objects.lock() = objects;
+            self.send_withheld(all);
         }
     }
 
+    /// Watches the `RolloutRecord`s, keeps their content in memory, and tells all components of each Application whose
+    /// cluster gets another spec because of a change.
     async fn follow_records(&self, all: &Components) {
         let read = |record: RolloutRecord| {
             let name = record.name_any();
@@ -108,31 +122,39 @@ impl Rollouts {
         };
         let mut reflector = Reflector::new(self.records.clone(), Select::All, read)
             .warning(UNAVAILABLE)
-            .reporting_to(&self.status[1]);
+            .reporting_to(&self.records_status);
         loop {
             let Ok(changes) = reflector.changed().await else { continue };
             let mut changed = Vec::new();
             {
                 let stored = &mut *self.holds.stored.write();
-                changes.into_iter().for_each(|change| apply(stored, change, &mut changed));
+                for change in changes {
+                    apply(stored, change, &mut changed);
+                }
             }
             for (agent, key) in changed {
                 let was_withheld = self.holds.withheld.lock().remove(&(agent.clone(), key.clone()));
-                all.iter().for_each(|component| component.on_hold(&agent, &key, was_withheld));
+                for component in all.iter() {
+                    component.on_hold(&agent, &key, was_withheld);
+                }
             }
             self.send_withheld(all);
         }
     }
 
-    /// Their rollout may be deleted or released before it has written their entries.
+    /// Has the Applications sent that were withheld until their rollout would write their entries, and no longer wait
+    /// for that. This happens if the rollout is deleted or released first. Also wakes the planner.
     fn send_withheld(&self, all: &Components) {
         let is_free = |(agent, key): &(AgentName, ResourceKey)| {
             let original = self.applications.store.get(key);
-            original.is_none_or(|it| !matches!(self.holds.of(agent, key.kind, &it), Hold::Awaited))
+            original
+                .is_none_or(|original| !matches!(self.holds.of(agent, key.kind, &original), Hold::Awaited))
         };
         let free: Vec<_> = self.holds.withheld.lock().extract_if(.., is_free).collect();
         for (agent, key) in &free {
-            all.iter().for_each(|component| component.on_hold(agent, key, true));
+            for component in all.iter() {
+                component.on_hold(agent, key, true);
+            }
         }
         self.holds.changed.notify_one();
     }
@@ -144,7 +166,8 @@ impl Rollouts {
         for written in written {
             let name = written.name.as_deref().unwrap_or_default();
             let is_seen = || {
-                self.holds.stored.read().metadata.get(name).is_some_and(|it| version(it) >= version(written))
+                let stored = self.holds.stored.read();
+                stored.metadata.get(name).is_some_and(|seen| version(seen) >= version(written))
             };
             while !is_seen() && Instant::now() < deadline {
                 sleep(POLL_INTERVAL).await;
@@ -153,7 +176,11 @@ impl Rollouts {
     }
 }
 
-/// Adds the Applications whose clusters have to hear of the change to `changed`.
+/// Applies the change of one record to `stored`, and adds each Application whose cluster gets another spec to
+/// `changed`.
+///
+/// A deleted record that still holds Applications keeps its content in `stored`, and loses only its metadata. The
+/// writer then creates it again, so that deleting a record releases nothing.
 fn apply(
     stored: &mut Stored,
     change: Change<(Arc<ObjectMeta>, Content)>,
@@ -170,32 +197,50 @@ fn apply(
         Content::State(_, state) => state.mode != Mode::Unstarted,
     };
     let is_kept = metadata.is_some() || holds_something;
-    match metadata {
-        Some(metadata) => _ = stored.metadata.insert(name, metadata),
-        None if holds_something => {
+
+    if let Some(metadata) = metadata {
+        stored.metadata.insert(name, metadata);
+    } else {
+        if holds_something {
             tracing::warn!(
                 record = name,
                 "a RolloutRecord is gone, and is written again; `tiphys rollout release` ends a hold"
             );
-            stored.metadata.remove(&name);
         }
-        None => _ = stored.metadata.remove(&name),
+        stored.metadata.remove(&name);
     }
+
     match content {
-        Content::State(rollout, state) if is_kept => _ = stored.records.states.insert(rollout, state),
-        Content::State(rollout, _) => _ = stored.records.states.remove(&rollout),
-        Content::Entries(agent, entries) => {
-            let old = stored.records.entries.remove(&agent).unwrap_or_default();
-            let new = if is_kept { entries } else { Arc::default() };
-            let keys: BTreeSet<_> = old.keys().chain(new.keys()).collect();
-            for key in keys
-                .into_iter()
-                .filter(|key| old.get(*key).map(Entry::mark) != new.get(*key).map(Entry::mark))
-            {
-                let (namespace, name) = key.split_once('/').unwrap_or_default();
-                changed.push((agent.clone(), ResourceKey::new(Kind::Application, namespace, name)));
-            }
-            stored.records.entries.extend((!new.is_empty()).then_some((agent, new)));
+        Content::State(rollout, state) if is_kept => {
+            stored.records.states.insert(rollout, state);
         }
+        Content::State(rollout, _) => {
+            stored.records.states.remove(&rollout);
+        }
+        Content::Entries(agent, entries) => {
+            let entries = if is_kept { entries } else { Arc::default() };
+            replace_entries(stored, agent, entries, changed);
+        }
+    }
+}
+
+/// Replaces an agent's entries in `stored`, and adds each Application whose entry has another mark than before to
+/// `changed`. The mark is the annotation that the cluster's copy of the Application gets.
+fn replace_entries(
+    stored: &mut Stored,
+    agent: AgentName,
+    new: Arc<Entries>,
+    changed: &mut Vec<(AgentName, ResourceKey)>,
+) {
+    let old = stored.records.entries.remove(&agent).unwrap_or_default();
+    let keys: BTreeSet<_> = old.keys().chain(new.keys()).collect();
+    for key in keys {
+        if old.get(key).map(Entry::mark) != new.get(key).map(Entry::mark) {
+            let (namespace, name) = key.split_once('/').unwrap_or_default();
+            changed.push((agent.clone(), ResourceKey::new(Kind::Application, namespace, name)));
+        }
+    }
+    if !new.is_empty() {
+        stored.records.entries.insert(agent, new);
     }
 }

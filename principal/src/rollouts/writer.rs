@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use kube::api::{ObjectMeta, PostParams};
 use tiphys_core::model::AgentName;
+use tiphys_core::model::Object;
 use tiphys_core::process::clock;
 use tiphys_kube::client::api_message;
 use tiphys_kube::compare_and_swap;
 use tiphys_rollouts::plan::{Edit, Plan};
-use tiphys_rollouts::record::{Entry, State};
+use tiphys_rollouts::record::{Entries, Entry, State};
 use tiphys_rollouts::report::Problem;
 use tokio::time::{Instant, sleep_until};
 
@@ -17,22 +18,30 @@ use super::Rollouts;
 use super::objects::{RolloutRecord, name_of_entries, name_of_state};
 use crate::routing::holds::Stored;
 
-/// Fewer than 50 writes a second.
+/// The shortest time between two writes of records, which keeps them below 50 a second.
 const PACE: Duration = Duration::from_millis(21);
-/// Records of agents that are written between two plans. A rejection stops a wave after this many at the latest.
+/// The number of agents' records that are written before the planner runs again. So after a rejection, a wave reaches
+/// at most this many further clusters.
 const BATCH: usize = 16;
-/// Delay after a failed write of a record. The others go on.
+/// The delay before an object whose write has failed is tried again. Other objects are written meanwhile.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 
+/// Carries out plans: writes records and conditions, and sends requests to Argo CD.
 pub(super) struct Writer<'a> {
     pub(super) rollouts: &'a Rollouts,
+    /// The earliest time for the next write of a record.
     next: Instant,
-    /// By the name of the record or rollout, with the time and the error of the last attempt.
-    failures: BTreeMap<String, (Instant, String)>,
-    /// When Argo CD was last asked for something, by Application.
+    /// The last failed write of each record or rollout, by the object's name.
+    failures: BTreeMap<String, WriteFailure>,
+    /// When each recent request to Argo CD was made, by the Application and the start of its last operation.
     pub(super) requested: BTreeMap<String, Instant>,
-    /// The last pass has recovered entries.
+    /// The last pass has recovered entries, so the next one must write its plans instead.
     has_recovered: bool,
+}
+
+struct WriteFailure {
+    time: Instant,
+    error: String,
 }
 
 impl<'a> Writer<'a> {
@@ -46,51 +55,52 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// A rollout whose records cannot be written is not ready.
+    /// Adds a problem to the report of each plan that needs a record whose write has failed recently, so that its
+    /// rollout shows as not ready. A report that has a problem already keeps that one.
     pub(super) fn add_problems(&mut self, plans: &mut [Plan]) {
-        self.failures.retain(|_, (at, _)| at.elapsed() < 2 * RETRY_DELAY);
-        for plan in plans.iter_mut().filter(|plan| plan.report.problem.is_none() && !self.failures.is_empty())
-        {
-            let records = plan.edits.iter().map(|edit| name_of_entries(&edit.agent));
-            let mut records = plan.state.iter().map(|_| name_of_state(&plan.report.name)).chain(records);
-            plan.report.problem = records.find_map(|name| {
-                let message = format!("cannot write RolloutRecord {name}: {}", self.failures.get(&name)?.1);
-                Some(Problem { reason: "WriteFailed".to_owned(), message })
-            });
+        self.failures.retain(|_, failure| failure.time.elapsed() < 2 * RETRY_DELAY);
+        if self.failures.is_empty() {
+            return;
+        }
+        for plan in plans {
+            if plan.report.problem.is_none() {
+                plan.report.problem = self.write_problem(plan);
+            }
         }
     }
 
-    /// Returns true if it has written a record.
+    /// Returns the failure of the first record that the plan needs and that could not be written.
+    fn write_problem(&self, plan: &Plan) -> Option<Problem> {
+        let state_record = plan.state.is_some().then(|| name_of_state(&plan.report.name));
+        let agent_records = plan.edits.iter().map(|edit| name_of_entries(&edit.agent));
+        state_record.into_iter().chain(agent_records).find_map(|name| {
+            let failure = self.failures.get(&name)?;
+            let message = format!("cannot write RolloutRecord {name}: {}", failure.error);
+            Some(Problem { reason: "WriteFailed".to_owned(), message })
+        })
+    }
+
+    /// Carries out the plans that were made from `stored`, and waits until the watch has reported the written records.
+    /// Returns true if it has written any.
+    ///
+    /// If a rollout's state has to be written, its edits to agents' records and its requests to Argo CD wait for a
+    /// later pass. Records that were deleted from the API server while they hold something are written again.
     pub(super) async fn write(&mut self, stored: &Stored, plans: Vec<Plan>) -> bool {
-        let Stored { records, metadata } = stored;
-        let known = |name: &str| metadata.get(name).map(|it| ObjectMeta::clone(it)).unwrap_or_default();
-        let (mut written, mut queues) = (Vec::new(), Vec::new());
+        let mut written = Vec::new();
+        let mut queues = Vec::new();
         for plan in &plans {
-            let (rollout, name) = (&plan.report.name, name_of_state(&plan.report.name));
-            let old = records.states.get(rollout).map(|it| &**it);
-            let lost = old.filter(|_| !metadata.contains_key(&name));
-            let Some(new) = plan.state.as_ref().or(lost) else {
-                queues.push(plan.edits.as_slice());
-                continue;
-            };
-            if let Some(done) = self.put(&name, RolloutRecord::of_state(known(&name), new)).await {
-                let first = State::default();
-                self.rollouts.announce(rollout, old.unwrap_or(&first), new);
-                written.push(done);
+            match state_to_write(stored, plan) {
+                Some(state) => written.extend(self.write_state(stored, &plan.report.name, state).await),
+                None => queues.push(plan.edits.as_slice()),
             }
         }
-        let lost = records.entries.keys().filter(|agent| !metadata.contains_key(&name_of_entries(agent)));
+
+        let is_lost = |agent: &&AgentName| !stored.metadata.contains_key(&name_of_entries(agent));
+        let lost = stored.records.entries.keys().filter(is_lost);
         for (agent, edits) in self.batch(&queues, lost) {
-            let (name, mut entries) = (
-                name_of_entries(agent),
-                records.entries.get(agent).map(|it| (**it).clone()).unwrap_or_default(),
-            );
-            for Edit { key, entry, .. } in edits {
-                entries.remove(key);
-                entries.extend(entry.clone().map(|entry| (key.clone(), entry)));
-            }
-            written.extend(self.put(&name, RolloutRecord::of_entries(known(&name), &entries)).await);
+            written.extend(self.write_entries(stored, agent, &edits).await);
         }
+
         for plan in &plans {
             self.write_conditions(&plan.report).await;
             if plan.state.is_none() {
@@ -101,56 +111,116 @@ impl<'a> Writer<'a> {
         !written.is_empty()
     }
 
-    /// The next agents with all their edits. Rollouts take turns, so that a large one holds up no other.
+    /// Writes a rollout's state, and announces its steps. Returns the record's new metadata, or `None` if it was not
+    /// written.
+    async fn write_state(&mut self, stored: &Stored, rollout: &str, new: &State) -> Option<ObjectMeta> {
+        let name = name_of_state(rollout);
+        let written = self.put(&name, RolloutRecord::of_state(stored_metadata(stored, &name), new)).await?;
+        match stored.records.states.get(rollout) {
+            Some(old) => self.rollouts.announce(rollout, old, new),
+            None => self.rollouts.announce(rollout, &State::default(), new),
+        }
+        Some(written)
+    }
+
+    /// Writes an agent's record with these edits applied. Returns the record's new metadata, or `None` if it was not
+    /// written.
+    async fn write_entries(
+        &mut self,
+        stored: &Stored,
+        agent: &AgentName,
+        edits: &[&Edit],
+    ) -> Option<ObjectMeta> {
+        let mut entries = stored_entries(stored, agent);
+        for Edit { key, entry, .. } in edits {
+            match entry {
+                Some(entry) => entries.insert(key.clone(), entry.clone()),
+                None => entries.remove(key),
+            };
+        }
+        let name = name_of_entries(agent);
+        self.put(&name, RolloutRecord::of_entries(stored_metadata(stored, &name), &entries)).await
+    }
+
+    /// Chooses up to [`BATCH`] agents whose records are written next, and returns each with all its edits.
+    ///
+    /// The agents whose records are `lost` come first. `queues` has the edits of each rollout, and the rollouts take
+    /// turns, so that a large one holds up no other. An agent whose record has just failed to be written is left out.
     fn batch<'p>(
         &self,
         queues: &[&'p [Edit]],
         lost: impl Iterator<Item = &'p AgentName>,
     ) -> Vec<(&'p AgentName, Vec<&'p Edit>)> {
+        // This yields the agent of each queue's first edit, then that of each queue's second edit, and so on.
         let longest = queues.iter().map(|queue| queue.len()).max().unwrap_or_default();
-        let in_turns =
-            (0..longest).flat_map(|at| queues.iter().filter_map(move |queue| Some(&queue.get(at)?.agent)));
+        let in_turns = (0..longest).flat_map(|index| queues.iter().filter_map(move |queue| queue.get(index)));
+        let candidates = lost.chain(in_turns.map(|edit| &edit.agent));
+
         let mut seen = BTreeSet::new();
-        let agents =
-            lost.chain(in_turns).filter(|agent| seen.insert(*agent) && self.may_try(&name_of_entries(agent)));
-        let edits_of = |agent: &AgentName| {
-            queues.iter().copied().flatten().filter(|edit| edit.agent == *agent).collect()
-        };
-        agents.take(BATCH).map(|agent| (agent, edits_of(agent))).collect()
+        let mut batch = Vec::new();
+        for agent in candidates {
+            let is_new = seen.insert(agent);
+            if !is_new || !self.may_try(&name_of_entries(agent)) {
+                continue;
+            }
+            let edits = queues.iter().copied().flatten().filter(|edit| edit.agent == *agent).collect();
+            batch.push((agent, edits));
+            if batch.len() == BATCH {
+                break;
+            }
+        }
+        batch
     }
 
+    /// Returns true unless a write of the object with this name has failed within the last [`RETRY_DELAY`].
     pub(super) fn may_try(&self, name: &str) -> bool {
-        self.failures.get(name).is_none_or(|(at, _)| at.elapsed() >= RETRY_DELAY)
+        self.failures.get(name).is_none_or(|failure| failure.time.elapsed() >= RETRY_DELAY)
     }
 
-    async fn take_turn(&mut self) {
+    /// Waits until [`PACE`] allows the next write of a record, and counts that write.
+    async fn wait_for_pace(&mut self) {
         sleep_until(self.next).await;
         self.next = Instant::now() + PACE;
         self.rollouts.metrics.rollout_writes.inc();
     }
 
-    /// A compare-and-swap against the snapshot, without a second try: after a conflict, the plan is outdated.
+    /// Creates or replaces a record, and returns its new metadata, or `None` if it was not written.
+    ///
+    /// The write is conditional on the resource version in the planner's snapshot. It is not repeated after a conflict,
+    /// because the plan is outdated then.
     async fn put(&mut self, name: &str, mut record: RolloutRecord) -> Option<ObjectMeta> {
         if !self.may_try(name) {
             return None;
         }
-        self.take_turn().await;
-        let (api, params) = (&self.rollouts.records, PostParams::default());
-        let written = match record.metadata.name.replace(name.to_owned()) {
-            Some(_) => api.replace(name, &params, &record).await,
-            None => api.create(&params, &record).await,
+        self.wait_for_pace().await;
+
+        // Only a record that the API server has comes with metadata.
+        let exists = record.metadata.name.is_some();
+        record.metadata.name = Some(name.to_owned());
+        let api = &self.rollouts.records;
+        let params = PostParams::default();
+        let outcome = if exists {
+            api.replace(name, &params, &record).await
+        } else {
+            api.create(&params, &record).await
         };
-        self.note(name, written).map(|record| record.metadata)
+        self.record_outcome(name, outcome).map(|record| record.metadata)
     }
 
-    pub(super) fn note<T>(&mut self, name: &str, outcome: Result<T, kube::Error>) -> Option<T> {
+    /// Remembers whether a write of the object `name` has failed, warns of the first failure in a row, and returns the
+    /// result of a successful write. A conflict does not count as a failure.
+    pub(super) fn record_outcome<T>(&mut self, name: &str, outcome: Result<T, kube::Error>) -> Option<T> {
         match &outcome {
-            Ok(_) => _ = self.failures.remove(name),
-            // The watch is about to report the other write.
-            Err(kube::Error::Api(status)) if status.code == 409 => {}
+            Ok(_) => {
+                self.failures.remove(name);
+            }
+            // Somebody else has written the object. The watch is about to report that, which starts another pass.
+            Err(kube::Error::Api(status)) if status.is_conflict() || status.is_already_exists() => {}
             Err(error) => {
                 let error = api_message(error);
-                if self.failures.insert(name.to_owned(), (Instant::now(), error.clone())).is_none() {
+                let failure = WriteFailure { time: Instant::now(), error: error.clone() };
+                let earlier = self.failures.insert(name.to_owned(), failure);
+                if earlier.is_none() {
                     tracing::warn!(name, error, "cannot write a rollout or its record; retrying");
                 }
             }
@@ -158,61 +228,95 @@ impl<'a> Writer<'a> {
         outcome.ok()
     }
 
-    /// Brings entries up to the marks that their clusters report. Returns true if it has written a record.
+    /// Updates the records of agents whose clusters run newer specs than the records say, as after a restore of the
+    /// control plane. Returns true if it has written a record.
     ///
-    /// It takes every second pass at most, so that no agent can keep the plans from being written.
+    /// After a pass in which it has written, it skips the next one, so that no agent can keep the plans from being
+    /// written.
     pub(super) async fn recover(&mut self) -> bool {
         let holds = &self.rollouts.holds;
-        if std::mem::take(&mut self.has_recovered) {
+        if self.has_recovered {
+            self.has_recovered = false;
             holds.changed.notify_one();
             return false;
         }
-        let ahead: Vec<_> = holds
-            .ahead
-            .lock()
-            .extract_if(.., |it, _| self.may_try(&name_of_entries(it)))
-            .take(BATCH)
-            .collect();
+
+        let may_write = |agent: &AgentName, _: &mut _| self.may_try(&name_of_entries(agent));
+        let ahead: Vec<_> = holds.ahead.lock().extract_if(.., may_write).take(BATCH).collect();
         let mut written = Vec::new();
         for (agent, copies) in ahead {
-            let mut recovered = Vec::new();
-            // The record at the API server decides: this principal may only be behind.
-            let change = |record: Option<RolloutRecord>| {
-                let known = || {
-                    holds
-                        .stored
-                        .read()
-                        .records
-                        .entries
-                        .get(&agent)
-                        .map(|it| (**it).clone())
-                        .unwrap_or_default()
-                };
-                let mut entries = record.as_ref().map_or_else(known, RolloutRecord::entries);
-                let recover = |(key, copy): (&String, _)| {
-                    Some((key.clone(), Entry::recovered(entries.get(key), copy, clock::now())?))
-                };
-                let newer: Vec<_> = copies.iter().filter_map(recover).collect();
-                recovered = newer.iter().map(|(key, _)| key.clone()).collect();
-                entries.extend(newer);
-                let metadata = record.map(|record| record.metadata).unwrap_or_default();
-                (!recovered.is_empty()).then(|| RolloutRecord::of_entries(metadata, &entries))
-            };
-            let name = name_of_entries(&agent);
-            self.take_turn().await;
-            let outcome = compare_and_swap::update(&self.rollouts.records, &name, change).await;
-            match self.note(&name, outcome) {
-                None => _ = holds.ahead.lock().entry(agent).or_insert(copies),
-                Some(_) if recovered.is_empty() => {}
-                Some(record) => {
-                    let applications = recovered.join(", ");
-                    tracing::warn!(%agent, applications, "a cluster has newer specs than its RolloutRecord, and keeps them");
-                    written.extend(record.map(|record| record.metadata));
-                }
-            }
+            written.extend(self.recover_agent(agent, copies).await);
         }
         self.rollouts.until_seen(written.iter()).await;
         self.has_recovered = !written.is_empty();
         self.has_recovered
     }
+
+    /// Writes an entry into the agent's record for each of its `copies` of Applications that is newer than the present
+    /// entry. Returns the record's new metadata if it was written. After a failure, the copies are kept for another
+    /// try.
+    async fn recover_agent(
+        &mut self,
+        agent: AgentName,
+        copies: BTreeMap<String, Object>,
+    ) -> Option<ObjectMeta> {
+        let holds = &self.rollouts.holds;
+        let mut recovered_keys = Vec::new();
+        // The copies are compared with the record at the API server, because this principal's watch may merely be
+        // behind.
+        let change = |record: Option<RolloutRecord>| {
+            let mut entries = match &record {
+                Some(record) => record.entries(),
+                None => stored_entries(&holds.stored.read(), &agent),
+            };
+            recovered_keys.clear();
+            for (key, copy) in &copies {
+                if let Some(entry) = Entry::recovered(entries.get(key), copy, clock::now()) {
+                    entries.insert(key.clone(), entry);
+                    recovered_keys.push(key.clone());
+                }
+            }
+            if recovered_keys.is_empty() {
+                return None;
+            }
+            let metadata = record.map(|record| record.metadata).unwrap_or_default();
+            Some(RolloutRecord::of_entries(metadata, &entries))
+        };
+
+        let name = name_of_entries(&agent);
+        self.wait_for_pace().await;
+        let outcome = compare_and_swap::update(&self.rollouts.records, &name, change).await;
+        let Some(record) = self.record_outcome(&name, outcome) else {
+            holds.ahead.lock().entry(agent).or_insert(copies);
+            return None;
+        };
+        if recovered_keys.is_empty() {
+            return None;
+        }
+        let applications = recovered_keys.join(", ");
+        tracing::warn!(%agent, applications, "a cluster has newer specs than its RolloutRecord, and keeps them");
+        record.map(|record| record.metadata)
+    }
+}
+
+/// Returns the state that has to be written for a plan's rollout: the plan's new one, or else the known one if the API
+/// server has lost the record. Returns `None` if the stored record is up to date.
+fn state_to_write<'a>(stored: &'a Stored, plan: &'a Plan) -> Option<&'a State> {
+    if let Some(new) = &plan.state {
+        return Some(new);
+    }
+    let rollout = &plan.report.name;
+    if stored.metadata.contains_key(&name_of_state(rollout)) {
+        return None;
+    }
+    stored.records.states.get(rollout).map(|state| &**state)
+}
+
+/// Returns the metadata of the record with this name, which is empty if the API server does not have the record.
+fn stored_metadata(stored: &Stored, name: &str) -> ObjectMeta {
+    stored.metadata.get(name).map(|metadata| ObjectMeta::clone(metadata)).unwrap_or_default()
+}
+
+fn stored_entries(stored: &Stored, agent: &AgentName) -> Entries {
+    stored.records.entries.get(agent).map(|entries| Entries::clone(entries)).unwrap_or_default()
 }
