@@ -1,6 +1,9 @@
-//! Keeps which other clusters the catalog of each agent's cluster looks up. It is only shown, and decides nothing.
+//! The topology: a graph of which clusters look up the services of which other clusters in their catalogs. It is only
+//! shown to users, and decides nothing.
 //!
-//! The principal that has an agent keeps the edges from it, and a snapshot of them in Redis for the next one.
+//! An edge has full weight when both its agents have just connected, decays over time, and is reinforced by look-ups.
+//! The principal with an agent's session keeps the edges from that agent, and stores a snapshot in Redis for the next
+//! principal.
 
 mod changes;
 mod weights;
@@ -23,7 +26,7 @@ use tiphys_sync::session::topic::{Outcome, Topic};
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
-use self::changes::Change;
+use self::changes::EdgeChange;
 use self::weights::Edges;
 use crate::agents::{Agent, SessionHandle};
 use crate::component::Component;
@@ -31,27 +34,29 @@ use crate::feed::Feed;
 use crate::feed::record::Record;
 use crate::registry::AgentRegistry;
 
-/// In larger fleets, edges that come only from joining are not listed: they are the square of the agents.
+/// Up to this many connected agents, edges that were never used are listed, too. Their number is the square of the
+/// agents'.
 const MAX_MESH: usize = 50;
-/// In larger fleets, changes of edges are not logged: one reconnect would cause four lines for each other agent.
+/// Up to this many agents, changes of edges are logged. One reconnect causes four lines for each other agent.
 const MAX_LOGGED: usize = 10;
-/// Weights are computed on demand, so the log has to look. An edge decays by one step in this time.
+/// How often the weights are computed in order to log their changes. An edge decays by one step in this time.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
-/// Shortest time between two snapshots of one agent.
+/// The shortest time between two snapshots of one agent's edges in Redis.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(1);
-/// Requests to Redis at the same time. Each has a connection.
-const AT_ONCE: usize = 4;
+/// The number of requests to Redis that may run at the same time. Each needs a connection of its own.
+const MAX_REDIS_REQUESTS: usize = 4;
 
 pub(crate) struct Topology {
     registry: Arc<AgentRegistry>,
     redis: Option<Redis>,
     feed: Option<Arc<Feed>>,
-    /// Without it no edge is ever used, and none is logged.
+    /// The principal runs with `--catalog`. Otherwise no edge is ever used, and changes of edges are not logged.
     has_catalog: bool,
-    turns: Semaphore,
+    redis_permits: Semaphore,
     tasks: Tasks,
 }
 
+/// The used edges that start at one agent. Each agent has one, as `agent.state::<EdgesFrom>()`.
 #[derive(Default)]
 struct EdgesFrom(Mutex<Edges>);
 
@@ -64,12 +69,13 @@ impl Component for Topology {
     }
 
     fn topic(self: Arc<Self>, session: &SessionHandle) -> Option<Arc<dyn Topic>> {
-        session.agent.has(Feature::Uses).then(|| {
-            let (received, reports) = watch::channel(Uses::new());
-            let keeper = Arc::clone(&self).keep(Arc::clone(&session.agent), reports);
-            self.tasks.spawn(session.cancel.clone().run_until_cancelled_owned(keeper));
-            Arc::new(UsesTopic(received)) as _
-        })
+        if !session.agent.has(Feature::Uses) {
+            return None;
+        }
+        let (received, reports) = watch::channel(Uses::new());
+        let following = Arc::clone(&self).follow_reports(Arc::clone(&session.agent), reports);
+        self.tasks.spawn(session.cancel.clone().run_until_cancelled_owned(following));
+        Some(Arc::new(UsesTopic(received)))
     }
 }
 
@@ -86,122 +92,168 @@ impl Topology {
             redis: redis.map(Redis::new),
             feed,
             has_catalog,
-            turns: Semaphore::new(AT_ONCE),
+            redis_permits: Semaphore::new(MAX_REDIS_REQUESTS),
             tasks,
         }
     }
 
-    async fn keep(self: Arc<Self>, agent: Arc<Agent>, mut reports: watch::Receiver<Uses>) {
-        let (edges, mut is_restored) = (agent.state::<EdgesFrom>(), false);
+    /// Adds each of an agent's reports to its edges, and stores a snapshot in Redis if that has changed them. Before
+    /// the session's first report, the snapshot that another principal may have left is merged in.
+    async fn follow_reports(self: Arc<Self>, agent: Arc<Agent>, mut reports: watch::Receiver<Uses>) {
+        let state = agent.state::<EdgesFrom>();
+        let EdgesFrom(edges) = &*state;
+        let both_joined = |to: &AgentName| {
+            let own = agent.joined()?;
+            let other = self.registry.agents.get(to)?.joined()?;
+            Some(own.max(other))
+        };
+
+        let mut is_restored = false;
         while reports.changed().await.is_ok() {
-            if !std::mem::replace(&mut is_restored, true) {
-                let stored = Box::pin(self.load(&agent.name)).await;
-                let mut edges = edges.0.lock();
-                for (to, stored) in stored {
-                    let known = edges.entry(to).or_insert(stored);
-                    *known = std::cmp::max_by_key(*known, stored, |edge| edge.uses.last);
-                }
+            if !is_restored {
+                is_restored = true;
+                let snapshot = Box::pin(self.load(&agent.name)).await;
+                merge_snapshot(&mut edges.lock(), snapshot);
             }
-            let joined = |to: &AgentName| Some(agent.joined()?.max(self.registry.agents.get(to)?.joined()?));
-            let (report, mut next) = (reports.borrow_and_update().clone(), edges.0.lock().clone());
+
+            let report = reports.borrow_and_update().clone();
+            let mut next = edges.lock().clone();
             self.publish(&agent.name, &next, &report);
-            weights::add(&mut next, report, joined, clock::now());
-            if std::mem::replace(&mut *edges.0.lock(), next.clone()) != next {
+            weights::add(&mut next, report, both_joined, clock::now());
+
+            let former = std::mem::replace(&mut *edges.lock(), next.clone());
+            let has_changed = former != next;
+            drop(former);
+            if has_changed {
                 Box::pin(self.store(&agent.name, &next)).await;
             }
             tokio::time::sleep(SNAPSHOT_INTERVAL).await;
         }
     }
 
+    /// Publishes each count of look-ups in `report` that differs from the `known` one to Kafka.
     fn publish(&self, from: &AgentName, known: &Edges, report: &Uses) {
         let Some(feed) = &self.feed else { return };
-        for (to, uses) in
-            report.iter().filter(|(to, uses)| known.get(*to).is_none_or(|it| it.uses.count != uses.count))
-        {
-            feed.push(&Record::Uses { from, to, count: uses.count });
+        for (to, uses) in report {
+            if known.get(to).is_none_or(|edge| edge.uses.count != uses.count) {
+                feed.push(&Record::Uses { from, to, count: uses.count });
+            }
         }
     }
 
-    /// Logs the edges from agents that have a catalog. Never returns.
+    /// Logs how the edges from agents with a catalog change, as long as the fleet is small. Never returns.
     async fn log_changes(&self) {
-        let (agents, mut before) = (&self.registry.agents, Vec::new());
+        let agents = &self.registry.agents;
         let could_exist = |edge: &Edge| {
             agents.get(&edge.from).is_some_and(|from| from.connected_since().is_some())
                 && agents.get(&edge.to).is_some_and(|to| to.joined().is_some())
         };
+        let mut before = Vec::new();
         loop {
             tokio::time::sleep(LOG_INTERVAL).await;
             if agents.all().len() > MAX_LOGGED {
                 before.clear();
                 continue;
             }
-            let mut after = self.edges(false);
+            let with_pruned = false;
+            let mut after = self.edges(with_pruned);
             after.retain(|edge| agents.get(&edge.from).is_some_and(|from| from.has(Feature::Uses)));
             for (change, Edge { from, to, weight, .. }) in changes::between(&before, &after, could_exist) {
                 match change {
-                    Change::Created => tracing::info!(%from, %to, weight, "edge created"),
-                    Change::Reinforced => tracing::debug!(%from, %to, weight, "edge reinforced"),
-                    Change::Decayed => tracing::debug!(%from, %to, weight, "edge decayed"),
-                    Change::Pruned => tracing::info!(%from, %to, "edge pruned"),
-                    Change::Removed => tracing::info!(%from, %to, "edge removed: an agent has left"),
+                    EdgeChange::Created => tracing::info!(%from, %to, weight, "edge created"),
+                    EdgeChange::Reinforced => tracing::debug!(%from, %to, weight, "edge reinforced"),
+                    EdgeChange::Decayed => tracing::debug!(%from, %to, weight, "edge decayed"),
+                    EdgeChange::Pruned => tracing::info!(%from, %to, "edge pruned"),
+                    EdgeChange::Removed => tracing::info!(%from, %to, "edge removed: an agent has left"),
                 }
             }
             before = after;
         }
     }
 
-    /// Without a snapshot, the weights begin anew. [`Redis`] logs its failures.
+    /// Reads the snapshot of an agent's edges from Redis. If there is none, or it cannot be read, the result is empty,
+    /// and the weights begin anew.
     async fn load(&self, agent: &AgentName) -> Edges {
         let Some(redis) = &self.redis else { return Edges::new() };
-        let _turn = self.turns.acquire().await;
+        let _permit = self.redis_permits.acquire().await;
+        // `Redis` logs its own failures.
         let text = redis.get(&key(agent)).await.ok().flatten();
         text.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default()
     }
 
-    /// After a failure, the next report tries again.
+    /// Writes a snapshot of an agent's edges to Redis.
     async fn store(&self, agent: &AgentName, edges: &Edges) {
         let Some(redis) = &self.redis else { return };
-        let _turn = self.turns.acquire().await;
-        _ = redis
-            .set(&key(agent), serde_json::json!(edges).to_string().as_bytes(), MAX_AGE.unsigned_abs())
-            .await;
+        let _permit = self.redis_permits.acquire().await;
+        let text = serde_json::json!(edges).to_string();
+        // `Redis` logs a failure, and the next report that changes an edge writes a new snapshot.
+        let _ = redis.set(&key(agent), text.as_bytes(), MAX_AGE.unsigned_abs()).await;
     }
 
-    /// The edges from the agents that are or were last connected here. `with_pruned` adds used ones with the weight 0.
+    /// Returns the edges from the listed agents whose present or last session is with this principal. If `with_pruned`
+    /// is true, edges that have decayed but were used within the last week are included, with the weight 0.
     pub(crate) fn edges(&self, with_pruned: bool) -> Vec<Edge> {
-        let (agents, now) = (self.registry.agents.all(), clock::now());
+        let agents = self.registry.agents.all();
+        let now = clock::now();
         let joined: BTreeMap<&AgentName, Timestamp> =
-            agents.iter().filter_map(|it| Some((&it.name, it.joined()?))).collect();
+            agents.iter().filter_map(|agent| Some((&agent.name, agent.joined()?))).collect();
+
         let mut edges = Vec::new();
-        for from in
-            agents.iter().filter(|agent| !agent.is_elsewhere() && self.registry.is_listed(&agent.name))
-        {
-            let used = if from.has(Feature::Uses) {
-                from.state::<EdgesFrom>().0.lock().clone()
-            } else {
-                Edges::new()
-            };
-            let mesh = joined.keys().copied().filter(|to| !used.contains_key(*to));
-            let mesh = mesh.take(if joined.len() <= MAX_MESH { MAX_MESH } else { 0 });
-            for to in used.keys().chain(mesh).filter(|to| **to != from.name) {
-                // An agent that has left has no edges, but others may still use its cluster's exports.
-                let edge = used.get(to);
-                let weight = joined
-                    .get(&from.name)
-                    .and_then(|own| weights::weight(edge, joined.get(to).map(|other| *own.max(other)), now));
-                let last_used = edge.map(|edge| edge.uses.last);
-                let is_recent = last_used.is_some_and(|last| now.duration_since(last) <= MAX_AGE);
-                if weight.is_some() || (with_pruned && is_recent) {
-                    edges.push(Edge {
-                        from: from.name.clone(),
-                        to: to.clone(),
-                        weight: weight.unwrap_or_default(),
-                        last_used,
-                    });
-                }
+        for from in &agents {
+            if !from.is_elsewhere() && self.registry.is_listed(&from.name) {
+                edges.extend(edges_from(from, &joined, with_pruned, now));
             }
         }
         edges
+    }
+}
+
+/// Returns the edges from one agent: to the clusters that it has used and, in a small fleet, to all other connected
+/// agents. `joined` has the start of each connected agent's session. `with_pruned` is as in [`Topology::edges`].
+fn edges_from(
+    from: &Agent,
+    joined: &BTreeMap<&AgentName, Timestamp>,
+    with_pruned: bool,
+    now: Timestamp,
+) -> Vec<Edge> {
+    let used =
+        if from.has(Feature::Uses) { from.state::<EdgesFrom>().0.lock().clone() } else { Edges::new() };
+    let mut targets: Vec<&AgentName> = used.keys().collect();
+    if joined.len() <= MAX_MESH {
+        targets.extend(joined.keys().copied().filter(|to| !used.contains_key(*to)));
+    }
+    targets.retain(|to| **to != from.name);
+
+    let mut edges = Vec::new();
+    for to in targets {
+        let edge = used.get(to);
+        // Edges from a disconnected agent have no weight. Edges to one can, because its cluster's exports may still be
+        // used.
+        let weight = joined.get(&from.name).and_then(|own| {
+            let both_joined = joined.get(to).map(|other| *own.max(other));
+            weights::weight(edge, both_joined, now)
+        });
+        let last_used = edge.map(|edge| edge.uses.last);
+        let is_recent = last_used.is_some_and(|last| now.duration_since(last) <= MAX_AGE);
+        if weight.is_some() || (with_pruned && is_recent) {
+            edges.push(Edge {
+                from: from.name.clone(),
+                to: to.clone(),
+                weight: weight.unwrap_or_default(),
+                last_used,
+            });
+        }
+    }
+    edges
+}
+
+/// Adds the edges of a snapshot. Of two edges to the same cluster, the one that was used later stays; in a tie, the
+/// snapshot's.
+fn merge_snapshot(edges: &mut Edges, snapshot: Edges) {
+    for (to, stored) in snapshot {
+        if edges.get(&to).is_none_or(|known| known.uses.last <= stored.uses.last) {
+            edges.insert(to, stored);
+        }
     }
 }
 
@@ -209,7 +261,8 @@ fn key(agent: &AgentName) -> String {
     format!("tiphys|topology|{agent}")
 }
 
-/// Acknowledges a report before it is stored: the agent sends it again in each session.
+/// The topic that receives an agent's counts of look-ups. It acknowledges a report before that is stored, which is safe
+/// because the agent sends it again in each session.
 struct UsesTopic(watch::Sender<Uses>);
 
 impl Topic for UsesTopic {
@@ -221,7 +274,7 @@ impl Topic for UsesTopic {
         let outcome = match (&event.kind, &event.payload) {
             (EventKind::UsesSet, Payload::Document(document)) => {
                 Outcome::of_document(document, |mut uses: Uses| {
-                    tiphys_core::model::uses::trim(&mut uses, |it| it.last, clock::now());
+                    tiphys_core::model::uses::trim(&mut uses, |used| used.last, clock::now());
                     self.0.send_replace(uses);
                 })
             }

@@ -1,4 +1,4 @@
-//! The difference between two views of the topology, for the log. Pure.
+//! Computes the difference between two lists of edges, for the log.
 
 use std::collections::BTreeMap;
 
@@ -6,36 +6,40 @@ use tiphys_admin::topology::Edge;
 use tiphys_core::model::AgentName;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Change {
+pub(super) enum EdgeChange {
     Created,
     Reinforced,
     Decayed,
     Pruned,
-    /// One of its agents has disconnected, or its source has moved to another principal.
+    /// One of the edge's agents has disconnected, or the agent at its start has moved to another principal.
     Removed,
 }
 
-/// `could_exist` tells whether the agents of an edge are still there. Edges that are gone come with their last weight.
+/// Returns each edge that differs between the two lists, with the kind of its change. An edge that is gone is returned
+/// as it was in `before`; it counts as pruned if `could_exist` says that its agents are still connected, and as removed
+/// otherwise.
 pub(super) fn between<'a>(
     before: &'a [Edge],
     after: &'a [Edge],
     could_exist: impl Fn(&Edge) -> bool,
-) -> Vec<(Change, &'a Edge)> {
+) -> Vec<(EdgeChange, &'a Edge)> {
     let ends = |edge: &'a Edge| (&edge.from, &edge.to);
     let mut gone: BTreeMap<(&AgentName, &AgentName), &Edge> =
-        before.iter().map(|it| (ends(it), it)).collect();
+        before.iter().map(|edge| (ends(edge), edge)).collect();
     let mut changes = Vec::new();
     for edge in after {
         let change = match gone.remove(&ends(edge)) {
-            None => Change::Created,
-            Some(old) if edge.last_used > old.last_used || edge.weight > old.weight => Change::Reinforced,
-            Some(old) if edge.weight < old.weight => Change::Decayed,
+            None => EdgeChange::Created,
+            Some(old) if edge.last_used > old.last_used || edge.weight > old.weight => EdgeChange::Reinforced,
+            Some(old) if edge.weight < old.weight => EdgeChange::Decayed,
             Some(_) => continue,
         };
         changes.push((change, edge));
     }
-    let end = |edge| if could_exist(edge) { Change::Pruned } else { Change::Removed };
-    changes.extend(gone.into_values().map(|edge| (end(edge), edge)));
+    for edge in gone.into_values() {
+        let change = if could_exist(edge) { EdgeChange::Pruned } else { EdgeChange::Removed };
+        changes.push((change, edge));
+    }
     changes
 }
 
@@ -53,11 +57,11 @@ mod tests {
         assert_eq!(
             changes.iter().map(|(change, edge)| (*change, edge.to.as_str())).collect::<Vec<_>>(),
             [
-                (Change::Reinforced, "used"),
-                (Change::Decayed, "idle"),
-                (Change::Created, "new"),
-                (Change::Removed, "left"),
-                (Change::Pruned, "weak"),
+                (EdgeChange::Reinforced, "used"),
+                (EdgeChange::Decayed, "idle"),
+                (EdgeChange::Created, "new"),
+                (EdgeChange::Removed, "left"),
+                (EdgeChange::Pruned, "weak"),
             ]
         );
     }

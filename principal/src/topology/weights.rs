@@ -1,4 +1,4 @@
-//! The weight of an edge as a function of time. Pure.
+//! Computes the weight of an edge from its uses and the time. Weights are stored as whole hundredths.
 
 use std::collections::BTreeMap;
 
@@ -7,40 +7,50 @@ use serde::{Deserialize, Serialize};
 use tiphys_core::model::AgentName;
 use tiphys_core::model::uses::{self, Use, Uses};
 
-/// Weights are counted in hundredths.
+/// The highest weight, which a new edge starts with.
 const FULL: u64 = 100;
+/// The weight that each look-up adds.
 const PER_USE: u64 = 10;
+/// The weight that an edge loses every [`DECAY_SECONDS`].
 const DECAY: u64 = 5;
 const DECAY_SECONDS: u64 = 5;
+/// An edge whose weight falls below this is pruned.
 const PRUNED_BELOW: u64 = 10;
 
-/// The used edges from one agent, by their other ends.
+/// The used edges from one agent, by the agent at their other end.
 pub(super) type Edges = BTreeMap<AgentName, UsedEdge>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct UsedEdge {
-    /// The last report.
+    /// The number of look-ups and the time of the last one, from the agent's last report.
     #[serde(flatten)]
     pub(super) uses: Use,
-    /// At the time of the last use.
+    /// The edge's weight at the time of its last use, in hundredths.
     weight: u64,
 }
 
-/// `joined`: when the later of the two agents has connected. `None` for a pruned edge.
+/// Returns the weight of an edge at `now`, between 0 and 1, or `None` if it is pruned. `edge` is `None` if it was never
+/// used. `joined` is when the later of its two agents connected, which gave it the full weight.
 pub(super) fn weight(edge: Option<&UsedEdge>, joined: Option<Timestamp>, now: Timestamp) -> Option<f64> {
     Some(hundredths(edge, joined, now)? as f64 / FULL as f64)
 }
 
+/// Like [`weight`], in hundredths. The weight left from the last use and that left from joining decay separately, and
+/// the higher one counts.
 fn hundredths(edge: Option<&UsedEdge>, joined: Option<Timestamp>, now: Timestamp) -> Option<u64> {
-    let decayed = |(weight, since): (u64, Timestamp)| {
+    let decayed = |weight: u64, since: Timestamp| {
         let seconds = u64::try_from(now.duration_since(since).as_secs()).unwrap_or_default();
         weight.min(FULL).saturating_sub(seconds / DECAY_SECONDS * DECAY)
     };
-    let starts = [edge.map(|edge| (edge.weight, edge.uses.last)), joined.map(|joined| (FULL, joined))];
-    starts.into_iter().flatten().map(decayed).max().filter(|weight| *weight >= PRUNED_BELOW)
+    let from_use = edge.map_or(0, |edge| decayed(edge.weight, edge.uses.last));
+    let from_joining = joined.map_or(0, |joined| decayed(FULL, joined));
+    let weight = from_use.max(from_joining);
+    (weight >= PRUNED_BELOW).then_some(weight)
 }
 
-/// Adds the uses that a report has beyond the last one. Edges that it lacks stay: the cluster may have lost its counts.
+/// Reinforces each edge by the look-ups that `report` has beyond the last report; a new or pruned edge gets the full
+/// weight. Edges that the report lacks stay, because the cluster may have lost its counts. `joined` returns when the
+/// later of the two agents of an edge connected.
 pub(super) fn add(
     edges: &mut Edges,
     report: Uses,
@@ -49,14 +59,20 @@ pub(super) fn add(
 ) {
     for (to, Use { count, last }) in report {
         let known = edges.get(&to);
-        let new = match known.map_or(0, |known| known.uses.count) {
-            before if before == count => continue,
-            before => count.checked_sub(before).unwrap_or(count),
-        };
+        let known_count = known.map_or(0, |known| known.uses.count);
+        if count == known_count {
+            continue;
+        }
+        // A lower count means that the cluster has begun to count anew.
+        let new_uses = count.checked_sub(known_count).unwrap_or(count);
+
+        // The weight is computed for the time of the last use, which the cluster's clock may have put in the future.
         let last = last.min(now);
-        let present = hundredths(known, joined(&to).filter(|joined| *joined <= last), last);
-        let weight =
-            present.map_or(FULL, |weight| weight.saturating_add(new.saturating_mul(PER_USE)).min(FULL));
+        let joined_before_use = joined(&to).filter(|joined| *joined <= last);
+        let weight = match hundredths(known, joined_before_use, last) {
+            Some(weight) => weight.saturating_add(new_uses.saturating_mul(PER_USE)).min(FULL),
+            None => FULL,
+        };
         edges.insert(to, UsedEdge { uses: Use { count, last }, weight });
     }
     uses::trim(edges, |edge| edge.uses.last, now);
