@@ -1,4 +1,4 @@
-//! Several principals of the same control plane.
+//! High availability: several principals that serve the same control plane.
 //!
 //! ```text
 //! discovery ── Lease of each principal
@@ -34,22 +34,24 @@ use crate::servers::{Port, Principal, Server};
 
 /// Name of the port for other principals.
 pub(crate) const PORT: &str = "peers";
-/// The certificate is generated at each start, and never leaves the process.
+/// The lifetime of the peer port's certificate. It is long so that it never needs renewing: the certificate is
+/// generated at each start, and its key never leaves the process.
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
-/// Name in all these certificates. Each one has its own CA, so the name need not tell them apart.
+/// The name in the certificate of every principal's peer port. Each has its own CA, so the name need not tell them
+/// apart.
 const CERTIFICATE_NAME: &str = "tiphys-principal";
-/// Time to delete the own Lease at the end.
-const FAREWELL: Duration = Duration::from_secs(2);
+/// How long a stopping principal tries to delete its Lease.
+const LEASE_DELETION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The port for other principals.
+/// The server of the port that other principals connect to.
 pub struct PeersConfig {
-    /// Address that the other principals reach.
+    /// The address at which the other principals reach this one.
     listen: SocketAddr,
-    /// Name of this process, for people.
+    /// The name under which users see this principal, such as that of its pod.
     name: String,
     client: kube::Client,
     tls: ServerTls,
-    /// CA of the certificate, in PEM.
+    /// The CA that has signed the port's certificate, in PEM.
     ca: String,
 }
 
@@ -61,8 +63,8 @@ pub enum Error {
     Tls(#[from] tls::Error),
 }
 
-/// The address and certificate of a principal. It is signed with the JWT signing key, so that nobody else can publish
-/// one.
+/// The name, address and CA of a principal, which it publishes in its Lease. They are signed with the JWT signing key,
+/// so that only principals of this control plane can publish them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Identity {
     name: String,
@@ -71,8 +73,10 @@ struct Identity {
 }
 
 impl PeersConfig {
+    /// Generates a certificate for the port.
+    ///
     /// # Errors
-    /// If no certificate can be generated.
+    /// Fails if no certificate can be generated.
     pub fn new(listen: SocketAddr, name: String, client: kube::Client) -> Result<Self, Error> {
         let now = clock::now();
         let ca = Ca::generate(CERTIFICATE_NAME, now, CERTIFICATE_LIFETIME)?;
@@ -94,10 +98,12 @@ impl Server for PeersConfig {
         }
     }
 
+    /// Serves other principals, renews this one's Lease, connects to the others and rebalances agents, until the
+    /// principal stops. Then it deletes the Lease.
     async fn run(self: Box<Self>, listener: TcpListener, principal: Arc<Principal>) {
         let address = listener.local_addr().unwrap_or(self.listen);
-        // A principal has one port for the others.
-        _ = principal.agents.own_address.set(address.to_string().into());
+        // The address cannot be set already, because a principal has only one such port.
+        let _ = principal.agents.own_address.set(address.to_string().into());
         let identity = Identity { name: self.name.clone(), address, ca: self.ca };
         let leases: Api<Lease> = Api::namespaced(self.client, &principal.namespace);
         let discovery = Discovery::new(leases.clone(), identity, Arc::clone(&principal));
@@ -109,10 +115,10 @@ impl Server for PeersConfig {
             () = discovery.follow() => {}
             () = balance::run(&principal.agents, &principal.metrics.agents_moved) => {}
         }
-        // Otherwise the others delete it when it has expired.
+        // If this fails, the other principals delete the Lease when it has expired.
         let params = DeleteParams::default();
         let deleted = leases.delete(discovery.own_lease(), &params);
-        if !matches!(tokio::time::timeout(FAREWELL, deleted).await, Ok(Ok(_))) {
+        if !matches!(tokio::time::timeout(LEASE_DELETION_TIMEOUT, deleted).await, Ok(Ok(_))) {
             tracing::debug!("the lease of this principal was not deleted");
         }
     }

@@ -1,5 +1,5 @@
-//! A principal without `--peer-host` must run alone. The others could not forward requests to its agents, and would show them as
-//! disconnected.
+//! Checks that a principal without `--peer-host` is the only one. Other principals could not forward requests to its
+//! agents, and would show those as disconnected.
 
 use std::sync::Arc;
 
@@ -16,9 +16,11 @@ use tiphys_kube::self_review;
 
 use crate::servers::Principal;
 
-/// Keeps the principal unready while others renew their Leases.
+/// Watches the Leases of principals, and keeps this one unready while another one is running. Returns at once if this
+/// principal may not watch Leases.
 pub(crate) async fn watch_others(client: Client, principal: Arc<Principal>) {
-    // The manifests grant the permission only to several principals. Asking first keeps refusals out of the audit log.
+    // The manifests grant this permission only if there are several replicas. Asking first keeps refusals out of the
+    // audit log.
     if !may_watch(&client, &principal.namespace).await {
         return;
     }
@@ -26,11 +28,14 @@ pub(crate) async fn watch_others(client: Client, principal: Arc<Principal>) {
         Reflector::new(Api::<Lease>::namespaced(client, &principal.namespace), Select::Labels(LABEL), Some);
     let mut condition: Option<Condition> = None;
     loop {
-        // Without a change, and while they cannot be read, Leases only grow older.
-        _ = tokio::time::timeout(RENEWAL, leases.changed()).await;
+        // The Leases are checked after a timeout or an error, too, because one that is not renewed expires without any
+        // event.
+        let _ = tokio::time::timeout(RENEWAL, leases.changed()).await;
         let describe = |lease: &Lease| principal_lease::Principal::new(lease, clock::now());
         let Some(other) = leases.objects().values().map(describe).find(|other| other.state == RUNNING) else {
-            condition.iter().for_each(Condition::ready);
+            if let Some(condition) = &condition {
+                condition.ready();
+            }
             continue;
         };
         let problem = format!(
@@ -47,10 +52,16 @@ pub(crate) async fn watch_others(client: Client, principal: Arc<Principal>) {
     }
 }
 
+/// Asks the API server whether this principal may watch the Leases in a namespace. An error that is not transient
+/// counts as no.
 async fn may_watch(client: &Client, namespace: &str) -> bool {
-    let [group, resource, verb, namespace] =
-        ["coordination.k8s.io", "leases", "watch", namespace].map(|text| Some(text.to_owned()));
-    let attributes = ResourceAttributes { group, resource, verb, namespace, ..ResourceAttributes::default() };
+    let attributes = ResourceAttributes {
+        group: Some("coordination.k8s.io".to_owned()),
+        resource: Some("leases".to_owned()),
+        verb: Some("watch".to_owned()),
+        namespace: Some(namespace.to_owned()),
+        ..ResourceAttributes::default()
+    };
     let spec = SelfSubjectAccessReviewSpec { resource_attributes: Some(attributes), ..Default::default() };
     let answer = retry(FOREVER, is_transient, || self_review::may(client, spec.clone())).await;
     answer

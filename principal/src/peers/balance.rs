@@ -1,5 +1,5 @@
-//! Distributes the agents among the principals. Each principal ends some sessions if it has too many; the balancer in
-//! front of them then chooses a principal for the agent again.
+//! Distributes the agents evenly among the principals. A principal that has too many ends some of its sessions, and the
+//! load balancer then chooses a principal for each of those agents again.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,34 +10,39 @@ use tokio::time::Instant;
 use crate::agents::Agents;
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// No agents are moved until the number of principals has been the same for this long. In a rolling update, they would have
-/// to change again.
+/// No agents are moved until the number of principals has been the same for this long. During a rolling update, they
+/// would only have to move again.
 const QUIET: Duration = Duration::from_secs(60);
-/// One of this many agents is moved in an interval.
+/// In each interval, a principal moves at most one in this many of its agents.
 const SHARE: usize = 100;
-/// More agents than the average that are never moved.
+/// A principal may have this many agents beyond a fifth above the average, so that small fleets are left alone.
 const TOLERATED: usize = 2;
 
-/// Runs until it is dropped.
+/// Checks every second whether this principal has too many agents, and ends a few of their sessions if so. Never
+/// returns.
 pub(super) async fn run(agents: &Agents, moved_total: &IntCounter) {
     let mut others = 0;
-    let mut since = Instant::now();
-    // A balancer may always choose the same principal for an agent. So each agent is moved once for a number of principals.
-    let (mut moved, mut moved_for) = (BTreeSet::new(), 0);
+    let mut others_since = Instant::now();
+    // A load balancer may always choose the same principal for an agent. So each agent is moved only once, until the
+    // number of principals changes.
+    let mut moved = BTreeSet::new();
+    let mut others_when_moved = 0;
     let mut is_moving = false;
     loop {
         tokio::time::sleep(INTERVAL).await;
         let load = agents.load();
         if load.others != others {
-            (others, since) = (load.others, Instant::now());
+            others = load.others;
+            others_since = Instant::now();
         }
-        if since.elapsed() < QUIET {
+        if others_since.elapsed() < QUIET {
             continue;
         }
-        if moved_for != others {
-            moved_for = others;
+        if others_when_moved != others {
+            others_when_moved = others;
             moved.clear();
         }
+
         let surplus = surplus(load.own, load.all, load.others + 1, is_moving);
         is_moving = surplus > 0;
         if !is_moving {
@@ -54,7 +59,8 @@ pub(super) async fn run(agents: &Agents, moved_total: &IntCounter) {
     }
 }
 
-/// Number of agents that this principal has too many. Up to a fifth more than the average are no reason to begin.
+/// Returns how many agents this principal has above the average, or zero if it need not move any. Moving begins only
+/// well above the average; once it has begun (`is_moving`), it goes on down to the average.
 fn surplus(own: usize, all: usize, principals: usize, is_moving: bool) -> usize {
     let mean = all.div_ceil(principals);
     let limit = if is_moving { mean } else { mean + mean / 5 + TOLERATED };

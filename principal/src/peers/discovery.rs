@@ -26,32 +26,35 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{Identity, link};
 use crate::servers::Principal;
 
-/// Expired Leases are looked for this often.
+/// How often the principal looks for expired Leases of other principals, to delete them.
 const CLEANUP: Duration = Duration::from_secs(30);
-
+/// How often a principal that is not ready yet checks whether discovery is complete.
 const READINESS_CHECK: Duration = Duration::from_millis(100);
 
+/// Publishes this principal's Lease, and follows those of the others.
 pub(super) struct Discovery {
     leases: Api<Lease>,
     identity: Identity,
     own_name: String,
     started: Timestamp,
-    /// Since when all renewals have succeeded. `None` after a failure.
+    /// The time since which every renewal of this principal's Lease has succeeded, or `None` if the last one failed.
     renewing_since: Mutex<Option<Instant>>,
     principal: Arc<Principal>,
-    /// Ready once the own Lease is written and all others were understood. Later problems do not change that, because they
-    /// may be those of another principal.
+    /// This becomes ready once this principal's Lease is written and the signatures of all other Leases are verified.
+    /// It stays ready despite later problems, because those may be another principal's fault.
     readiness: Condition,
 }
 
-/// Another principal's Lease.
-struct Known {
-    /// `None` if it is not signed with the key of this principal.
+/// Another principal's Lease, as it was last seen.
+struct PeerLease {
+    /// The other principal's identity, or `None` if it is not signed with this principal's JWT signing key.
     identity: Option<Identity>,
     renewed: Option<MicroTime>,
-    /// When the last renewal was seen here. The clocks of two principals may differ.
+    /// When this principal saw the last renewal. Expiry is measured from this, because the other principal's clock may
+    /// differ.
     seen: Instant,
     resource_version: Option<String>,
+    /// The task with the connection to the other principal, which ends when this is dropped.
     _link: Option<AbortOnDropHandle<()>>,
 }
 
@@ -59,15 +62,16 @@ impl Discovery {
     pub(super) fn new(leases: Api<Lease>, identity: Identity, principal: Arc<Principal>) -> Self {
         let own_name = lease_name(identity.address);
         let readiness = principal.readiness.condition("other principals", "the own lease is not written yet");
-        let (started, renewing_since) = (clock::now(), Mutex::default());
-        Self { leases, identity, own_name, started, renewing_since, principal, readiness }
+        let started = clock::now();
+        Self { leases, identity, own_name, started, renewing_since: Mutex::default(), principal, readiness }
     }
 
     pub(super) fn own_lease(&self) -> &str {
         &self.own_name
     }
 
-    /// Renews the own Lease until it is dropped.
+    /// Renews this principal's Lease at an interval, and signs it anew when the JWT signing key is rotated. Of several
+    /// failures in a row, only the first is logged. Never returns.
     pub(super) async fn publish(&self) {
         let mut version = None;
         let mut has_failed = false;
@@ -86,12 +90,12 @@ impl Discovery {
                 }
                 Err(error) => {
                     *self.renewing_since.lock() = None;
-                    if !std::mem::replace(&mut has_failed, true) {
-                        let remedy = match &error {
-                            error if is_forbidden(error) => {
-                                "; it needs permission to create and update leases"
-                            }
-                            _ => "; retrying",
+                    if !has_failed {
+                        has_failed = true;
+                        let remedy = if is_forbidden(&error) {
+                            "; it needs permission to create and update leases"
+                        } else {
+                            "; retrying"
                         };
                         tracing::warn!(
                             %error, "cannot write the lease by which other principals find this one{remedy}"
@@ -103,6 +107,7 @@ impl Discovery {
         }
     }
 
+    /// Builds this principal's Lease, with its signed identity, its address and its options as annotations.
     fn lease(&self) -> Lease {
         let text = serde_json::to_string(&self.identity).unwrap_or_default();
         let signed =
@@ -129,7 +134,8 @@ impl Discovery {
         }
     }
 
-    /// Returns the new resource version. `version` is that of the last renewal.
+    /// Writes the Lease with the present time and number of agents, and returns its new resource version. `version` is
+    /// the resource version from the last renewal; without one, the Lease is created.
     async fn renew(&self, mut lease: Lease, version: Option<String>) -> kube::Result<Option<String>> {
         if let Some(spec) = &mut lease.spec {
             spec.renew_time = Some(MicroTime(clock::now()));
@@ -138,8 +144,11 @@ impl Discovery {
         lease.metadata.annotations.get_or_insert_default().insert(AGENTS.to_owned(), agents);
         lease.metadata.resource_version = version;
         match self.write(&lease).await {
-            // It was deleted, or is left from an earlier process with this address.
-            Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => {
+            // The Lease was deleted, was changed by somebody else, or is left from an earlier process with this
+            // address.
+            Err(kube::Error::Api(status))
+                if status.is_not_found() || status.is_conflict() || status.is_already_exists() =>
+            {
                 let existing = self.leases.get_opt(&self.own_name).await?;
                 lease.metadata.resource_version = existing.and_then(|lease| lease.metadata.resource_version);
                 self.write(&lease).await
@@ -156,13 +165,14 @@ impl Discovery {
         Ok(written.metadata.resource_version)
     }
 
-    /// Connects to all other principals until it is dropped.
+    /// Watches the Leases, and keeps a connection to each other principal. It also deletes expired Leases, and reports
+    /// readiness. Never returns.
     pub(super) async fn follow(&self) {
         let status = ReadStatus::default();
         let mut leases = Reflector::new(self.leases.clone(), Select::Labels(LABEL), Some)
             .warning("other principals are not found")
             .reporting_to(&status);
-        let mut known: BTreeMap<String, Known> = BTreeMap::new();
+        let mut known: BTreeMap<String, PeerLease> = BTreeMap::new();
         let mut cleanup = tokio::time::interval(CLEANUP);
         let mut readiness = tokio::time::interval(READINESS_CHECK);
         loop {
@@ -183,18 +193,25 @@ impl Discovery {
             for Change { name, new, .. } in changes {
                 match new {
                     Some(lease) => self.apply(&mut known, &lease),
-                    None => _ = known.remove(&name),
+                    None => {
+                        known.remove(&name);
+                    }
                 }
             }
-            // The renewals of the own Lease are events, too.
+            // This count stays fresh even if all others hang, because each renewal of this principal's own Lease gets
+            // here, too.
             let running = known.values().filter(|known| known.seen.elapsed() < 3 * RENEWAL);
             self.principal.agents.set_running_principals(running.count());
         }
     }
 
-    fn apply(&self, known: &mut BTreeMap<String, Known>, lease: &Lease) {
+    /// Handles a new or changed Lease. It carries out the moves of agents that the Lease requests, and notes its
+    /// renewal. For a principal that is new or has a new identity, it opens a connection if the signature is valid, and
+    /// compares the options.
+    fn apply(&self, known: &mut BTreeMap<String, PeerLease>, lease: &Lease) {
         let name = lease.metadata.name.clone().unwrap_or_default();
-        let signed = lease.metadata.annotations.as_ref().and_then(|it| it.get(IDENTITY)).cloned();
+        let signed =
+            lease.metadata.annotations.as_ref().and_then(|annotations| annotations.get(IDENTITY)).cloned();
         let Some(signed) = signed else { return };
         let identity = self.read_identity(&signed);
         if let Some(identity) = &identity {
@@ -203,15 +220,18 @@ impl Discovery {
         if name == self.own_name {
             return;
         }
+
         let renewed = lease.spec.as_ref().and_then(|spec| spec.renew_time.clone());
         let resource_version = lease.metadata.resource_version.clone();
         if let Some(known) = known.get_mut(&name).filter(|known| known.identity == identity) {
             if known.renewed != renewed {
                 known.seen = Instant::now();
             }
-            (known.renewed, known.resource_version) = (renewed, resource_version);
+            known.renewed = renewed;
+            known.resource_version = resource_version;
             return;
         }
+
         let link = identity.clone().map(|identity| {
             tracing::info!(principal = identity.name, address = %identity.address, "found another principal");
             AbortOnDropHandle::new(tasks::spawn(link::run(identity, Arc::clone(&self.principal))))
@@ -223,10 +243,14 @@ impl Discovery {
             );
         }
         self.compare_options(lease);
-        known.insert(name, Known { identity, renewed, seen: Instant::now(), resource_version, _link: link });
+        known.insert(
+            name,
+            PeerLease { identity, renewed, seen: Instant::now(), resource_version, _link: link },
+        );
     }
 
-    /// Differences leave this principal ready, because otherwise no rolling update could change an option.
+    /// Warns if another principal's Lease shows different options than this principal has. It stays ready nevertheless,
+    /// because otherwise no rolling update could change an option.
     fn compare_options(&self, lease: &Lease) {
         let other = principal_lease::Principal::new(lease, clock::now());
         let Some(options) = principal_lease::differences(&self.principal.shared_options, &other.options)
@@ -241,17 +265,19 @@ impl Discovery {
         self.principal.agents.recent_errors.record(None, &warning);
     }
 
-    /// Follows an operator's orders to move agents to the principal of this Lease.
+    /// Carries out the operators' requests, which are annotations of this Lease, to move agents to the principal at
+    /// `to`.
     fn move_agents(&self, lease: &Lease, to: SocketAddr) {
-        for (key, order) in lease.metadata.annotations.iter().flatten() {
+        for (key, request_id) in lease.metadata.annotations.iter().flatten() {
             if let Some(Ok(agent)) = key.strip_prefix(MOVE_PREFIX).map(AgentName::new) {
-                self.principal.agents.move_to(&agent, &to.to_string(), order);
+                self.principal.agents.move_to(&agent, &to.to_string(), request_id);
             }
         }
     }
 
-    /// Reports readiness once the own Lease is written and no running principal has another key.
-    fn check_readiness(&self, known: &BTreeMap<String, Known>) {
+    /// Reports readiness once this principal's Lease is written, and no other Lease is signed with a different JWT
+    /// signing key.
+    fn check_readiness(&self, known: &BTreeMap<String, PeerLease>) {
         if self.renewing_since.lock().is_none() {
             return;
         }
@@ -270,8 +296,10 @@ impl Discovery {
         serde_json::from_str(&subject.ok()?).ok()
     }
 
-    async fn delete_expired(&self, known: &BTreeMap<String, Known>) {
-        // While the API server was unavailable, the others could not renew their Leases either.
+    /// Deletes the Leases whose renewal this principal has not seen for [`EXPIRY`], unless they have changed meanwhile.
+    async fn delete_expired(&self, known: &BTreeMap<String, PeerLease>) {
+        // This principal must have reached the API server for all that time. Otherwise the others could not renew
+        // either.
         if self.renewing_since.lock().is_none_or(|since| since.elapsed() < EXPIRY) {
             return;
         }

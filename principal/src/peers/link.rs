@@ -1,4 +1,5 @@
-//! The connection to another principal. It reports the agents that are connected there.
+//! The connection to one other principal, over which this one learns of that principal's agents and forwards requests
+//! to them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,14 +20,14 @@ use tokio::time::Instant;
 use super::{CERTIFICATE_NAME, Identity};
 use crate::servers::Principal;
 
-/// Host of the request for the list of agents.
+/// The host name of the request for another principal's stream of reports about its agents.
 pub(super) const AGENTS_HOST: &str = "agents";
-/// Query of that request, for a list that includes dormant agents.
+/// The query parameter with which a principal asks that the reports about agents include the dormant ones.
 pub(super) const WITH_DORMANT: &str = "dormant";
 /// A principal that does not answer a ping within this time counts as gone.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest line about an agent, in bytes.
+/// The size limit of one line about an agent, in bytes. A longer line ends the connection.
 const MAX_LINE: usize = 64 << 10;
 
 #[derive(Debug, thiserror::Error)]
@@ -49,49 +50,58 @@ enum Error {
     Closed,
 }
 
-/// Keeps a connection open until it is dropped.
+/// Keeps a connection to another principal open, and reconnects with a backoff. Of several failed attempts in a row,
+/// only the first is logged. Never returns.
 pub(super) async fn run(other: Identity, principal: Arc<Principal>) {
     let schedule =
         Schedule { initial: Duration::from_millis(500), max: Duration::from_secs(5), ..Schedule::default() };
     let mut backoff = Backoff::random(schedule);
-    let mut has_failed = false;
+    let mut has_warned = false;
     loop {
-        let mut worked = None;
-        let outcome = connect(&other, &principal, &mut worked).await;
-        has_failed &= worked.is_none();
+        let mut accepted_at: Option<Instant> = None;
+        let outcome = connect(&other, &principal, &mut accepted_at).await;
+        if accepted_at.is_some() {
+            has_warned = false;
+        }
         if let Err(error) = outcome
-            && !std::mem::replace(&mut has_failed, true)
+            && !has_warned
         {
+            has_warned = true;
             tracing::warn!(principal = other.name, address = %other.address, %error, "not connected to another principal");
         }
-        tokio::time::sleep(
-            backoff.next_delay(worked.map_or(Duration::ZERO, |since: Instant| since.elapsed())),
-        )
-        .await;
+        let worked = accepted_at.map_or(Duration::ZERO, |since| since.elapsed());
+        tokio::time::sleep(backoff.next_delay(worked)).await;
     }
 }
 
-/// Connects, and follows the list of agents until the connection ends.
-async fn connect(other: &Identity, principal: &Principal, worked: &mut Option<Instant>) -> Result<(), Error> {
+/// Connects to another principal, and follows its reports until the connection ends. `accepted_at` is set once that
+/// principal has accepted this one.
+async fn connect(
+    other: &Identity,
+    principal: &Principal,
+    accepted_at: &mut Option<Instant>,
+) -> Result<(), Error> {
     let tls = ClientTls::new(&TlsCredentials::ca_only(other.ca.as_str()), Policy::default(), false)?;
     let dial = DialOptions {
         server_name: Some(CERTIFICATE_NAME.to_owned()),
         connect_timeout: CONNECT_TIMEOUT,
-        // The address is that of a single principal.
+        // The address is that of a single principal, so another attempt could not reach a different one.
         attempts: 1,
         ..DialOptions::new(other.address.ip().to_string(), other.address.port(), Some(tls))
     };
-    let (requester, carried) = tunnel::open(open_stream(&dial).await?, Some(PING_INTERVAL)).await?;
-    // Signing takes long. It would delay the agents of a principal that is gone, because many connect here meanwhile.
+    let (requester, connection) = tunnel::open(open_stream(&dial).await?, Some(PING_INTERVAL)).await?;
+    // The token is signed only once the connection is open, because signing is slow. Doing it for each attempt to reach
+    // a principal that is gone would delay that principal's agents, many of which connect here meanwhile.
     let token = principal.issuer.issue_for_principals(PrincipalToken::Access, &other.name, clock::now())?;
     tokio::select! {
         biased;
-        outcome = carried => outcome.map_err(Error::Broken),
-        outcome = follow_agents(other, principal, &requester, &token, worked) => outcome,
+        outcome = connection => outcome.map_err(Error::Broken),
+        outcome = follow_agents(other, principal, &requester, &token, accepted_at) => outcome,
     }
 }
 
-/// Ends the sessions with another principal when it is dropped.
+/// A guard for a connection to another principal. When it is dropped, the sessions that the other principal has
+/// reported are forgotten.
 struct Connected<'a> {
     principal: &'a Principal,
     address: Arc<str>,
@@ -104,12 +114,14 @@ impl Drop for Connected<'_> {
     }
 }
 
+/// Requests another principal's stream of reports about its agents, and applies each line of JSON in it. Always ends
+/// with an error, when the stream does.
 async fn follow_agents(
     other: &Identity,
     principal: &Principal,
     requester: &Requester,
     token: &str,
-    worked: &mut Option<Instant>,
+    accepted_at: &mut Option<Instant>,
 ) -> Result<(), Error> {
     let request = Request::get(format!("http://{AGENTS_HOST}/?{WITH_DORMANT}"))
         .header(AUTHORIZATION, format!("Bearer {token}"));
@@ -117,11 +129,13 @@ async fn follow_agents(
     if response.status() != StatusCode::OK {
         return Err(Error::Refused(response.status()));
     }
-    *worked = Some(Instant::now());
+
+    *accepted_at = Some(Instant::now());
     tracing::info!(principal = other.name, address = %other.address, "connected to another principal");
     principal.metrics.peers.inc();
     let connected = Connected { principal, address: Arc::from(other.address.to_string()) };
     principal.agents.add_principal(Arc::clone(&connected.address), Some(requester.clone()));
+
     let mut body = response.into_body();
     let mut unread = BytesMut::new();
     while let Some(frame) = body.frame().await {

@@ -24,20 +24,22 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::link::{AGENTS_HOST, WITH_DORMANT};
-use crate::agents::Agent;
 use crate::agents::other_principals::{OPERATOR_HOST, OtherPrincipal};
 use crate::agents::remote_sessions::{DormantReport, Report, SessionReport, TunnelReport};
+use crate::agents::{Agent, Agents};
 use crate::api::Access;
 use crate::pause::agent_pauses;
 use crate::servers::Principal;
 
-/// Time for changes to gather before they are reported. Each report compares all agents, which takes time when many connect.
-const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Agents that may use all their requests at once.
+/// The shortest time between two reports to another principal, in which changes gather. Each report compares all
+/// agents, which would take too much CPU time if it were done for each of many that connect.
+const REPORT_DELAY: Duration = Duration::from_millis(50);
+/// A connection from another principal has room for the requests of this many agents that all use their limit at once.
 const BUSY_AGENTS: u32 = 64;
-/// The agents' parts in a pause are looked at this often.
+/// How often the agents are compared without a notification, to find changes such as their part in a pause.
 const STATE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Accepts connections from other principals, and serves each in a task of its own. Never returns.
 pub(super) async fn serve(listener: TcpListener, tls: ServerTls, principal: &Arc<Principal>) {
     let mut incoming = transport::listen(listener, Some(tls), Limits::default());
     // Dropping this set closes the connections.
@@ -60,7 +62,7 @@ pub(super) async fn serve(listener: TcpListener, tls: ServerTls, principal: &Arc
     }
 }
 
-/// Serves one connection.
+/// The handler of the requests on one connection from another principal.
 #[derive(Clone)]
 struct PeerServer {
     principal: Arc<Principal>,
@@ -73,11 +75,15 @@ impl PeerServer {
         self.answer(request).await.unwrap_or_else(Refusal::into_response)
     }
 
+    /// Routes a request by its host name: to the stream of reports about agents, to the operator API, or to the feature
+    /// that handles forwarded requests for one agent. The request for the reports carries the token that authenticates
+    /// the whole connection, so it must come first.
     async fn answer(&self, mut request: Request<Incoming>) -> Result<Response<Body>, Refusal> {
         if request.uri().host() == Some(AGENTS_HOST) {
             self.admit(request.headers().get(AUTHORIZATION))?;
-            let mut wanted = request.uri().query().unwrap_or_default().split('&');
-            return Ok(Response::new(self.list_agents(wanted.any(|it| it == WITH_DORMANT))));
+            let query = request.uri().query().unwrap_or_default();
+            let with_dormant = query.split('&').any(|parameter| parameter == WITH_DORMANT);
+            return Ok(Response::new(self.list_agents(with_dormant)));
         }
         if !self.is_admitted.load(Ordering::Relaxed) {
             return Err(refuse(StatusCode::UNAUTHORIZED, "the list of agents must be requested first"));
@@ -93,7 +99,8 @@ impl PeerServer {
         handler(Arc::clone(&self.principal), agent, request).await
     }
 
-    /// Only questions: commands are given to one principal, and all of them read the log.
+    /// Passes another principal's request to the operator API, without a further login. Principals only ask each other
+    /// questions: a command is given to one principal, and all of them read it from the API server.
     async fn ask_operator_api(&self, request: Request<Incoming>) -> Response<Body> {
         let mut request = request.map(axum::body::Body::new);
         request.extensions_mut().insert(OtherPrincipal);
@@ -119,31 +126,24 @@ impl PeerServer {
         agent.ok_or_else(|| refuse(StatusCode::BAD_GATEWAY, format!("agent {name} is not connected here")))
     }
 
-    /// One line for each agent that is connected here, and for each later change.
+    /// Returns a streaming body with a line of JSON for each agent's session and tunnel here, followed by a line for
+    /// each later change. Dormant agents are included if `with_dormant` is true.
     fn list_agents(&self, with_dormant: bool) -> Body {
         let (sender, lines) = mpsc::channel(1);
         let agents = Arc::clone(&self.principal.agents);
         let stop = self.principal.stop.clone();
         let mut changes = agents.routing_changes();
         let report = async move {
-            let (mut sessions, mut tunnels, mut dormant) =
-                (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+            let mut sent = AgentReports::default();
             loop {
                 changes.borrow_and_update();
-                let present = (agents.sessions(agent_pauses::report), agents.tunnels(), agents.own_dormant());
-                let end = |report: SessionReport| SessionReport { number: None, ..report };
-                let mut lines = changed_lines(&sessions, &present.0, |it| Report::Session(Box::new(it)), end);
-                let end = |report: TunnelReport| TunnelReport { is_open: false, ..report };
-                lines.extend(changed_lines(&tunnels, &present.1, Report::Tunnel, end));
-                if with_dormant {
-                    let end = |report: DormantReport| DormantReport { is_dormant: false, ..report };
-                    lines.extend(changed_lines(&dormant, &present.2, Report::Dormant, end));
-                }
-                (sessions, tunnels, dormant) = present;
+                let present = AgentReports::of(&agents);
+                let lines = present.lines_since(&sent, with_dormant);
+                sent = present;
                 if !lines.is_empty() && sender.send(Bytes::from(lines)).await.is_err() {
                     return;
                 }
-                tokio::time::sleep(RETRY_DELAY).await;
+                tokio::time::sleep(REPORT_DELAY).await;
                 tokio::select! {
                     biased;
                     () = sender.closed() => return,
@@ -157,7 +157,42 @@ impl PeerServer {
     }
 }
 
-/// The differences between two lists, as lines of JSON. `end` makes the report for an entry that is missing now.
+/// Everything that this principal reports to others about its agents, at one moment.
+#[derive(Default)]
+struct AgentReports {
+    sessions: BTreeMap<AgentName, SessionReport>,
+    tunnels: BTreeMap<AgentName, TunnelReport>,
+    dormant: BTreeMap<AgentName, DormantReport>,
+}
+
+impl AgentReports {
+    fn of(agents: &Agents) -> Self {
+        Self {
+            sessions: agents.sessions(agent_pauses::report),
+            tunnels: agents.tunnels(),
+            dormant: agents.own_dormant(),
+        }
+    }
+
+    /// Returns the lines of JSON that bring a principal that knows `before` up to date.
+    fn lines_since(&self, before: &Self, with_dormant: bool) -> Vec<u8> {
+        let session_line = |report| Report::Session(Box::new(report));
+        let ended = |report: SessionReport| SessionReport { number: None, ..report };
+        let mut lines = changed_lines(&before.sessions, &self.sessions, session_line, ended);
+
+        let closed = |report: TunnelReport| TunnelReport { is_open: false, ..report };
+        lines.extend(changed_lines(&before.tunnels, &self.tunnels, Report::Tunnel, closed));
+
+        if with_dormant {
+            let woken = |report: DormantReport| DormantReport { is_dormant: false, ..report };
+            lines.extend(changed_lines(&before.dormant, &self.dormant, Report::Dormant, woken));
+        }
+        lines
+    }
+}
+
+/// Returns a line of JSON for each entry that differs between two maps, first for those that are gone. `end` turns the
+/// last entry of an agent that is gone into one that says so, and `report` wraps an entry as a line.
 fn changed_lines<T: Clone + PartialEq>(
     before: &BTreeMap<AgentName, T>,
     now: &BTreeMap<AgentName, T>,
@@ -168,13 +203,14 @@ fn changed_lines<T: Clone + PartialEq>(
     let ended = ended.map(|(_, entry)| end(entry.clone()));
     let changed = now.iter().filter(|(agent, entry)| before.get(*agent) != Some(*entry));
     let changed = changed.map(|(_, entry)| entry.clone());
-    let lines = ended.chain(changed).filter_map(|entry| serde_json::to_vec(&report(entry)).ok());
+    let mut lines = Vec::new();
+    for entry in ended.chain(changed) {
+        if let Ok(line) = serde_json::to_vec(&report(entry)) {
+            lines.extend(line);
+            lines.push(b'\n');
+        }
+    }
     lines
-        .flat_map(|mut line| {
-            line.push(b'\n');
-            line
-        })
-        .collect()
 }
 
 fn refuse(code: StatusCode, message: impl Into<String>) -> Refusal {
