@@ -163,7 +163,7 @@ impl Metrics {
         Self::register(registry, resources::register_counters(registry)?)
     }
 
-    /// Kinds that have no counter are ignored.
+    /// Counts a resource of an agent that was created, updated or deleted. Kinds that have no such counter are ignored.
     pub(crate) fn count(&self, kind: Kind, verb: Verb) {
         if let Some(counter) = self.resources.get(&(kind, verb)) {
             counter.inc();
@@ -209,7 +209,7 @@ impl Metrics {
         self.resync_repaired.with_label_values(&[agent.as_str()]).inc();
     }
 
-    /// Resources that differed at an agent in comparisons, since this process started.
+    /// Returns how many resources resyncs have found to differ at the agent since this process started.
     pub(crate) fn repaired(&self, agent: &AgentName) -> u64 {
         self.resync_repaired.with_label_values(&[agent.as_str()]).get()
     }

@@ -7,6 +7,8 @@ use tiphys_core::process::metrics::{Error, Register, ScrapedGauges};
 use super::AGENT;
 use crate::agents::roster::Entry;
 
+/// Registers the gauges about each agent's state, connection, certificate and outbox. At each scrape, they are filled
+/// from the result of `roster`.
 pub(crate) fn register_roster(
     registry: &impl Register,
     roster: impl Fn() -> Vec<Entry> + Send + Sync + 'static,
@@ -51,8 +53,9 @@ pub(crate) fn register_roster(
     ScrapedGauges::register(registry, gauges, move |gauges| {
         let [state, connected, start, expiry, due, lag, entries, oldest] = gauges else { return };
         for entry in roster() {
-            let (name, status) = (entry.name.as_str(), entry.status.as_ref());
-            // Agents that are connected to another principal are in its metrics.
+            let name = entry.name.as_str();
+            let status = entry.status.as_ref();
+            // An agent that is connected to another principal is in that principal's metrics.
             if status.is_some_and(|status| status.principal.is_some()) {
                 continue;
             }

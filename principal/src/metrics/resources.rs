@@ -13,6 +13,7 @@ pub(crate) enum Verb {
     Deleted,
 }
 
+/// Registers three counters, such as `principal_applications_created`, for each kind that has a name in metrics.
 pub(super) fn register_counters(
     registry: &impl Register,
 ) -> Result<BTreeMap<(Kind, Verb), IntCounter>, Error> {

@@ -8,6 +8,7 @@ use tiphys_rollouts::report::{Report, Vote};
 
 const ROLLOUT: &str = "rollout";
 
+/// Registers the gauges about rollouts. At each scrape, they are filled from the result of `reports`.
 pub(crate) fn register_rollouts(
     registry: &impl Register,
     reports: impl Fn() -> Arc<[Report]> + Send + Sync + 'static,
@@ -41,10 +42,9 @@ pub(crate) fn register_rollouts(
             let name = report.name.as_str();
             state.with_label_values(&[name, report.state.into()]).set(1.0);
             ready.with_label_values(&[name]).set(f64::from(u8::from(report.problem.is_none())));
-            report
-                .change
-                .iter()
-                .for_each(|it| step.with_label_values(&[name]).set(it.since.as_second() as f64));
+            if let Some(change) = &report.change {
+                step.with_label_values(&[name]).set(change.since.as_second() as f64);
+            }
             for wave in report.waves.iter().filter(|wave| !wave.name.is_empty()) {
                 for vote in [Vote::Yes, Vote::Wait, Vote::No] {
                     votes.with_label_values(&[name, &wave.name, vote.into()]).set(wave.count(vote) as f64);

@@ -4,6 +4,8 @@ use prometheus::{GaugeVec, Opts};
 use tiphys_core::process::metrics::{Error, Register, ScrapedGauges};
 use tiphys_runs::{State, View};
 
+/// Registers the gauge that counts agents by their state in runs of remote commands. At each scrape, it is filled from
+/// the result of `runs`.
 pub(crate) fn register_runs(
     registry: &impl Register,
     runs: impl Fn() -> Vec<View> + Send + Sync + 'static,
