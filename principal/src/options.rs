@@ -105,100 +105,112 @@ pub struct Options {
     compatibility: Compatibility<compatibility::Table>,
 }
 
-/// Connections of agents.
+/// The ways in which agents may connect besides gRPC over HTTP/2, and the limits of their connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Connections {
-    /// Also accept agents through NATS.
+    /// The NATS broker through which agents may connect, too, or `None` if there is none.
     pub bus: Option<Bus>,
-    /// Also accept agents over WebSocket.
+    /// Whether agents may connect over WebSocket, too.
     pub websocket: bool,
-    /// HTTP/2 connections that ping more often are closed.
+    /// The shortest time that a client must leave between two HTTP/2 pings. A connection that pings more often is
+    /// closed.
     pub min_ping_interval: Option<Duration>,
 }
 
 /// The principal's options, checked.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// Address for agents.
+    /// The address on which agents are accepted.
     pub listen: ListenAddress,
-    /// Address of the Prometheus metrics. `None`: turned off.
+    /// The address of the Prometheus metrics, or `None` if they are turned off.
     pub metrics: Option<ListenAddress>,
-    /// Requests to the operator API there that need no login.
+    /// The requests to the operator API on the metrics port that need no login.
     pub without_login: WithoutLogin,
-    /// Address of the health checks. `None`: turned off.
+    /// The address of the health checks, or `None` if they are turned off.
     pub health: Option<ListenAddress>,
     pub transport: Transport,
     pub authentication: AuthRule,
-    /// The client certificate must be issued to the name that the agent logs in with.
+    /// Whether an agent's client certificate must be issued to the name that the agent logs in with.
     pub match_certificate_subject: bool,
     pub token_key: TokenKey,
-    /// Largest gRPC message, in bytes.
+    /// The size limit of a gRPC message, in bytes.
     pub max_message_size: usize,
     pub connections: Connections,
-    /// The control plane's API server, unless `embedded` is set.
+    /// The kubeconfig and context of the control plane's API server. They are not used if `embedded` is set.
     pub kubernetes: Access,
-    /// Write Kubernetes Events.
+    /// Whether the principal writes Kubernetes Events.
     pub events: bool,
-    /// Keeps the control plane's resources on this machine instead of in Kubernetes.
+    /// The embedded API server, which keeps the control plane's resources on this machine, or `None` if they are in
+    /// Kubernetes.
     pub embedded: Option<EmbeddedSettings>,
-    /// Namespace of the principal's Secrets and of Argo CD.
+    /// The namespace of the principal's Secrets and of Argo CD.
     pub namespace: String,
     pub sync: SyncSettings,
-    /// The resource proxy. `None`: turned off.
+    /// The resource proxy, or `None` if it is turned off.
     pub proxy: Option<ProxySettings>,
     pub onboarding: OnboardingSettings,
-    /// The Redis with Argo CD's cluster view. `None`: the view is not updated.
+    /// The Redis with Argo CD's cluster view, or `None` if that view is not updated.
     pub redis: Option<tiphys_sync::redis::Access>,
-    /// Argo CD's compression of the values in Redis.
+    /// The compression that Argo CD uses for the values in Redis.
     pub redis_compression: Compression,
-    /// The proxy to the clusters' Redis. `None`: turned off.
+    /// The proxy through which Argo CD reads the Redis of the agents' clusters, or `None` if it is turned off.
     pub redis_proxy: Option<RedisProxy>,
-    /// Renders manifests for clusters without Git access. `None`: for no agent.
+    /// The repo-server that renders manifests for clusters without Git access, or `None` if no agent gets manifests.
     pub repo_server: Option<RepoServerSettings>,
-    /// The web page about the fleet. `None`: turned off.
+    /// The web page about the fleet, or `None` if it is turned off.
     pub web: Option<WebSettings>,
-    /// Address for the other principals of the same control plane. `None`: this one runs alone.
+    /// The address at which other principals of the same control plane reach this one, or `None` if it runs alone.
     pub peers: Option<ListenAddress>,
-    /// The second site. `None`: this control plane has none.
+    /// The settings for failover to a second site, or `None` if this control plane has none.
     pub site: Option<SiteSettings>,
-    /// Exchange keys and exports of the edge catalog with agents.
+    /// Whether keys and exports of the edge catalog are exchanged with agents.
     pub catalog: bool,
-    /// `None`: no events are published.
+    /// The Kafka cluster that the fleet's events are published to, or `None` if they are not published.
     pub kafka: Option<KafkaConfig>,
-    /// Number of threads that run tasks.
+    /// The number of threads that run tasks.
     pub threads: usize,
-    /// Time for which the principal goes on serving after SIGTERM.
+    /// How long the principal goes on serving after SIGTERM.
     pub shutdown_delay: Duration,
-    /// Address of the profiles for `go tool pprof`. `None`: turned off.
+    /// The address of the profiles for `go tool pprof`, or `None` if they are turned off.
     pub profiles: Option<ListenAddress>,
-    /// The collector of OpenTelemetry traces. `None`: no traces.
+    /// The collector that OpenTelemetry traces are sent to, or `None` if tracing is turned off.
     pub collector: Option<TraceCollector>,
     pub logging: Logging,
-    /// Warnings to log at the start, about options that are ignored, deprecated or insecure.
+    /// The warnings to log at the start, about options that are ignored, deprecated or insecure.
     pub notices: Vec<String>,
 }
 
 impl Options {
-    /// With `--tls-ciphersuites list` the cipher suites are printed, and no principal is started.
+    /// Returns true for `--tls-ciphersuites list`, with which the cipher suites are printed and no principal is
+    /// started.
     pub fn lists_cipher_suites(&self) -> bool {
         self.tls.tls_ciphersuites == ["list"]
     }
 
-    /// Checks everything that needs no network access.
+    /// Checks all options as far as that needs no network access, and converts them to settings.
+    ///
+    /// Each group of options is checked even if an earlier one has a mistake. The result of a group with a mistake is
+    /// `None`, and that of a feature that is turned off is `Some(None)`.
     ///
     /// # Errors
-    /// All mistakes, each with its remedy.
+    /// Returns all mistakes, each with its remedy.
     pub fn validate(self) -> Result<Settings, Problems> {
         let mut problems = Problems::default();
         let mut notices = self.compatibility.notices.clone();
 
         let logging = problems.ok_or_record_all(self.process.logging());
+
+        // How agents connect and authenticate.
         let spire = self.tls.spire_auth_method;
         let authentication =
             problems.ok_or_record(authentication::parse(self.authentication_rule().as_deref(), &mut notices));
         let transport = problems.ok_or_record_all(self.tls.check(authentication.as_ref(), &mut notices));
-        if let (Some(authentication), plaintext) = (&authentication, self.tls.insecure_plaintext) {
-            problems.0.extend(authentication::check_pairing(authentication, plaintext, spire));
+        if let Some(authentication) = &authentication {
+            problems.0.extend(authentication::check_pairing(
+                authentication,
+                self.tls.insecure_plaintext,
+                spire,
+            ));
         }
         if spire.is_some()
             && matches!(authentication, Some(AuthRule::Mtls { source: CertificateField::Subject, .. }))
@@ -207,12 +219,11 @@ impl Options {
         }
         let bus = problems.ok_or_record(self.bus.check(self.tls.insecure_plaintext));
         let token_key = problems.ok_or_record(self.authentication.token_key(&mut notices));
+
+        // High availability and failover.
         problems.0.extend(self.peers.check(token_key.as_ref()).0);
-        let site = self.site.clone().check(
-            token_key.as_ref(),
-            self.embedded.is_enabled(),
-            self.peers.listen().is_none(),
-        );
+        let is_alone = self.peers.listen().is_none();
+        let site = self.site.clone().check(token_key.as_ref(), self.embedded.is_enabled(), is_alone);
         let site = problems.ok_or_record_all(site);
         if spire.is_some() && matches!(site, Some(Some(_))) {
             problems.add(
@@ -220,6 +231,8 @@ impl Options {
                 "leave out --ha-enabled, and run several replicas for high availability",
             );
         }
+
+        // The control plane's API server and Redis.
         let embedded = problems.ok_or_record_all(self.embedded.check(&self.kubernetes));
         let kubernetes = problems.ok_or_record_all(self.kubernetes.check(self.embedded.is_enabled()));
         let redis = problems.ok_or_record_all(self.redis.check(self.embedded.is_enabled(), &mut notices));
@@ -232,6 +245,8 @@ impl Options {
             Some(None) => Some(None),
             _ => problems.ok_or_record_all(self.redis_proxy.check(self.redis.redis_tls_enabled, policy)),
         };
+
+        // The size of messages, and ports that collide.
         problems.0.extend(check_message_size(self.server.grpc_max_message_size).err());
         let redis_proxy_port = redis_proxy.as_ref().and_then(|proxy| Some(proxy.as_ref()?.listen.port));
         problems.0.extend(check_ports(&[
@@ -245,6 +260,8 @@ impl Options {
             ("--peer-port", self.peers.listen().map_or(0, |listen| listen.port)),
             ("--resource-proxy-listen-port", self.proxy.port().unwrap_or_default()),
         ]));
+
+        // The remaining features.
         let repo_server = problems.ok_or_record_all(self.repo_server.check());
         let kafka = problems.ok_or_record_all(self.kafka.check(&mut notices));
         let web = problems.ok_or_record(self.web.check(transport.as_ref()));
@@ -288,8 +305,8 @@ impl Options {
                 events: self.kubernetes.kubernetes_events,
                 namespace,
                 sync,
-                // The agents' port would not trust the certificates that it issues.
-                onboarding: onboarding.map(|it| OnboardingSettings { enrolment: it.enrolment && spire.is_none(), ..it })?,
+                // With SPIRE, enrolment is off: the agents' port would not trust the certificates that it issues.
+                onboarding: onboarding.map(|given| OnboardingSettings { enrolment: given.enrolment && spire.is_none(), ..given })?,
                 redis: redis?,
                 redis_compression: self.redis.redis_compression_type,
                 proxy: proxy?,
@@ -310,11 +327,15 @@ impl Options {
         })
     }
 
+    /// Returns the value of `--auth`, or else its default with SPIRE or with `--embedded`. Otherwise it has no default.
     fn authentication_rule(&self) -> Option<String> {
-        let by_spire =
-            || self.tls.spire_auth_method.map(|method| authentication::default_rule(method).to_owned());
-        let given = self.authentication.auth.clone().or_else(by_spire);
-        given.or_else(|| self.embedded.is_enabled().then(|| embedded::AUTHENTICATION.to_owned()))
+        if let Some(given) = &self.authentication.auth {
+            return Some(given.clone());
+        }
+        if let Some(method) = self.tls.spire_auth_method {
+            return Some(authentication::default_rule(method).to_owned());
+        }
+        self.embedded.is_enabled().then(|| embedded::AUTHENTICATION.to_owned())
     }
 }
 

@@ -37,18 +37,19 @@ pub(super) struct AuthenticationOptions {
     insecure_jwt_generate: bool,
 }
 
-/// The JWT signing key.
+/// The source of the JWT signing key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TokenKey {
-    /// In a PEM file.
+    /// The key is in this PEM file.
     File(PathBuf),
-    /// In a Secret.
+    /// The key is in the Secret with this name.
     Secret(String),
-    /// Generated at the start.
+    /// The key is generated at each start.
     Generated,
 }
 
 impl AuthenticationOptions {
+    /// Returns the source of the JWT signing key: a file, a generated key, or by default a Secret.
     pub(super) fn token_key(&self, notices: &mut Vec<String>) -> Result<TokenKey, Problem> {
         match (&self.jwt_key, self.insecure_jwt_generate) {
             (Some(_), true) => Err(Problem::new(
@@ -69,7 +70,7 @@ impl AuthenticationOptions {
     }
 }
 
-/// The default of `--auth` with SPIRE: the path of the SPIFFE ID is the agent's name.
+/// Returns the default of `--auth` with SPIRE, in which the path of the SPIFFE ID is the agent's name.
 pub(super) fn default_rule(method: Method) -> &'static str {
     match method {
         Method::Jwt => "spiffe-jwt:spiffe://[^/]+/(.+)",
@@ -77,7 +78,8 @@ pub(super) fn default_rule(method: Method) -> &'static str {
     }
 }
 
-/// Parses the value of `--auth`.
+/// Parses the value of `--auth`, and checks the password file if it names one. A deprecated form adds a warning to
+/// `notices`.
 pub(super) fn parse(text: Option<&str>, notices: &mut Vec<String>) -> Result<AuthRule, Problem> {
     let Some(text) = text else {
         return Err(Problem::new("--auth is missing: how agents prove who they are", EXAMPLE));
@@ -101,16 +103,17 @@ fn problem(error: &Error) -> Problem {
         Error::NoGroup(_) => "put the part that is the name in parentheses, as in CN=([^,]+)",
         _ => EXAMPLE,
     };
-    let what = match error {
+    let message = match error {
         Error::UnknownMethod(text) => format!("{text:?} does not begin with a known method and a colon"),
         Error::Incomplete { rule, expected } => format!("{rule:?} ends too early, it lacks {expected}"),
         Error::NoGroup(pattern) => format!("{pattern:?} has no group for the agent's name"),
         other => other.to_string(),
     };
-    Problem::new(format!("--auth: {what}"), remedy)
+    Problem::new(format!("--auth: {message}"), remedy)
 }
 
-/// Refuses an authentication method that cannot work with the transport.
+/// Returns a problem if the authentication method cannot work with the transport. `plaintext` is
+/// `--insecure-plaintext`, and `spire` is `--spire-auth-method`.
 pub(super) fn check_pairing(rule: &AuthRule, plaintext: bool, spire: Option<Method>) -> Option<Problem> {
     match (rule, plaintext) {
         (AuthRule::SpiffeJwt { .. }, _) if spire.is_none() => Some(Problem::new(

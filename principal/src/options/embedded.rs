@@ -1,4 +1,4 @@
-//! Options for a control plane without Kubernetes, whose resources are kept in a folder.
+//! Options for a control plane without Kubernetes, whose resources are kept in a directory.
 
 use std::path::PathBuf;
 
@@ -33,15 +33,17 @@ pub(super) struct EmbeddedOptions {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EmbeddedSettings {
     pub folder: PathBuf,
-    /// Address of its API server.
+    /// The address of the embedded API server.
     pub listen: ListenAddress,
     /// Host names and addresses for generated certificates, in addition to the local ones.
     pub names: Vec<String>,
 }
 
-/// Defaults of other options with `--embedded`.
+/// The default of `--auth` with `--embedded`.
 pub(super) const AUTHENTICATION: &str = "mtls:subject:CN=([^,]+)";
+/// The default of `--namespace` with `--embedded`.
 pub(super) const NAMESPACE: &str = "argocd";
+/// The default of `--allowed-namespaces` with `--embedded`.
 pub(super) const ALLOWED_NAMESPACES: &str = "*";
 
 impl EmbeddedOptions {
@@ -49,6 +51,7 @@ impl EmbeddedOptions {
         self.embedded.is_some()
     }
 
+    /// Checks the options of the embedded API server, and returns its settings, or `None` if `--embedded` is not set.
     pub(super) fn check(&self, kubernetes: &KubernetesOptions) -> Result<Option<EmbeddedSettings>, Problems> {
         let Some(folder) = self.embedded.clone() else { return Ok(None) };
         let mut problems = Problems::default();
@@ -80,14 +83,18 @@ impl EmbeddedOptions {
         problems.finish(|| Some(Some(EmbeddedSettings { folder, listen, names })))
     }
 
-    /// Another port on the host that the directory's kubeconfig names.
+    /// Returns the address of `port` on the host at which local clients reach the embedded API server. Returns `None`
+    /// if `--embedded` is not set.
     pub(super) fn neighbour(&self, port: u16) -> Option<HostPort> {
+        if !self.is_enabled() {
+            return None;
+        }
         let host = match self.embedded_listen_host.as_str() {
             "0.0.0.0" => "127.0.0.1",
             "::" | "[::]" => "::1",
             host => host,
         };
-        HostPort::new(host, port).ok().filter(|_| self.is_enabled())
+        HostPort::new(host, port).ok()
     }
 
     pub(super) fn port(&self) -> Option<u16> {

@@ -7,7 +7,8 @@ use tiphys_core::process::options::{HostPort, Problem, Problems};
 
 use crate::kafka::{Access, KafkaConfig, Login, Mechanism, Password, Tls};
 
-/// Kafka's limit for a topic's name, less our longest suffix.
+/// The longest allowed `--kafka-topic-prefix`: Kafka's limit for a topic's name, less the longest name that follows the
+/// prefix.
 const MAX_PREFIX: usize = 249 - "applications".len();
 
 #[derive(Debug, Clone, Args)]
@@ -63,10 +64,11 @@ fn file(path: Option<&PathBuf>) -> Option<PathBuf> {
 }
 
 impl KafkaOptions {
-    /// `None` without brokers. The files are not read: a principal starts and deploys also without them.
+    /// Checks the options for Kafka, and returns their settings, or `None` if they name no broker. Files with
+    /// credentials are not read here, so that a principal starts and deploys even if they are missing.
     pub(super) fn check(&self, notices: &mut Vec<String>) -> Result<Option<KafkaConfig>, Problems> {
-        let (brokers, voters): (Vec<_>, Vec<_>) =
-            (filled(&self.kafka_brokers).collect(), filled(&self.kafka_voters).collect());
+        let brokers: Vec<_> = filled(&self.kafka_brokers).collect();
+        let voters: Vec<_> = filled(&self.kafka_voters).collect();
         if brokers.is_empty() {
             if !voters.is_empty() {
                 notices.push("--kafka-voters has no effect without --kafka-brokers".to_owned());
@@ -89,7 +91,8 @@ impl KafkaOptions {
                 format!("use at most {MAX_PREFIX} letters, digits, dots, underscores and hyphens"),
             );
         }
-        let (tls, login) = (problems.ok_or_record(self.tls()), problems.ok_or_record(self.login()));
+        let tls = problems.ok_or_record(self.tls());
+        let login = problems.ok_or_record(self.login());
         if let (Some(None), Some(Some(Login { mechanism: Mechanism::Plain, .. }))) = (&tls, &login) {
             notices.push(
                 "INSECURE: the password of Kafka is sent unencrypted: set --kafka-tls-enabled".to_owned(),
@@ -117,6 +120,8 @@ impl KafkaOptions {
         Ok((self.kafka_tls_enabled || ca.is_some() || identity.is_some()).then_some(Tls { ca, identity }))
     }
 
+    /// Returns the SASL login, or `None` if neither a user nor a password is given. A password file takes precedence
+    /// over `--kafka-password`.
     fn login(&self) -> Result<Option<Login>, Problem> {
         let given = self
             .kafka_password

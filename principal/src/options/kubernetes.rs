@@ -81,27 +81,32 @@ pub(super) struct KubernetesOptions {
 /// Which resources are exchanged with agents, and how.
 #[derive(Debug, Clone)]
 pub struct SyncSettings {
-    /// Namespaces whose Applications are sent to agents. Empty: none.
+    /// The namespaces whose Applications are sent to agents. If the list is empty, none are.
     pub allowed_namespaces: Vec<NamePattern>,
-    /// An Application belongs to the agent of its destination, not to the one named like its namespace.
+    /// Whether an Application belongs to the agent of its destination, instead of the agent that is named like its
+    /// namespace.
     pub destination_based_mapping: bool,
-    /// Without destination-based mapping, the destination may be the cluster of another agent.
+    /// Whether an Application that belongs to an agent by its namespace may have another agent's cluster as its
+    /// destination.
     pub ignore_destinations: bool,
-    /// Creates missing namespaces for the Applications of autonomous agents. `None`: never.
+    /// The rules for creating missing namespaces for the Applications of autonomous agents, or `None` if none are
+    /// created.
     pub namespace_creation: Option<NamespaceCreation>,
-    /// Watch only matching resources.
+    /// A label selector that limits which resources the principal watches.
     pub label_selector: Option<String>,
-    /// Mean time between two resyncs with an agent. `None`: only when it connects.
+    /// The mean time between two resyncs with an agent, or `None` if there is one only when the agent connects.
     pub resync_interval: Option<Duration>,
-    /// Time after which the Applications of an unreachable cluster are `Unknown`. `None`: never.
+    /// The time after which the Applications of an unreachable cluster get the status `Unknown`, or `None` if they
+    /// never do.
     pub disconnect_grace_period: Option<Duration>,
-    /// Clusters get the application controller's part of `argocd-cm`.
+    /// Whether clusters get the application controller's part of `argocd-cm`.
     pub controller_settings: bool,
-    /// Clusters get the repositories without a project that their Applications use.
+    /// Whether clusters get the repository Secrets that their Applications use even if those name no AppProject.
     pub unscoped_repositories: bool,
-    /// Export the application controller's metrics about Applications and clusters.
+    /// Whether the principal exports the application controller's metrics about Applications and clusters.
     pub argocd_metrics: bool,
-    /// Workloads and credentials that may be deleted at once without a confirmation. `None`: no limit.
+    /// The number of workloads and credentials that may be deleted at once without a confirmation, or `None` for no
+    /// limit.
     pub deletion_limit: Option<usize>,
 }
 
@@ -125,6 +130,8 @@ impl Default for SyncSettings {
 }
 
 impl KubernetesOptions {
+    /// Checks the pattern and the labels for created namespaces, and returns them, or `None` if namespaces are not
+    /// created.
     fn namespace_creation(&self) -> Result<Option<NamespaceCreation>, Problems> {
         let mut problems = Problems::default();
         let pattern = self.namespace_create_pattern.as_ref().and_then(|pattern| {
@@ -147,21 +154,23 @@ impl KubernetesOptions {
         problems.finish(|| Some(self.namespace_create_enable.then_some(creation)))
     }
 
-    /// Returns the control plane's API server and namespace, too.
+    /// Checks these options, and returns the access to the control plane's API server, the principal's namespace, and
+    /// the settings for synchronisation. The namespace defaults to that of the pod or of the kubeconfig's context.
     pub(super) fn check(&self, is_embedded: bool) -> Result<(Access, String, SyncSettings), Problems> {
         let mut problems = Problems::default();
         let creation = problems.ok_or_record_all(self.namespace_creation());
         let access = Access { kubeconfig: self.kubeconfig.clone(), context: self.kubecontext.clone() };
-        let default_namespace = match is_embedded {
-            true => Some(Some(embedded::NAMESPACE.to_owned())),
-            false => problems.ok_or_record(client::check_access(&access)),
+        let default_namespace = if is_embedded {
+            Some(embedded::NAMESPACE.to_owned())
+        } else {
+            problems.ok_or_record(client::check_access(&access)).flatten()
         };
         let namespace = match (self.namespace.clone(), default_namespace) {
             (Some(namespace), _) => {
                 options::check_namespace_name("--namespace", &namespace).map(|()| namespace)
             }
-            (None, Some(Some(namespace))) => Ok(namespace),
-            (None, _) => Err(Problem::new(
+            (None, Some(namespace)) => Ok(namespace),
+            (None, None) => Err(Problem::new(
                 "--namespace is missing, and neither the pod nor the kubeconfig context names one",
                 "give the namespace of Argo CD, such as --namespace argocd",
             )),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::{ArgAction, Args};
 use tiphys_core::process::options::{self, HostPort, Problems};
 
-/// The Service of the manifests.
+/// The default address of the resource proxy, which is its Service in the installation manifests.
 pub const DEFAULT_PROXY_ADDRESS: &str = "argocd-agent-resource-proxy:9090";
 
 #[derive(Debug, Clone, Args)]
@@ -33,30 +33,36 @@ pub(super) struct OnboardingOptions {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OnboardingSettings {
-    /// Issue client certificates to agents.
+    /// Whether the principal issues client certificates to agents.
     pub enrolment: bool,
-    /// Lifetime of these certificates.
+    /// The lifetime of the client certificates that the principal issues.
     pub lifetime: Duration,
-    /// The Secret with the CA that signs them.
+    /// The name of the Secret with the CA that signs agents' certificates.
     pub ca_secret: String,
-    /// Host and port of the resource proxy, as Argo CD reaches it.
+    /// The host and port at which Argo CD reaches the resource proxy.
     pub proxy_address: String,
-    /// The Secret with the client certificate for the cluster Secrets of agents that log in. `None`: none are created.
+    /// The name of the Secret with the client certificate that goes into the cluster Secrets of agents that log in. If
+    /// it is `None`, a login creates no cluster Secret.
     pub client_certificate: Option<String>,
 }
 
-/// Shortest lifetime of a certificate. With a shorter one, agents would renew constantly.
+/// The shortest lifetime that agents' certificates may be given. With a shorter one, agents would renew constantly.
 const MIN_LIFETIME: Duration = Duration::from_secs(60);
 
 impl OnboardingOptions {
-    /// Replaces the default address of the resource proxy, where there is no such Service.
+    /// Uses `address` for the resource proxy, if one is given and the option still has its default. That default is a
+    /// Service, which an embedded control plane does not have.
     pub(super) fn or_proxy_at(mut self, address: Option<HostPort>) -> Self {
-        if let Some(address) = address.filter(|_| self.resource_proxy_address == DEFAULT_PROXY_ADDRESS) {
+        if let Some(address) = address
+            && self.resource_proxy_address == DEFAULT_PROXY_ADDRESS
+        {
             self.resource_proxy_address = address.to_string();
         }
         self
     }
 
+    /// Checks the options for self-registration and joining, and returns their settings. `has_proxy` says whether the
+    /// resource proxy is turned on.
     pub(super) fn check(self, has_proxy: bool, ca_secret: &str) -> Result<OnboardingSettings, Problems> {
         let mut problems = Problems::default();
         if self.enable_self_cluster_registration {
@@ -89,13 +95,17 @@ impl OnboardingOptions {
                 "give some days, such as 2160h: agents renew their certificates after two thirds of it",
             );
         }
-        let certificate = self.self_registration_client_cert_secret;
+        let client_certificate = if self.enable_self_cluster_registration {
+            self.self_registration_client_cert_secret
+        } else {
+            None
+        };
         let settings = OnboardingSettings {
             enrolment: self.enable_join,
             lifetime: self.agent_certificate_lifetime,
             ca_secret: ca_secret.to_owned(),
             proxy_address: self.resource_proxy_address,
-            client_certificate: certificate.filter(|_| self.enable_self_cluster_registration),
+            client_certificate,
         };
         problems.finish(|| Some(settings))
     }

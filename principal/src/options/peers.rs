@@ -23,6 +23,7 @@ impl PeerOptions {
         self.peer_host.clone().map(|host| ListenAddress { host: Some(host), port: self.peer_port })
     }
 
+    /// Checks that other principals can reach `--peer-host`, and can have the same JWT signing key as this one.
     pub(super) fn check(&self, key: Option<&TokenKey>) -> Problems {
         let mut problems = Problems::default();
         let Some(host) = self.listen().and_then(|listen| listen.host) else { return problems };

@@ -56,10 +56,10 @@ pub(super) struct ProxyOptions {
 pub struct ProxySettings {
     pub listen: ListenAddress,
     pub identity: KeyPair,
-    /// The CA that signs its clients' certificates.
+    /// The CA that signs the certificates of the proxy's clients.
     pub roots: Roots,
     pub policy: Policy,
-    /// Clients that may reach several agents.
+    /// The clients that may reach the clusters of several agents through the proxy.
     pub operators: Vec<Operator>,
 }
 
@@ -68,7 +68,8 @@ impl ProxyOptions {
         self.enable_resource_proxy.then_some(self.resource_proxy_listen_port)
     }
 
-    /// `host` and `policy` are those of the agents' port.
+    /// Checks the options of the resource proxy, and returns its settings, or `None` if it is turned off. The proxy
+    /// shares the `host` and the TLS `policy` of the agents' port.
     pub(super) fn check(
         self,
         host: Option<String>,
@@ -104,6 +105,7 @@ impl ProxyOptions {
     }
 }
 
+/// Parses one value of `--resource-proxy-operators`: `NAME=AGENTS`, or `NAME` for all agents.
 fn operator(text: &str) -> Result<Operator, Problem> {
     let (name, agents) = text.split_once('=').unwrap_or((text, "*"));
     if name.is_empty() {

@@ -7,7 +7,7 @@ use tiphys_core::model::cluster::Compression;
 use tiphys_core::process::options::Problems;
 use tiphys_sync::redis;
 
-/// Argo CD's Redis, if the principal runs in the same cluster and namespace.
+/// The address of Argo CD's Redis if the principal runs in the same cluster and namespace.
 const DEFAULT_ADDRESS: &str = "argocd-redis:6379";
 
 #[derive(Debug, Clone, Args)]
@@ -47,6 +47,8 @@ pub(super) struct RedisOptions {
 }
 
 impl RedisOptions {
+    /// Checks the options for Redis, and returns its address and credentials, or `None` if no Redis is used. With
+    /// `--embedded`, the default address counts as none, because it names a Service.
     pub(super) fn check(
         &self,
         is_embedded: bool,

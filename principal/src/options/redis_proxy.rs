@@ -30,7 +30,7 @@ pub(super) struct RedisProxyOptions {
 #[derive(Debug, Clone)]
 pub struct RedisProxy {
     pub listen: ListenAddress,
-    /// Its certificate and TLS policy. `None`: plaintext.
+    /// The proxy's certificate and TLS policy, or `None` if it is served in plaintext.
     pub tls: Option<(KeyPair, Policy)>,
 }
 
@@ -39,7 +39,8 @@ impl RedisProxyOptions {
         (!self.disable_redis_proxy).then_some(self.redis_proxy_port)
     }
 
-    /// `policy` is that of the principal's other ports. It is only used with `tls`.
+    /// Checks the options of the Redis proxy, and returns its settings, or `None` if it is turned off. If `tls` is
+    /// true, the proxy uses `policy`, which is that of the principal's other ports.
     pub(super) fn check(&self, tls: bool, policy: Policy) -> Result<Option<RedisProxy>, Problems> {
         let Some(port) = self.port() else { return Ok(None) };
         // argocd-agent's manifests name certificate files even if TLS is off, and the files may then be missing.

@@ -26,7 +26,7 @@ pub(super) struct RepoServerOptions {
 
 #[derive(Debug, Clone)]
 pub struct RepoServerSettings {
-    /// Not empty.
+    /// The patterns for the agents whose manifests the principal renders. The list is never empty.
     pub agents: Vec<NamePattern>,
     pub address: HostPort,
     pub is_plaintext: bool,
@@ -34,6 +34,7 @@ pub struct RepoServerSettings {
 }
 
 impl RepoServerOptions {
+    /// Checks the options for rendering manifests, and returns their settings, or `None` if they name no agent.
     pub(super) fn check(self) -> Result<Option<RepoServerSettings>, Problems> {
         let mut problems = Problems::default();
         let mut agents = Vec::new();
@@ -53,6 +54,7 @@ impl RepoServerOptions {
             is_plaintext: self.repo_server_plaintext,
             ca: self.repo_server_ca_path,
         };
-        problems.finish(|| Some(Some(settings).filter(|it| !it.agents.is_empty())))
+        let is_enabled = !settings.agents.is_empty();
+        problems.finish(|| Some(is_enabled.then_some(settings)))
     }
 }

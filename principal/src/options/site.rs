@@ -32,19 +32,21 @@ pub(super) struct SiteOptions {
     ha_auto_promote: u16,
 }
 
-/// This control plane as one of two sites.
+/// The settings of a control plane that is one of two sites, for failover.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SiteSettings {
-    /// Role at the first start.
+    /// The role that this site takes at its first start.
     pub preferred: Role,
-    /// Address of the other site.
+    /// The address of the other site.
     pub other: Option<HostPort>,
-    /// In percent of the agents. `None`: only people promote this site.
+    /// The percentage of agents that must have lost the other site for this standby to promote itself, or `None` if
+    /// only an operator promotes it.
     pub auto_promote: Option<u16>,
 }
 
 impl SiteOptions {
-    /// `is_alone`: this principal is the only one of its control plane.
+    /// Checks the options for failover, and returns their settings, or `None` without `--ha-enabled`. `is_alone` is
+    /// true if this principal is the only one of its control plane.
     pub(super) fn check(
         self,
         key: Option<&TokenKey>,

@@ -63,7 +63,7 @@ pub(super) struct TlsOptions {
 /// Encryption of the agents' connections.
 #[derive(Debug, Clone)]
 pub enum Transport {
-    /// None; a service mesh encrypts them.
+    /// The principal does not encrypt connections, and leaves that to a service mesh.
     Plaintext,
     Tls {
         /// The principal's own certificate.
@@ -74,14 +74,15 @@ pub enum Transport {
     },
 }
 
-/// The principal's own certificate.
+/// The source of the principal's own certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Identity {
-    /// From files or a Secret.
+    /// The certificate is read from files or from a Secret.
     Stored(KeyPair),
-    /// Generated at the start and self-signed.
+    /// The certificate is generated at each start, with a CA of its own.
     Generated,
-    /// An X.509-SVID. The bundle of its trust domain replaces the CA for agents.
+    /// The certificate is an X.509-SVID from SPIRE. Agents are then verified with the bundle of its trust domain
+    /// instead of a CA.
     Spire(Spire),
 }
 
@@ -90,6 +91,8 @@ impl TlsOptions {
         Spire::from_options(self.spire_agent_socket.as_deref(), self.spire_auth_method)
     }
 
+    /// Checks the TLS options, and returns the transport of the agents' port. Client certificates are required with
+    /// `--require-client-certs` or mTLS `authentication`. Insecure choices add a warning to `notices`.
     pub(super) fn check(
         &self,
         authentication: Option<&AuthRule>,
@@ -141,6 +144,8 @@ impl TlsOptions {
         )
     }
 
+    /// Returns the source of the principal's certificate: SPIRE, a generated one, or files or a Secret. Fails if the
+    /// options name more than one.
     fn identity(&self) -> Result<Identity, Problems> {
         let has_files = self.tls_cert.is_some() || self.tls_key.is_some();
         if let Some(spire) = self.spire()? {

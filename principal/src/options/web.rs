@@ -51,12 +51,12 @@ enum LoginOption {
 #[derive(Debug, Clone)]
 pub struct WebSettings {
     pub listen: ListenAddress,
-    /// `None`: plaintext.
+    /// The page's TLS policy, or `None` if it is served in plaintext.
     pub policy: Option<Policy>,
     pub viewers: Viewers,
-    /// Networks of the clients; empty for all.
+    /// The networks from which clients may connect. An empty list allows all.
     pub allowed: Vec<IpNet>,
-    /// Without a slash at its end. `None`: the page has no links to Argo CD.
+    /// The URL of Argo CD's user interface, without a trailing slash, or `None` if the page has no links to Argo CD.
     pub argocd_url: Option<String>,
     pub runs_namespace: Option<String>,
 }
@@ -64,11 +64,11 @@ pub struct WebSettings {
 /// The users who may see the page.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Viewers {
-    /// Users who may get `/tiphys/fleet` at the API server.
+    /// Users whom the API server's RBAC allows to get the URL `/tiphys/fleet` may see the page.
     Kubernetes,
-    /// Users in this password file.
+    /// The users in this password file may see the page.
     Passwords(PathBuf),
-    /// Everybody; changes need a token.
+    /// Everybody who reaches the loopback port may see the page, but changes need a Kubernetes token.
     Local,
     Everybody,
 }
@@ -78,7 +78,8 @@ fn is_loopback(host: &str) -> bool {
 }
 
 impl WebOptions {
-    /// `transport` is that of the agents' port. Returns `None` if the page is turned off.
+    /// Checks the options of the web page, and returns its settings, or `None` if it is turned off. `transport` is that
+    /// of the agents' port, whose TLS the page shares unless it is served on the loopback interface.
     pub(super) fn check(&self, transport: Option<&Transport>) -> Result<Option<WebSettings>, Problem> {
         if self.web_port == 0 {
             return Ok(None);
@@ -87,16 +88,23 @@ impl WebOptions {
         if let Some(namespace) = &self.runs_namespace {
             check_namespace_name("--runs-namespace", namespace)?;
         }
+        let viewers = self.viewers(is_local)?;
+        let policy = match transport {
+            Some(transport) if !is_local => Some(self.policy(transport)?),
+            _ => None,
+        };
         Ok(Some(WebSettings {
             runs_namespace: self.runs_namespace.clone(),
             listen: ListenAddress { host: Some(self.web_host.clone()), port: self.web_port },
-            viewers: self.viewers(is_local)?,
-            policy: transport.filter(|_| !is_local).map(|transport| self.policy(transport)).transpose()?,
+            viewers,
+            policy,
             argocd_url: self.web_argocd_url.as_deref().map(check_argocd_url).transpose()?,
             allowed: self.web_allowed_ips.clone(),
         }))
     }
 
+    /// Returns who may see the page, from `--web-auth` and `--web-passwords`. A page without a login is allowed only if
+    /// `is_local`, that is, on the loopback interface.
     fn viewers(&self, is_local: bool) -> Result<Viewers, Problem> {
         match (self.web_auth, &self.web_passwords) {
             (LoginOption::Kubernetes, None) => Ok(Viewers::Kubernetes),
@@ -137,13 +145,19 @@ impl WebOptions {
     }
 }
 
-/// Reads a network, or a single address.
-fn network(text: &str) -> Result<IpNet, String> {
-    let address = || text.parse::<IpAddr>().map(IpNet::from);
-    let network = text.trim().parse().or_else(|_| address());
-    network.map_err(|_| format!("{text:?} is no network, such as 10.0.0.0/8"))
+#[derive(Debug, thiserror::Error)]
+#[error("{0:?} is no network, such as 10.0.0.0/8")]
+struct InvalidNetwork(String);
+
+/// Parses a network in CIDR notation, or a single IP address.
+fn network(text: &str) -> Result<IpNet, InvalidNetwork> {
+    if let Ok(network) = text.trim().parse() {
+        return Ok(network);
+    }
+    text.parse::<IpAddr>().map(IpNet::from).map_err(|_| InvalidNetwork(text.to_owned()))
 }
 
+/// Checks that `--web-argocd-url` is an HTTP or HTTPS URL without a query, and returns it without a trailing slash.
 /// Other schemes, such as `javascript:`, must not get into the page's links.
 fn check_argocd_url(text: &str) -> Result<String, Problem> {
     let is_web =
