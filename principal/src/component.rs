@@ -21,49 +21,60 @@ use crate::agents::{Agent, SessionHandle};
 pub(crate) struct ResourceChange<'a> {
     pub(crate) kind: Kind,
     pub(crate) change: &'a Change,
-    /// It is the copy of an autonomous agent's resource. Otherwise it is an original.
+    /// True for the copy of an autonomous agent's resource, and false for an original that the control plane owns.
     pub(crate) is_mirror: bool,
 }
 
-/// Gets the reason while a component is not ready.
+/// A callback with which a component tells the readiness check why it is not ready yet.
 pub(crate) type WaitingFor<'a> = &'a (dyn Fn(&str) + Sync);
 
-/// The `on_` functions are called in the order of the list, by the task that noticed the change, so they must not block.
+/// A part of the principal with its own state and tasks. All methods are optional.
+///
+/// The task that notices a change calls the `on_` method of each component, in the order of [`Components`]. So these
+/// methods must not block.
 #[tonic::async_trait]
 pub(crate) trait Component: Any + Send + Sync {
-    /// Follows objects, from the start until the principal stops. It may tell `all` of changes.
+    /// Watches Kubernetes objects, from the start until the principal stops. It may call the `on_` methods of `all`
+    /// components.
     async fn watch(&self, _all: &Components) {}
 
-    /// Returns when agents may connect. The components before it in the list are ready.
+    /// Waits until this component has read enough for agents to connect. It is called once all earlier components are
+    /// ready.
     async fn ready(&self, _waiting_for: WaitingFor<'_>) {}
 
-    /// Acts, from when all are ready until `cancel`.
+    /// Does the component's background work. It is called once all components are ready, and must return after
+    /// `cancel`.
     async fn run(&self, _cancel: CancellationToken) {}
 
     fn on_resource(&self, _change: &ResourceChange<'_>) {}
 
-    /// Each state of an agent's cluster Secret; `None` if it is gone, or belongs to another agent.
+    /// Is called with each new state of an agent's cluster Secret. `metadata` is `None` if the Secret is gone, or now
+    /// belongs to another agent.
     fn on_cluster_secret(&self, _agent: &AgentName, _name: &str, _metadata: Option<&ObjectMeta>) {}
 
-    /// Argo CD has other names for the agent's cluster, or none any more.
+    /// Is called when the names under which Argo CD knows the agent's cluster have changed, or the last one is gone.
     fn on_cluster(&self, _agent: &AgentName) {}
 
-    /// A rollout gives the agent another spec of an Application. `was_withheld`: messages about it were dropped until now.
+    /// Is called when a rollout gives the agent another spec of an Application. `was_withheld` is true if the messages
+    /// about this Application were dropped until now.
     fn on_hold(&self, _agent: &AgentName, _application: &ResourceKey, _was_withheld: bool) {}
 
-    /// An agent was accepted. Its stream has not started yet.
+    /// Is called when an agent has been accepted, before its event stream starts.
     fn on_connect(&self, _session: &SessionHandle, _claims: &ClusterClaims) {}
 
-    /// The agent's stream has ended, and it has not connected again at once.
+    /// Is called shortly after an agent's event stream has ended, unless a newer session had replaced it. The agent may
+    /// have connected again by then.
     fn on_disconnect(&self, _agent: &AgentName) {}
 
-    /// The events that it exchanges in this session.
+    /// Returns the handler of this component's events in a new session, or `None` if it exchanges no events with the
+    /// agent.
     fn topic(self: Arc<Self>, _session: &SessionHandle) -> Option<Arc<dyn Topic>> {
         None
     }
 }
 
-/// A topic that keeps its state with the agent, and needs no task.
+/// A component that consists only of a topic, which the given function creates for each session. Such a topic keeps its
+/// state with the agent, and needs no task.
 pub(crate) struct PlainTopic(pub(crate) fn(Arc<Agent>) -> Arc<dyn Topic>);
 
 impl Component for PlainTopic {
@@ -72,7 +83,7 @@ impl Component for PlainTopic {
     }
 }
 
-/// Clones share the list.
+/// The ordered list of a principal's components. Clones share the list.
 #[derive(Clone)]
 pub(crate) struct Components(Arc<[Arc<dyn Component>]>);
 
@@ -85,13 +96,14 @@ impl Components {
         self.0.iter()
     }
 
-    /// `None` if the component is turned off.
+    /// Returns the component of type `T`, or `None` if it is turned off.
     pub(crate) fn get<T: Component>(&self) -> Option<Arc<T>> {
         self.iter()
             .find_map(|component| (Arc::clone(component) as Arc<dyn Any + Send + Sync>).downcast().ok())
     }
 
-    /// Returns true when all are ready and run; false if it is cancelled before.
+    /// Starts all watches, waits until each component is ready, and then starts all background work. Returns false if
+    /// `cancel` comes before all are ready.
     pub(crate) async fn start(
         &self,
         tasks: &Tasks,
@@ -99,7 +111,8 @@ impl Components {
         waiting_for: WaitingFor<'_>,
     ) -> bool {
         for component in self.iter() {
-            let (component, all) = (Arc::clone(component), self.clone());
+            let component = Arc::clone(component);
+            let all = self.clone();
             tasks.spawn(cancel.clone().run_until_cancelled_owned(async move { component.watch(&all).await }));
         }
         for component in self.iter() {
@@ -108,7 +121,8 @@ impl Components {
             }
         }
         for component in self.iter() {
-            let (component, cancel) = (Arc::clone(component), cancel.clone());
+            let component = Arc::clone(component);
+            let cancel = cancel.clone();
             tasks.spawn(async move { component.run(cancel).await });
         }
         true

@@ -9,7 +9,7 @@ pub enum Error {
     /// The control plane's UUID could not be read or created.
     #[error("cannot read or create the ConfigMap {name} in namespace {namespace}: {source}")]
     Identity { name: &'static str, namespace: String, source: Box<kube::Error> },
-    /// Two metrics have the same name.
+    /// A metric could not be registered, as happens when two have the same name.
     #[error(transparent)]
     Metrics(#[from] tiphys_core::process::metrics::Error),
 }

@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
 use parking_lot::RwLock;
-use serde_json::json;
+use serde::Serialize;
 use tiphys_admin::principal_lease;
 use tiphys_core::process::readiness::{Condition, Readiness};
 use tiphys_core::security::tls::ServerTls;
@@ -28,16 +28,17 @@ use crate::metrics::Metrics;
 use crate::routing::applications::AgentApplications;
 use crate::site::SharedSite;
 
-/// Description of a port.
+/// The settings of a port that a [`Server`] listens on.
 pub struct Port {
-    /// Name in logs, metrics and the readiness check.
+    /// The port's name in logs, metrics and the readiness check.
     pub name: &'static str,
     pub listen: SocketAddr,
-    /// `None`: plaintext.
+    /// The port's certificate and TLS policy, or `None` for plaintext.
     pub tls: Option<ServerTls>,
-    /// False if its certificate is that of the agents' port, or needs no attention.
+    /// Whether the expiry of the port's certificate is reported. It is not if the port shares the certificate of the
+    /// agents' port, or has one that never needs renewing.
     pub has_own_certificate: bool,
-    /// Feature that agents use only if this server runs.
+    /// A feature that is offered to agents only if this server runs.
     pub feature: Option<Feature>,
 }
 
@@ -53,17 +54,25 @@ pub trait Server: Send + Sync {
 pub(crate) type ForwardedHandler =
     fn(Arc<Principal>, Arc<Agent>, Request<Incoming>) -> BoxFuture<'static, Result<Response<Body>, Refusal>>;
 
-/// The requests that people and their tools may send. There are none before the control plane has been read, and after the
-/// end of the principal.
+/// The router of the operator API, shared by all ports that serve it. It is empty until the control plane has been
+/// read, and again after the principal has ended.
 #[derive(Clone, Default)]
 pub(crate) struct OperatorApi(Arc<RwLock<Option<Router>>>);
 
-/// Ends the requests when it is dropped.
+/// A guard that keeps the operator API available, and removes its router when it is dropped.
 pub(crate) struct Offered(OperatorApi);
+
+/// The body of the answer while the operator API has no router.
+#[derive(Serialize)]
+struct NotReady {
+    message: &'static str,
+    status: &'static str,
+}
 
 impl Drop for Offered {
     fn drop(&mut self) {
-        self.0.0.write().take();
+        let Self(OperatorApi(router)) = self;
+        router.write().take();
     }
 }
 
@@ -73,20 +82,21 @@ impl OperatorApi {
         Offered(self.clone())
     }
 
-    /// The request has an `Access` as an extension, by which its sender is checked.
+    /// Answers a request, or returns 503 while the API is not offered. The request must carry an `Access` as an
+    /// extension, which decides how its sender is authenticated.
     pub(crate) async fn answer(self, request: Request<axum::body::Body>) -> Response<axum::body::Body> {
         let router = self.0.read().clone();
         match router {
             Some(router) => router.oneshot(request).await.unwrap_or_else(|never| match never {}),
             None => {
                 let message = "the control plane has not been read yet";
-                let body = Json(json!({ "status": "error", "message": message }));
+                let body = Json(NotReady { message, status: "error" });
                 (StatusCode::SERVICE_UNAVAILABLE, body).into_response()
             }
         }
     }
 
-    /// Answers what no other route of a port answers.
+    /// Returns a router that passes every request to the operator API, for the paths that a port does not serve itself.
     pub(crate) fn fallback(self) -> Router {
         Router::new().fallback(move |request| self.answer(request))
     }
@@ -99,15 +109,16 @@ pub struct Principal {
     pub(crate) agents: Arc<Agents>,
     pub(crate) applications: Arc<AgentApplications>,
     pub(crate) issuer: Issuer,
-    /// The certificates of all ports, by the names of their servers.
+    /// The certificates whose expiry is reported, each with the name of its server.
     pub(crate) certificates: Vec<(&'static str, ServerTls)>,
+    /// The options that all principals of a control plane should agree on.
     pub(crate) shared_options: principal_lease::Options,
-    /// Offered to agents.
+    /// The features that this principal offers to agents.
     pub(crate) features: Features,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) readiness: Readiness,
     pub(crate) operator_api: OperatorApi,
-    /// By the host of the requests.
+    /// The handlers of requests that other principals forward, by the host name in the request.
     pub(crate) forwarded: BTreeMap<&'static str, ForwardedHandler>,
     pub(crate) site: Option<SharedSite>,
     pub(crate) stop: CancellationToken,
@@ -117,7 +128,7 @@ pub struct Principal {
 pub(crate) struct BoundServer {
     server: Box<dyn Server>,
     listener: TcpListener,
-    /// With the address that was bound.
+    /// The port's settings. `listen` is the address that was really bound, so its port is never 0.
     pub(crate) port: Port,
     readiness: Condition,
 }

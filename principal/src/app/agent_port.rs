@@ -18,7 +18,7 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tonic::codec::CompressionEncoding;
-use tonic::service::Routes;
+use tonic::service::{Routes, RoutesBuilder};
 
 use crate::agents::authenticator::Authenticator;
 use crate::app::control_plane::ControlPlane;
@@ -35,32 +35,32 @@ use crate::repo_server::service::ManifestService;
 use crate::resource_proxy;
 use crate::servers::Principal;
 
-/// HTTP/1.1 connections that may wait to be served.
+/// The number of HTTP/1.1 connections that may wait for the WebSocket server to take them.
 pub(super) const WEBSOCKET_QUEUE: usize = 512;
-/// The only call whose messages may be long.
+/// The path of the event stream, which is the only call over WebSocket whose messages may be large.
 const EVENTS: &str = "/eventstreamapi.EventStream/Subscribe";
 
 /// Configuration of the port for agents.
 pub struct AgentPort {
     pub listen: SocketAddr,
-    /// `None`: plaintext.
+    /// The port's certificate and TLS policy, or `None` for plaintext.
     pub tls: Option<ServerTls>,
     pub connections: Connections,
     pub auth: AuthRule,
     /// Users and passwords for the authentication method `userpass`.
     pub passwords: Option<Passwords>,
-    /// For the authentication method `spiffe-jwt`.
+    /// The verifier of agents' JWT-SVIDs, for the authentication method `spiffe-jwt`.
     pub svids: Option<TokenVerifier>,
     /// A client certificate's common name must be the agent's name, with every authentication method.
     pub client_cert_subject_match: bool,
-    /// Creates cluster Secrets for agents that log in. `None`: turned off.
+    /// The settings for creating a cluster Secret when an agent logs in, or `None` if that is turned off.
     pub registration: Option<RegistrationConfig>,
-    /// Issues client certificates to agents. `None`: turned off.
+    /// The settings for issuing client certificates to agents, or `None` if that is turned off.
     pub enrolment: Option<EnrolmentConfig>,
 }
 
 impl AgentPort {
-    /// A free port of the loopback interface, without TLS.
+    /// Returns the configuration for a free port of the loopback interface, without TLS.
     pub fn new(auth: AuthRule) -> Self {
         Self {
             listen: ([127, 0, 0, 1], 0).into(),
@@ -75,7 +75,10 @@ impl AgentPort {
         }
     }
 
-    /// Serves agents until `cancel`, and lets open streams end then.
+    /// Serves agents until `cancel`, and then lets open streams end.
+    ///
+    /// All gRPC services are served over HTTP/2 and, if enabled, through NATS and over WebSocket. Agents that join, and
+    /// have no certificate yet, are passed to the enrolment server instead.
     pub(crate) async fn serve(
         self,
         listener: TcpListener,
@@ -85,7 +88,8 @@ impl AgentPort {
         tasks: Tasks,
         cancel: CancellationToken,
     ) {
-        let (metrics, stop) = (&principal.metrics, &principal.stop);
+        let metrics = &principal.metrics;
+        let stop = &principal.stop;
         let limit = control_plane.max_message_size;
         let authenticator = Authenticator {
             issuer: principal.issuer.clone(),
@@ -104,38 +108,9 @@ impl AgentPort {
             svids: self.svids,
             namespace: principal.namespace.clone(),
             agents: Arc::clone(&principal.agents),
-            registration: registration.clone(),
-        };
-        let version = VersionService {
-            authenticator: authenticator.clone(),
-            version: format!("tiphys-{}", env!("CARGO_PKG_VERSION")),
-        };
-        let control = ControlService::server(&authenticator, &control_plane.pauses);
-        let manifests = control_plane.components.get().map(|it| ManifestService::server(&authenticator, it));
-        let events = EventStreamService {
-            authenticator: authenticator.clone(),
-            control_plane,
-            features: principal.features.clone(),
-            site: principal.site.clone(),
             registration,
         };
-        let mut routes = Routes::builder();
-        routes.add_service(VersionServer::new(version)).add_service(control).add_service(
-            EventStreamServer::new(events)
-                .max_decoding_message_size(limit)
-                .max_encoding_message_size(limit)
-                .accept_compressed(CompressionEncoding::Gzip),
-        );
-        if let Some(manifests) = manifests {
-            routes.add_service(manifests);
-        }
-        match principal.site.clone() {
-            Some(site) => SiteLogin { login, site, role: Role::Active }.add_to(&mut routes, stop),
-            None => {
-                _ = routes.add_service(AuthenticationServer::new(login).max_decoding_message_size(MAX_LOGIN))
-            }
-        }
-        resource_proxy::add_services(&mut routes, &authenticator, &principal.agents, &tasks);
+        let mut routes = services(login, control_plane, &principal, &tasks);
 
         let failures = metrics.handshake_failures.clone();
         let on_failure: OnFailure = Arc::new(move |failure: &HandshakeFailure| {
@@ -152,6 +127,7 @@ impl AgentPort {
             let is_listening = metrics.broker_up.with_label_values(&["nats"]);
             incoming = incoming.with_bus(bus::Listener::start(broker, is_listening));
         }
+
         let mut authority = None;
         if let Some(config) = self.enrolment {
             let enrolment = Enrolment::new(config, &authenticator, blocklist, metrics);
@@ -162,6 +138,7 @@ impl AgentPort {
             tasks.spawn(enrolment.serve(connections, stop.clone()));
         }
         tasks.spawn(cluster_certificates.run(authority, stop.clone()));
+
         let routes = routes.routes();
         if self.connections.websocket {
             let (sender, connections) = mpsc::channel(WEBSOCKET_QUEUE);
@@ -177,4 +154,49 @@ impl AgentPort {
         }
         serve_grpc(incoming, routes, &cancel).await;
     }
+}
+
+/// Returns the gRPC services for agents: version, pauses, event stream, manifests, login, and those of the resource
+/// proxy. All of them authenticate requests as `login` does.
+fn services(
+    login: AuthService,
+    control_plane: Arc<ControlPlane>,
+    principal: &Principal,
+    tasks: &Tasks,
+) -> RoutesBuilder {
+    let authenticator = login.authenticator.clone();
+    let limit = control_plane.max_message_size;
+    let version = VersionService {
+        authenticator: authenticator.clone(),
+        version: format!("tiphys-{}", env!("CARGO_PKG_VERSION")),
+    };
+    let control = ControlService::server(&authenticator, &control_plane.pauses);
+    let manifests = control_plane
+        .components
+        .get()
+        .map(|repo_server| ManifestService::server(&authenticator, repo_server));
+    let events = EventStreamService {
+        authenticator: authenticator.clone(),
+        control_plane,
+        features: principal.features.clone(),
+        site: principal.site.clone(),
+        registration: login.registration.clone(),
+    };
+    let events = EventStreamServer::new(events)
+        .max_decoding_message_size(limit)
+        .max_encoding_message_size(limit)
+        .accept_compressed(CompressionEncoding::Gzip);
+
+    let mut routes = Routes::builder();
+    routes.add_service(VersionServer::new(version)).add_service(control).add_service(events);
+    if let Some(manifests) = manifests {
+        routes.add_service(manifests);
+    }
+    if let Some(site) = principal.site.clone() {
+        SiteLogin { login, site, role: Role::Active }.add_to(&mut routes, &principal.stop);
+    } else {
+        routes.add_service(AuthenticationServer::new(login).max_decoding_message_size(MAX_LOGIN));
+    }
+    resource_proxy::add_services(&mut routes, &authenticator, &principal.agents, tasks);
+    routes
 }

@@ -52,10 +52,11 @@ use crate::sync::shared_branches::SharedBranches;
 use crate::sync::sources::{ClusterWatch, ResourceWatch, SettingsWatch};
 use crate::topology::Topology;
 
-/// Within this time, a principal learns that an agent has a session with another one, which deletes its copies.
+/// How long the reconciler waits before it restores a missing copy. Within this time, a principal learns whether the
+/// agent has a session with another principal, which may have deleted the copy on purpose.
 const MISSING_DELAY: Duration = Duration::from_secs(10);
 
-/// The components, and those of them that the rest of `app` calls.
+/// All components, and direct handles of those that the rest of `app` calls.
 pub(crate) struct Assembly {
     pub(crate) components: Components,
     pub(crate) inventory: Arc<Inventory>,
@@ -66,7 +67,7 @@ pub(crate) struct Assembly {
     pub(crate) topology: Arc<Topology>,
 }
 
-/// Also returns the informers that fill it.
+/// Creates the inventory, and returns it with the informers that fill its stores once they are run.
 fn inventory(config: &ControlPlaneConfig, agents: Arc<Agents>) -> (Inventory, Vec<Informer>) {
     let ControlPlaneConfig { client, namespace, sync, catalog, .. } = config;
     let (stores, informers) =
@@ -88,7 +89,7 @@ fn inventory(config: &ControlPlaneConfig, agents: Arc<Agents>) -> (Inventory, Ve
             by_destination: sync.destination_based_mapping,
             ignores_destinations: sync.ignore_destinations,
             used_urls: sync.unscoped_repositories.then(UsedUrls::default),
-            rendered: config.repo_server.iter().flat_map(|it| it.agents.clone()).collect(),
+            rendered: config.repo_server.iter().flat_map(|repo_server| repo_server.agents.clone()).collect(),
             clusters: Clusters::unread(),
         },
         reconciler: Reconciler::new(stores.clone(), Backend::new(client.clone()), rules),
@@ -102,7 +103,8 @@ fn inventory(config: &ControlPlaneConfig, agents: Arc<Agents>) -> (Inventory, Ve
     (inventory, informers)
 }
 
-/// `principal_uid` identifies the control plane.
+/// Creates all components of a principal, connects them with each other, and puts them in order. Nothing is started
+/// yet. `principal_uid` identifies the control plane.
 pub(super) fn assemble(
     config: &ControlPlaneConfig,
     principal_uid: String,
@@ -112,11 +114,17 @@ pub(super) fn assemble(
 ) -> Assembly {
     let ControlPlaneConfig { client, namespace, sync, catalog, .. } = config;
     let (inventory, informers) = inventory(config, agents.clone());
-    let (inventory, removals) = (Arc::new(inventory), Arc::new(Removals::new(sync.deletion_limit)));
+    let inventory = Arc::new(inventory);
     let clusters = &inventory.mapping.clusters;
-    let (maps, applications) = (Api::namespaced(client.clone(), namespace), inventory.applications());
+
+    // The registry of agents.
+    let maps = Api::namespaced(client.clone(), namespace);
+    let applications = inventory.applications();
     let with_applications = move || applications.all().map(|(agent, _)| agent).collect();
     let registry = Arc::new(AgentRegistry::new(maps, agents.clone(), clusters.clone(), with_applications));
+
+    // The parts that synchronise resources.
+    let removals = Arc::new(Removals::new(sync.deletion_limit));
     let destinations = Arc::new(Destinations::new(inventory.clone(), removals.clone(), registry.clone()));
     let outbound =
         Arc::new(Outbound::new(inventory.clone(), removals.clone(), destinations.clone(), metrics.clone()));
@@ -124,6 +132,8 @@ pub(super) fn assemble(
     let mirrors = Arc::new(Mirrors::new(outbound.clone(), foreign_writes.clone()));
     let requests = Arc::new(Requests::new(outbound.clone()));
     let outages = Arc::new(Outages::new(inventory.clone(), registry.clone(), sync.disconnect_grace_period));
+
+    // Pauses and rollouts, which hold changes back.
     let sender = outbound.clone();
     let send_projects = move |agent: &AgentName| sender.send_projects(agent);
     let pauses = Arc::new(PauseController::new(
@@ -134,9 +144,11 @@ pub(super) fn assemble(
         send_projects,
     ));
     let feed = config.kafka.as_ref().map(|_| Arc::new(Feed::new(metrics.clone())));
-    let (holds, applications) = (inventory.holds.clone(), inventory.applications());
+    let holds = inventory.holds.clone();
+    let applications = inventory.applications();
     let rollouts =
         Arc::new(Rollouts::new(client, holds, applications, pauses.clone(), feed.clone(), metrics.clone()));
+
     let synchronizer = Synchronizer {
         inventory: inventory.clone(),
         removals: removals.clone(),
@@ -149,6 +161,8 @@ pub(super) fn assemble(
         principal_uid: principal_uid.clone(),
         resync_interval: sync.resync_interval,
     };
+
+    // The features that report on clusters, and the one that renders manifests for them.
     let writer = config
         .cluster_view
         .clone()
@@ -170,7 +184,7 @@ pub(super) fn assemble(
         metrics.clone(),
     );
 
-    // They become ready, and hear of changes, in this order.
+    // The components become ready, and are told of changes, in this order.
     let mut list: Vec<Arc<dyn Component>> = vec![
         Arc::new(ResourceWatch {
             inventory: inventory.clone(),
@@ -180,7 +194,7 @@ pub(super) fn assemble(
         Arc::new(SettingsWatch::new(client.clone(), outbound.clone())),
         Arc::new(ClusterWatch::new(client.clone(), inventory.clone())),
         registry.clone(),
-        // These two note a change before `outbound` asks them about it.
+        // `Deletions` and `destinations` must record a change before `outbound` asks them about it.
         Arc::new(Deletions::new(client.clone(), outbound.clone(), sync.label_selector.is_some())),
         destinations,
         pauses.clone(),
@@ -208,9 +222,16 @@ pub(super) fn assemble(
         list.push(Arc::new(Catalog::new(client.clone(), agents.clone(), metrics.clone(), tasks.clone())));
     }
     if let Some((config, feed)) = config.kafka.clone().zip(feed) {
-        let (agents, applications) = (agents.clone(), inventory.applications());
-        let (rollouts, metrics, running) = (rollouts.clone(), metrics.clone(), OnceLock::new());
-        list.push(Kafka { config, feed, agents, applications, rollouts, metrics, running }.with_own_writes());
+        let kafka = Kafka {
+            config,
+            feed,
+            agents: agents.clone(),
+            applications: inventory.applications(),
+            rollouts: rollouts.clone(),
+            metrics: metrics.clone(),
+            running: OnceLock::new(),
+        };
+        list.push(kafka.with_own_writes());
     }
     let admission =
         Admission { inventory: inventory.clone(), removals, registry: registry.clone(), principal_uid };

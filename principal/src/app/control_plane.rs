@@ -39,11 +39,12 @@ use crate::repo_server::RepoServerConfig;
 use crate::sync::admission::{Admission, Mismatch};
 use crate::sync::inventory::Inventory;
 
-/// Messages buffered between the pump and the connection. Small, because only in the outbox can a newer message replace
-/// an older one.
+/// The number of messages that are buffered between a session's pump and its connection. It is small, because a newer
+/// message can replace an older one only while that is still in the outbox.
 const OUTGOING_BUFFER: usize = 32;
 
-/// Agents reconnect within this time, perhaps to another principal. Only then does Argo CD show them as disconnected.
+/// The delay between the end of a session and telling the components of it. Agents usually reconnect within this time,
+/// perhaps to another principal, and Argo CD then never shows them as disconnected.
 const RECONNECT_TIME: Duration = Duration::from_secs(1);
 
 pub struct ControlPlaneConfig {
@@ -51,21 +52,21 @@ pub struct ControlPlaneConfig {
     /// Namespace of the principal and of Argo CD.
     pub namespace: String,
     pub sync: SyncSettings,
-    /// Exchange keys and exports of the edge catalog with agents.
+    /// Whether keys and exports of the edge catalog are exchanged with agents.
     pub catalog: bool,
-    /// Redis with Argo CD's cluster view. `None`: the view is not updated.
+    /// The Redis with Argo CD's cluster view, or `None` if that view is not updated.
     pub cluster_view: Option<ClusterViewConfig>,
-    /// `None`: manifests are rendered for no agent.
+    /// The repo-server that renders manifests for clusters without Git access, or `None` if no agent gets manifests.
     pub repo_server: Option<RepoServerConfig>,
-    /// `None`: no events are published.
+    /// The Kafka cluster that the fleet's events are published to, or `None` if they are not published.
     pub kafka: Option<KafkaConfig>,
-    /// Largest message to send, in bytes.
+    /// The size limit of a message to an agent, in bytes.
     pub max_message_size: usize,
     pub registry: Registry,
 }
 
 impl ControlPlaneConfig {
-    /// With the defaults of the command line, and without Redis.
+    /// Returns a configuration with the defaults of the command line, but without Redis.
     pub fn new(client: kube::Client, namespace: impl Into<String>) -> Self {
         Self {
             client,
@@ -113,8 +114,8 @@ impl ControlPlane {
         Self::start_with(config, Arc::default(), tasks, cancel, |_| {}).await
     }
 
-    /// Like [`Self::start`], with a list of agents that the caller shares. The callback receives the reason while
-    /// resources cannot be read.
+    /// Like [`Self::start`], but uses the caller's list of `agents`. While something cannot be read, `waiting_for` is
+    /// called with the reason.
     pub(crate) async fn start_with(
         config: ControlPlaneConfig,
         agents: Arc<Agents>,
@@ -129,6 +130,7 @@ impl ControlPlane {
             namespace: config.namespace.clone(),
             source: Box::new(source),
         })?;
+
         let Assembly { components, inventory, registry, admission, pauses, rollouts, topology } =
             assemble(&config, principal_uid, &agents, &metrics, &tasks);
         let listed = Arc::clone(&pauses);
@@ -137,6 +139,7 @@ impl ControlPlane {
         if config.catalog {
             metrics::register_topology(&config.registry, move || topology.edges(true))?;
         }
+
         if !components.start(&tasks, &cancel, &waiting_for).await {
             return Ok(None);
         }
@@ -170,23 +173,25 @@ impl ControlPlane {
         })))
     }
 
-    /// True if this connection of the agent is refused, so that it gets another principal.
+    /// Returns true if this connection of the agent is to be refused, so that the load balancer gives it another
+    /// principal. The call uses up a one-time refusal from rebalancing.
     pub(crate) fn must_move(&self, agent: &AgentName) -> bool {
         self.agents.must_move(agent) || self.agents.is_refused_once(agent)
     }
 
-    /// The agents that are connected here, with the numbers of their sessions.
+    /// Returns the agents that are connected here, each with its mode and the number of its session.
     pub fn sessions(&self) -> Vec<(AgentName, Mode, u64)> {
         let reports = self.agents.sessions(agent_pauses::report).into_values();
         reports.filter_map(|report| Some((report.agent, report.mode, report.number?))).collect()
     }
 
-    /// Called when an agent has connected to another principal, with the number of that session.
+    /// Tells this principal that an agent has opened the session with this number at another principal. An older
+    /// session here is ended.
     pub fn hand_over(&self, agent: &AgentName, mode: Mode, session: u64) {
         self.agents.hand_over(agent, mode, session, None);
     }
 
-    /// All agents that have connected since this process started, by name.
+    /// Returns the status of each agent that has connected since this process started, sorted by name.
     pub fn agents(&self) -> Vec<AgentStatus> {
         self.agents.status()
     }
@@ -206,7 +211,11 @@ impl ControlPlane {
         incoming: impl Stream<Item = Result<WireEvent, tonic::Status>> + Send + 'static,
     ) -> Result<mpsc::Receiver<WireEvent>, Mismatch> {
         self.admission.admit(subject, claims)?;
-        let offered = offered.map(|it| if self.syncs_settings { it } else { it.without(Feature::Settings) });
+        let mut offered = offered;
+        if !self.syncs_settings {
+            offered = offered.map(|features| features.without(Feature::Settings));
+        }
+
         let session = self.agents.connect(&subject.agent, subject.mode, claims, &self.shutdown, clock::now());
         self.metrics.agent_connections.with_label_values(&[subject.agent.as_str()]).inc();
         tracing::info!(
@@ -219,26 +228,48 @@ impl ControlPlane {
         );
         session.agent.set_features(offered.clone());
         let no_claims = ClusterClaims::default();
-        self.components.iter().for_each(|it| it.on_connect(&session, claims.unwrap_or(&no_claims)));
+        for component in self.components.iter() {
+            component.on_connect(&session, claims.unwrap_or(&no_claims));
+        }
+        Ok(self.spawn_pump(session, offered.unwrap_or_default(), incoming))
+    }
+
+    /// Starts the task that exchanges a session's events, and returns the events to send to the agent. When the stream
+    /// ends, the task ends the session, and tells the components after [`RECONNECT_TIME`] unless a newer session had
+    /// replaced it.
+    fn spawn_pump(
+        &self,
+        session: SessionHandle,
+        features: Features,
+        incoming: impl Stream<Item = Result<WireEvent, tonic::Status>> + Send + 'static,
+    ) -> mpsc::Receiver<WireEvent> {
         let (sender, outgoing) = mpsc::channel(OUTGOING_BUFFER);
         let topics = self.topics(&session);
-        let (_known, features) = watch::channel(Some(offered.unwrap_or_default()));
+        let (_known, features) = watch::channel(Some(features));
         let outbox = Arc::clone(&session.agent.outbox);
-        let (limit, cancel) = (self.max_message_size, session.cancel.clone());
-        // Boxed, because a task has room for its arguments and its variables, which would both have the pump.
+        let limit = self.max_message_size;
+        let cancel = session.cancel.clone();
+        // The pump is boxed to save memory. The task would otherwise have room for it twice: as a captured value, and
+        // as the future that it awaits.
         let pump = Box::pin(pump::run(topics, outbox, features, limit, incoming.boxed(), sender, cancel));
-        let (agents, metrics, components) =
-            (Arc::clone(&self.agents), Arc::clone(&self.metrics), self.components.clone());
+
+        let agents = Arc::clone(&self.agents);
+        let metrics = Arc::clone(&self.metrics);
+        let components = self.components.clone();
         let shutdown = self.shutdown.clone();
-        // The pump owns the sender, so the response ends with the pump.
+        // The pump owns the sender, so the response to the agent ends with the pump.
         self.tasks.spawn(async move {
-            let (end, name) = (pump.await, session.agent.name.clone());
-            if finish_session(&agents, &metrics, session, &end) {
+            let end = pump.await;
+            let name = session.agent.name.clone();
+            let was_newest = finish_session(&agents, &metrics, session, &end);
+            if was_newest {
                 shutdown.run_until_cancelled(tokio::time::sleep(RECONNECT_TIME)).await;
-                components.iter().for_each(|it| it.on_disconnect(&name));
+                for component in components.iter() {
+                    component.on_disconnect(&name);
+                }
             }
         });
-        Ok(outgoing)
+        outgoing
     }
 
     fn topics(&self, session: &SessionHandle) -> Arc<Topics> {
@@ -247,7 +278,8 @@ impl ControlPlane {
             agents: Arc::clone(&self.agents),
             metrics: Arc::clone(&self.metrics),
         };
-        let topics = self.components.iter().filter_map(|it| Arc::clone(it).topic(session)).collect();
+        let topics =
+            self.components.iter().filter_map(|component| Arc::clone(component).topic(session)).collect();
         let mut topics = Topics::new(Arc::new(monitor), topics);
         topics.slow_lanes = self.slow_lanes.clone();
         Arc::new(topics)
@@ -256,7 +288,8 @@ impl ControlPlane {
 
 /// Ends a session whose stream has ended. Returns false if a newer session has replaced it.
 fn finish_session(agents: &Agents, metrics: &Metrics, session: SessionHandle, end: &pump::End) -> bool {
-    let (agent, since) = (Arc::clone(&session.agent), session.since);
+    let agent = Arc::clone(&session.agent);
+    let since = session.since;
     if matches!(end, pump::End::Broken(_)) {
         metrics.send_errors.with_label_values(&[agent.name.as_str(), "transport-closing"]).inc();
     }
@@ -267,7 +300,9 @@ fn finish_session(agents: &Agents, metrics: &Metrics, session: SessionHandle, en
     newest
 }
 
-/// Reports why a stream ended, unless its session was cancelled here or replaced by a newer one.
+/// Reports the end of a stream in the recent errors and as a Kubernetes Event. Nothing is reported if this principal
+/// has cancelled the session. `newest` is false if a newer session has replaced it; the agent then gets no Event about
+/// a disconnection.
 fn report_end(agents: &Agents, name: &AgentName, end: &pump::End, newest: bool) {
     if matches!(end, pump::End::Cancelled) {
         return;

@@ -25,12 +25,37 @@ pub(crate) struct EventStreamService {
     pub(crate) control_plane: Arc<ControlPlane>,
     pub(crate) features: Features,
     pub(crate) site: Option<SharedSite>,
-    /// Creates cluster Secrets for agents. `None`: turned off.
+    /// Creates a cluster Secret for each agent that logs in. It is `None` if that is turned off.
     pub(crate) registration: Option<Arc<Registration>>,
 }
 
 impl EventStreamService {
-    /// Tells the agent of the two sites.
+    /// Reads the agent's claims about its cluster from the request, or returns `None` if it sends none that can be
+    /// parsed.
+    fn read_claims(&self, metadata: &MetadataMap) -> Option<ClusterClaims> {
+        let text = metadata.get(cluster_claims::METADATA_KEY)?.to_str().ok()?;
+        let mut claims = ClusterClaims::parse(text)?;
+        // Admission refuses a cluster that has copies from another control plane. With two sites, it may have copies
+        // from either of them, so the list is cleared if it names one of the two.
+        if let Some(site) = &self.site
+            && site.control_planes().iter().any(|uid| claims.control_planes.contains_key(uid))
+        {
+            claims.control_planes.clear();
+        }
+        Some(claims)
+    }
+
+    /// Adds the features that both sides have, and the principal's namespace, to the metadata of the response.
+    fn describe_features(&self, features: &Features, metadata: &mut MetadataMap) {
+        let Ok(features) = MetadataValue::try_from(features.to_metadata()) else { return };
+        metadata.insert(METADATA_KEY, features);
+        if let Ok(namespace) = MetadataValue::try_from(&self.control_plane.inventory.mapping.namespace) {
+            metadata.insert(NAMESPACE_KEY, namespace);
+        }
+    }
+
+    /// If there is a second site, adds this site's signed term and the other site's address to the metadata of the
+    /// response.
     fn describe_sites(&self, metadata: &mut MetadataMap) {
         let Some(site) = &self.site else { return };
         let entries =
@@ -43,7 +68,8 @@ impl EventStreamService {
     }
 }
 
-/// Tells an agent's process that another one is the agent now. Only Tiphys agents identify their process.
+/// Returns the error that tells an agent's process that another process has taken its place. Only Tiphys agents can get
+/// it, because only they identify their process.
 fn replaced() -> Status {
     Status::already_exists("another replica of this agent is connected")
 }
@@ -52,6 +78,11 @@ fn replaced() -> Status {
 impl EventStream for EventStreamService {
     type SubscribeStream = std::pin::Pin<Box<dyn Stream<Item = Result<Event, Status>> + Send>>;
 
+    /// Opens an agent's event stream.
+    ///
+    /// The agent is refused if this site is on standby, the agent is being moved to another principal, another process
+    /// of the agent has taken its place, this principal cannot catch up with the changes that the agent knows, or
+    /// admission fails.
     async fn subscribe(
         &self,
         request: Request<Streaming<Event>>,
@@ -62,33 +93,28 @@ impl EventStream for EventStreamService {
         {
             return Err(refusal(&site.other_address()));
         }
+
         let offered = request.metadata().get(METADATA_KEY).and_then(|value| value.to_str().ok());
         let features = offered.map(|offered| Features::parse(offered).intersection(&self.features));
         let is_tiphys = offered.is_some();
-        // An argocd-agent that is refused with most other codes counts as connected until it restarts.
+        // With most other codes, a refused argocd-agent considers itself connected until it restarts.
         let refuse =
             |code, message: String| Status::new(if is_tiphys { code } else { Code::Unavailable }, message);
         if self.control_plane.must_move(&subject.agent) {
             let message = "this agent moves to another principal";
             return Err(refuse(Code::Aborted, message.to_owned()));
         }
-        let claims =
-            request.metadata().get(cluster_claims::METADATA_KEY).and_then(|value| value.to_str().ok());
-        let mut claims = claims.and_then(ClusterClaims::parse);
-        // With two sites, clusters rightly have copies from either control plane, but from no third one.
-        if let Some((claims, site)) = claims.as_mut().zip(self.site.as_ref())
-            && site.control_planes().iter().any(|uid| claims.control_planes.contains_key(uid))
-        {
-            claims.control_planes.clear();
-        }
+
+        let claims = self.read_claims(request.metadata());
         let instance = claims.as_ref().and_then(|claims| claims.instance.clone());
         let agents = Arc::clone(&self.control_plane.agents);
         if claims.as_ref().is_some_and(|claims| claims.is_replaced)
-            && instance.as_deref().is_some_and(|it| agents.must_wait(&subject.agent, it, clock::now()))
+            && let Some(instance) = &instance
+            && agents.must_wait(&subject.agent, instance, clock::now())
         {
             return Err(replaced());
         }
-        // The agent did not log in for this stream.
+        // An agent that claims a version has reused its token and skipped the login, so the login's work is done here.
         if let Some(version) = claims.as_ref().and_then(|claims| claims.version.as_deref()) {
             if let Some(registration) = &self.registration {
                 registration.admit(&subject.agent, &self.authenticator).await?;
@@ -96,26 +122,26 @@ impl EventStream for EventStreamService {
             let peer = request.extensions().get::<Peer>().cloned().unwrap_or_default();
             self.control_plane.agents.record_login(&subject.agent, Login::new(version, &peer));
         }
+
         self.control_plane.catch_up(&subject, claims.as_ref()).await?;
         let mut messages = self
             .control_plane
             .connect(&subject, features.clone(), claims.as_ref(), request.into_inner())
             .map_err(|mismatch| refuse(Code::FailedPrecondition, mismatch.to_string()))?;
-        let stream =
+
+        let events =
             futures::stream::poll_fn(move |context| messages.poll_recv(context).map(|next| next.map(Ok)));
-        let end = futures::stream::once(async move {
+        // If the session ends because another process of the agent has connected, the stream ends with an error that
+        // says so.
+        let final_error = futures::stream::once(async move {
             let is_replaced = instance.is_some_and(|instance| agents.is_replaced(&subject.agent, &instance));
             is_replaced.then(|| Err(replaced()))
         });
-        let stream = stream.chain(end.filter_map(std::future::ready));
+        let stream = events.chain(final_error.filter_map(std::future::ready));
+
         let mut response = Response::new(Box::pin(stream) as Self::SubscribeStream);
-        if let Some(features) = features
-            && let Ok(value) = MetadataValue::try_from(features.to_metadata())
-        {
-            response.metadata_mut().insert(METADATA_KEY, value);
-            if let Ok(namespace) = MetadataValue::try_from(&self.control_plane.inventory.mapping.namespace) {
-                response.metadata_mut().insert(NAMESPACE_KEY, namespace);
-            }
+        if let Some(features) = &features {
+            self.describe_features(features, response.metadata_mut());
         }
         self.describe_sites(response.metadata_mut());
         Ok(response)
@@ -126,7 +152,8 @@ impl EventStream for EventStreamService {
         Err(Status::unimplemented("Push is not supported: send events on Subscribe"))
     }
 
-    /// Agents call this to see whether the principal hangs. Their token may have expired since they subscribed.
+    /// Answers the ping with which agents check that the principal does not hang. It needs no authentication, because
+    /// an agent's token may have expired since it subscribed.
     async fn ping(&self, _: Request<PingRequest>) -> Result<Response<PongReply>, Status> {
         Ok(Response::new(PongReply {}))
     }

@@ -1,4 +1,5 @@
-//! The second site of a control plane whose principal was started without `--ha-enabled`.
+//! Recovers the failover settings of a principal that was started without `--ha-enabled`, although its site is one of
+//! two.
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
@@ -8,18 +9,19 @@ use tiphys_core::process::options::Problem;
 
 use crate::options::SiteSettings;
 
-/// The settings of a principal whose control plane is one of two sites although `--ha-enabled` is not set. Without them, both
-/// sites could serve agents.
+/// Returns the last known failover settings if a ConfigMap records that this site is one of two. Without them, an
+/// operator who forgets `--ha-enabled` could have both sites serve agents. Returns `None` if no such record can be
+/// read.
 ///
 /// # Errors
-/// A standby cannot go on without its options.
+/// Fails if the record says that this site is the standby, which cannot run without its options.
 pub(super) async fn remembered_site(
     client: kube::Client,
     namespace: &str,
 ) -> Result<Option<SiteSettings>, Problem> {
     let maps: Api<ConfigMap> = Api::namespaced(client, namespace);
     let params = ListParams::default().fields(&format!("metadata.name={}", site_record::NAME));
-    // Without the permission to list ConfigMaps, the control plane is not one of two sites.
+    // A failure counts as "no record": a principal that may not list ConfigMaps cannot have been one of two sites.
     let found = maps.list(&params).await.map(|found| found.items).unwrap_or_default();
     let Some((map, record)) = found.first().and_then(|map| Some((map, site_record::read(map)?))) else {
         return Ok(None);
@@ -31,6 +33,7 @@ pub(super) async fn remembered_site(
     if record.role == Role::Standby {
         return Err(Problem::new("this site is on standby, but --ha-enabled is not set", remedy));
     }
+    // Keeping the role takes the permission to get the ConfigMap, not only to list it.
     if let Err(error) = maps.get_opt(site_record::NAME).await {
         tracing::warn!(
             %error,

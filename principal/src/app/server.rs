@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::{Extension, Router};
+use jiff::Timestamp;
+use prometheus::Registry;
 use tiphys_admin::principal_lease;
 use tiphys_core::process::metrics::{CertificateInUse, register_certificate_expiry};
 use tiphys_core::process::readiness::{Guard, Readiness};
@@ -35,10 +37,13 @@ use crate::servers::{self, BoundServer, OperatorApi, Principal, Server};
 use crate::site::SharedSite;
 use crate::{Error, metrics, peers, redis_proxy, resource_proxy};
 
-/// Time for open streams to end by themselves at shutdown, and then again for background tasks.
+/// At shutdown, open streams get this long to end by themselves. Background tasks then get the same time again.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Metrics of the whole fleet are updated this often.
+/// The shortest time between two updates of the metrics about the whole fleet.
 const METRICS_INTERVAL: Duration = Duration::from_secs(5);
+/// The delay after an update of these metrics is at least this many times as long as the update took. That bounds their
+/// CPU time with thousands of agents.
+const METRICS_DELAY_FACTOR: u32 = 500;
 
 /// A principal's configuration, with its certificates and keys loaded.
 pub struct Config {
@@ -51,16 +56,18 @@ pub struct Config {
     pub traces: Traces,
     /// Writes Kubernetes Events about agents and resources.
     pub recorder: EventRecorder,
-    /// `None`: this control plane has no second site.
+    /// This control plane's role in failover, or `None` if it has no second site.
     pub site: Option<SharedSite>,
-    /// Access control of the operator API on the port of the metrics.
+    /// The rules for who may use the operator API on the metrics port.
     pub operators: Access,
-    /// Namespace for the runs of remote commands; by default the principal's, followed by `-runs`.
+    /// The namespace in which runs of remote commands are stored. `None` means the principal's namespace followed by
+    /// `-runs`.
     pub runs_namespace: Option<String>,
 }
 
 impl Config {
-    /// A principal on a free port of the loopback interface, without TLS and other servers.
+    /// Returns the configuration of a principal on a free port of the loopback interface, without TLS and other
+    /// servers.
     pub fn new(control_plane: ControlPlaneConfig, auth: AuthRule, issuer: Issuer) -> Self {
         Self {
             control_plane,
@@ -75,9 +82,11 @@ impl Config {
         }
     }
 
-    /// The options that decide what an agent gets, and whether it is accepted.
+    /// Returns the options that decide whether an agent is accepted and which resources it gets, by the name of their
+    /// flag. Each principal publishes them in its Lease, and warns if another principal's differ.
     fn shared_options(&self) -> principal_lease::Options {
-        let (sync, port) = (&self.control_plane.sync, &self.agents);
+        let sync = &self.control_plane.sync;
+        let port = &self.agents;
         let namespaces: BTreeSet<String> = sync.allowed_namespaces.iter().map(ToString::to_string).collect();
         let options = [
             ("allowed-namespaces", Vec::from_iter(namespaces).join(",")),
@@ -109,7 +118,7 @@ pub struct Bound {
     handle: Handle,
 }
 
-/// Status of a running principal.
+/// A handle for observing a running principal, and for serving its operator API.
 #[derive(Clone)]
 pub struct Handle {
     agents: Arc<Agents>,
@@ -120,7 +129,7 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// All agents that have connected since the principal started, by name.
+    /// Returns the status of each agent that has connected since the principal started, sorted by name.
     pub fn agents(&self) -> Vec<AgentStatus> {
         self.agents.status()
     }
@@ -129,7 +138,7 @@ impl Handle {
         self.readiness.clone()
     }
 
-    /// The operator API for the port of the metrics, where `trusted` clients need no login.
+    /// Returns the operator API as a router for the metrics port, where `trusted` clients need no login.
     pub fn operator_api(&self, trusted: TrustedClients) -> Router {
         let router = self.operator_api.clone().fallback();
         router.layer(Extension(trusted)).layer(Extension(self.operators.clone()))
@@ -137,11 +146,13 @@ impl Handle {
 
     /// Waits until agents may connect, or until the principal has ended.
     pub async fn ready(&self) {
-        _ = self.ready.clone().wait_for(|ready| *ready).await;
+        // An error means that the principal has ended, which ends the wait, too.
+        let _ = self.ready.clone().wait_for(|ready| *ready).await;
     }
 }
 
-/// Opens the port for agents and those of the other servers.
+/// Opens the port for agents and those of the other servers, and registers the metric for the expiry of their
+/// certificates. Nothing is served before [`Bound::run`].
 ///
 /// # Errors
 /// [`Error`] if a port cannot be opened.
@@ -149,24 +160,33 @@ pub async fn bind(mut config: Config) -> Result<Bound, Error> {
     let readiness = Readiness::new();
     let control_plane = readiness.guard("control-plane");
     control_plane.waiting_for("it has not been read yet");
-    let mut certificates: Vec<_> = config.agents.tls.clone().map(|tls| ("server", tls)).into_iter().collect();
+
+    let mut certificates = Vec::new();
+    if let Some(tls) = &config.agents.tls {
+        certificates.push(("server", tls.clone()));
+    }
     let (listener, address) = servers::bind(config.agents.listen).await?;
     let mut servers = Vec::new();
     for server in std::mem::take(&mut config.servers) {
         let server = BoundServer::bind(server, &readiness).await?;
-        let own = server.port.tls.clone().filter(|_| server.port.has_own_certificate);
-        certificates.extend(own.map(|tls| (server.port.name, tls)));
+        if server.port.has_own_certificate
+            && let Some(tls) = &server.port.tls
+        {
+            certificates.push((server.port.name, tls.clone()));
+        }
         servers.push(server);
     }
+
     let ControlPlaneConfig { client, namespace, registry, .. } = &config.control_plane;
     let cluster_certificates = ClusterCertificates::new(client.clone(), namespace);
     let mut in_use = in_use(&certificates);
     let clusters = cluster_certificates.clone();
     in_use.push(("cluster-secrets", Box::new(move || clusters.validity())));
     register_certificate_expiry(registry, in_use)?;
+
     let blocklist = config.agents.tls.as_ref().map(|tls| tls.blocklist().clone()).unwrap_or_default();
     let agents = Arc::new(Agents::new(config.traces.clone(), config.recorder.clone(), blocklist));
-    let ready = watch::channel(false).0;
+    let ready = watch::Sender::new(false);
     let handle = Handle {
         agents,
         ready: ready.subscribe(),
@@ -187,27 +207,32 @@ pub async fn bind(mut config: Config) -> Result<Bound, Error> {
     })
 }
 
-/// The features to offer to agents.
+/// Returns the features to offer to agents. A feature that needs a port of its own is offered only if its server runs.
 fn features(servers: &[BoundServer], catalog: bool) -> Features {
-    let is_served = |feature: &Feature| servers.iter().any(|server| server.port.feature == Some(*feature));
-    let unserved =
-        [Feature::Tunnel, Feature::Pings, Feature::Runner].into_iter().filter(|feature| !is_served(feature));
-    unserved.fold(Features::offered(catalog), Features::without)
+    let mut features = Features::offered(catalog);
+    for feature in [Feature::Tunnel, Feature::Pings, Feature::Runner] {
+        let is_served = servers.iter().any(|server| server.port.feature == Some(feature));
+        if !is_served {
+            features = features.without(feature);
+        }
+    }
+    features
 }
 
-/// Reads each certificate's validity when metrics are collected, because certificates are replaced at run time.
+/// Returns a function for each certificate that reads its validity. The metric calls it at each scrape, because
+/// certificates are replaced at run time.
 fn in_use(certificates: &[(&'static str, ServerTls)]) -> Vec<CertificateInUse> {
-    let ask = |tls: ServerTls| Box::new(move || tls.validity()) as Box<_>;
-    certificates.iter().map(|(what, tls)| (*what, ask(tls.clone()))).collect()
+    let validity_of = |tls: ServerTls| Box::new(move || tls.validity()) as Box<_>;
+    certificates.iter().map(|(name, tls)| (*name, validity_of(tls.clone()))).collect()
 }
 
 impl Bound {
-    /// Address for agents.
+    /// Returns the address on which agents are accepted.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// The address of another server, by its name.
+    /// Returns the address of the server whose port has this name, or `None` if there is no such server.
     pub fn address_of(&self, server: &str) -> Option<SocketAddr> {
         self.servers.iter().find(|bound| bound.port.name == server).map(|bound| bound.port.listen)
     }
@@ -226,6 +251,8 @@ impl Bound {
     pub async fn run(self, cancel: CancellationToken) -> Result<(), Error> {
         let Self { config, handle: Handle { agents, readiness, operator_api, .. }, .. } = self;
         let tasks = Tasks::default();
+        // `cancel` begins the shutdown. `stop` follows it, or comes when the port for agents has ended, and stops all
+        // tasks.
         let cancel = cancel.child_token();
         let stop = cancel.child_token();
         if let Some(site) = config.site.clone() {
@@ -235,21 +262,25 @@ impl Bound {
                 cancel.cancel();
             });
         }
+
+        // Read the control plane.
         let shared_options = config.shared_options();
-        let (namespace, client) =
-            (config.control_plane.namespace.clone(), config.control_plane.client.clone());
-        let (registry, catalog) = (config.control_plane.registry.clone(), config.control_plane.catalog);
+        let namespace = config.control_plane.namespace.clone();
+        let client = config.control_plane.client.clone();
+        let registry = config.control_plane.registry.clone();
+        let catalog = config.control_plane.catalog;
         let started = ControlPlane::start_with(
             config.control_plane,
             Arc::clone(&agents),
             tasks.clone(),
             stop.clone(),
-            |obstacle| self.control_plane.waiting_for(obstacle),
+            |reason| self.control_plane.waiting_for(reason),
         );
         let Some(control_plane) = started.await? else { return Ok(()) };
         if let Some(site) = &config.site {
             site.set_agents(Arc::clone(&control_plane.registry));
         }
+
         let principal = Arc::new(Principal {
             namespace,
             agents,
@@ -269,27 +300,17 @@ impl Bound {
             site: config.site,
             stop: stop.clone(),
         });
+
+        // Start the background tasks, the operator API and the other servers.
         if !self.servers.iter().any(|server| server.port.name == peers::PORT) {
             let watching = peers::alone::watch_others(client.clone(), Arc::clone(&principal));
             tasks.spawn(stop.clone().run_until_cancelled_owned(watching));
         }
-        let fleet = Arc::clone(&control_plane.pauses);
-        let runs_namespace = config.runs_namespace.unwrap_or_else(|| format!("{}-runs", principal.namespace));
-        let runs = Arc::new(Runs {
-            store: Store::new(client.clone(), runs_namespace, principal.issuer.clone()),
-            agents: Arc::clone(&principal.agents),
-            registry: Arc::clone(&control_plane.registry),
-            reviews: Reviews::new(client.clone()),
-        });
-        if principal.features.has(Feature::Runner) {
-            let listed = Arc::clone(&runs);
-            metrics::register_runs(&registry, move || listed.store.newest(usize::MAX))?;
-            tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&runs).run()));
-        }
+        let runs = start_runs(config.runs_namespace, &control_plane, &principal, &registry, &tasks)?;
         let parts = api::Parts {
             principal: Arc::clone(&principal),
             components: control_plane.components.clone(),
-            fleet,
+            fleet: Arc::clone(&control_plane.pauses),
             runs,
             client,
         };
@@ -300,6 +321,8 @@ impl Bound {
         }
         let updating = update_fleet_metrics(Arc::clone(&control_plane.pauses), Arc::clone(&principal));
         tasks.spawn(stop.clone().run_until_cancelled_owned(updating));
+
+        // Serve agents.
         let port = config.agents;
         tracing::info!(address = %self.address, tls = port.tls.is_some(), auth = port.auth.method(), "accepting agents");
         let served = port.serve(
@@ -312,6 +335,7 @@ impl Bound {
         );
         self.control_plane.ready();
         self.ready.send_replace(true);
+
         // A peer that keeps its stream open must not block the shutdown.
         let deadline = async {
             cancel.cancelled().await;
@@ -329,16 +353,44 @@ impl Bound {
     }
 }
 
-/// Updates metrics about the whole fleet, and drops the series of agents that are no longer listed.
-async fn update_fleet_metrics(control: Arc<PauseController>, principal: Arc<Principal>) {
+/// Creates the store for runs of remote commands, in `namespace` or the default one. If the principal offers remote
+/// commands, this also registers their metric, and starts the task that delivers them.
+fn start_runs(
+    namespace: Option<String>,
+    control_plane: &ControlPlane,
+    principal: &Principal,
+    registry: &Registry,
+    tasks: &Tasks,
+) -> Result<Arc<Runs>, Error> {
+    let client = &control_plane.client;
+    let namespace = namespace.unwrap_or_else(|| format!("{}-runs", principal.namespace));
+    let runs = Arc::new(Runs {
+        store: Store::new(client.clone(), namespace, principal.issuer.clone()),
+        agents: Arc::clone(&principal.agents),
+        registry: Arc::clone(&control_plane.registry),
+        reviews: Reviews::new(client.clone()),
+    });
+    if principal.features.has(Feature::Runner) {
+        let listed = Arc::clone(&runs);
+        metrics::register_runs(registry, move || listed.store.newest(usize::MAX))?;
+        tasks.spawn(principal.stop.clone().run_until_cancelled_owned(Arc::clone(&runs).run()));
+    }
+    Ok(runs)
+}
+
+/// Updates the metrics about the whole fleet at an interval, and drops the series of agents that are no longer listed.
+/// Never returns.
+async fn update_fleet_metrics(pauses: Arc<PauseController>, principal: Arc<Principal>) {
     let Principal { agents, metrics, .. } = &*principal;
     let mut forgotten = BTreeSet::new();
     loop {
         let began = Instant::now();
         metrics.connected_agents.set(i64::try_from(agents.connected()).unwrap_or(i64::MAX));
         let now = tiphys_core::process::clock::now();
-        control.update_metrics(now);
-        let (fleet, listed) = (agents.status(), control.states());
+        pauses.update_metrics(now);
+
+        let fleet = agents.status();
+        let listed = pauses.states();
         for agent in &fleet {
             if listed.contains_key(&agent.name) {
                 forgotten.remove(&agent.name);
@@ -346,16 +398,19 @@ async fn update_fleet_metrics(control: Arc<PauseController>, principal: Arc<Prin
                 metrics.remove_agent(&agent.name);
             }
         }
-        let minutes: Vec<f64> = fleet
-            .iter()
-            .filter(|agent| agent.principal.is_none())
-            .filter_map(|agent| agent.connected_since)
-            .map(|since| now.duration_since(since).as_secs_f64() / 60.0)
-            .collect();
-        let average =
-            if minutes.is_empty() { 0.0 } else { minutes.iter().sum::<f64>() / minutes.len() as f64 };
-        metrics.average_connection_time.set(average);
-        // With thousands of agents, this takes a while.
-        tokio::time::sleep(METRICS_INTERVAL.max(began.elapsed() * 500)).await;
+        metrics.average_connection_time.set(average_minutes_connected(&fleet, now));
+
+        tokio::time::sleep(METRICS_INTERVAL.max(began.elapsed() * METRICS_DELAY_FACTOR)).await;
     }
+}
+
+/// Returns the average age of the sessions with this principal in minutes, or zero if there are none.
+fn average_minutes_connected(fleet: &[AgentStatus], now: Timestamp) -> f64 {
+    let minutes: Vec<f64> = fleet
+        .iter()
+        .filter(|agent| agent.principal.is_none())
+        .filter_map(|agent| agent.connected_since)
+        .map(|since| now.duration_since(since).as_secs_f64() / 60.0)
+        .collect();
+    if minutes.is_empty() { 0.0 } else { minutes.iter().sum::<f64>() / minutes.len() as f64 }
 }

@@ -40,30 +40,35 @@ use crate::{
     peers,
 };
 
+/// The keys of a Secret that may hold a CA's certificate.
 const CA: &[&str] = &["ca.crt", "tls.crt"];
+/// The key of the Secret that holds the JWT signing key.
 const JWT_KEY: &[&str] = &["jwt.key"];
+
+// These are the remedies that users are shown for each port whose address cannot be used.
 const LISTEN: &str = "choose another --listen-host";
 const LISTEN_EMBEDDED: &str = "choose another --embedded-listen-host";
 const LISTEN_PROXY: &str = "choose another --resource-proxy-listen-port";
 const LISTEN_REDIS_PROXY: &str = "turn the Redis proxy off with --disable-redis-proxy";
 const LISTEN_WEB: &str = "choose another --web-host";
 const LISTEN_PEERS: &str = "choose an address of this machine or pod with --peer-host";
+
 /// Lifetime of the certificate generated with `--insecure-tls-generate`.
 const GENERATED_LIFETIME: std::time::Duration = std::time::Duration::from_secs(30 * 24 * 3600);
 
 /// Access to the control plane's API server.
 #[derive(Clone)]
 pub struct ApiServerAccess {
-    /// With the principal's own credentials.
+    /// A client with the principal's own credentials.
     pub client: Client,
-    /// Address and CA, for requests with the token of a web page user.
+    /// The API server's address and CA, from which clients with the token of a web page's user are made.
     pub server: kube::Config,
 }
 
 /// Creates a client for the control plane's API server, and counts its requests in `registry`.
 ///
 /// # Errors
-/// An unusable kubeconfig or service account, with its remedy.
+/// Fails, with a remedy, if the kubeconfig or the service account cannot be used.
 pub async fn connect(settings: &Settings, registry: &Registry) -> Result<ApiServerAccess, Problems> {
     let server = client::process_config(&settings.kubernetes).await.map_err(Problem::from)?;
     let requests = client::RequestMetrics::new(registry).map_err(registered_twice)?;
@@ -75,10 +80,12 @@ pub async fn connect(settings: &Settings, registry: &Registry) -> Result<ApiServ
 /// reported together.
 ///
 /// # Errors
-/// Ports in use, and addresses that are not this machine's.
+/// Returns a problem for each port that is in use, and each address that is not this machine's.
 pub async fn check_ports(settings: &Settings) -> Result<(), Problems> {
-    let (embedded, proxy) = (settings.embedded.as_ref(), settings.proxy.as_ref());
-    let (redis_proxy, web) = (settings.redis_proxy.as_ref(), settings.web.as_ref());
+    let embedded = settings.embedded.as_ref();
+    let proxy = settings.proxy.as_ref();
+    let redis_proxy = settings.redis_proxy.as_ref();
+    let web = settings.web.as_ref();
     let ports = [
         (Some(&settings.listen), "--listen-port", LISTEN),
         (embedded.map(|embedded| &embedded.listen), "--embedded-listen-port", LISTEN_EMBEDDED),
@@ -106,10 +113,11 @@ fn address(listen: &ListenAddress, remedy: &str) -> Result<SocketAddr, Problem> 
     listen.address().map_err(|error| Problem::new(format!("cannot listen on {listen}: {error}"), remedy))
 }
 
-/// Loads the credentials that a principal needs. They are reloaded in the background until `cancel`.
+/// Turns checked settings into a principal's configuration: loads the blocklist, certificates, keys and passwords, and
+/// prepares the optional servers. The credentials are reloaded in the background until `cancel`.
 ///
 /// # Errors
-/// All problems found, each with its remedy.
+/// Returns all problems that it finds, each with its remedy, so that a user can mend them at once.
 pub async fn prepare(
     settings: &Settings,
     api_server: ApiServerAccess,
@@ -131,15 +139,17 @@ pub async fn prepare(
     let reader = Reader::new(client.clone(), settings.namespace.as_str(), recorder.clone(), &registry)
         .map_err(registered_twice)?;
     let rule = settings.authentication.clone();
-    let blocked = blocklist::follow(client.clone(), &settings.namespace, rule, &registry, cancel).await;
-    let listeners = Listeners { reader: &reader, blocklist: blocked?, cancel };
+    let blocklist = blocklist::follow(client.clone(), &settings.namespace, rule, &registry, cancel).await?;
+    let listeners = ServerTlsLoader { reader: &reader, blocklist, cancel };
+
+    // The port for agents, and the ways in which they authenticate.
     let (registration, enrolment) = onboarding(settings, &reader);
     let tls = match &settings.transport {
         Transport::Plaintext => None,
         Transport::Tls { identity, roots, policy } => {
             let alpn = if settings.connections.websocket { Alpn::H2OrHttp1 } else { policy.alpn };
             let policy = Policy { enrolment: enrolment.is_some(), alpn, ..policy.clone() };
-            problems.ok_or_record(listeners.agents("server", identity, roots, policy).await)
+            problems.ok_or_record(listeners.load_identity("server", identity, roots, policy).await)
         }
     };
     let issuer = problems.ok_or_record(issuer(&reader, &settings.token_key, cancel).await);
@@ -158,6 +168,8 @@ pub async fn prepare(
         _ => None,
     };
     let listen = problems.ok_or_record(address(&settings.listen, LISTEN));
+
+    // The parts of Argo CD that the principal connects to.
     let cluster_view = match &settings.redis {
         None => None,
         Some(access) => {
@@ -170,6 +182,8 @@ pub async fn prepare(
         Some(repo_server) => problems.ok_or_record(self::repo_server(repo_server, &reader, cancel).await),
         None => None,
     };
+
+    // The other ports.
     let operators = Access::kubernetes(server.clone()).or_without_login(settings.without_login);
     let mut servers: Vec<Box<dyn Server>> = Vec::new();
     if let Some(proxy) = &settings.proxy {
@@ -184,6 +198,8 @@ pub async fn prepare(
     if let Some(listen) = &settings.peers {
         servers.extend(problems.ok_or_record(peers(listen, client.clone())));
     }
+
+    // Failover to a second site.
     let site = match &settings.site {
         None if settings.embedded.is_none() => {
             problems.ok_or_record(remembered_site(client.clone(), &settings.namespace).await).flatten()
@@ -198,10 +214,13 @@ pub async fn prepare(
         }
         _ => None,
     };
-    // Optional parts are also missing after a problem.
-    let (Some(issuer), Some(listen), true) = (issuer, listen, problems.is_empty()) else {
+
+    // An optional part that has a problem is `None`, just like one that is turned off, so the list must be checked,
+    // too.
+    if !problems.is_empty() {
         return Err(problems);
-    };
+    }
+    let (Some(issuer), Some(listen)) = (issuer, listen) else { return Err(problems) };
     Ok(Config {
         control_plane: ControlPlaneConfig {
             client,
@@ -235,6 +254,7 @@ pub async fn prepare(
     })
 }
 
+/// Returns the configuration for failover: this site's preferred role, and how it reaches and verifies the other site.
 fn second_site(settings: &Settings, site: &SiteSettings, reader: &Reader, client: Client) -> SiteConfig {
     let tls = match &settings.transport {
         Transport::Plaintext => None,
@@ -266,8 +286,10 @@ fn peers(listen: &ListenAddress, client: Client) -> Result<Box<dyn Server>, Prob
     Ok(Box::new(PeersConfig::new(address, tiphys_net::host_name(), client).map_err(unusable)?))
 }
 
+/// Prepares the server of the web page: decides who may use it, and loads the certificate of the agents' port if it
+/// needs TLS.
 async fn web_page(
-    listeners: &Listeners<'_>,
+    listeners: &ServerTlsLoader<'_>,
     settings: &Settings,
     web: &WebSettings,
     server: kube::Config,
@@ -288,7 +310,7 @@ async fn web_page(
     };
     let tls = match (&settings.transport, web.policy.clone()) {
         (Transport::Tls { identity, roots, .. }, Some(policy)) => {
-            Some(listeners.agents("web", identity, roots, policy).await?)
+            Some(listeners.load_identity("web", identity, roots, policy).await?)
         }
         _ => None,
     };
@@ -305,7 +327,9 @@ fn registered_twice(error: metrics::Error) -> Problem {
     Problem::new(error.to_string(), "give each principal a registry of its own")
 }
 
-/// The Secrets named here are read only when an agent joins or logs in.
+/// Returns the configurations for the two ways of onboarding agents: registration, which creates a cluster Secret at
+/// login, and enrolment, which issues client certificates. Each is `None` if it is turned off. No Secret is read here,
+/// only when an agent logs in or joins.
 fn onboarding(settings: &Settings, reader: &Reader) -> (Option<RegistrationConfig>, Option<EnrolmentConfig>) {
     let wanted = &settings.onboarding;
     let registration = wanted.client_certificate.clone().map(|certificate| RegistrationConfig {
@@ -314,19 +338,16 @@ fn onboarding(settings: &Settings, reader: &Reader) -> (Option<RegistrationConfi
         certificate,
         ca_secret: wanted.ca_secret.clone(),
     });
-    // Without TLS, as behind a service mesh, a joining agent could not verify the principal.
+    // If registration is on, it creates the cluster Secret at login, so enrolment need not.
+    let creates_cluster_secrets = settings.proxy.is_some() && registration.is_none();
+    // Enrolment needs TLS. Without it, as behind a service mesh, a joining agent could not verify the principal.
     let enrolment = match &settings.transport {
         Transport::Tls { roots, .. } if wanted.enrolment => Some(EnrolmentConfig {
             reader: reader.clone(),
             ca_secret: wanted.ca_secret.clone(),
             ca_certificates: FileOrSecret::of_roots(roots, CA),
             lifetime: wanted.lifetime,
-            // With registration, the cluster Secret is created at login.
-            proxy: settings
-                .proxy
-                .as_ref()
-                .filter(|_| registration.is_none())
-                .map(|_| wanted.proxy_address.clone()),
+            proxy: creates_cluster_secrets.then(|| wanted.proxy_address.clone()),
             max_connections: EnrolmentConfig::DEFAULT_MAX_CONNECTIONS,
         }),
         _ => None,
@@ -335,50 +356,55 @@ fn onboarding(settings: &Settings, reader: &Reader) -> (Option<RegistrationConfi
 }
 
 async fn resource_proxy(
-    listeners: &Listeners<'_>,
+    listeners: &ServerTlsLoader<'_>,
     settings: &ProxySettings,
 ) -> Result<Box<dyn Server>, Problem> {
     let listen = address(&settings.listen, LISTEN_PROXY)?;
     let tls = listeners
-        .serve("resource-proxy", &settings.identity, Some(&settings.roots), settings.policy.clone())
+        .load_stored("resource-proxy", &settings.identity, Some(&settings.roots), settings.policy.clone())
         .await
         .map_err(|problem| {
-            let what = format!("the resource proxy cannot be served: {}", problem.message);
-            Problem::new(what, format!("{}, or set --enable-resource-proxy false", problem.remedy))
+            let message = format!("the resource proxy cannot be served: {}", problem.message);
+            Problem::new(message, format!("{}, or set --enable-resource-proxy false", problem.remedy))
         })?;
     Ok(Box::new(ProxyConfig { listen, tls, operators: settings.operators.clone() }))
 }
 
+/// Prepares the server of the Redis proxy, and loads its certificate if it uses TLS.
 async fn redis_proxy(
     proxy: &RedisProxy,
     redis: redis::Config,
-    listeners: &Listeners<'_>,
+    listeners: &ServerTlsLoader<'_>,
 ) -> Result<Box<dyn Server>, Problem> {
     let listen = address(&proxy.listen, LISTEN_REDIS_PROXY)?;
     let tls = match &proxy.tls {
         None => None,
         Some((pair, policy)) => {
-            let tls =
-                listeners.serve("redis-proxy", pair, None, policy.clone()).await.map_err(|problem| {
+            let tls = listeners.load_stored("redis-proxy", pair, None, policy.clone()).await.map_err(
+                |problem| {
                     Problem::new(
                         format!("the Redis proxy cannot be served: {}", problem.message),
                         format!("{}, or turn it off with --disable-redis-proxy", problem.remedy),
                     )
-                })?;
+                },
+            )?;
             Some(tls)
         }
     };
     Ok(Box::new(RedisProxyConfig { listen, tls, redis }))
 }
 
-struct Listeners<'a> {
+/// Loads the certificates of the principal's ports. All ports refuse the clients on the same blocklist.
+struct ServerTlsLoader<'a> {
     reader: &'a Reader,
     blocklist: Blocklist,
     cancel: &'a CancellationToken,
 }
 
-impl Listeners<'_> {
-    async fn agents(
+impl ServerTlsLoader<'_> {
+    /// Returns a port's TLS with the principal's own certificate, which is stored, generated, or issued by SPIRE.
+    /// `kind` names the port in metrics and logs.
+    async fn load_identity(
         &self,
         kind: &'static str,
         identity: &Identity,
@@ -386,7 +412,7 @@ impl Listeners<'_> {
         policy: Policy,
     ) -> Result<ServerTls, Problem> {
         match identity {
-            Identity::Stored(pair) => self.serve(kind, pair, Some(roots), policy).await,
+            Identity::Stored(pair) => self.load_stored(kind, pair, Some(roots), policy).await,
             Identity::Generated => generated_tls(self, &FileOrSecret::of_roots(roots, CA), policy).await,
             Identity::Spire(spire) => {
                 let build = |svid: &_| ServerTls::with_blocklist(svid, policy, self.blocklist.clone());
@@ -395,8 +421,9 @@ impl Listeners<'_> {
         }
     }
 
-    /// TLS with a certificate from files or a Secret, reloaded when it changes. `ca` has signed those of the clients.
-    async fn serve(
+    /// Returns a port's TLS with a certificate from files or a Secret, and reloads it whenever that changes. `ca` is
+    /// the CA that signs the certificates of the port's clients.
+    async fn load_stored(
         &self,
         kind: &'static str,
         identity: &KeyPair,
@@ -406,6 +433,7 @@ impl Listeners<'_> {
         let places = CredentialSources::of(identity, ca.map(|roots| FileOrSecret::of_roots(roots, CA)));
         let material = self.reader.read_all(&places).await?;
         let tls = ServerTls::with_blocklist(&material, policy, self.blocklist.clone()).map_err(|error| {
+            // The message names the CA's source if that is unusable, and otherwise the certificate's.
             let place = if material.ca_certificates().is_ok() { &places.chain } else { &places.ca };
             let place = place.as_ref().map(|place| format!(" in {place}")).unwrap_or_default();
             Problem::new(
@@ -420,32 +448,34 @@ impl Listeners<'_> {
     }
 }
 
-/// TLS with a generated certificate that is lost when the process ends.
+/// Returns a port's TLS with a generated certificate for `localhost`, which is lost when the process ends. The CA for
+/// agents is read only if they must have client certificates.
 async fn generated_tls(
-    listeners: &Listeners<'_>,
+    listeners: &ServerTlsLoader<'_>,
     ca: &FileOrSecret,
     policy: Policy,
 ) -> Result<ServerTls, Problem> {
-    let made = |error: tiphys_core::security::pki::Error| {
+    let cannot_generate = |error: tiphys_core::security::pki::Error| {
         Problem::new(
             format!("cannot generate a certificate: {error}"),
             "give one with --tls-cert and --tls-key",
         )
     };
-    let own = Ca::generate("tiphys trial", clock::now(), GENERATED_LIFETIME).map_err(made)?;
-    let issued = own
+    let own_ca = Ca::generate("tiphys trial", clock::now(), GENERATED_LIFETIME).map_err(cannot_generate)?;
+    let issued = own_ca
         .issue_server(&["localhost", "127.0.0.1", "::1"], clock::now(), GENERATED_LIFETIME)
-        .map_err(made)?;
-    let agents = if policy.client_certificate == ClientCertificate::Required {
+        .map_err(cannot_generate)?;
+    let client_ca = if policy.client_certificate == ClientCertificate::Required {
         listeners.reader.read(ca).await?
     } else {
-        own.certificate_pem().as_bytes().to_vec()
+        own_ca.certificate_pem().as_bytes().to_vec()
     };
-    let material = TlsCredentials::new(issued.chain, issued.key, agents);
+    let material = TlsCredentials::new(issued.chain, issued.key, client_ca);
     ServerTls::with_blocklist(&material, policy, listeners.blocklist.clone())
         .map_err(|error| Problem::new(error.to_string(), "give a certificate with --tls-cert and --tls-key"))
 }
 
+/// Prepares the connection to Argo CD's repo-server. If a CA file is given, it is loaded, and reloaded when it changes.
 async fn repo_server(
     settings: &RepoServerSettings,
     reader: &Reader,
@@ -454,7 +484,7 @@ async fn repo_server(
     let RepoServerSettings { agents, address, is_plaintext, ca } = settings.clone();
     let places = CredentialSources { ca: ca.map(FileOrSecret::File), ..CredentialSources::default() };
     let material = reader.read_all(&places).await?;
-    // A repo-server's lowest version is TLS 1.2, and its highest can be set to that.
+    // TLS 1.2 must be allowed, because a repo-server can be configured to speak nothing newer.
     let policy = Policy { min_version: Version::Tls12, ..Policy::default() };
     let tls = ClientTls::new(&material, policy, places.ca.is_none()).map_err(|error| {
         Problem::new(
@@ -472,6 +502,8 @@ async fn repo_server(
     })
 }
 
+/// Returns the issuer of agents' tokens. Its JWT signing key is generated, or read from a file or a Secret and rotated
+/// whenever that changes.
 async fn issuer(reader: &Reader, key: &TokenKey, cancel: &CancellationToken) -> Result<Issuer, Problem> {
     let unusable = |error: tiphys_core::security::token::Error| {
         Problem::new(

@@ -1,4 +1,7 @@
-//! Logins and visits of agents at a site that is one of two.
+//! Agents' logins at a control plane that has a second site for failover.
+//!
+//! The active site serves logins as usual. The standby refuses them, and counts the agents that have lost the active
+//! site. A *visit* is a call with which an agent that has a session checks on the other site.
 
 use std::sync::Arc;
 
@@ -18,27 +21,31 @@ use crate::onboarding::login::AuthService;
 use crate::site::service::SiteService;
 use crate::site::{Caller, SharedSite};
 
-/// Longest request with credentials, in bytes.
+/// The size limit of a request with credentials, in bytes. It is small, because the sender is not authenticated yet.
 pub(super) const MAX_LOGIN: usize = 64 * 1024;
 
 pub(super) struct SiteLogin {
     pub(super) login: AuthService,
     pub(super) site: SharedSite,
-    /// The role for which the port was opened. It closes a moment after the site has changed its role.
+    /// The role that the site had when this port was opened. The port stays open for a moment after the role has
+    /// changed, and must serve no agents meanwhile.
     pub(super) role: Role,
 }
 
-/// Refuses an agent, and tells it the address of the other site, which it may not know yet.
+/// Returns the error with which a standby refuses an agent. It carries the address of the other site, which the agent
+/// may not know yet.
 pub(super) fn refusal(other: &str) -> Status {
     let mut metadata = MetadataMap::new();
-    if let Some(other) = other.parse().ok().filter(|_| !other.is_empty()) {
+    if !other.is_empty()
+        && let Ok(other) = other.parse()
+    {
         metadata.insert(ADDRESS_KEY, other);
     }
     Status::with_metadata(Code::Unavailable, ON_STANDBY, metadata)
 }
 
 impl SiteLogin {
-    /// Adds the services that a site has in both roles.
+    /// Adds the gRPC services that a site offers in both roles: login, visits, and the service for the other site.
     pub(super) fn add_to(self, routes: &mut RoutesBuilder, stop: &CancellationToken) {
         let login = Arc::new(self);
         routes

@@ -23,18 +23,21 @@ use crate::onboarding::login::AuthService;
 use crate::site::SharedSite;
 use crate::{Config, ControlPlaneConfig, Error, servers};
 
-/// The operator API of a standby for the port of the metrics, where `trusted` clients need no login.
+/// Returns a standby's operator API as a router for the metrics port, where `trusted` clients need no login.
 pub fn standby_operator_api(config: &Config, trusted: TrustedClients) -> Router {
     let ControlPlaneConfig { client, namespace, .. } = &config.control_plane;
     let site = SiteParts { client: client.clone(), namespace: namespace.clone(), is_one_of_two: true };
     api::standby_router(site).layer(Extension(trusted)).layer(Extension(config.operators.clone()))
 }
 
-/// Returns when this site has to serve the agents, at once if it is not one of two. Until then it copies the resources
-/// of the other site. `readiness` tells whether it does so.
+/// Runs this site as the standby, and returns when it has become active or `cancel` is cancelled. Returns at once if
+/// the site is active already, or has no second site.
+///
+/// Meanwhile it refuses agents, and copies the resources of the other site. `readiness` shows whether the standby is
+/// running.
 ///
 /// # Errors
-/// If the port for agents cannot be served.
+/// Fails if the port for agents cannot be served.
 pub async fn stand_by(
     config: &Config,
     readiness: &Readiness,
@@ -63,7 +66,8 @@ pub async fn stand_by(
     Ok(())
 }
 
-/// The port for agents and for the other site.
+/// Returns a future that serves a standby's port. It answers the other site, and checks the credentials of agents in
+/// order to count them, but opens no sessions.
 fn serve(
     listener: TcpListener,
     config: &Config,
@@ -98,7 +102,7 @@ fn serve(
             keepalive: Some(KEEPALIVE),
             on_failure: None,
         };
-        // Ends with `stop`.
+        // This task ends when `stop` is cancelled.
         tasks::spawn(WebSocketServer::new(calls, Tasks::default(), stop.clone()).serve(connections));
     }
     Ok(serve_grpc(incoming, routes, stop))

@@ -1,4 +1,5 @@
-//! Lists the present Applications of a namespace. Agents that connect at the same time share a list.
+//! Lists the resource versions of a namespace's Applications at the API server. Agents that connect at the same time
+//! share one request.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,17 +15,17 @@ use tiphys_kube::kinds;
 use tiphys_kube::lists::list_fields;
 use tokio::time::Instant;
 
-/// The present Applications of a namespace.
+/// The resource versions of a namespace's Applications, from one list request.
 #[derive(Debug, Default)]
 pub(super) struct Versions {
-    /// Resource version of the list.
+    /// The resource version of the list as a whole.
     listed: u64,
-    /// Their own, by UID.
+    /// The resource version of each Application, by its UID.
     own: HashMap<String, u64>,
 }
 
 impl Versions {
-    /// True if the Application has changed or is gone.
+    /// Returns true if the list shows that the Application has changed since the state `known`, or has been deleted.
     pub(super) fn is_outdated(&self, known: &Object) -> bool {
         let known_version = version(known);
         let is_present = self.own.get(known.uid()).is_some_and(|newest| known_version >= *newest);
@@ -33,15 +34,17 @@ impl Versions {
     }
 }
 
-/// The last list, and when it began.
-type Last = tokio::sync::Mutex<Option<(Instant, Arc<Versions>)>>;
+/// The last list of a namespace, and when its request began. The lock is held during a request, so other callers wait
+/// for it.
+type LastList = tokio::sync::Mutex<Option<(Instant, Arc<Versions>)>>;
 
-/// Lists that are under way, by namespace.
+/// The list requests that are under way, by namespace.
 #[derive(Debug, Default)]
-pub(in crate::app) struct ApplicationVersions(Mutex<HashMap<String, Arc<Last>>>);
+pub(in crate::app) struct ApplicationVersions(Mutex<HashMap<String, Arc<LastList>>>);
 
 impl ApplicationVersions {
-    /// Returns a list that began after this call.
+    /// Returns the versions from a list request that began after this call. If another caller's request did, its result
+    /// is shared; otherwise this makes a request of its own.
     pub(super) async fn list(
         &self,
         client: &kube::Client,
@@ -61,13 +64,14 @@ impl ApplicationVersions {
                 }
             }
         };
+        // The namespace's entry is removed once no caller uses it, so that no list stays in memory.
         drop(last);
         self.0.lock().retain(|_, last| Arc::strong_count(last) > 1);
         outcome
     }
 }
 
-/// The only fields that are read. Annotations and managed fields can be much larger.
+/// The only fields of a listed Application that are parsed. Its annotations and managed fields can be much larger.
 #[derive(Deserialize)]
 struct Item {
     metadata: Identity,
