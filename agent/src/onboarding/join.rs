@@ -19,6 +19,7 @@ use tiphys_core::security::join_token::{self, JoinToken};
 use tiphys_core::security::pki::{self, Certificate, CertificateRequest};
 use tiphys_core::security::secret::Secret;
 use tiphys_core::security::tls::{self, Alpn, ClientTls, Policy, TlsCredentials, Version};
+use tiphys_kube::client::is_conflict;
 use tiphys_kube::private_key;
 use tiphys_net::transport::bus::Bus;
 use tiphys_net::transport::proxy::{BadProxy, Proxy};
@@ -318,7 +319,7 @@ impl SecretStore {
     ) -> Result<bool, Error> {
         match self.secrets.create(params, secret).await {
             Ok(_) => Ok(true),
-            Err(kube::Error::Api(status)) if status.is_already_exists() || status.is_conflict() => Ok(false),
+            Err(error) if is_conflict(&error) => Ok(false),
             Err(error) => Err(self.write_error(name, error)),
         }
     }

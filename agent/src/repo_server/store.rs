@@ -17,7 +17,7 @@ use tiphys_core::model::Object;
 use tiphys_core::model::argocd::{annotation, label};
 use tiphys_core::process::clock;
 use tiphys_core::process::work_queue::WorkQueue;
-use tiphys_kube::client::api_message;
+use tiphys_kube::client::{api_message, is_not_found};
 use tiphys_kube::reflector::{Change, ReadStatus, Reflector, Select};
 use tiphys_proto::manifests::{self, Answer};
 use tokio::time::Instant;
@@ -222,9 +222,7 @@ impl Store {
             ..Secret::default()
         };
         let written = match self.secrets.replace(&name, &PostParams::default(), &secret).await {
-            Err(Error::Api(status)) if status.is_not_found() => {
-                self.secrets.create(&PostParams::default(), &secret).await
-            }
+            Err(error) if is_not_found(&error) => self.secrets.create(&PostParams::default(), &secret).await,
             written => written,
         };
         written.map(drop).map_err(|error| PersistError::Write { name, message: api_message(&error) })
@@ -235,7 +233,7 @@ impl Store {
         let name = secret_name(application, number);
         match self.secrets.delete(&name, &DeleteParams::default()).await {
             Ok(_) => Ok(()),
-            Err(Error::Api(status)) if status.is_not_found() => Ok(()),
+            Err(error) if is_not_found(&error) => Ok(()),
             Err(error) => Err(Failure::Store(format!(
                 "the agent cannot change its Secret {name}: {}",
                 api_message(&error)

@@ -18,6 +18,7 @@ use tiphys_core::model::api_request::ResourcePath;
 use tiphys_core::model::argocd::Application;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object, ResourceKey};
+use tiphys_kube::client::is_not_found;
 use tiphys_kube::informer::Store;
 use tiphys_net::http::refusal::Refusal;
 use tiphys_sync::protocol::tracking::Tracking;
@@ -290,7 +291,7 @@ impl ApplicationObjects {
                 DiscoveredKind { resource, is_namespaced: capabilities.scope == Scope::Namespaced }
             }
             Err(kube::Error::Discovery(DiscoveryError::MissingKind(_))) => return Ok(None),
-            Err(kube::Error::Api(status)) if status.is_not_found() => return Ok(None),
+            Err(error) if is_not_found(&error) => return Ok(None),
             Err(error) => return Err(error),
         };
         let mut kinds = self.kinds.lock();

@@ -4,6 +4,7 @@ use futures::stream::{self, StreamExt, TryStreamExt};
 use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::json;
 use tiphys_core::model::Kind;
+use tiphys_kube::client::is_not_found;
 use tiphys_kube::kinds;
 
 use super::fleet::Fleet;
@@ -41,7 +42,7 @@ pub(super) async fn change(fleet: &Fleet, ledger: &Ledger, key: Key) -> Result<(
     let patch = json!({ "spec": { "source": { "targetRevision": revision(number) } } });
     match api.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await {
         // The user may delete applications while the demo runs.
-        Err(kube::Error::Api(status)) if status.is_not_found() => ledger.forget(&key),
+        Err(error) if is_not_found(&error) => ledger.forget(&key),
         changed => {
             changed.or_fail("cannot change an application")?;
         }

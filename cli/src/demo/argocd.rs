@@ -13,6 +13,7 @@ use tiphys_core::model::argocd::{Application, HealthStatus, annotation};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object};
 use tiphys_core::process::clock;
+use tiphys_kube::client::is_not_found;
 use tiphys_kube::informer::ListWatch;
 use tiphys_kube::kinds;
 use tiphys_sync::protocol::finalizers;
@@ -48,7 +49,7 @@ pub(super) async fn play(
         match send_patch(&client, &api, &name, patch).await {
             Ok(()) => {}
             // The Application was deleted in the meantime.
-            Err(kube::Error::Api(status)) if status.is_not_found() => {}
+            Err(error) if is_not_found(&error) => {}
             Err(error) => tracing::warn!(agent, application = name, %error, "cannot report a status"),
         }
     }

@@ -11,7 +11,7 @@ use tiphys_core::model::AgentName;
 use tiphys_core::process::clock;
 use tiphys_core::security::join_token::JoinToken;
 use tiphys_core::security::pki::Ca;
-use tiphys_kube::client::is_forbidden;
+use tiphys_kube::client::{is_conflict, is_forbidden, is_not_found};
 use tiphys_kube::credentials::{first_filled, pem_bundle};
 
 use super::site::Site;
@@ -132,14 +132,14 @@ async fn store(
     let params = PatchParams { dry_run, ..PatchParams::default() };
     let add = async || secrets.patch(name, &params, &patch).await.map(drop);
     match add().await {
-        Err(kube::Error::Api(status)) if status.is_not_found() => {}
+        Err(error) if is_not_found(&error) => {}
         outcome => return outcome,
     }
 
     let new_secret = join_secret::to_secret(name.to_owned(), [(token.id.clone(), entry)]);
     match secrets.create(&PostParams { dry_run, ..PostParams::default() }, &new_secret).await {
         // Another process created the Secret in the meantime.
-        Err(kube::Error::Api(status)) if status.is_already_exists() || status.is_conflict() => add().await,
+        Err(error) if is_conflict(&error) => add().await,
         outcome => outcome.map(drop),
     }
 }

@@ -13,6 +13,7 @@ use serde_json::json;
 use tiphys_admin::agent_registry;
 use tiphys_core::model::AgentName;
 use tiphys_core::model::argocd::{annotation, label};
+use tiphys_kube::client::is_conflict;
 use tiphys_kube::cluster_secret;
 use tiphys_principal::MACHINE;
 
@@ -77,7 +78,7 @@ pub(crate) async fn register(
 
     let secrets = site.api::<Secret>();
     let written = match secrets.create(&PostParams { dry_run, ..PostParams::default() }, &secret).await {
-        Err(kube::Error::Api(status)) if status.is_already_exists() || status.is_conflict() => {
+        Err(error) if is_conflict(&error) => {
             secrets.patch(&name, &PatchParams { dry_run, ..PatchParams::default() }, &add_labels).await
         }
         created => created,

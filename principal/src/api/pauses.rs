@@ -15,6 +15,7 @@ use tiphys_admin::pass;
 use tiphys_admin::pause_log;
 use tiphys_core::model::{AgentName, Kind, ResourceKey};
 use tiphys_core::process::clock;
+use tiphys_kube::client::is_conflict;
 use tiphys_net::http::audit::User;
 use tiphys_sync::pause::{
     Command, Details, Invalid, ListedPause, Record, Request, check_version, in_force, relevant, undo,
@@ -219,7 +220,7 @@ async fn issue(
 
     let record = match pause_log::append(&fleet.maps, record, version == Version::MustBeNext).await {
         Ok(record) => record,
-        Err(kube::Error::Api(status)) if status.is_already_exists() || status.is_conflict() => {
+        Err(error) if is_conflict(&error) => {
             let message = "somebody else was faster: look at the history";
             return Err(Refused(StatusCode::CONFLICT, message.to_owned()));
         }

@@ -16,6 +16,7 @@ use tiphys_core::model::cluster_facts::{ClusterFacts, PREFIX};
 use tiphys_core::model::profile::{CAPABILITIES, Profile, ROLE};
 use tiphys_core::model::{AgentName, Event, Payload, Target};
 use tiphys_core::process::work_queue::{Progress, WorkQueue};
+use tiphys_kube::client::is_conflict;
 use tiphys_kube::cluster_secret;
 use tiphys_sync::session::topic::{Outcome, Topic};
 use tokio_util::sync::CancellationToken;
@@ -152,9 +153,7 @@ impl Component for ClusterSecrets {
                 Ok(Update::NotNeeded) => Progress::Done,
                 // After a write or a conflict, the Secret is checked again once the delay has passed.
                 Ok(Update::Written) => Progress::Early,
-                Err(kube::Error::Api(status)) if status.is_conflict() || status.is_already_exists() => {
-                    Progress::Early
-                }
+                Err(error) if is_conflict(&error) => Progress::Early,
                 Err(error) => {
                     let (_, secret) = key;
                     tracing::warn!(secret, %error, "cannot write the labels and facts of a cluster Secret; retrying");

@@ -15,7 +15,7 @@ use kube::{Api, Client};
 use parking_lot::Mutex;
 use tiphys_core::process::clock;
 use tiphys_core::security::token::Issuer;
-use tiphys_kube::client::{api_message, is_forbidden};
+use tiphys_kube::client::{api_message, is_conflict, is_forbidden, is_not_found};
 use tiphys_kube::config_map::RESTORED_AFTER;
 use tiphys_kube::reflector::{Reflector, Select};
 use tiphys_runs::{Name, Run, State, View};
@@ -130,15 +130,6 @@ pub(crate) struct Store {
     /// Notified when an unfinished run is found that needs a delivery.
     has_opened: Notify,
     changes: broadcast::Sender<Arc<View>>,
-}
-
-fn is_not_found(error: &kube::Error) -> bool {
-    matches!(error, kube::Error::Api(status) if status.is_not_found())
-}
-
-/// Returns true if another client has created or changed the object first.
-fn is_lost_race(error: &kube::Error) -> bool {
-    matches!(error, kube::Error::Api(status) if status.is_conflict() || status.is_already_exists())
 }
 
 /// Returns a closed channel that has only this record.
@@ -406,7 +397,7 @@ impl Store {
                 audit::log(None, run);
                 self.remember(map)?
             }
-            Err(error) if is_lost_race(&error) => self.fetch(&run.id).await?,
+            Err(error) if is_conflict(&error) => self.fetch(&run.id).await?,
             Err(error) => return Err(self.failure(&error)),
         };
 
@@ -426,7 +417,7 @@ impl Store {
         let namespace = Namespace { metadata, ..Namespace::default() };
         let namespaces = Api::all(self.client.clone());
         match self.with_timeout(namespaces.create(&PostParams::default(), &namespace)).await? {
-            Err(error) if !is_lost_race(&error) => Err(self.failure(&error)),
+            Err(error) if !is_conflict(&error) => Err(self.failure(&error)),
             _ => Ok(()),
         }
     }
@@ -461,7 +452,7 @@ impl Store {
                     audit::log(Some(&record.run), &run);
                     return Ok(Arc::clone(&self.remember(map)?.borrow()));
                 }
-                Err(error) if is_not_found(&error) || is_lost_race(&error) => {
+                Err(error) if is_not_found(&error) || is_conflict(&error) => {
                     let fetched = Arc::clone(&self.fetch(id).await?.borrow());
                     if fetched.version() == record.version() {
                         // The API server was restored, and the watch has not noticed that yet.

@@ -17,6 +17,7 @@ use tiphys_core::model::argocd::label;
 use tiphys_core::process::clock;
 use tiphys_core::security::pki::{Ca, Certificate, Purpose, Usage, verify_chain};
 use tiphys_core::security::tls::{ClientTls, Policy, TlsCredentials, Validity};
+use tiphys_kube::client::{is_conflict, is_not_found};
 use tiphys_kube::cluster_secret::{self, Cluster};
 use tiphys_kube::reflector::{Change, Reflector, Select};
 use tokio_util::sync::CancellationToken;
@@ -180,7 +181,7 @@ impl ClusterCertificates {
                 Ok(true)
             }
             // Another principal or a user was first, and the watch reports the result.
-            Err(kube::Error::Api(status)) if status.is_not_found() || status.is_conflict() => Ok(false),
+            Err(error) if is_not_found(&error) || is_conflict(&error) => Ok(false),
             Err(error) => Err(error.into()),
         }
     }

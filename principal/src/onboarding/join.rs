@@ -10,6 +10,7 @@ use tiphys_core::process::retry::retry;
 use tiphys_core::security::pki::{self, Ca, Purpose};
 use tiphys_core::security::tls::TlsCredentials;
 use tiphys_kube::client;
+use tiphys_kube::client::is_conflict;
 use tiphys_kube::cluster_secret::{self, Cluster};
 use tiphys_net::transport::Peer;
 use tiphys_proto::join::join_server::Join;
@@ -86,7 +87,7 @@ impl Enrolment {
         let create = || self.join_tokens.secrets.create(&params, &secret);
         match retry(CLUSTER_SECRET_TIMEOUT, client::is_transient, create).await {
             Ok(_) => Ok(()),
-            Err(kube::Error::Api(status)) if status.is_already_exists() || status.is_conflict() => {
+            Err(error) if is_conflict(&error) => {
                 tracing::info!(%agent, secret = cluster_secret::name(agent), "existing cluster Secret kept");
                 Ok(())
             }

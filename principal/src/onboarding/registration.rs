@@ -11,6 +11,7 @@ use tiphys_core::model::argocd::label;
 use tiphys_core::process::clock;
 use tiphys_core::process::options::{KeyPair, Problem};
 use tiphys_core::security::token::{self, Issuer};
+use tiphys_kube::client::is_conflict;
 use tiphys_kube::cluster_secret::{self, Cluster, is_self_registered};
 use tiphys_kube::credentials::{CredentialSources, FileOrSecret, Reader};
 use tokio::sync::Notify;
@@ -84,7 +85,7 @@ impl Registration {
                     tracing::info!(%agent, secret = name, "cluster Secret {action}");
                     return Ok(());
                 }
-                Err(kube::Error::Api(status)) if status.is_conflict() || status.is_already_exists() => {}
+                Err(error) if is_conflict(&error) => {}
                 Err(error) => return Err(error.into()),
             }
         }

@@ -18,7 +18,7 @@ use tiphys_core::model::AgentName;
 use tiphys_core::process::readiness::Condition;
 use tiphys_core::process::{clock, tasks};
 use tiphys_core::security::token::PrincipalToken;
-use tiphys_kube::client::is_forbidden;
+use tiphys_kube::client::{is_conflict, is_forbidden, is_not_found};
 use tiphys_kube::reflector::{Change, ReadStatus, Reflector, Select};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
@@ -146,9 +146,7 @@ impl Discovery {
         match self.write(&lease).await {
             // The Lease was deleted, was changed by somebody else, or is left from an earlier process with this
             // address.
-            Err(kube::Error::Api(status))
-                if status.is_not_found() || status.is_conflict() || status.is_already_exists() =>
-            {
+            Err(error) if is_not_found(&error) || is_conflict(&error) => {
                 let existing = self.leases.get_opt(&self.own_name).await?;
                 lease.metadata.resource_version = existing.and_then(|lease| lease.metadata.resource_version);
                 self.write(&lease).await

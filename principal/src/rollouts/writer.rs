@@ -7,7 +7,7 @@ use kube::api::{ObjectMeta, PostParams};
 use tiphys_core::model::AgentName;
 use tiphys_core::model::Object;
 use tiphys_core::process::clock;
-use tiphys_kube::client::api_message;
+use tiphys_kube::client::{api_message, is_conflict};
 use tiphys_kube::compare_and_swap;
 use tiphys_rollouts::plan::{Edit, Plan};
 use tiphys_rollouts::record::{Entries, Entry, State};
@@ -215,7 +215,7 @@ impl<'a> Writer<'a> {
                 self.failures.remove(name);
             }
             // Somebody else has written the object. The watch is about to report that, which starts another pass.
-            Err(kube::Error::Api(status)) if status.is_conflict() || status.is_already_exists() => {}
+            Err(error) if is_conflict(&error) => {}
             Err(error) => {
                 let error = api_message(error);
                 let failure = WriteFailure { time: Instant::now(), error: error.clone() };

@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::json;
-use tiphys_kube::client::is_forbidden;
+use tiphys_kube::client::{is_conflict, is_forbidden};
 
 use crate::held_deletion::{
     self, CONFIG_MAP, CONFIRMED, Confirmed, LISTING, Listing, parse_confirmed, write_confirmed,
@@ -49,7 +49,7 @@ pub async fn confirm(maps: &Api<ConfigMap>, shown: &Confirmed, dry_run: bool) ->
             return Err(Error::Changed);
         }
         match write(maps, map.unwrap_or_default(), &listing, shown, dry_run).await {
-            Err(kube::Error::Api(status)) if status.is_conflict() && attempts < ATTEMPTS => attempts += 1,
+            Err(error) if is_conflict(&error) && attempts < ATTEMPTS => attempts += 1,
             written => return written.map_err(Error::Kube),
         }
     }

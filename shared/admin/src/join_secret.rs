@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use tiphys_core::model::AgentName;
 use tiphys_core::model::argocd::label;
 use tiphys_core::security::join_token::JoinToken;
+use tiphys_kube::client::{is_conflict, is_not_found};
 
 const PREFIX: &str = "argocd-agent-join-tokens-";
 /// Maximum number of attempts to remove a token, while other writers cause conflicts.
@@ -106,8 +107,8 @@ pub async fn remove_entry(secrets: &Api<Secret>, id: &str, entry: &ByteString) -
         attempts += 1;
         match secrets.patch(&name, &PatchParams::default(), &Patch::Merge(change)).await {
             Ok(_) => return Ok(true),
-            Err(kube::Error::Api(status)) if status.is_not_found() => return Ok(false),
-            Err(kube::Error::Api(status)) if status.is_conflict() && attempts < ATTEMPTS => {}
+            Err(error) if is_not_found(&error) => return Ok(false),
+            Err(error) if is_conflict(&error) && attempts < ATTEMPTS => {}
             Err(error) => return Err(error),
         }
     }

@@ -7,6 +7,7 @@ use kube::Api;
 use kube::api::{ListParams, ObjectMeta, PostParams};
 use serde_json::{Map, Value};
 use tiphys_core::process::clock;
+use tiphys_kube::client::is_conflict;
 use tiphys_kube::config_map::RESTORED_AFTER;
 use tiphys_sync::pause::{Record, relevant};
 
@@ -133,9 +134,7 @@ async fn create(
         }
         map.metadata.annotations = time.map(|time| [(CREATED.to_owned(), time.to_string())].into());
         match maps.create(&PostParams::default(), &map).await {
-            Err(kube::Error::Api(status))
-                if if_taken == IfVersionTaken::TryNext
-                    && (status.is_already_exists() || status.is_conflict()) => {}
+            Err(error) if if_taken == IfVersionTaken::TryNext && (is_conflict(&error)) => {}
             created => return created.map(|map| read(&map).unwrap_or(record)),
         }
     }

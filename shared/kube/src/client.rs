@@ -206,6 +206,16 @@ pub fn is_forbidden(error: &kube::Error) -> bool {
     has_status(error, StatusCode::FORBIDDEN)
 }
 
+/// Returns true if the API server answered 404 Not Found, for an object, its namespace or its whole API group.
+pub fn is_not_found(error: &kube::Error) -> bool {
+    has_status(error, StatusCode::NOT_FOUND)
+}
+
+/// Returns true if the API server answered 409 Conflict: somebody else has changed the object, or has created it first.
+pub fn is_conflict(error: &kube::Error) -> bool {
+    has_status(error, StatusCode::CONFLICT)
+}
+
 /// Returns true if a retry may succeed. That holds for all errors except 4xx responses other than 429.
 pub fn is_transient(error: &kube::Error) -> bool {
     match error {

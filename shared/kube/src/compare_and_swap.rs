@@ -2,13 +2,12 @@
 
 use std::fmt::Debug;
 
-use http::StatusCode;
 use kube::api::PostParams;
 use kube::{Api, Resource};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::client::has_status;
+use crate::client::{is_conflict, is_not_found};
 
 /// How often a write is attempted. One writer wins each round, so a write only fails if more than this many compete.
 const ATTEMPTS: usize = 20;
@@ -66,8 +65,8 @@ where
             Err(error) => error,
         };
 
-        let was_changed_or_created = has_status(&error, StatusCode::CONFLICT);
-        let was_deleted = known.is_some() && has_status(&error, StatusCode::NOT_FOUND);
+        let was_changed_or_created = is_conflict(&error);
+        let was_deleted = known.is_some() && is_not_found(&error);
         if attempt == ATTEMPTS || !(was_changed_or_created || was_deleted) {
             return Err(error);
         }

@@ -1,12 +1,11 @@
 //! The CRDs of Argo CD's kinds and of rollouts. When one is deleted, Kubernetes deletes all resources of its kind.
 
-use http::StatusCode;
 use jiff::Timestamp;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::{Api, Client};
 use tiphys_core::model::resource::{ApiNames, GROUP};
 
-use crate::client::{has_status, is_forbidden};
+use crate::client::{is_forbidden, is_not_found};
 
 /// The result of [`present_state`] for a CRD that exists, but whose UID this process may not read.
 pub const SERVED: &str = "served";
@@ -33,7 +32,7 @@ pub async fn present_state(client: &Client, name: &str) -> Result<(String, Optio
     // API discovery needs no permission. It is only the fallback, because it can still list a CRD whose resources are
     // already being deleted.
     let served = match client.list_api_group_resources(&format!("{GROUP}/v1alpha1")).await {
-        Err(error) if has_status(&error, StatusCode::NOT_FOUND) => Vec::new(),
+        Err(error) if is_not_found(&error) => Vec::new(),
         served => served?.resources,
     };
     let accepts_new = |verbs: &[String]| verbs.iter().any(|verb| verb == "create");
@@ -51,7 +50,7 @@ pub async fn are_served(client: &Client, kinds: &[ApiNames]) -> Result<bool, kub
     let Some((group, version, ..)) = kinds.first() else { return Ok(true) };
     let served = match client.list_api_group_resources(&format!("{group}/{version}")).await {
         Ok(served) => served.resources,
-        Err(error) if is_forbidden(&error) || has_status(&error, StatusCode::NOT_FOUND) => return Ok(false),
+        Err(error) if is_forbidden(&error) || is_not_found(&error) => return Ok(false),
         Err(error) => return Err(error),
     };
     Ok(kinds.iter().all(|(.., plural)| served.iter().any(|resource| resource.name == *plural)))

@@ -14,7 +14,7 @@ use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::resource::{Dependents, Watched};
 use tiphys_core::model::{Object, ResourceKey};
 use tiphys_core::process::options::without_credentials;
-use tiphys_kube::client::api_message;
+use tiphys_kube::client::{api_message, is_conflict, is_not_found};
 use tiphys_kube::kinds;
 use tiphys_kube::write_result::WriteResult;
 
@@ -55,10 +55,10 @@ impl Error {
 
     /// Returns true if the write failed because the resource's namespace does not exist.
     pub fn is_missing_namespace(&self) -> bool {
-        self.status().is_some_and(|status| {
-            status.is_not_found()
-                && status.details.as_ref().is_some_and(|details| details.kind == "namespaces")
-        })
+        let is_about_namespace =
+            |status: &Status| status.details.as_ref().is_some_and(|details| details.kind == "namespaces");
+        matches!(self, Self::Api { source, .. } if is_not_found(source))
+            && self.status().is_some_and(is_about_namespace)
     }
 
     /// Returns true if the API server is unreachable, busy or does not accept the credentials. Such an error says nothing
@@ -160,7 +160,7 @@ impl Backend {
         let api: Api<Namespace> = Api::all(self.client.clone());
         match api.create(&PostParams::default(), &namespace).await {
             Ok(_) => Ok(()),
-            Err(kube::Error::Api(status)) if status.is_already_exists() || status.is_conflict() => Ok(()),
+            Err(error) if is_conflict(&error) => Ok(()),
             Err(error) => Err(Error::new("create the namespace of", key, error)),
         }
     }

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::Namespace;
 use kube::api::{Api, ObjectMeta, PostParams};
 use tiphys_core::model::{AgentName, Mode};
 use tiphys_core::process::options::{self, HostPort, NamePattern};
+use tiphys_kube::client::is_conflict;
 
 use super::name::{own_secret, shares_namespace};
 use super::token::{Terms, check_no_machine, check_ttl};
@@ -151,7 +152,7 @@ async fn create_namespace(site: &Site, agent: &AgentName, dry_run: bool) -> Resu
     let metadata = ObjectMeta { name: Some(agent.to_string()), ..ObjectMeta::default() };
     let params = PostParams { dry_run, ..PostParams::default() };
     match namespaces.create(&params, &Namespace { metadata, ..Namespace::default() }).await {
-        Err(kube::Error::Api(status)) if status.is_already_exists() || status.is_conflict() => Ok(()),
+        Err(error) if is_conflict(&error) => Ok(()),
         created => {
             created
                 .or_fail(format!("cannot create the namespace for the Applications of {agent}"))

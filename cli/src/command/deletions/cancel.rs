@@ -16,7 +16,7 @@ use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object};
 use tiphys_core::process::clock;
 use tiphys_core::process::retry::retry;
-use tiphys_kube::client::{api_message, is_transient};
+use tiphys_kube::client::{api_message, is_conflict, is_transient};
 use tiphys_kube::{compare_and_swap, kinds};
 use tiphys_sync::protocol::finalizers;
 
@@ -89,18 +89,14 @@ async fn restore(site: &Site, deleting: &Object) -> Result<(), kube::Error> {
     let create = || async {
         match api.create(&params, &manifest).await {
             // Either the old Application is not gone yet, or its ApplicationSet has created the new one already.
-            Err(error) if is_name_taken(&error) => {
+            Err(error) if is_conflict(&error) => {
                 let present = api.get_opt(deleting.name()).await?;
                 present.filter(|present| !present.is_deleting()).ok_or(error)
             }
             created => created,
         }
     };
-    retry(RECREATE_TIMEOUT, |error| is_name_taken(error) || is_transient(error), create).await.map(drop)
-}
-
-fn is_name_taken(error: &kube::Error) -> bool {
-    matches!(error, kube::Error::Api(status) if status.is_already_exists() || status.is_conflict())
+    retry(RECREATE_TIMEOUT, |error| is_conflict(error) || is_transient(error), create).await.map(drop)
 }
 
 /// Fails unless the user may both update and create the Applications. A user who could only remove the finalizers would

@@ -8,6 +8,7 @@ use kube::api::{DynamicObject, Patch, PatchParams};
 use kube::discovery::{ApiResource, Scope};
 use kube::runtime::wait::await_condition;
 use kube::{Api, Client};
+use tiphys_kube::client::is_not_found;
 
 use super::objects::{self, Stage};
 use super::outcome::{Outcome, compare};
@@ -87,7 +88,7 @@ impl Item<'_> {
         let existing = match api.get(self.name()).await {
             Ok(existing) => Some(existing),
             // The object is missing, or the server does not know its kind.
-            Err(kube::Error::Api(status)) if status.is_not_found() => None,
+            Err(error) if is_not_found(&error) => None,
             Err(error) => return Verdict::Refused(error),
         };
         let can_wait = self.depends_on_export && prerequisites == Prerequisites::Pending;
@@ -99,7 +100,7 @@ impl Item<'_> {
                 Verdict::Known(compare(existing.as_ref(), &applied), version)
             }
             // Apply creates missing objects, so 404 means that the kind or the namespace is missing.
-            Err(kube::Error::Api(status)) if status.is_not_found() && can_wait => Verdict::Later,
+            Err(error) if is_not_found(&error) && can_wait => Verdict::Later,
             Err(error) => Verdict::Refused(error),
         }
     }

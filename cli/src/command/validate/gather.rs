@@ -19,6 +19,7 @@ use tiphys_core::process::clock;
 use tiphys_core::process::options::{Problem, Problems};
 use tiphys_core::security::secret::Secret;
 use tiphys_core::security::tls::{ClientTls, TlsCredentials};
+use tiphys_kube::client::is_not_found;
 use tiphys_kube::kinds;
 use tiphys_kube::lists::{Identity, list_all, list_fields};
 use tiphys_kube::pod_status::{NotRunning, Outlook, refusal};
@@ -155,7 +156,7 @@ async fn missing_account(site: &Site, found: &Installation, unseen: &mut Vec<Pro
             if exists { None } else { Some(account.clone()) }
         }
         // An API server that does not know the kind needs no ServiceAccount.
-        Err(kube::Error::Api(status)) if status.is_not_found() => None,
+        Err(error) if is_not_found(&error) => None,
         Err(error) => {
             unseen.push(not_checked("the service accounts", &error));
             None
@@ -317,7 +318,7 @@ async fn list<K: Resource + Clone + DeserializeOwned>(
             }
             Ok(Listed::Objects(readable))
         }
-        Err(kube::Error::Api(status)) if status.is_not_found() => Ok(Listed::UnknownKind),
+        Err(error) if is_not_found(&error) => Ok(Listed::UnknownKind),
         Err(kube::Error::Api(status)) if status.code != http::StatusCode::UNAUTHORIZED.as_u16() => {
             let note = not_checked(description, &kube::Error::Api(status));
             if !unseen.contains(&note) {

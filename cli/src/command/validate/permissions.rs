@@ -9,6 +9,7 @@ use tiphys_admin::{agent_registry, held_deletion};
 use tiphys_core::model::resource::{Removal, Selector};
 use tiphys_core::model::{AgentName, Kind, Mode, catalog};
 use tiphys_core::process::options::Problem;
+use tiphys_kube::client::is_not_found;
 use tiphys_kube::self_review;
 use tiphys_principal::routing::LAST_VALID as GLOBAL_PROJECTS;
 
@@ -176,7 +177,7 @@ pub(super) async fn check(site: &Site, installation: &Installation, needs: Vec<N
                 Ok(true) => {}
                 Ok(false) => facts.denied.push(need.describe(verb)),
                 // An API server without access reviews has no access control.
-                Err(kube::Error::Api(status)) if status.is_not_found() => return,
+                Err(error) if is_not_found(&error) => return,
                 Err(error) => {
                     facts.unseen.push(Problem::new(
                         format!(

@@ -10,6 +10,7 @@ use kube::Client;
 use kube::config::AuthInfo;
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
+use tiphys_kube::client::{is_forbidden, is_not_found};
 use tiphys_kube::{client, self_review};
 use tokio::time::Instant;
 
@@ -127,7 +128,7 @@ async fn answer<T>(review: impl Future<Output = Result<T, kube::Error>>) -> Resu
     match tokio::time::timeout(API_SERVER_TIMEOUT, review).await {
         Ok(Ok(answer)) => Ok(Some(answer)),
         Ok(Err(kube::Error::Api(status))) if status.code == 401 => Err(Refused::WrongCredentials),
-        Ok(Err(kube::Error::Api(status))) if status.is_forbidden() || status.is_not_found() => Ok(None),
+        Ok(Err(error)) if is_forbidden(&error) || is_not_found(&error) => Ok(None),
         Ok(Err(error)) => Err(Refused::ApiServerFailed(error.to_string())),
         Err(_) => Err(Refused::ApiServerFailed("it did not answer in time".to_owned())),
     }

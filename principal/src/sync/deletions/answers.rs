@@ -10,6 +10,7 @@ use tiphys_admin::held_deletion::Reason;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object, SourceUid};
 use tiphys_core::process::clock;
+use tiphys_kube::client::is_not_found;
 use tiphys_kube::kinds;
 use tiphys_kube::lists::{Identity, list_fields};
 use tiphys_sync::protocol::closed_project;
@@ -136,7 +137,7 @@ impl Deletions {
         let all: Vec<Identity> = match list_fields(&api, selection, Request::list_metadata).await {
             Ok((all, _)) => all,
             // The CRD was deleted, with all its resources.
-            Err(kube::Error::Api(status)) if status.is_not_found() => Vec::new(),
+            Err(error) if is_not_found(&error) => Vec::new(),
             Err(error) => return Err(error),
         };
         Ok(all.into_iter().filter_map(|object| object.metadata.uid).map(SourceUid).collect())

@@ -18,7 +18,7 @@ use tiphys_core::model::argocd::PRINCIPAL_IDENTITY;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object, ResourceKey, SourceUid};
 use tiphys_core::process::clock;
-use tiphys_kube::client::is_transient;
+use tiphys_kube::client::{is_conflict, is_transient};
 use tiphys_kube::compare_and_swap;
 use tiphys_kube::crd::present_state;
 use tiphys_sync::protocol::key_removal::Remaining;
@@ -72,11 +72,6 @@ impl LoggedProblems {
             accessed => accessed.map(Some),
         }
     }
-}
-
-/// Returns true if another principal has changed or created the ConfigMap at the same time.
-fn is_conflict(error: &kube::Error) -> bool {
-    matches!(error, kube::Error::Api(status) if status.is_conflict() || status.is_already_exists())
 }
 
 /// Reads and writes the two ConfigMaps: the record of deletions, and the list of held ones.

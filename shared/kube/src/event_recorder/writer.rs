@@ -19,7 +19,7 @@ use tiphys_core::process::clock;
 use tokio::time::Instant;
 
 use super::{Event, Key, ObjectRef, Regarding};
-use crate::client::has_status;
+use crate::client::is_not_found;
 use crate::cluster_secret;
 
 /// An Event that is repeated after more than this time is created anew instead of counted, as Kubernetes' own
@@ -99,7 +99,7 @@ impl Writer {
                     return Ok(Outcome::Written);
                 }
                 // The Event has expired or was deleted, so a new one is created below.
-                Err(error) if has_status(&error, StatusCode::NOT_FOUND) => {}
+                Err(error) if is_not_found(&error) => {}
                 Err(error) => return Err(error),
             }
         }
