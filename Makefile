@@ -93,9 +93,9 @@ rustdoc:
 	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --keep-going --no-deps
 
 generate: ## Updates the pages and manifests that are made from the code
-	TIPHYS_WRITE_DOCS=1 cargo test --workspace --bins -- reference::manifests
+	TIPHYS_WRITE_DOCS=1 cargo test --workspace --lib -- reference::manifests
 	hack/manifests.sh write
-	TIPHYS_WRITE_DOCS=1 cargo test --workspace --bins reference
+	TIPHYS_WRITE_DOCS=1 cargo test --workspace --lib reference
 
 api-servers: conformance manifest-check catalog-clients quick-start ## Conformance, RBAC, manifests and Consul's clients on real kube-apiservers
 
