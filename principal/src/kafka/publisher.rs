@@ -30,7 +30,7 @@ impl Kafka {
         let name = self.config.name_of(topic);
         let mut backoff = Backoff::random(BACKOFF);
         loop {
-            let Err(error) = Box::pin(self.publish(topic, &name, health)).await;
+            let Err(error) = Box::pin(self.publish(topic, &name, health, &mut backoff)).await;
             let remedy = error.remedy();
             if health.failed(topic, remedy) {
                 let waiting = self.feed.len();
@@ -40,8 +40,15 @@ impl Kafka {
         }
     }
 
-    /// Connects to Kafka, and writes the topic's records to the Kafka topic `name` until something fails.
-    async fn publish(&self, topic: Topic, name: &str, health: &Health<'_>) -> Result<Infallible, Error> {
+    /// Connects to Kafka, and writes the topic's records to the Kafka topic `name` until something fails. Each
+    /// success resets `backoff`, so that the next outage begins with short delays.
+    async fn publish(
+        &self,
+        topic: Topic,
+        name: &str,
+        health: &Health<'_>,
+        backoff: &mut Backoff,
+    ) -> Result<Infallible, Error> {
         let builder = self.config.access.connect().await?.producer();
         let producer = builder
             .acks(Acks::All)
@@ -55,9 +62,11 @@ impl Kafka {
         // If records are waiting, the connection alone proves nothing: Kafka may still refuse to take them.
         if !self.feed.has(topic) {
             health.succeeded(topic);
+            backoff.reset();
         }
         loop {
             self.write_batch(&producer, topic, name).await?;
+            backoff.reset();
             if health.succeeded(topic) {
                 tracing::info!(topic = name, "publishing to Kafka again");
             }

@@ -90,7 +90,7 @@ impl Kafka {
         };
         let mut backoff = Backoff::random(BACKOFF);
         loop {
-            let Err(error) = Box::pin(reader.read(health)).await;
+            let Err(error) = Box::pin(reader.read(health, &mut backoff)).await;
             let remedy = error.remedy();
             if health.failed(topic, remedy) {
                 tracing::warn!(topic = reader.name, %error, remedy, "cannot read from Kafka; retrying");
@@ -103,7 +103,9 @@ impl Kafka {
 impl Reader<'_> {
     /// Connects to Kafka, and handles the topic's records until something fails. After each [`CHECK_INTERVAL`] of
     /// polling, it checks that the broker hands out its records, and picks up new partitions.
-    async fn read(&mut self, health: &Health<'_>) -> Result<Infallible, Error> {
+    ///
+    /// Each passed check resets `backoff`, so that the next outage begins with short delays.
+    async fn read(&mut self, health: &Health<'_>, backoff: &mut Backoff) -> Result<Infallible, Error> {
         let builder = self.kafka.config.access.connect().await?.consumer_without_group();
         let consumer = builder
             .enable_auto_commit(false)
@@ -128,6 +130,7 @@ impl Reader<'_> {
             if before.iter().any(is_stalled) {
                 return Err(Error::Stalled);
             }
+            backoff.reset();
             if health.succeeded(self.topic) {
                 tracing::info!(topic = self.name, "reading from Kafka again");
             }
