@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
+use kube::ResourceExt as _;
 use kube::api::{Api, DeleteParams, ObjectMeta, PostParams};
-use kube::{Error, ResourceExt as _};
 use parking_lot::Mutex;
 use prometheus::IntGauge;
 use prost::Message as _;

@@ -215,7 +215,7 @@ impl<'a> Writer<'a> {
                 self.failures.remove(name);
             }
             // Somebody else has written the object. The watch is about to report that, which starts another pass.
-            Err(error) if is_conflict(&error) => {}
+            Err(error) if is_conflict(error) => {}
             Err(error) => {
                 let error = api_message(error);
                 let failure = WriteFailure { time: Instant::now(), error: error.clone() };

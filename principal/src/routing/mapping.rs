@@ -425,11 +425,6 @@ pub(crate) fn permits_namespace(project: &Object, namespace: &str) -> bool {
     ProjectSpec::of(project).source_namespaces().any(|pattern| matches(pattern, namespace))
 }
 
-/// Returns the strings in a JSON array, and nothing for any other value.
-pub(crate) fn strings(value: Option<&Value>) -> impl Iterator<Item = &str> {
-    value.and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str)
-}
-
 /// Returns the field `spec.destination` of an Application, or `None` if it has none.
 pub(crate) fn named(application: &Object) -> Option<&Value> {
     let destination = Application::of(application).spec().destination().json();
