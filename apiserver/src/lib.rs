@@ -11,6 +11,14 @@
 //! [`ApiServer::run_controllers`] runs the garbage collector and the namespace controller; other controllers do not
 //! exist.
 
+#![allow(
+    clippy::manual_let_else,
+    clippy::match_bool,
+    clippy::needless_for_each,
+    clippy::semicolon_if_nothing_returned,
+    reason = "this crate is complete, and is not restyled"
+)]
+
 mod auth;
 mod backup;
 mod builtin;

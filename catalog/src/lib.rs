@@ -10,6 +10,14 @@
 //!
 //! All state is objects of that API server, and the only way into the index is the watch.
 
+#![allow(
+    clippy::manual_let_else,
+    clippy::match_bool,
+    clippy::needless_for_each,
+    clippy::semicolon_if_nothing_returned,
+    reason = "this crate is complete, and is not restyled"
+)]
+
 mod api;
 mod budget;
 mod cluster;

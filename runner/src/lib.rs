@@ -8,6 +8,14 @@
 //!
 //! [`tiphys_runs::runner`] describes its API.
 
+#![allow(
+    clippy::manual_let_else,
+    clippy::match_bool,
+    clippy::needless_for_each,
+    clippy::semicolon_if_nothing_returned,
+    reason = "this crate is complete, and is not restyled"
+)]
+
 mod account;
 mod api;
 mod command_directory;

@@ -12,6 +12,14 @@
 //! The runner creates all of them. The supervisor gets the directory as its argument, [`EVENTS`] as its standard
 //! output, and the [`Launch`] as its standard input: the environment may have secrets, which do not belong on a disk.
 
+#![allow(
+    clippy::manual_let_else,
+    clippy::match_bool,
+    clippy::needless_for_each,
+    clippy::semicolon_if_nothing_returned,
+    reason = "this crate is complete, and is not restyled"
+)]
+
 mod child;
 mod descendants;
 mod input;
