@@ -13,13 +13,13 @@ pub const DEFAULT_LIMIT: usize = 500;
 pub struct ApplicationList {
     /// Number of Applications that match, regardless of `limit` and `offset`.
     pub total: usize,
-    /// Number of those that have a problem.
+    /// Number of matching Applications that have a problem.
     pub problems: usize,
-    /// Number of clusters that they run on.
+    /// Number of clusters that the matching Applications run on.
     pub clusters: usize,
-    /// Those with problems first, then by name and agent.
+    /// The requested page of Applications. Those with problems come first, and they are then sorted by name and agent.
     pub items: Vec<ApplicationRow>,
-    /// Summaries of all matches, at most 50: those with problems first, then the largest.
+    /// Summaries of all matching Applications in at most 50 groups. Groups with problems come first, then the largest.
     pub groups: Vec<ApplicationGroup>,
     /// Number of groups, including those that are not listed.
     pub total_groups: usize,
@@ -31,7 +31,7 @@ pub struct ApplicationRow {
     pub agent: AgentName,
     /// False if the agent is connected to no principal. The status is then the last known one.
     pub connected: bool,
-    /// At the control plane.
+    /// The namespace that the Application has at the control plane.
     pub namespace: String,
     pub name: String,
     pub project: String,
@@ -64,7 +64,7 @@ pub fn is_problem(sync: &str, health: &str, has_error: bool) -> bool {
         || health == HealthStatus::Missing.as_str()
 }
 
-/// The Applications of one ApplicationSet, or else those with the same name.
+/// A summary of the Applications of one ApplicationSet. Applications without an ApplicationSet are grouped by their name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ApplicationGroup {
@@ -72,7 +72,7 @@ pub struct ApplicationGroup {
     pub total: usize,
     pub problems: usize,
     pub clusters: usize,
-    /// At most 5, the most used first.
+    /// The five most used revisions in the group, the most used first.
     pub revisions: Vec<RevisionUse>,
     /// Number of revisions, including those that are not listed.
     pub total_revisions: usize,

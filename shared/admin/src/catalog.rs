@@ -9,11 +9,11 @@ use tiphys_core::model::AgentName;
 #[serde(rename_all = "camelCase")]
 pub struct ExportedService {
     pub name: String,
-    /// The datacenter under which other clusters find it.
+    /// The agent of the exporting cluster. Other clusters find the service in the datacenter of this name.
     pub agent: AgentName,
-    /// 0 if it does not fit into the cluster's exports.
+    /// Number of the service's instances. It is 0 if the service does not fit into the cluster's exports.
     pub instances: usize,
-    /// Those whose checks all pass. None does while the agent is disconnected.
+    /// Number of instances whose checks all pass. It is 0 while the agent is disconnected.
     pub passing: usize,
     pub disconnected_since: Option<Timestamp>,
 }

@@ -25,7 +25,7 @@ pub const MAX_LISTED: usize = 2000;
 pub struct Listing {
     /// Number of all held deletions, which can be larger than the list.
     pub total: usize,
-    /// The first [`MAX_LISTED`] deletions, sorted by agent, kind, namespace and name.
+    /// The first 2,000 held deletions, sorted by agent, kind, namespace and name.
     pub held: Vec<HeldDeletion>,
 }
 
@@ -69,24 +69,25 @@ impl Listing {
     }
 }
 
-/// A copy that its owner no longer has, kept until a user confirms the deletion.
+/// A copy whose original is gone, and which is kept until a user confirms its deletion.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct HeldDeletion {
     pub agent: AgentName,
     pub kind: Kind,
-    /// Namespace at the control plane.
+    /// The namespace that the resource has at the control plane.
     pub namespace: String,
-    /// Name at the control plane.
+    /// The name that the resource has at the control plane.
     pub name: String,
-    /// UID of the original; with its resource version if only the keys that a change removes are kept.
+    /// The UID of the original. If an edit that removes keys is held instead of a deletion, `@` and the edit's resource version
+    /// follow.
     pub uid: SourceUid,
     pub reason: Reason,
-    /// Time at which the deletion was held.
+    /// When the principal began to hold the deletion.
     pub since: Timestamp,
-    /// The copy is at the control plane, and the original on the cluster of an autonomous agent.
+    /// True if the copy is at the control plane, because the original was on the cluster of an autonomous agent.
     #[serde(default)]
     pub at_control_plane: bool,
-    /// The exact reason in a stored list, see [`Listing::to_json`].
+    /// Only the list in the ConfigMap has this field. It has the exact reason there if `reason` is stored as `too-many`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub decision: Option<Reason>,
 }
@@ -245,13 +246,13 @@ impl fmt::Display for Reason {
     }
 }
 
-/// The copies that a person has confirmed. As text, it is `UID` or `UID agent=NAME`.
+/// Names the copies whose deletion a user has confirmed. As text, it is `UID` or `UID agent=NAME`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(into = "String", try_from = "String")]
 pub struct Confirmation {
-    /// Of their original.
+    /// The UID of the copies' original.
     pub uid: SourceUid,
-    /// `None`: the copies of all agents.
+    /// The agent whose copy may be deleted, or `None` for the copies of all agents.
     pub agent: Option<AgentName>,
 }
 

@@ -48,22 +48,23 @@ pub fn differences(one: &Options, other: &Options) -> Option<String> {
     if differences.is_empty() { None } else { Some(differences.join(", ")) }
 }
 
-/// A principal as people see it.
+/// The facts about one principal that operators are shown.
 #[derive(Debug, Default, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Principal {
-    /// Of the pod or the machine.
+    /// The name of the principal's pod or machine.
     pub name: String,
-    /// Address for the other principals.
+    /// The address at which the other principals reach this one.
     pub address: String,
-    /// Number of agents that are connected to it.
+    /// Number of agents that are connected to this principal.
     pub agents: String,
     pub started: String,
-    /// [`RUNNING`], `silent` if it has not renewed its lease for a while, and then `gone`.
+    /// The state is `running` while the principal renews its Lease, `silent` if a renewal is overdue, and `gone` once the Lease
+    /// has expired.
     pub state: String,
     #[serde(default)]
     pub options: Options,
-    /// Name of its Lease.
+    /// The name of the principal's Lease.
     #[serde(skip)]
     pub lease: String,
 }

@@ -24,9 +24,9 @@ pub const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// Serves the agents.
+    /// The site serves the agents.
     Active,
-    /// Copies the resources of the other site.
+    /// The site copies the resources of the other site.
     #[default]
     Standby,
 }
@@ -44,10 +44,10 @@ impl Role {
 #[serde(rename_all = "camelCase")]
 pub struct Record {
     pub role: Role,
-    /// Increased by each promotion. If both sites are active, the one with the higher term is right.
+    /// A number that each promotion increases. If both sites are active, the one with the higher term is right.
     pub term: u64,
     pub since: Timestamp,
-    /// Author of the last change, for people.
+    /// Who made the last change to this record. It is only displayed.
     pub by: String,
     /// When this site last had all resources of the other one, before it was promoted.
     pub in_sync: Option<Timestamp>,
@@ -55,7 +55,7 @@ pub struct Record {
     pub copies_of: Option<String>,
     /// When a user accepted all deletions of the other site.
     pub accepted: Option<Timestamp>,
-    /// The principals chose this role by the majority of the agents, and change it when that majority changes.
+    /// True if the principals chose this role by the majority of the agents. They then change it when that majority changes.
     #[serde(default)]
     pub is_automatic: bool,
 }
@@ -141,39 +141,42 @@ impl fmt::Display for AgentSample {
 pub struct OtherSite {
     pub role: Role,
     pub term: u64,
-    /// Number of agents that are connected there.
+    /// Number of agents that are connected to the other site.
     pub agents: usize,
-    /// Namespace of its principals.
+    /// The namespace of the other site's principals.
     pub namespace: String,
-    /// Since when it has its role.
+    /// Since when the other site has had its role.
     pub since: Timestamp,
-    /// See [`Record::in_sync`].
+    /// When the other site last had all resources of this one, before it was promoted.
     pub in_sync: Option<Timestamp>,
-    /// UID of its control plane.
+    /// The UID of the other site's control plane.
     pub control_plane: String,
-    /// UID of the control plane that it copies.
+    /// The UID of the control plane that the other site copies as a standby.
     pub copies_of: Option<String>,
-    /// The newest term that it knows.
+    /// The newest term that the other site knows.
     pub newest_term: u64,
-    /// Changes with its list of agents. `None` on standby, and in earlier releases.
+    /// A hash that changes when the other site's list of agents does. It is unset if that site is on standby, or runs an
+    /// earlier release.
     pub roster_digest: Option<u64>,
-    /// See [`Status::unreached`].
+    /// The other site's view as a standby: the agents that are connected to this site, and do not call the other one.
     pub unreached: Option<AgentSample>,
-    /// It has `--ha-auto-promote`.
+    /// True if the other site has `--ha-auto-promote`, and so takes over by itself.
     pub takes_over: bool,
-    /// It stops serving when it has lost this site and most agents. `None` on standby, and in earlier releases.
+    /// True if the other site stops serving when it has lost this site and most agents. It is unset if that site is on standby,
+    /// or runs an earlier release.
     pub withdraws: Option<bool>,
 }
 
-/// The view of a site's principal.
+/// A principal's report on its site's copy of the resources, on the other site, and on the agents.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Status {
     pub time: Timestamp,
     /// Address of the other site.
     pub other_address: String,
-    /// The last answer of the other site, and its time.
+    /// The last answer of the other site.
     pub other: Option<OtherSite>,
+    /// When the other site last answered.
     pub other_seen: Option<Timestamp>,
     /// When the other site last asked for the role of this one.
     pub asked: Option<Timestamp>,
@@ -181,23 +184,24 @@ pub struct Status {
     pub newest_term: u64,
     /// When this standby last had all resources of the other site.
     pub in_sync: Option<Timestamp>,
-    /// The other site has served agents while no principal was running here, and may have other resources since then.
+    /// True if the other site has served agents while no principal was running here, so that its resources may have changed.
     pub has_missed: bool,
     /// Resource version of the other site's API server that this standby has reached.
     pub copied_version: u64,
-    /// The other site's API server was restored from an older state, which is not copied.
+    /// True if the other site's API server was restored from an older state. This standby does not copy that state.
     pub other_is_older: bool,
     /// Number of copied resources.
     pub resources: usize,
     /// Number of agents that the active site lists: those with a cluster Secret or a recent session.
     pub registered_agents: usize,
-    /// Agents that are connected to the other site and do not call this standby. `None` if that site does not list them.
+    /// The agents that are connected to the other site and do not call this standby. It is unset if the other site does not
+    /// list its agents.
     pub unreached: Option<AgentSample>,
     /// Number of agents that cannot reach the other site, and try this one.
     pub lost_agents: usize,
-    /// The first names of the other registered agents.
+    /// The first names of the registered agents that have not lost the other site.
     pub missing_names: Vec<String>,
-    /// Since when these are most of the agents.
+    /// Since when most of the agents have been unable to reach the other site.
     pub lost_since: Option<Timestamp>,
     /// Why resources cannot be copied.
     pub error: Option<String>,

@@ -7,19 +7,19 @@ use tiphys_core::model::AgentName;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Topology {
-    /// Sorted by `from` and `to`.
+    /// The edges between clusters, sorted by `from` and `to`.
     pub edges: Vec<Edge>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Edge {
-    /// The cluster whose catalog has answered.
+    /// The cluster whose catalog has answered look-ups from the exports of the cluster `to`.
     pub from: AgentName,
     /// The cluster that exports the services or keys.
     pub to: AgentName,
-    /// From 0.1 to 1; 0 for a pruned edge.
+    /// The strength of the edge, from 0.1 to 1. It is 0 for an edge that was pruned.
     pub weight: f64,
-    /// `None` for an edge that exists only because one of the two has just connected.
+    /// When the edge was last used. It is unset if the edge exists only because one of the two clusters has just connected.
     pub last_used: Option<Timestamp>,
 }

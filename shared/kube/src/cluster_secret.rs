@@ -49,7 +49,7 @@ fn agent_in_server(secret: &Secret) -> Option<&str> {
     agent_in_url(std::str::from_utf8(server).ok()?)
 }
 
-/// A registered agent as people see it: its cluster Secret without the credentials.
+/// The facts about a registered agent that operators are shown. They come from its cluster Secret, without the credentials.
 #[derive(Clone, Debug, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Summary {
@@ -57,11 +57,12 @@ pub struct Summary {
     pub name: String,
     pub not_valid_before: String,
     pub not_valid_after: String,
-    /// Of Argo CD's client certificate.
+    /// The fingerprint of the client certificate with which Argo CD reaches the agent's cluster.
     pub fingerprint: String,
-    /// The agent's `--role` and `--capabilities`.
+    /// The agent's `--role`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub role: String,
+    /// The agent's `--capabilities`, separated by commas.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub capabilities: String,
 }

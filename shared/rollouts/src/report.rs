@@ -10,17 +10,17 @@ use tiphys_core::model::AgentName;
 pub struct Report {
     pub name: String,
     pub state: Stage,
-    /// Why no change can begin or go on: its condition `Ready` is false.
+    /// Why no change can begin or go on. If this is set, the rollout's condition `Ready` is false.
     pub problem: Option<Problem>,
     /// The change in progress, or else the last one.
     pub change: Option<Change>,
-    /// Why the next change has not begun, or the votes are not counted. `None` if the scouts see nothing new.
+    /// Why the next change has not begun, or why the votes are not counted. It is unset if the scouts see nothing new.
     pub waiting_for: Option<String>,
-    /// In their order. Clusters that no wave selects follow in one without a name.
+    /// The waves in their order. Clusters that no wave selects follow in a last wave without a name.
     pub waves: Vec<Wave>,
-    /// Number of Applications that it holds.
+    /// Number of Applications that the rollout holds.
     pub applications: usize,
-    /// Number of those that it does not select any more. They stay as they are until they are released.
+    /// Number of held Applications that the rollout no longer selects. They stay as they are until they are released.
     pub unselected: usize,
 }
 
@@ -28,9 +28,9 @@ pub struct Report {
 #[serde(rename_all = "kebab-case")]
 #[strum(serialize_all = "kebab-case")]
 pub enum Stage {
-    /// It has never been ready, and holds nothing.
+    /// The rollout has never been ready, and holds no Applications.
     Pending,
-    /// It holds its Applications, and has seen no change.
+    /// The rollout holds its Applications, and has not seen a change yet.
     Idle,
     Progressing,
     Accepted,
@@ -41,7 +41,7 @@ pub enum Stage {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Problem {
-    /// As in the condition.
+    /// The reason in one word, as in the rollout's condition `Ready`.
     pub reason: String,
     /// The cause and its remedy.
     pub message: String,
@@ -50,17 +50,17 @@ pub struct Problem {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Change {
     pub number: u64,
-    /// The revisions before and after it.
+    /// A summary of the revisions before and after the change.
     pub summary: String,
     /// When the open wave was opened, or the change ended.
     pub since: Timestamp,
-    /// The open wave, or the one in which it was rejected.
+    /// The name of the open wave, or of the wave in which the change was rejected.
     pub wave: Option<String>,
-    /// ID of the open wave's proposal, for votes.
+    /// The ID of the open wave's proposal. A vote that names it cannot count for another proposal.
     pub proposal: Option<String>,
-    /// Percentage of all clusters that vote yes. It decides nothing.
+    /// The percentage of all clusters that vote yes. It is only displayed, and decides nothing.
     pub strength: usize,
-    /// Why it was rejected.
+    /// Why the change was rejected.
     pub reason: Option<String>,
 }
 
@@ -68,10 +68,10 @@ pub struct Change {
 pub struct Wave {
     pub name: String,
     pub state: WaveState,
-    /// Number of clusters whose yes it needs, of those that it asks.
+    /// How many of the clusters that this wave asks must vote yes.
     pub quorum: usize,
     pub approvers: Vec<Approver>,
-    /// The user who has passed it without the votes.
+    /// The user who has passed the wave by hand, without the votes of its clusters.
     pub overridden_by: Option<String>,
     pub clusters: Vec<Cluster>,
 }
@@ -79,7 +79,7 @@ pub struct Wave {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum WaveState {
-    /// It has not been opened for this change.
+    /// The wave has not been opened for this change.
     Closed,
     Open,
     Passed,
@@ -89,24 +89,24 @@ pub enum WaveState {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Approver {
     pub name: String,
-    /// The user who has voted yes.
+    /// The user who has voted yes for this approver.
     pub approved_by: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Cluster {
     pub agent: AgentName,
-    /// `None` if it is not asked. A vote that is younger than the soak time is `wait`.
+    /// The cluster's vote, which is unset if it is not asked. A vote that is younger than the soak time is shown as `wait`.
     pub vote: Option<Vote>,
-    /// For the vote; or why it is not asked, or not back after a rollback.
+    /// The reason for the vote. Without a vote, it says why the cluster is not asked, or why it is not back after a rollback.
     pub reason: String,
-    /// The revisions that it is given.
+    /// The revisions that the cluster is given.
     pub revision: String,
-    /// It follows the branches.
+    /// True if the cluster is a scout: it follows the branches, so that the rollout notices new commits.
     pub is_scout: bool,
 }
 
-/// A cluster's is the highest of its Applications'.
+/// A vote on a change. A cluster votes no if one of its Applications does, and yes only if all of them do.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema, IntoStaticStr,
 )]

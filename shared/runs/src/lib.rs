@@ -95,20 +95,20 @@ impl fmt::Display for Name {
 /// The command that each agent of a run is asked to start.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct CommandRequest {
-    /// Name of its file at the runner. With `session`, the file of the session.
+    /// The name of the command's file at the runner. With `session`, it is the file that describes the session.
     pub command: Name,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub parameters: BTreeMap<String, String>,
-    /// The words for `{args}`. With `session`, the program and its arguments.
+    /// The words that replace `{args}` in the command's file. With `session`, they are the program and its arguments.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub args: Vec<String>,
-    /// Less than the file allows.
+    /// A timeout that is shorter than the one in the command's file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout_seconds: Option<u64>,
     /// The command gets a terminal of this width and height.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub terminal: Option<[u16; 2]>,
-    /// Its standard input is that of the caller, without a terminal.
+    /// True if the command gets the caller's standard input, without a terminal.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub stdin: bool,
     /// The command runs inside this session.
@@ -133,7 +133,7 @@ impl CommandRequest {
     }
 }
 
-/// State of a run at one agent. All but the first two are final.
+/// The state of a run at one agent. All states except `waiting` and `running` are final.
 #[derive(
     Clone,
     Copy,
@@ -154,15 +154,15 @@ impl CommandRequest {
 pub enum State {
     #[default]
     Waiting,
-    /// The runner has been asked, or is about to be.
+    /// The runner has been asked to start the command, or is about to be asked.
     Running,
-    /// It has an exit code.
+    /// The command has ended with an exit code.
     Finished,
     Refused,
-    /// The time to start it is over.
+    /// The command did not start in the time that was allowed for that.
     Missed,
     Cancelled,
-    /// It may have started, and its outcome is lost. A cancellation asks the runner once more.
+    /// The command may have started, but its outcome is lost. Cancelling the run asks the runner once more.
     Unknown,
 }
 
@@ -188,52 +188,56 @@ pub enum Wait {
     Pause,
     /// A second person has to approve the run.
     Approval,
-    /// Its runner does not answer, has no room, or has an earlier queued run.
+    /// The agent's runner does not answer, has no room, or must first carry out an earlier queued run.
     Runner,
 }
 
-/// The part of one agent in a run.
+/// The state and the result of a run at one agent.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(default)]
 pub struct Outcome {
     pub state: State,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waits_for: Option<Wait>,
-    /// Cause and remedy. It never has output of the command, which needs another right.
+    /// The cause of this state, with a remedy. It never contains output of the command, because reading that needs another
+    /// permission.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub message: String,
-    /// 128 and the signal, if one ended the command; [`TIMED_OUT`] after its timeout.
+    /// The command's exit code. It is 128 plus the signal's number if a signal ended the command, and 124 after its timeout.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub exit_code: Option<i32>,
-    /// Length of the standard output as it is kept.
+    /// Number of bytes of standard output that are kept.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes: Option<u64>,
-    /// The same for standard error.
+    /// Number of bytes of standard error that are kept.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error_bytes: Option<u64>,
-    /// False if output is missing.
+    /// False if a part of the output is missing.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub complete: Option<bool>,
-    /// By the runner's clock. In a final state other than `unknown`, `None` means that it never started.
+    /// When the command started, by the runner's clock. If this is unset in a final state other than `unknown`, the command
+    /// never started.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub started: Option<Timestamp>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub seconds: Option<f64>,
-    /// Digest of the command's file.
+    /// The digest of the command's file.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub file: Option<String>,
-    /// While it is running: the id of the runner's folder, and the end of the time to start.
+    /// The runner's permission to start the command. Only the stored record has it, while the state is `running`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub claim: Option<Claim>,
-    /// In views: the agent is not connected while the command runs.
+    /// Since when the agent has been disconnected while its command is running. The stored record does not have this field.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub away_since: Option<Timestamp>,
 }
 
-/// Permission for one runner to start a command. It is recorded before the runner hears of it.
+/// The permission for one runner to start a command. It is recorded before the runner hears of it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Claim {
+    /// The ID of the directory with the runner's journal.
     pub folder: Name,
+    /// The command must start before this time.
     pub until: Timestamp,
     pub timeout_seconds: u64,
 }
@@ -271,33 +275,34 @@ impl Outcome {
     }
 }
 
-/// A run as operators see it. Lists have it without `agents`; a followed run has only the agents that changed.
+/// A run as operators see it. In a list of runs, `agents` is left out. While a run is followed, each update has only the agents
+/// that have changed.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct View {
     pub id: Name,
     pub command: Name,
-    /// Missing from lists.
+    /// The request that each runner gets. It is left out in a list of runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub order: Option<CommandRequest>,
     pub by: String,
     #[serde(default)]
     pub reason: String,
     pub created: Timestamp,
-    /// Agents that are away or paused start until then.
+    /// Disconnected and paused agents can still start the command until this time.
     #[serde(default)]
     pub until: Option<Timestamp>,
     #[serde(default)]
     pub approved_by: Option<String>,
     #[serde(default)]
     pub cancelled_by: Option<String>,
-    /// The record was edited, or signed with a key that is gone. No other field is proven then.
+    /// True if the stored record was edited, or signed with a key that is gone. No other field can be trusted then.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub invalid_signature: bool,
     pub total: usize,
     pub counts: BTreeMap<State, usize>,
-    /// The finished ones whose exit code is not 0.
+    /// Number of agents at which the command has finished with an exit code other than 0.
     pub failed: usize,
-    /// Only for a check: all runners that answered have the command as `readOnly`.
+    /// True if all runners that answered have the command as `readOnly`. Only the answer to a dry run has this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub read_only: Option<bool>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -315,14 +320,14 @@ impl View {
 pub struct AgentSessions {
     pub agent: AgentName,
     pub sessions: Vec<runner::Session>,
-    /// The reason for which they are not known.
+    /// Why the agent's sessions could not be listed.
     pub problem: Option<String>,
 }
 
 /// A command, and the agents that have it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Offered {
-    /// `None` for agents whose commands are not known. `about` says why.
+    /// The name of the command. It is unset for agents whose commands are not known, and `about` then says why.
     pub command: Option<String>,
     pub about: String,
     pub agents: Vec<AgentName>,

@@ -24,7 +24,7 @@ const DEFAULT_MAX_PARALLEL: u32 = 50;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Request {
-    /// A repeated request with the same id returns the same run. Random if not given.
+    /// The ID of the run. A repeated request with the same ID returns the same run. By default, the ID is random.
     pub id: Option<Name>,
     /// Name of the command file; optional with `session`.
     pub command: Option<Name>,
@@ -46,7 +46,7 @@ pub struct Request {
     pub stop_after: Option<u32>,
     /// A shorter timeout than that of the command file, such as `30s`.
     pub timeout: Option<String>,
-    /// For the audit log and the list of runs.
+    /// Why the command is run. This text appears in the audit log and in the list of runs.
     pub reason: String,
     /// Allocate a terminal with this width and height.
     pub terminal: Option<[u16; 2]>,
@@ -63,11 +63,11 @@ pub struct Request {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Again {
-    /// ID of the new run; derived from that of the first if not given.
+    /// The ID of the new run. By default, it is derived from the ID of the first run.
     pub id: Option<Name>,
-    /// Also retry where it has failed, or its outcome is unknown.
+    /// Also run the command again on the agents where it has failed, or where its outcome is unknown.
     pub failed: bool,
-    /// Retry only where it was missed.
+    /// Leave out the agents where the command was refused or cancelled.
     #[serde(skip_serializing_if = "Not::not")]
     pub missed: bool,
     /// Disconnected and paused agents can start within this time; as in the first run if not given.

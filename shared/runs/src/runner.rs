@@ -82,7 +82,7 @@ impl Caller {
     }
 }
 
-/// A command file.
+/// A summary of one command file of a runner.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(default)]
 pub struct Command {
@@ -92,9 +92,9 @@ pub struct Command {
     pub read_only: bool,
     pub approval: bool,
     pub terminal: bool,
-    /// It describes a session.
+    /// True if the file describes a session instead of a single command.
     pub session: bool,
-    /// The file cannot be used.
+    /// Why the file cannot be used, if it has a mistake.
     pub problem: Option<String>,
 }
 
@@ -127,10 +127,10 @@ impl Verdict {
     }
 }
 
-/// The answer to a piece of input. The sender goes on from there, so a request can be repeated.
+/// A runner's answer to a piece of standard input. The sender continues at this position, so a request is safe to repeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Taken {
-    /// Of the whole input so far.
+    /// Number of bytes that the runner has taken of the whole input so far.
     pub bytes: u64,
 }
 
@@ -174,13 +174,13 @@ pub struct Entry {
     pub outcome: Outcome,
 }
 
-/// Creates a session and starts it. A session of this name and command is returned as it is.
+/// The request to create and start a session. If a session with this name and command exists, it is returned as it is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewSession {
     /// Name of the new session.
     pub name: Name,
-    /// Name of the command file that describes it.
+    /// Name of the command file that describes the session.
     pub command: Name,
 }
 
@@ -200,28 +200,28 @@ pub enum SessionState {
     Failed,
 }
 
-/// A workspace in which commands run: a pod, a container, a folder or a virtual machine.
+/// A workspace in which commands run: a pod, a container, a directory or a virtual machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Session {
     pub name: Name,
     pub command: Name,
     pub provider: String,
     pub state: SessionState,
-    /// The cause of a failure, or the present step.
+    /// The cause of a failure, or the step that the runner is carrying out.
     #[serde(default)]
     pub message: String,
     pub by: String,
     pub created: Timestamp,
-    /// It is destroyed then.
+    /// When the session is destroyed.
     pub expires: Timestamp,
 }
 
-/// A port of a session, with a check.
+/// A port of a session, with the result of its health check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Service {
-    /// `SESSION.NAME`
+    /// The name of the service, in the form `SESSION.NAME`.
     pub name: String,
-    /// The file of its session.
+    /// Name of the command file that describes the service's session.
     pub command: Name,
     pub port: u16,
     /// `healthy`, `unhealthy` or `stopped`.

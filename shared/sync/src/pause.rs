@@ -41,12 +41,12 @@ const MAX_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Command {
-    /// Ends the pause of the same name.
+    /// Resumes the fleet: it ends the pause of the same name.
     Running,
     Pause,
     /// A pause in which the agents stop working, too.
     Shutdown,
-    /// One Application is exempt from all pauses until its time.
+    /// Exempts one Application from all pauses for a limited time.
     Pass,
 }
 
@@ -74,7 +74,7 @@ pub enum Depth {
     Syncs,
 }
 
-/// Agents resume in groups, one after the other. Written as `10%/5m`.
+/// The pace at which agents resume in groups, one after the other. `10%/5m` means a tenth of the fleet every five minutes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(try_from = "String", into = "String")]
 pub struct Ramp {
@@ -147,53 +147,53 @@ fn length(text: &str) -> Result<Duration, String> {
     value::duration(text).map_err(|mistake| format!("{}; {}", mistake.message, mistake.remedy))
 }
 
-/// A command to the fleet. It is never changed.
+/// One command in the log of pauses, such as a pause or a resume. It never changes once it is stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Record {
-    /// Counts the commands, without gaps.
+    /// The command's position in the log. Versions have no gaps.
     pub version: u64,
     pub command: Command,
     pub timestamp: Timestamp,
     #[serde(default)]
     pub reason: String,
-    /// The author, by the caller's own words.
+    /// The author as the caller has named it. This name is not verified.
     #[serde(default)]
     pub updated_by: String,
     /// The user that the API server authenticated; empty if the caller had none.
     #[serde(default)]
     pub authenticated_as: String,
-    /// A command ends only pauses of its own name.
+    /// The name of the pause. A resume ends only pauses with its own name.
     pub name: String,
     /// Selects agents by the labels of their cluster Secrets; empty for all.
     #[serde(default)]
     pub selector: String,
     #[serde(default)]
     pub depth: Depth,
-    /// A pause ends then by itself.
+    /// When the pause or the exemption ends by itself.
     #[serde(default)]
     pub until: Option<Timestamp>,
     /// The pause is in force only at these times.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<Schedule>,
-    /// Manual syncs and writes through the resource proxy are refused, too.
+    /// True if manual syncs and writes through the resource proxy are refused, too.
     #[serde(default, skip_serializing_if = "is_false")]
     pub strict: bool,
-    /// Agents stay ready.
+    /// True if agents go on reporting that they are ready.
     #[serde(default, skip_serializing_if = "is_false")]
     pub keep_ready: bool,
-    /// For [`Command::Running`].
+    /// The pace at which the agents resume. Only a resume has this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ramp: Option<Ramp>,
-    /// For [`Command::Running`]: the version of the only pause that it ends.
+    /// If this is set on a resume, it ends only the pause with this version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ends: Option<u64>,
-    /// For [`Command::Pass`]: namespace and name at the control plane.
+    /// The Application that an exemption is for, as `NAMESPACE/NAME` at the control plane.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub application: String,
     /// The version of the command that this one undoes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub undoes: Option<u64>,
-    /// Time of the newest command that the author knew of. Missing in records of earlier releases.
+    /// The time of the newest command that the author knew of. Records of earlier releases lack it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after: Option<Timestamp>,
 }

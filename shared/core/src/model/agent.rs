@@ -3,7 +3,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// A DNS-1123 label, because the control plane has a namespace of the same name.
+/// The name of an agent. It must be a DNS-1123 label, because the control plane has a namespace of the same name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, schemars::JsonSchema)]
 #[serde(transparent)]
 pub struct AgentName(String);

@@ -82,7 +82,7 @@ impl kube::Resource for Object {
     }
 }
 
-/// UID of a resource on the side that owns it. All copies of the resource have the same.
+/// The UID that a resource has on the side that owns it. All copies of the resource refer to this UID.
 #[derive(
     Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, schemars::JsonSchema,
 )]

@@ -16,13 +16,13 @@ const BLOCKED: &str = "Sync operation blocked by sync window";
 /// Maximum length in bytes of a name or text that an agent reports.
 const MAX_NAME: usize = 253;
 
-/// The reasons for which a cluster does not stand still.
+/// The AppProjects and syncs that a pause has not stopped on a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(default)]
 pub struct Unfinished {
-    /// AppProjects that Applications use, or any before a shutdown, that lack the sync windows.
+    /// The AppProjects that lack the pause's sync windows. Only those that Applications use count, except before a shutdown.
     pub open_projects: Vec<String>,
-    /// Applications with a sync that goes on.
+    /// The Applications with a sync that can still change the cluster.
     pub syncs: Vec<String>,
 }
 
@@ -114,7 +114,7 @@ pub fn shortened(text: &str) -> String {
     text[..text.floor_char_boundary(MAX_NAME)].replace(char::is_control, "")
 }
 
-/// A pause that an agent keeps although the log lacks it.
+/// A pause that an agent follows although the log lacks it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Unlogged {
     pub version: u64,
@@ -146,12 +146,12 @@ impl Record {
     }
 }
 
-/// A pause in force, as scripts get it.
+/// A pause that is in force, in the form in which it is listed for scripts.
 #[derive(Debug, Serialize, schemars::JsonSchema)]
 pub struct ListedPause {
     #[serde(flatten)]
     pub pause: Record,
-    /// The agents that follow it, if the log lacks it.
+    /// If the log lacks the pause, the agents that follow it nevertheless.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub agents: Vec<String>,
 }
@@ -182,10 +182,12 @@ pub struct Details {
     #[serde(flatten)]
     pub unfinished: Unfinished,
     pub unlogged_pauses: Vec<Unlogged>,
-    /// Its pauses in force that the log lacks: lost ones, and its own, which have the version 0.
+    /// The pauses in force at the agent that the log lacks. Some were lost from the log; those with the version 0 were set at
+    /// the agent itself.
     pub agent_pauses: Vec<Record>,
-    /// A label selector may hide Applications from it, or it is dormant and has not stopped Argo CD.
+    /// True if the cluster may still deploy: a label selector may hide Applications from the agent, or the agent is dormant and
+    /// has not stopped Argo CD.
     pub may_deploy: bool,
-    /// Why it cannot use its cluster's API server, while it is connected.
+    /// Why the agent cannot use its cluster's API server, although it is connected.
     pub cluster_problem: Option<String>,
 }

@@ -14,11 +14,11 @@ const MONTHS: [&str; 12] =
     ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
 const WEEKDAYS: [&str; 7] = ["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
 
-/// The fields of a sync window that say when it is open.
+/// The times of a recurring pause, as the fields of an Argo CD sync window.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Schedule {
-    /// Minute, hour, day of the month, month and day of the week, as for cron.
+    /// When each pause begins, in cron's syntax: minute, hour, day of the month, month and day of the week.
     pub schedule: String,
     pub duration: String,
     pub time_zone: String,
