@@ -99,6 +99,12 @@ impl PackedJson {
         serde_json::from_str(part(&self.text(), path)?).ok()
     }
 
+    /// Returns the unparsed text of each top-level field, or no fields if the value is not an object. This is for callers that
+    /// parse several fields, because each call of [`Self::parse`] decompresses and scans the whole value.
+    pub(super) fn fields(&self) -> BTreeMap<String, Box<RawValue>> {
+        serde_json::from_str(&self.text()).unwrap_or_default()
+    }
+
     /// Returns true if the value has a part at `path` that is not `null`.
     pub fn has(&self, path: &[&str]) -> bool {
         part(&self.text(), path).is_some()

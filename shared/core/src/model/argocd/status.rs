@@ -1,9 +1,11 @@
 //! Views of an Application's status.
 
 use std::cell::OnceCell;
+use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use serde_json::Value;
+use serde_json::value::RawValue;
 
 use super::operation::OperationState;
 use super::source::{Revisions, Sources};
@@ -19,6 +21,8 @@ use crate::model::packed_json::PackedJson;
 #[derive(Debug, Default)]
 pub struct Status<'a> {
     packed: Option<&'a PackedJson>,
+    /// The text of each top-level field, so that the status is decompressed only once.
+    fields: OnceCell<BTreeMap<String, Box<RawValue>>>,
     comparison: OnceCell<Value>,
     health: OnceCell<Value>,
     operation_state: OnceCell<Value>,
@@ -70,7 +74,9 @@ impl<'a> Status<'a> {
     }
 
     fn parse(&self, name: &str) -> Value {
-        self.packed.and_then(|packed| packed.parse(&[name])).unwrap_or_default()
+        let fields = self.fields.get_or_init(|| self.packed.map(PackedJson::fields).unwrap_or_default());
+        let Some(text) = fields.get(name) else { return Value::Null };
+        serde_json::from_str(text.get()).unwrap_or_default()
     }
 }
 
