@@ -57,6 +57,9 @@ async fn find(client: &Client, application: &str) -> Result<Option<Object>, kube
 
 /// Requests the sync that Argo CD would start by itself without the pause. Returns false if the Application has been deleted
 /// meanwhile, or already has an operation, which the exemption then lets through.
+///
+/// # Errors
+/// If the API server is unavailable or refuses, or with a conflict (409) if others keep changing the Application.
 pub async fn sync(client: &Client, pass: &Record) -> Result<bool, kube::Error> {
     let (namespace, name) = pass.application.split_once('/').unwrap_or_default();
     let applications = kinds::api(client, Kind::Application, Some(namespace));
@@ -76,8 +79,8 @@ pub async fn sync(client: &Client, pass: &Record) -> Result<bool, kube::Error> {
 /// Builds a manual sync that follows the Application's sync policy, in the name of the user who has granted the exemption.
 fn operation(application: &Object, pass: &Record) -> Value {
     let policy = Application::of(application).spec().sync_policy();
-    // Without `allowEmpty`, an automated sync refuses to delete everything, for example if the path is wrong. A manual sync
-    // would not refuse that, so it prunes only if both are set.
+    // An automated sync refuses to delete everything, for example if the path is wrong, unless `allowEmpty` is set. A manual
+    // sync would not refuse that, so this one prunes only if both `prune` and `allowEmpty` are set.
     let automated = policy.automated_even_if_disabled();
     let prune = automated.is_some_and(|automated| automated.prunes() && automated.allows_empty());
     // The authenticated name is preferred, because callers can claim any `updated_by`.

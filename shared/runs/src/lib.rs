@@ -1,7 +1,7 @@
 //! Remote commands: the messages between operators, principals and runners, and the record of a run.
 //!
 //! ```text
-//! operator ── Request ─▶ principal ── Order ─▶ agent ─▶ runner
+//! operator ── Request ─▶ principal ── Start ─▶ agent ─▶ runner
 //!          ◀── View ───     Run     ◀─ Outcome ─────────
 //! ```
 

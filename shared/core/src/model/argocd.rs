@@ -73,8 +73,8 @@ pub mod annotation {
     /// Marks a delete event as the release of a copy whose original may still exist. The value is [`ELSEWHERE`] or
     /// [`WITHDRAWN`].
     pub const RELEASED: &str = "tiphys.io/released";
-    /// The value of [`RELEASED`] if the original now belongs to another cluster or has another name. Earlier releases
-    /// send no other value.
+    /// The value of [`RELEASED`] if the original now belongs to another cluster or has another name. The release
+    /// c12f8e6 sends no other value.
     pub const ELSEWHERE: &str = "true";
     /// The value of [`RELEASED`] if no other cluster gets the original.
     pub const WITHDRAWN: &str = "withdrawn";
@@ -84,7 +84,7 @@ pub mod annotation {
     pub const NOTIFIED: &str = "notified.notifications.argoproj.io";
     /// The digests that the original and the copy had when the copy was written. See `protocol::resync::digest`.
     pub const CHECKSUMS: &str = "tiphys.io/seal";
-    /// The ID of a requested operation, such as a sync. It is set on the side that requests the operation.
+    /// The ID of the operation that an event starts or terminates. A principal sets it on the Application in that event.
     pub const OPERATION_REQUESTED: &str = "tiphys.io/operation-requested";
     /// The ID of the last requested operation that this side has started.
     pub const OPERATION_TAKEN: &str = "tiphys.io/operation-taken";

@@ -136,7 +136,8 @@ pub fn decide(
     }
 }
 
-/// Decides about an existing object whose original is deleted. Only a copy of that very original is touched.
+/// Decides about an existing object that has the name of a deleted original. The object is deleted or released only if it is a
+/// copy that this deletion applies to.
 fn decide_deletion(
     kind: Kind,
     scope: Scope,
@@ -239,7 +240,8 @@ fn last_state(kind: Kind, existing: &Object, ending: &Deletion) -> Object {
     if ending.released {
         finalizers::retain(&mut next, |finalizer| !finalizers::is_argocd_finalizer(finalizer));
     } else if kind.info().finalizer == Finalizer::DeletesWorkload {
-        // This leaves out AppProjects. With its finalizer, Argo CD keeps a project while Applications here use it.
+        // An AppProject does not get here, and keeps its finalizer. With that, Argo CD keeps the project while Applications
+        // on this cluster use it.
         set_cascade_finalizers(&mut next, &ending.cascade);
     }
     if let Some(spec) = &ending.spec {
