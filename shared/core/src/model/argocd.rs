@@ -209,16 +209,6 @@ pub fn project_or_default(project: Option<&str>) -> &str {
     project.filter(|name| !name.is_empty()).unwrap_or(DEFAULT_PROJECT)
 }
 
-/// Returns `spec.syncPolicy.automated` of an Application, or `None` if automated sync is not turned on.
-pub fn automated_sync(application: &Object) -> Option<&Value> {
-    automated_sync_in(Application::of(application).spec().json())
-}
-
-/// Like [`automated_sync`], but takes the spec instead of the whole Application.
-pub fn automated_sync_in(spec: &Value) -> Option<&Value> {
-    ApplicationSpec::new(spec).sync_policy().automated().map(AutomatedSync::json)
-}
-
 /// Returns true if a resource that is listed in a status, an operation or a resource tree is itself an Application.
 pub fn is_application(resource: &Value) -> bool {
     resource["group"] == GROUP && resource["kind"] == Kind::Application.as_str()

@@ -339,11 +339,6 @@ pub fn withdraw_operation(existing: &Object, name: &str) -> Decision {
     Decision::Replace(Box::new(next))
 }
 
-/// Returns the phase of the running operation, or else of the last one, as Argo CD spells it.
-pub fn phase(application: &Object) -> Option<&str> {
-    application.at(&["status", OPERATION_STATE, "phase"])?.as_str()
-}
-
 /// Returns true if a user has terminated the operation between these two states. The start times are compared, because
 /// an older status that comes back may show an earlier operation that was terminated.
 pub fn is_termination(old: &Object, new: &Object) -> bool {

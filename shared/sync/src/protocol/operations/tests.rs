@@ -6,6 +6,10 @@ fn application(value: Value) -> Object {
     serde_json::from_value(value).unwrap()
 }
 
+fn phase(application: &Object) -> Option<&str> {
+    application.at(&["status", OPERATION_STATE, "phase"])?.as_str()
+}
+
 /// As Argo CD's server writes it for a click on Sync.
 fn asked() -> Object {
     application(json!({
