@@ -134,7 +134,7 @@ async fn create(
         }
         map.metadata.annotations = time.map(|time| [(CREATED.to_owned(), time.to_string())].into());
         match maps.create(&PostParams::default(), &map).await {
-            Err(error) if if_taken == IfVersionTaken::TryNext && (is_conflict(&error)) => {}
+            Err(error) if if_taken == IfVersionTaken::TryNext && is_conflict(&error) => {}
             created => return created.map(|map| read(&map).unwrap_or(record)),
         }
     }
