@@ -9,6 +9,7 @@
 //! A module never calls one that stands left of it in the diagram.
 
 pub mod backend;
+mod earlier_releases;
 pub mod pause;
 pub mod protocol;
 pub mod reconciler;

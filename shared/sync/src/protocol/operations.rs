@@ -19,6 +19,7 @@ use tiphys_core::model::{Object, go_json};
 
 use super::ownership::Decision;
 use super::resync::digest::Digest;
+use crate::earlier_releases;
 
 /// Name of the `info` entry with the ID.
 const ID_ENTRY: &str = "tiphys.io/operation";
@@ -73,11 +74,10 @@ fn has_phase(application: &Object, phase: OperationPhase) -> bool {
 
 /// Returns the ID of an operation, or `None` if it has none that contains the digest of its present content.
 fn valid_id<'a>(application: &'a Object, operation: &'a Value) -> Option<&'a str> {
-    // Earlier releases took the digest with empty fields.
+    // The IDs of earlier releases have only the exact digest.
     let digests = [content_digest(operation), exact_digest(operation)];
     let matches_content = |id: &&str| id.split('.').any(|part| digests.iter().any(|digest| digest == part));
-    // Still earlier releases kept the ID in an annotation.
-    let annotated = || application.annotation(annotation::OPERATION_REQUESTED).filter(matches_content);
+    let annotated = || earlier_releases::annotated_operation_id(application).filter(matches_content);
     id_of(operation).filter(matches_content).or_else(annotated)
 }
 
@@ -164,11 +164,6 @@ pub fn derive_id(application: &Object) -> Option<String> {
     Some(format!("{}.{last}.{}", application.uid(), content_digest(operation)))
 }
 
-/// Returns the ID that earlier releases derived for the operation that has the derived ID `request` in this one.
-fn earlier_id(operation: &Value, request: &str) -> Option<String> {
-    Some(format!("{}{}", request.strip_suffix(&content_digest(operation))?, exact_digest(operation)))
-}
-
 /// Copies the cluster's running operation to the control plane, because users can only terminate an operation that they
 /// see.
 ///
@@ -185,9 +180,7 @@ pub fn copy_running_operation(application: &mut Object, on_cluster: &Object, pen
     }
     let shown = operation.filter(|operation| operation.is_object() && is_running(on_cluster));
     application.set_field(OPERATION, shown.map(|operation| with_id(operation, SHOWN_PREFIX)));
-    if let Some(annotations) = &mut application.metadata.annotations {
-        annotations.remove(annotation::OPERATION_REQUESTED);
-    }
+    earlier_releases::remove_annotated_operation_id(application);
 }
 
 /// Merges the cluster's status with changes that Argo CD's server makes for a user: it removes the state of the last
@@ -297,8 +290,13 @@ pub fn must_wait(existing: &Object, operation: &Value, request: Option<&str>) ->
 
 /// Like [`has_taken`], but also recognises the ID that an earlier release derived for the operation.
 fn is_taken(existing: &Object, operation: &Value, request: &str) -> bool {
-    let earlier = || earlier_id(operation, request).is_some_and(|request| has_taken(existing, &request));
-    has_taken(existing, request) || earlier()
+    if has_taken(existing, request) {
+        return true;
+    }
+    let earlier_id = earlier_releases::derived_operation_id(request, &content_digest(operation), || {
+        exact_digest(operation)
+    });
+    earlier_id.is_some_and(|id| has_taken(existing, &id))
 }
 
 /// Returns true if the Application has, or last had, the operation with the ID `request`. That is so from the start of
@@ -470,8 +468,8 @@ fn id_of(operation: &Value) -> Option<&str> {
 
 /// Returns the operation with a new ID, which consists of `unique` and the digests of its content.
 fn with_id(operation: &Value, unique: &str) -> Value {
-    // Earlier releases, which may run beside this one during an upgrade, look for the exact digest at the end.
-    let id = format!("{unique}.{}.{}", content_digest(operation), exact_digest(operation));
+    let id = format!("{unique}.{}", content_digest(operation));
+    let id = earlier_releases::with_exact_digest(&id, &exact_digest(operation));
     let name = json!({"name": ID_ENTRY, "value": id});
     let mut named = without_id(operation);
     match named.get_mut("info").and_then(Value::as_array_mut) {

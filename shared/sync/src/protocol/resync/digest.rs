@@ -16,6 +16,7 @@ use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::packed_json::PackedJson;
 use tiphys_core::model::{Kind, Object, go_json};
 
+use crate::earlier_releases::{self, PROJECT_CHECKSUM_SALT};
 use crate::protocol::{annotations, finalizers};
 
 /// Value of the checksum annotation on a copy that is deleted because its owner requested it.
@@ -149,13 +150,10 @@ pub fn write_checksums(kind: Kind, scope: Scope, copy: &mut Object, owner: Diges
 }
 
 /// Returns the digest of a copy itself, as its checksum annotation records it.
-///
-/// For AppProjects it differs on purpose from the digest of earlier releases, which did not check which fields the API
-/// server drops. Their copies thus look changed, and the control plane sends the projects again.
 fn own_digest(kind: Kind, scope: Scope, copy: &Object) -> Digest {
     let own = digest(kind, scope, copy);
     match (kind, scope) {
-        (Kind::AppProject, Scope::Spec) => Digest::of(&[b"fits", &own.0.to_be_bytes()]),
+        (Kind::AppProject, Scope::Spec) => Digest::of(&[PROJECT_CHECKSUM_SALT, &own.0.to_be_bytes()]),
         _ => own,
     }
 }
@@ -197,8 +195,9 @@ pub fn was_written_with_all_finalizers(kind: Kind, copy: &Object) -> bool {
     if present.all(|name| finalizers::is_argocd_finalizer(name)) {
         return false;
     }
-    let all = digest_with_all_finalizers(kind, copy);
-    recorded_own_digest(copy) == Some(all) && all != digest(kind, Scope::Spec, copy)
+    let with_all = digest_with_all_finalizers(kind, copy);
+    let of_this_release = || digest(kind, Scope::Spec, copy);
+    earlier_releases::has_copied_all_finalizers(recorded_own_digest(copy), with_all, of_this_release)
 }
 
 /// Notes on a copy that its owner requested the deletion. Other principals would otherwise restore the copy.
