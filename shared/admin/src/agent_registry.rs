@@ -13,11 +13,10 @@ use sha2::{Digest as _, Sha256};
 use tiphys_core::model::AgentName;
 use tiphys_kube::compare_and_swap;
 
+pub use crate::earlier_releases::LEGACY_CLUSTERS;
+
 /// The label of the registry's ConfigMaps.
 pub const LABEL: &str = "tiphys.io/agent-registry";
-/// Name of the ConfigMap in which older principals keep the UID of each agent's cluster. Its entries take precedence over those
-/// of the registry.
-pub const LEGACY_CLUSTERS: &str = "tiphys-clusters";
 /// Number of ConfigMaps. They just hold 50,000 entries with the longest names, even if all agents were replaced and refused.
 const SHARDS: u8 = 16;
 /// While a refused agent keeps trying, a principal renews the refusal in the registry this often.

@@ -9,6 +9,8 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tiphys_core::model::{AgentName, Kind, SourceUid};
 
+use crate::earlier_releases::StoredListing;
+
 /// Name of the ConfigMap, in the principal's namespace, with the held deletions and their confirmations.
 pub const CONFIG_MAP: &str = "tiphys-held-deletions";
 /// Name of the ConfigMap, in the principal's namespace, with the originals that this control plane has had. It is invalid if it
@@ -29,16 +31,6 @@ pub struct Listing {
     pub held: Vec<HeldDeletion>,
 }
 
-/// The form in which a [`Listing`] is stored in the ConfigMap.
-#[derive(Serialize, Deserialize)]
-struct StoredListing {
-    total: usize,
-    held: Vec<HeldDeletion>,
-    /// The deletions of optional kinds, which earlier releases do not know.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    optional: Vec<HeldDeletion>,
-}
-
 impl Listing {
     /// Serializes the list in a form that earlier releases can read. They fail on a reason or kind that they do not know, and
     /// would then carry out the held deletions.
@@ -47,7 +39,7 @@ impl Listing {
     /// exact reason in `decision`.
     pub fn to_json(&self) -> serde_json::Result<String> {
         let (optional, held) = self.held.iter().cloned().partition(|held| held.kind.is_optional());
-        let mut listing = StoredListing { total: self.total, held, optional };
+        let mut listing: StoredListing<HeldDeletion> = StoredListing { total: self.total, held, optional };
         for held in listing.held.iter_mut().filter(|held| held.reason.is_decision()) {
             held.decision = Some(std::mem::replace(&mut held.reason, Reason::TooMany));
         }

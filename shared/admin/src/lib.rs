@@ -3,6 +3,7 @@
 pub mod agent_registry;
 pub mod applications;
 pub mod catalog;
+mod earlier_releases;
 pub mod held_deletion;
 pub mod held_deletions;
 pub mod identity;

@@ -4,9 +4,10 @@ use kube::Client;
 use serde_json::{Value, json};
 use tiphys_core::model::argocd::{Application, Operation, ProjectSpec, field, project_of};
 use tiphys_core::model::{Kind, Object};
-use tiphys_kube::client::is_forbidden;
 use tiphys_kube::{compare_and_swap, kinds};
 use tiphys_sync::pause::{Depth, Record, forbids_manual_syncs};
+
+use crate::earlier_releases;
 
 /// The reason for which an Application cannot be synced during a pause.
 #[derive(Debug, thiserror::Error)]
@@ -43,8 +44,7 @@ pub async fn check(client: &Client, namespace: &str, pass: &Record, pauses: &[Re
             Err(Error::Window(name.to_owned()))
         }
         Ok(_) => Ok(()),
-        // RBAC roles from the manual of earlier releases do not allow reading AppProjects.
-        Err(error) if is_forbidden(&error) => Ok(()),
+        Err(error) if earlier_releases::may_not_read_projects(&error) => Ok(()),
         Err(error) => Err(error.into()),
     }
 }

@@ -14,6 +14,8 @@ use tiphys_core::process::clock;
 use tiphys_core::text::counted;
 use tiphys_kube::compare_and_swap;
 
+use crate::earlier_releases;
+
 /// Name of the ConfigMap with the site's role and status.
 pub const NAME: &str = "tiphys-site";
 /// The key in the ConfigMap under which the [`Status`] is stored.
@@ -282,8 +284,7 @@ pub fn read(map: &ConfigMap) -> Option<Record> {
         in_sync: time("in-sync"),
         copies_of: data.get("copies-of").filter(|uid| !uid.is_empty()).cloned(),
         accepted: time("accepted"),
-        // Earlier releases change the role without removing this key, so it counts only if it has the time of the last change.
-        is_automatic: time("automatic").is_some_and(|chosen| Some(chosen) == time("since")),
+        is_automatic: earlier_releases::is_role_automatic(time("automatic"), time("since")),
     })
 }
 
