@@ -5,6 +5,7 @@
 //!          ◀── View ───     Run     ◀─ Outcome ─────────
 //! ```
 
+mod earlier_releases;
 mod record;
 mod request;
 pub mod runner;

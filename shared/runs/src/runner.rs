@@ -23,7 +23,7 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_decode, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 use tiphys_net::headers::{GROUP, USER};
 
-use super::{CommandRequest, Name, Outcome, Wait};
+use super::{CommandRequest, Name, Outcome, Wait, earlier_releases};
 
 /// The host name that marks a request in an agent's tunnel as one for the runner.
 pub const HOST: &str = "runner";
@@ -119,9 +119,8 @@ impl Verdict {
     /// Turns the verdict into a refusal if the command needs standard input, and the runner is too old to know that.
     #[must_use]
     pub fn about(mut self, order: &CommandRequest) -> Self {
-        if order.stdin && !self.knows_stdin {
-            let message = "the runner is too old for input: upgrade it, or leave out -i".to_owned();
-            self.obstacle = Some(StartError { waits_for: None, message });
+        if let Some(message) = earlier_releases::refusal_of_stdin(order.stdin, self.knows_stdin) {
+            self.obstacle = Some(StartError { waits_for: None, message: message.to_owned() });
         }
         self
     }
