@@ -317,7 +317,7 @@ impl<T: Clone> Outbox<T> {
             let is_held = self.is_held(&key);
             let Some(entry) = self.entries.get_mut(&key) else { continue };
             if is_held {
-                // Of a held entry, only the end of an operation is sent.
+                // A held entry sends only the termination or withdrawal of an operation.
                 let ending = if entry.in_flight.is_none() { entry.take_ending() } else { None };
                 self.parked.push_back(key.clone());
                 match ending {
