@@ -44,7 +44,9 @@ fn split_line<'a>(root: &Command, words: &'a [OsString]) -> SplitLine<'a> {
     let mut line = SplitLine { names: Vec::new(), cluster_flags: Vec::new(), rest: words };
     let mut command = root;
     while let Some((word, after_word)) = line.rest.split_first() {
-        if command.get_name() == "agent"
+        // Other commands have a subcommand `agent`, too. The word behind that is the name of an agent.
+        let is_top_level_agent = line.names.len() == 1 && command.get_name() == "agent";
+        if is_top_level_agent
             && command.find_subcommand(word).is_none()
             && let Some(machine) = root.find_subcommand("machine")
             && machine.find_subcommand(word).is_some()
@@ -116,6 +118,15 @@ mod tests {
             let words =
                 |line: &str| format!("tiphys {line}").split(' ').map(OsString::from).collect::<Vec<_>>();
             assert_eq!(normalised(&root, &words(given)), words(meant));
+        }
+    }
+
+    #[test]
+    fn agent_named_like_a_verb_of_machine_stays_a_name() {
+        let root = options::prepare(Program::Tiphys.command());
+        for line in ["tiphys pki issue agent runner", "tiphys config add agent status"] {
+            let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
+            assert_eq!(normalised(&root, &words), words);
         }
     }
 }
