@@ -53,7 +53,7 @@ use crate::failure::{Failure, INTERRUPTED, OrFail as _, Remedy as _};
 use crate::operator::api::Route;
 use crate::operator::runs::Remote;
 use crate::operator::{self, Targets};
-use crate::output::{Format, Output};
+use crate::output::{self, Format, Output};
 use crate::{demo, runtime};
 
 // All commands of `tiphys`, in the order of the manual. A variant without data stands for a command that reads its own
@@ -347,7 +347,7 @@ fn dispatch(program: Program, root: &Command, given: &ArgMatches) -> Result<Opti
         Commands::Catalog => return daemon::catalog::prepare(definition, below),
         Commands::Principal => return principal::prepare(definition, below),
         Commands::Runner => return runner::prepare(definition, below),
-        Commands::Machine => return machine::run(below),
+        Commands::Machine => return machine::run(below, targets),
 
         Commands::Pki(verb) => operate(pki::run(program, verb, &targets()?)),
         Commands::Jwt(verb) => operate(jwt::run(program, verb, &targets()?)),
@@ -397,11 +397,14 @@ fn innermost(given: &ArgMatches) -> &ArgMatches {
     given.subcommand().map_or(given, |(_, below)| innermost(below))
 }
 
-/// Reads the flags that choose the clusters of an operators' command, and refuses those that the command would ignore.
+/// Reads the flags that choose the clusters of an operators' command. A flag that the command would ignore causes a warning
+/// or an error.
 fn read_targets(given: &ArgMatches) -> Result<Targets, Failure> {
     let subcommands = std::iter::successors(given.subcommand(), |(_, below)| below.subcommand());
     let path: Vec<&str> = subcommands.map(|(name, _)| name).collect();
-    agent_flags::check(&path, innermost(given))?;
+    if let Some(warning) = agent_flags::check(&path, innermost(given))? {
+        output::say(&warning);
+    }
     Targets::read(innermost(given)).map_err(Failure::Usage)
 }
 

@@ -5,7 +5,6 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use crate::failure::Failure;
-use crate::output;
 
 /// The ID of the flag `--agent`.
 const AGENT: &str = "agent-entry";
@@ -124,13 +123,13 @@ fn may_use_cluster(command: &Command, path: &[&str]) -> bool {
             .any(|below| may_use_cluster(below, &[path, &[below.get_name()]].concat()))
 }
 
-/// Checks `--agent` and the flags for an agent's cluster against the command whose words are `path`, and warns of a
-/// flag that has no effect there.
+/// Checks `--agent` and the flags for an agent's cluster against the command whose words are `path`. Returns a warning
+/// for the user if a flag has no effect there.
 ///
 /// # Errors
 /// The command line names agents or a cluster that the command would not confine itself to.
-pub(super) fn check(path: &[&str], given: &ArgMatches) -> Result<(), Failure> {
-    let Some(meaning) = meaning(path) else { return Ok(()) };
+pub(super) fn check(path: &[&str], given: &ArgMatches) -> Result<Option<String>, Failure> {
+    let Some(meaning) = meaning(path) else { return Ok(None) };
     let command = path.join(" ");
     let is_given = |id: &str| given.value_source(id) == Some(ValueSource::CommandLine);
     let agent_flag = is_given(AGENT).then_some("--agent");
@@ -146,7 +145,7 @@ pub(super) fn check(path: &[&str], given: &ArgMatches) -> Result<(), Failure> {
         Meaning::Selection | Meaning::Name => cluster_flag,
         Meaning::Refused | Meaning::Unused => agent_flag.or(cluster_flag),
     };
-    let Some(flag) = without_effect else { return Ok(()) };
+    let Some(flag) = without_effect else { return Ok(None) };
     if meaning == Meaning::Selection && changes_fleet(path) {
         return Err(Failure::usage(format!("{flag} does not select agents in `{command}`"))
             .remedy("select them with --agent or -l"));
@@ -155,8 +154,7 @@ pub(super) fn check(path: &[&str], given: &ArgMatches) -> Result<(), Failure> {
         return Err(Failure::usage(format!("`{command}` is not about single agents, so it takes no {flag}"))
             .remedy("leave it out"));
     }
-    output::say(&format!("warning: {flag} has no effect in `{command}`"));
-    Ok(())
+    Ok(Some(format!("warning: {flag} has no effect in `{command}`")))
 }
 
 #[cfg(test)]
@@ -172,6 +170,14 @@ mod tests {
         for below in command.get_subcommands().filter(|below| below.get_name() != "help") {
             commands(below, &[path, &[below.get_name().to_owned()]].concat(), found);
         }
+    }
+
+    #[test]
+    fn machine_install_with_agent_flag_gets_a_warning() {
+        let line = "tiphys machine install pump.invalid --agent pump".split(' ');
+        let given = Program::Tiphys.command().try_get_matches_from(line).unwrap();
+        let warning = check(&["machine", "install"], crate::command::innermost(&given)).unwrap();
+        assert_eq!(warning.as_deref(), Some("warning: --agent has no effect in `machine install`"));
     }
 
     #[test]

@@ -98,17 +98,18 @@ pub(super) fn command() -> Command {
 }
 
 /// Runs the subcommand in `given`, which are the matches of `machine`. For `start`, it returns the agent to run.
-pub(super) fn run(given: &ArgMatches) -> Result<Option<Server>, Failure> {
+///
+/// `read_targets` checks and reads the flags that choose clusters. Only `install` has them.
+pub(super) fn run(
+    given: &ArgMatches,
+    read_targets: impl FnOnce() -> Result<Targets, Failure>,
+) -> Result<Option<Server>, Failure> {
     let done = match Verb::from_arg_matches(given).map_err(Failure::Usage)? {
         Verb::Start(file) => {
             let config = file.load()?;
             return Ok(Some(Box::new(move || machine::run(config))));
         }
-        Verb::Install(options) => {
-            let below = given.subcommand().map_or(given, |(_, below)| below);
-            let targets = Targets::read(below).map_err(Failure::Usage)?;
-            operator::run(install::run(options, &targets))
-        }
+        Verb::Install(options) => operator::run(install::run(options, &read_targets()?)),
         Verb::Connect { url, token, rejoin, file } => connect(&file, &url, token, rejoin),
         Verb::Stop(file) => operator::run(stop(file.load()?)),
         Verb::Status { file, output } => operator::run(status(file.load()?, output)),
@@ -223,4 +224,19 @@ fn runner(file: &File, options: Vec<OsString>) -> Result<(), Failure> {
     let program = std::env::current_exe().or_fail("cannot find this program")?;
     let error = std::process::Command::new(program).arg("runner").args(config.runner).args(options).exec();
     Err(Failure::because("cannot start the runner", &error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn install_has_its_cluster_flags_checked_first() {
+        // The directory has no programs, so the command could not connect to anything.
+        let empty = tempfile::tempdir().unwrap();
+        let line = ["machine", "install", "pump.invalid", "--programs", empty.path().to_str().unwrap()];
+        let given = command().try_get_matches_from(line).unwrap();
+        let failure = run(&given, || Err(Failure::new("the flags were checked"))).err().unwrap();
+        assert_eq!(failure.what(), "the flags were checked");
+    }
 }
