@@ -21,10 +21,8 @@ pub(super) enum Renderer {
 enum Effect {
     /// The setting affects comparing and deploying, which the cluster's own controller always does.
     Deploying,
-    /// The setting affects how Helm or Kustomize render manifests.
+    /// The setting affects how Helm, Kustomize or Jsonnet render manifests.
     Rendering,
-    /// The setting affects how Jsonnet renders manifests. It is compared only for clusters without Git access.
-    RenderingJsonnet,
 }
 
 /// The keys of `argocd-cm` that are compared. An entry that ends with a dot stands for all keys that begin with it.
@@ -34,7 +32,7 @@ const COMPARED: [(&str, Effect); 9] = [
     ("application.sync.", Effect::Deploying),
     ("helm.", Effect::Rendering),
     ("installationID", Effect::Deploying),
-    ("jsonnet.", Effect::RenderingJsonnet),
+    ("jsonnet.", Effect::Rendering),
     ("kustomize.", Effect::Rendering),
     ("resource.", Effect::Deploying),
     ("timeout.", Effect::Deploying),
@@ -80,7 +78,7 @@ pub(super) fn check_control_plane_settings(findings: &mut Findings<'_>, control:
 /// Reports rendering settings of a cluster without Git access that the control plane does not share. The control plane
 /// then renders other manifests than the cluster would, and automated sync deploys those.
 pub(super) fn check_cluster_settings(findings: &mut Findings<'_>, control: &Facts) {
-    let keys = ineffective_keys(findings.facts, control, &[Effect::Rendering, Effect::RenderingJsonnet]);
+    let keys = ineffective_keys(findings.facts, control, &[Effect::Rendering]);
     if !keys.is_empty() {
         let keys = joined(keys, "");
         findings.warn(
@@ -88,5 +86,34 @@ pub(super) fn check_cluster_settings(findings: &mut Findings<'_>, control: &Fact
             format!("the control plane renders the manifests, and its {SETTINGS} differs from the cluster's in {keys}"),
             "set the keys at the control plane, or remove them on the cluster",
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use jiff::Timestamp;
+    use k8s_openapi::api::core::v1::ConfigMap;
+
+    use super::*;
+
+    /// Returns the state of a side whose `argocd-cm` sets these keys to `false`.
+    fn side_with(keys: &[&str]) -> Facts {
+        let data = keys.iter().map(|key| ((*key).to_owned(), "false".to_owned())).collect();
+        let settings = ConfigMap { data: Some(data), ..ConfigMap::default() };
+        Facts { config_maps: Some([(SETTINGS.to_owned(), settings)].into()), ..Facts::default() }
+    }
+
+    #[test]
+    fn tool_off_at_control_plane_is_reported_if_cluster_renders() {
+        let cluster = side_with(&[]);
+        for key in ["helm.enable", "jsonnet.enable", "kustomize.enable"] {
+            for (renderer, expected) in [(Renderer::Cluster, 1), (Renderer::ControlPlane, 0)] {
+                let mut findings =
+                    Findings { side: "agent", facts: &cluster, now: Timestamp::UNIX_EPOCH, all: Vec::new() };
+                check_control_plane_settings(&mut findings, &side_with(&[key]), renderer);
+                assert_eq!(findings.all.len(), expected, "{key}");
+                assert!(findings.all.iter().all(|finding| finding.what.ends_with(key)), "{key}");
+            }
+        }
     }
 }
