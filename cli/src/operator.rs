@@ -3,7 +3,6 @@
 pub(crate) mod agent_states;
 pub(crate) mod api;
 pub(crate) mod authority;
-pub(crate) mod beside;
 pub(crate) mod blocklist;
 pub(crate) mod client;
 pub(crate) mod cluster_secrets;
@@ -18,6 +17,7 @@ pub(crate) mod leases;
 pub(crate) mod local;
 pub(crate) mod machine;
 pub(crate) mod names;
+pub(crate) mod outside_pods;
 pub(crate) mod principal_address;
 mod principals;
 pub(crate) mod refusal;

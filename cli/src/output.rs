@@ -25,7 +25,7 @@ pub(crate) use self::table::Table;
 pub(crate) fn text(text: &str) -> Result<(), Failure> {
     let mut stdout = io::stdout().lock();
     stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()).map_err(|error| match error.kind() {
-        io::ErrorKind::BrokenPipe => Failure::Unheard,
+        io::ErrorKind::BrokenPipe => Failure::StdoutClosed,
         _ => Failure::because("cannot write to stdout", &error),
     })
 }

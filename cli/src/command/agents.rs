@@ -28,7 +28,7 @@ use crate::operator::cluster_secrets::cluster_secret_of;
 use crate::operator::keys::KeyOptions;
 use crate::operator::selection::{Labels, registered};
 use crate::operator::standby::check_role;
-use crate::operator::write::{self, IfThere};
+use crate::operator::write::{self, IfExists};
 use crate::operator::{Consent, DryRun, Site, Targets, refusal, status};
 use crate::output::{self, Format, Table};
 
@@ -322,5 +322,5 @@ async fn reconfigure(site: &Site, options: Reconfigure) -> Result<(), Failure> {
         return output::finish(&format!("agent {name} already has these settings: nothing was changed"));
     }
     cluster.write_to(&mut secret);
-    write::all(site, vec![(secret, IfThere::Replace)], options.dry_run).await
+    write::all(site, vec![(secret, IfExists::Replace)], options.dry_run).await
 }

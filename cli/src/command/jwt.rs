@@ -8,7 +8,7 @@ use tiphys_core::security::token::{Issuer, inspect_key};
 use super::Program;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::keys::{JWT_BITS, rfc1123};
-use crate::operator::write::{self, IfThere, OPAQUE, secret};
+use crate::operator::write::{self, IfExists, OPAQUE, secret};
 use crate::operator::{Consent, DryRun, Site, Targets, names};
 use crate::output::{self, Format, Table};
 
@@ -69,8 +69,8 @@ pub(super) async fn run(program: Program, verb: Verb, targets: &Targets) -> Resu
 
 async fn create(site: &Site, upsert: bool, dry_run: DryRun) -> Result<(), Failure> {
     let refuse = "give --upsert to replace it; agents then have to log in again";
-    let if_there = if upsert { IfThere::Replace } else { IfThere::Refuse(refuse) };
-    let secrets_with = |key: &[u8]| vec![(secret(names::JWT, OPAQUE, [(names::JWT_KEY, key)]), if_there)];
+    let if_exists = if upsert { IfExists::Replace } else { IfExists::Refuse(refuse) };
+    let secrets_with = |key: &[u8]| vec![(secret(names::JWT, OPAQUE, [(names::JWT_KEY, key)]), if_exists)];
     // Generating a key is slow, so an empty one shows first whether the Secret can be written.
     write::check(site, secrets_with(b"")).await?;
     output::say("generating a key, which takes a moment");

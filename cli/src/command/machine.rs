@@ -11,7 +11,7 @@ use std::time::Duration;
 use clap::{ArgMatches, Args, Command, FromArgMatches as _, Subcommand};
 
 use crate::daemon::machine::config::{self, Config, ConfigFile};
-use crate::daemon::machine::control::{self, ControlRequest, State};
+use crate::daemon::machine::control::{self, ConnectionState, ControlRequest};
 use crate::daemon::{Server, machine};
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::{self, Targets};
@@ -198,7 +198,7 @@ async fn status(config: Config, Output { output }: Output) -> Result<(), Failure
     };
     output.print(&status, || {
         let mut table = Table::new(&["AGENT", "STATE", "PRINCIPAL", "RUNNER", "PID"]);
-        let state = if status.state == State::Connected && status.pause.is_some() {
+        let state = if status.state == ConnectionState::Connected && status.pause.is_some() {
             "paused"
         } else {
             status.state.word()

@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::Secret;
 use super::Program;
 use crate::failure::Failure;
 use crate::operator::authority::{Authority, authority};
-use crate::operator::write::{self, BUNDLE, IfThere, OPAQUE, secret};
+use crate::operator::write::{self, BUNDLE, IfExists, OPAQUE, secret};
 use crate::operator::{Consent, DryRun, Site, Targets, names};
 use crate::output::{self, Format};
 
@@ -97,7 +97,7 @@ async fn dump(targets: &Targets, certificate: bool, key: bool) -> Result<(), Fai
 
 /// Returns the Secret for an agent's cluster with the CA certificates that the agent should trust.
 fn trust_secret(authority: &Authority) -> Secret {
-    secret(names::CA, OPAQUE, [(BUNDLE, authority.believed.as_slice())])
+    secret(names::CA, OPAQUE, [(BUNDLE, authority.trusted.as_slice())])
 }
 
 /// Fails if control plane and agent are in the same namespace of the same cluster, because the Secret for the agent would
@@ -120,8 +120,8 @@ async fn propagate(targets: &Targets, force: bool, dry_run: DryRun) -> Result<()
     let edge = targets.agent_cluster().await?;
     check_apart(&control, &edge).await?;
     let authority = authority(&control).await?;
-    let if_there = if force { IfThere::Replace } else { IfThere::Refuse("give --force to replace it") };
-    write::all(&edge, vec![(trust_secret(&authority), if_there)], dry_run).await
+    let if_exists = if force { IfExists::Replace } else { IfExists::Refuse("give --force to replace it") };
+    write::all(&edge, vec![(trust_secret(&authority), if_exists)], dry_run).await
 }
 
 async fn delete(targets: &Targets, consent: Consent, dry_run: DryRun) -> Result<(), Failure> {

@@ -11,7 +11,7 @@ use self::screen::frame;
 use crate::failure::Failure;
 use crate::operator::agent_states::unreachable;
 use crate::operator::selection::{Labels, no_such_agent};
-use crate::operator::status::{Fleet, Row, look, table};
+use crate::operator::status::{Fleet, Row, read_fleet, table};
 use crate::operator::{Principals, Site, Targets};
 use crate::output::{self, Format, Screen, Table, counted};
 
@@ -184,7 +184,7 @@ impl FleetView {
             }
         }
 
-        let (fleet, problems) = look(&principals, site.as_ref(), &scope.agents).await?;
+        let (fleet, problems) = read_fleet(&principals, site.as_ref(), &scope.agents).await?;
         if let Some(name) = scope.agents.iter().find(|name| fleet.row(name).is_none()) {
             return Err(no_such_agent(name));
         }
@@ -193,7 +193,7 @@ impl FleetView {
 
     /// Reads the state again. If that fails, the old state stays, and `problems` says why.
     async fn refresh(&mut self, targets: &Targets) {
-        match look(&self.principals, self.site.as_ref(), &self.scope.agents).await {
+        match read_fleet(&self.principals, self.site.as_ref(), &self.scope.agents).await {
             Ok((fleet, problems)) => {
                 self.fleet = fleet;
                 self.problems = problems;

@@ -41,7 +41,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use self::config::Config;
-use self::control::{ControlRequest, State, Status};
+use self::control::{ConnectionState, ControlRequest, Status};
 use super::admin;
 use crate::failure::{Failure, OrFail as _, Remedy as _, error_chain};
 use crate::{file, runtime};
@@ -66,7 +66,7 @@ const MAX_PROBLEM_BYTES: usize = 400;
 /// Whether the agent of this process runs.
 enum Phase {
     /// The agent does not run. This has the state to report, and the reason for it.
-    Waiting(State, Option<String>),
+    Waiting(ConnectionState, Option<String>),
     Running(Handle),
 }
 
@@ -112,7 +112,7 @@ async fn serve(
     let socket = control::listen(&config.cache_dir)?;
     let listener = listen_for_pages(&config).await;
     let registry = admin::registry()?;
-    let first = if config.is_offline { State::Offline } else { State::Connecting };
+    let first = if config.is_offline { ConnectionState::Offline } else { ConnectionState::Connecting };
     let machine = Arc::new(Machine {
         config,
         phase: Mutex::new(Phase::Waiting(first, None)),
@@ -221,10 +221,14 @@ impl Machine {
         let (state, reason, pause) = match &*self.phase.lock() {
             Phase::Waiting(state, reason) => (*state, reason.clone(), None),
             Phase::Running(handle) if handle.fleet().is_dormant() => {
-                (State::Dormant, None, handle.fleet().pause_reason())
+                (ConnectionState::Dormant, None, handle.fleet().pause_reason())
             }
             Phase::Running(handle) => {
-                let state = if handle.is_connected() { State::Connected } else { State::Connecting };
+                let state = if handle.is_connected() {
+                    ConnectionState::Connected
+                } else {
+                    ConnectionState::Connecting
+                };
                 let reason = handle.health().reasons().pop().map(|reason| reason.detail);
                 (state, reason, handle.fleet().pause_reason())
             }
@@ -243,7 +247,7 @@ impl Machine {
     }
 
     /// Records and logs that the agent does not run, and why.
-    fn wait(&self, state: State, reason: String) {
+    fn wait(&self, state: ConnectionState, reason: String) {
         tracing::warn!(state = state.word(), reason, "not connected to the principal");
         *self.phase.lock() = Phase::Waiting(state, Some(reason));
     }
@@ -273,7 +277,7 @@ impl Machine {
         // An error does not end the process for good: the address may lead to a principal later, when no person is near the
         // machine.
         if let Err(error) = agent.run(end.clone()).await {
-            self.wait(State::Connecting, error_chain(&error));
+            self.wait(ConnectionState::Connecting, error_chain(&error));
             end.run_until_cancelled(sleep(self.config.agent.pauses.max)).await;
         }
         Ok(())
@@ -301,7 +305,10 @@ impl Machine {
         }
 
         if !has_certificate {
-            self.wait(State::Unjoined, refusal.unwrap_or_else(|| "no unused token is configured".to_owned()));
+            self.wait(
+                ConnectionState::Unjoined,
+                refusal.unwrap_or_else(|| "no unused token is configured".to_owned()),
+            );
         } else if let Some(reason) = refusal {
             tracing::warn!(reason, "the token is refused; using the present certificate");
             self.token_problem.get_or_init(|| reason);
@@ -349,7 +356,8 @@ impl Machine {
         let HostPort { host, port } = &self.config.agent.server;
         let mut backoff = Backoff::random(self.config.agent.pauses);
         let mut retries_left = self.config.join_retries;
-        *self.phase.lock() = Phase::Waiting(State::Joining, Some("it has not answered yet".to_owned()));
+        *self.phase.lock() =
+            Phase::Waiting(ConnectionState::Joining, Some("it has not answered yet".to_owned()));
         loop {
             let error = match join::enrol(host, *port, self.config.agent.bus.as_ref(), token).await {
                 Ok(issued) => return Ok(issued),
@@ -361,7 +369,7 @@ impl Machine {
                 }
                 retries_left -= 1;
             }
-            self.wait(State::Joining, error_chain(&error));
+            self.wait(ConnectionState::Joining, error_chain(&error));
             sleep(backoff.next_delay(Duration::ZERO)).await;
         }
     }

@@ -23,8 +23,8 @@ use super::admin::{self, Ports};
 use super::embedded::{ControlPlane, ErrorReporter, RETRY, chosen_options};
 use super::{Server, start};
 use crate::failure::{Failure, OrFail as _};
-use crate::operator::beside::Record;
 use crate::operator::command_with;
+use crate::operator::outside_pods::Record;
 use crate::runtime;
 
 pub(crate) fn command(program: &str) -> Command {

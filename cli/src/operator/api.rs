@@ -311,7 +311,7 @@ async fn find(site: &Site, user: &AuthInfo) -> Result<Vec<Arc<ApiClient>>, Failu
         let login = login(user).await?;
         let check = match endpoint {
             Endpoint::Pod { .. } => "check your permission to forward ports of its pod",
-            Endpoint::Beside(_) | Endpoint::Socket(_) => "check that it serves",
+            Endpoint::OutsidePods(_) | Endpoint::Socket(_) => "check that it serves",
         };
         servers.push(Arc::new(ApiClient {
             name: format!("principal {principal}"),
@@ -343,7 +343,7 @@ async fn web_endpoints(site: &Site) -> Result<Vec<WebEndpoint>, Failure> {
         let may_have_tls = !port.is_loopback();
         endpoints.push(WebEndpoint {
             principal: address.name,
-            endpoint: Endpoint::Beside(port),
+            endpoint: Endpoint::OutsidePods(port),
             may_have_tls,
         });
     }

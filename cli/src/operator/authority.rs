@@ -17,7 +17,7 @@ pub(crate) const LEAF_DAYS: u32 = 180;
 pub(crate) struct Authority {
     pub(crate) ca: Ca,
     /// The CA certificates in `ca.crt` and the signing CA, in PEM. While a CA is being replaced, two are trusted.
-    pub(crate) believed: Vec<u8>,
+    pub(crate) trusted: Vec<u8>,
 }
 
 /// Returns the error for a control plane that has no Secret with a CA.
@@ -43,10 +43,10 @@ pub(crate) async fn authority(site: &Site) -> Result<Authority, Failure> {
         .remedy("correct the Secret, or create a new CA with `pki init --force`")?;
 
     let bundle = data.get(BUNDLE).map(|bundle| bundle.0.as_slice()).unwrap_or_default();
-    let believed = merged(bundle, ca.certificate_pem().as_bytes())
+    let trusted = merged(bundle, ca.certificate_pem().as_bytes())
         .or_fail(format!("{BUNDLE} in Secret {at} cannot be read"))
         .remedy("store certificates in PEM there, or remove the entry to trust only the signing CA")?;
-    Ok(Authority { ca, believed })
+    Ok(Authority { ca, trusted })
 }
 
 /// Issues a certificate that is valid for `wanted` days. It is a client certificate if it has a `purpose`, and otherwise a

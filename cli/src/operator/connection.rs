@@ -28,7 +28,7 @@ use tokio::net::UnixStream;
 use tokio_rustls::TlsConnector;
 use tower::{BoxError, ServiceBuilder, service_fn};
 
-use super::beside::WebPort;
+use super::outside_pods::WebPort;
 use crate::failure::{Failure, OrFail as _};
 
 /// A server whose identity is known without a certificate.
@@ -36,7 +36,7 @@ pub(super) enum Endpoint {
     /// A port of a pod, which is reached by a port-forward. The API server vouches for the pod.
     Pod { pods: Box<Api<Pod>>, name: String, port: u16 },
     /// The web port of a principal on this machine. The kernel tells which account listens there.
-    Beside(WebPort),
+    OutsidePods(WebPort),
     /// The Unix socket of a runner.
     Socket(PathBuf),
 }
@@ -79,7 +79,7 @@ impl Endpoint {
     async fn connect(&self) -> Result<Box<dyn Stream>, BoxError> {
         Ok(match self {
             Self::Pod { pods, name, port } => Box::new(pod_port::connect(pods, name, *port).await?),
-            Self::Beside(port) => Box::new(port.connect().await?),
+            Self::OutsidePods(port) => Box::new(port.connect().await?),
             Self::Socket(path) => Box::new(UnixStream::connect(path).await?),
         })
     }

@@ -6,18 +6,18 @@ use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod};
 use kube::ResourceExt as _;
 use tiphys_kube::pod_status::{NotRunning, Outlook, refusal};
 
-use super::beside::{self, Address};
 use super::installation::{Part, container_of};
+use super::outside_pods::{self, Address};
 use super::site::Site;
 use crate::failure::{Failure, OrFail as _};
 use crate::output;
 
 /// Returns the pods of the principals, and the addresses of the principals that run outside pods.
 pub(super) async fn find(site: &Site) -> Result<(PrincipalPods, Vec<Address>), Failure> {
-    match tokio::join!(PrincipalPods::list(site), beside::find(site)) {
+    match tokio::join!(PrincipalPods::list(site), outside_pods::find(site)) {
         // An embedded control plane has no pods.
-        (Err(_), beside) if !beside.is_empty() => Ok((PrincipalPods::default(), beside)),
-        (pods, beside) => Ok((pods?, beside)),
+        (Err(_), outside_pods) if !outside_pods.is_empty() => Ok((PrincipalPods::default(), outside_pods)),
+        (pods, outside_pods) => Ok((pods?, outside_pods)),
     }
 }
 

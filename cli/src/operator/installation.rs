@@ -11,8 +11,8 @@ use k8s_openapi::api::core::v1::{ConfigMap, Container, EnvFromSource, EnvVar, Po
 use tiphys_core::process::options::{self, Loaded, Origin, Problem, Problems, Setting};
 use tiphys_principal::options::{Options as PrincipalOptions, Settings as PrincipalSettings};
 
-use super::beside;
 use super::names::RECORDED_OPTIONS;
+use super::outside_pods;
 use super::site::Site;
 use super::subcommand::command_with;
 use crate::failure::{Failure, OrFail as _};
@@ -89,7 +89,7 @@ impl Installation {
         if let Some(embedded) = site.api::<ConfigMap>().get_opt(RECORDED_OPTIONS).await.ok()? {
             return Some(Self::outside_pods("the embedded control plane".to_owned(), &embedded.data?));
         }
-        for principal in beside::find(site).await {
+        for principal in outside_pods::find(site).await {
             if let Some(options) = &principal.options {
                 return Some(Self::outside_pods(format!("principal {}", principal.name), options));
             }

@@ -58,13 +58,23 @@ pub(crate) async fn has_connected(site: &Site, agent: &AgentName) -> Result<bool
     Ok(entry.or_fail(format!("cannot check whether the name {agent} is in use"))?.cluster.is_some())
 }
 
+/// Whether [`register`] changes the control plane.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Registration {
+    /// The API server only checks the labels and the user's permission.
+    DryRun,
+    /// The API server stores the Secret.
+    Stored,
+}
+
 /// Creates the machine's Secret, or adds labels to it. The name must have passed [`is_registered`].
 pub(crate) async fn register(
     site: &Site,
     agent: &AgentName,
     mut labels: BTreeMap<String, String>,
-    dry_run: bool,
+    registration: Registration,
 ) -> Result<(), Failure> {
+    let dry_run = registration == Registration::DryRun;
     let add_labels = Patch::Merge(json!({"metadata": {"labels": labels}}));
 
     let name = cluster_secret::name(agent);

@@ -2,7 +2,7 @@
 //!
 //! A principal in a pod is reached by a port-forward to its metrics port. That is encrypted up to the pod, and needs no other
 //! port. It serves users with client certificates, and users with tokens, whose own permissions the principal then checks.
-//! Principals outside pods have [recorded their address](super::beside). They get no token, because another process can have
+//! Principals outside pods have [recorded their address](super::outside_pods). They get no token, because another process can have
 //! their port. Instead, they trust users who have the same account as they do.
 
 use std::time::Duration;
@@ -76,9 +76,9 @@ impl Principals {
 
     /// Finds the principals of a control plane, in pods and outside.
     pub(crate) async fn find(site: &Site) -> Result<Self, Failure> {
-        let (pods, beside) = discovery::find(site).await?;
+        let (pods, outside_pods) = discovery::find(site).await?;
         let mut all = Vec::new();
-        for address in beside {
+        for address in outside_pods {
             let uri = address.url.parse().or_fail("cannot use a recorded address")?;
             if let Ok(principal) = client_at(&address.name, &uri, address.recipient) {
                 all.push(principal);

@@ -19,8 +19,8 @@ use crate::output::{self, Table, counted, span};
 
 /// Returns a row for each agent, as `status` shows it, and tells the user about principals that do not answer.
 pub(crate) async fn rows(site: &Site) -> Vec<Row> {
-    let looked = async { look(&Principals::find(site).await?, None, &[]).await };
-    let (rows, missing) = match looked.await {
+    let read = async { read_fleet(&Principals::find(site).await?, None, &[]).await };
+    let (rows, missing) = match read.await {
         Ok((fleet, missing)) => (fleet.agents, missing),
         Err(failure) => (Vec::new(), vec![format!("the agents' states are unknown: {}", failure.what())]),
     };
@@ -32,7 +32,7 @@ pub(crate) async fn rows(site: &Site) -> Vec<Row> {
 
 /// Asks the principals for the state of the agents in `only`, or of all agents if it is empty. Also returns warnings about
 /// principals whose agents may be missing. If no principal lists its agents, the cluster Secrets of `site` name them.
-pub(crate) async fn look(
+pub(crate) async fn read_fleet(
     principals: &Principals,
     site: Option<&Site>,
     only: &[String],

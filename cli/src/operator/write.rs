@@ -27,7 +27,7 @@ pub(crate) struct DryRun {
 
 /// How to treat an existing Secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum IfThere {
+pub(crate) enum IfExists {
     /// Fail, with this remedy.
     Refuse(&'static str),
     /// Replace the Secret's data, and keep its labels and annotations.
@@ -97,15 +97,15 @@ pub(crate) async fn remove(site: &Site, found: &Secret, dry_run: DryRun) -> Resu
 ///
 /// # Errors
 /// The errors are those of [`all`].
-pub(crate) async fn check(site: &Site, secrets: Vec<(Secret, IfThere)>) -> Result<(), Failure> {
+pub(crate) async fn check(site: &Site, secrets: Vec<(Secret, IfExists)>) -> Result<(), Failure> {
     planned(site, secrets).await.map(drop)
 }
 
 /// Plans the write of each Secret, and tries all plans in a dry run.
-async fn planned(site: &Site, secrets: Vec<(Secret, IfThere)>) -> Result<Vec<Plan>, Failure> {
+async fn planned(site: &Site, secrets: Vec<(Secret, IfExists)>) -> Result<Vec<Plan>, Failure> {
     let mut plans = Vec::with_capacity(secrets.len());
-    for (secret, if_there) in secrets {
-        plans.push(Plan::new(site, secret, if_there).await?);
+    for (secret, if_exists) in secrets {
+        plans.push(Plan::new(site, secret, if_exists).await?);
     }
     for plan in &plans {
         plan.carry_out(site, DryRun { dry_run: true }).await?;
@@ -119,7 +119,7 @@ async fn planned(site: &Site, secrets: Vec<(Secret, IfThere)>) -> Result<Vec<Pla
 /// A Secret exists and must not be replaced, a private key would be lost, or an API server rejects a Secret.
 pub(crate) async fn all(
     site: &Site,
-    secrets: Vec<(Secret, IfThere)>,
+    secrets: Vec<(Secret, IfExists)>,
     dry_run: DryRun,
 ) -> Result<(), Failure> {
     let plans = planned(site, secrets).await?;
@@ -153,14 +153,14 @@ impl Plan {
     /// Decides how `secret` is written. A replacement keeps the metadata of the existing Secret.
     ///
     /// # Errors
-    /// The Secret exists, and `if_there` refuses that, it has a private key that would be lost, or it has another type.
-    async fn new(site: &Site, mut secret: Secret, if_there: IfThere) -> Result<Self, Failure> {
+    /// The Secret exists, and `if_exists` refuses that, it has a private key that would be lost, or it has another type.
+    async fn new(site: &Site, mut secret: Secret, if_exists: IfExists) -> Result<Self, Failure> {
         let name = secret.name_any();
         let at = format!("{}/{name}", site.namespace);
         let Some(existing) = read(site, &name).await? else {
             return Ok(Self { secret, at, replaces: false, remarks: Vec::new() });
         };
-        if let IfThere::Refuse(hint) = if_there {
+        if let IfExists::Refuse(hint) = if_exists {
             return Err(Failure::new(format!("Secret {at} exists already")).remedy(hint));
         }
 
@@ -173,7 +173,7 @@ impl Plan {
             ))
             .remedy("the Secret belongs to a control plane: choose another cluster or namespace"));
         }
-        let mut remarks = if if_there == IfThere::Extend { loss::extend(&old, new) } else { Vec::new() };
+        let mut remarks = if if_exists == IfExists::Extend { loss::extend(&old, new) } else { Vec::new() };
         remarks.extend(loss::dropped(&old, new));
 
         let old_type = existing.type_.as_deref().unwrap_or(OPAQUE);

@@ -26,7 +26,7 @@ pub(crate) enum Failure {
     /// Files, Secrets or servers that the options name are missing or invalid. Exit code 1.
     Setup(Problems),
     /// The reader of stdout has closed the pipe.
-    Unheard,
+    StdoutClosed,
     /// The command has printed all that it has to say, and only ends with this exit code.
     Exit(u8),
     /// Any other error.
@@ -96,7 +96,7 @@ impl Failure {
     pub(crate) fn with_code(mut self, other: u8) -> Self {
         match &mut self {
             Self::Work { code: code @ 1, .. } => *code = other,
-            Self::Unheard => return Self::Exit(other),
+            Self::StdoutClosed => return Self::Exit(other),
             _ => {}
         }
         self
@@ -123,7 +123,7 @@ impl Failure {
         match self {
             Self::Usage(error) => error.to_string(),
             Self::Options(problems) | Self::Setup(problems) => problems.to_string(),
-            Self::Unheard => "the reader of the output is gone".to_owned(),
+            Self::StdoutClosed => "the reader of the output is gone".to_owned(),
             Self::Exit(code) => format!("exit code {code}"),
             Self::Work { what, .. } => what.clone(),
         }
@@ -137,7 +137,7 @@ impl Failure {
                 let code = error.print().map_or(1, |()| u8::try_from(error.exit_code()).unwrap_or(2));
                 return ExitCode::from(code);
             }
-            Self::Unheard => return ExitCode::FAILURE,
+            Self::StdoutClosed => return ExitCode::FAILURE,
             Self::Exit(code) => return ExitCode::from(code),
             Self::Options(problems) => (problems.to_string(), 2),
             Self::Setup(problems) => (problems.to_string(), 1),

@@ -13,12 +13,12 @@ use super::name::{own_secret, shares_namespace};
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::cluster_secrets::parse_labels;
 use crate::operator::installation::{Installation, Part};
-use crate::operator::write::{self, IfThere};
+use crate::operator::write::{self, IfExists};
 use crate::operator::{DryRun, Site};
 use crate::output;
 
 /// The remedy for an agent that has a cluster Secret already.
-const IF_THERE: &str = "change it with `agent reconfigure`, or choose another name";
+const IF_EXISTS: &str = "change it with `agent reconfigure`, or choose another name";
 
 #[derive(Debug, Args)]
 pub(crate) struct Create {
@@ -57,7 +57,7 @@ pub(super) async fn create(site: &Site, options: Create) -> Result<(), Failure> 
     };
     let server = server_url(&server, &name)?;
     if let Some(found) = own_secret(site, &name).await? {
-        return Err(Failure::new(format!("agent {name} exists already, in Secret {found}")).remedy(IF_THERE));
+        return Err(Failure::new(format!("agent {name} exists already, in Secret {found}")).remedy(IF_EXISTS));
     }
     let credentials = match (tls_from_secret, ca_from_secret) {
         (Some(tls), Some(ca)) => {
@@ -70,7 +70,7 @@ pub(super) async fn create(site: &Site, options: Create) -> Result<(), Failure> 
     if let Some(warning) = shares_namespace(&name, &site.namespace) {
         output::say(&format!("warning: {warning}"));
     }
-    write::all(site, vec![(secret, IfThere::Refuse(IF_THERE))], dry_run).await
+    write::all(site, vec![(secret, IfExists::Refuse(IF_EXISTS))], dry_run).await
 }
 
 /// Returns the address at which Argo CD reaches the resource proxy according to the principal's options, or `None` if

@@ -227,7 +227,7 @@ async fn create(targets: &Targets, options: Create) -> Result<(), Failure> {
         None => Address::of_principal(&site).await,
     };
     let (command, text) = if options.machine {
-        machine::register(&site, &agent, BTreeMap::new(), false).await?;
+        machine::register(&site, &agent, BTreeMap::new(), machine::Registration::Stored).await?;
         (format!("machine connect https://{address}"), format!("{}{token}", machine::TOKEN_PREFIX))
     } else {
         (format!("join --server {address}"), token.to_string())

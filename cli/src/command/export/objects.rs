@@ -8,8 +8,8 @@ use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object};
 
 use crate::daemon::embedded::API_CA;
-use crate::operator::beside::LABEL as ADDRESS;
 use crate::operator::names::RECORDED_OPTIONS as OPTIONS;
+use crate::operator::outside_pods::LABEL as ADDRESS;
 
 /// The order in which objects are created at the target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

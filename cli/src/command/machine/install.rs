@@ -188,7 +188,7 @@ async fn plan(options: &Options, site: &Site, facts: Facts) -> Result<Plan, Fail
     let name = choose_name(options, &facts)?;
     let needs_token = needs_token(options, site, &name, &facts).await?;
     // A dry run comes first: an invalid label or a missing permission must not leave a token behind.
-    machine::register(site, &name, labels.clone(), true).await?;
+    machine::register(site, &name, labels.clone(), machine::Registration::DryRun).await?;
 
     let url = options.server.as_ref().map(|server| format!("https://{server}"));
     let mut plan = Plan { url, token: None };
@@ -198,7 +198,7 @@ async fn plan(options: &Options, site: &Site, facts: Facts) -> Result<Plan, Fail
         }
         plan.token = Some(machine::token(site, &name).await?);
     }
-    machine::register(site, &name, labels, false).await?;
+    machine::register(site, &name, labels, machine::Registration::Stored).await?;
     Ok(plan)
 }
 

@@ -10,7 +10,7 @@ use super::issue::{PRINCIPAL, PROXY, hosts, tls_secret};
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::authority::{LEAF_DAYS, authority, issue};
 use crate::operator::keys::{JWT_BITS, KeyOptions, days};
-use crate::operator::write::{self, IfThere, OPAQUE, TLS, secret};
+use crate::operator::write::{self, IfExists, OPAQUE, TLS, secret};
 use crate::operator::{DryRun, Site, Targets, names};
 use crate::output;
 
@@ -68,12 +68,12 @@ fn ca_secret(ca: Option<&Ca>) -> Secret {
 /// Creates only the CA. With `--force`, it replaces an existing one.
 async fn create_ca(site: &Site, options: &Init) -> Result<(), Failure> {
     let refuse = "give --force to replace it; certificates that it signed become invalid, unless ca.crt has the old CA";
-    let if_there = if options.force { IfThere::Extend } else { IfThere::Refuse(refuse) };
+    let if_exists = if options.force { IfExists::Extend } else { IfExists::Refuse(refuse) };
     if options.key.takes_a_moment() {
-        write::check(site, vec![(ca_secret(None), if_there)]).await?;
+        write::check(site, vec![(ca_secret(None), if_exists)]).await?;
         output::say("generating a key, which takes a moment");
     }
-    write::all(site, vec![(ca_secret(Some(&options.new_ca()?)), if_there)], options.dry_run).await
+    write::all(site, vec![(ca_secret(Some(&options.new_ca()?)), if_exists)], options.dry_run).await
 }
 
 /// A server of the control plane that needs a certificate.
@@ -137,8 +137,8 @@ async fn create_missing(site: &Site, options: &Init, hosts: &[String]) -> Result
     for (name, _) in &kept {
         output::say(&format!("kept Secret {}/{name}", site.namespace));
     }
-    let if_there = IfThere::Refuse("it was created in the meantime: run the command again");
-    write::all(site, secrets.into_iter().map(|secret| (secret, if_there)).collect(), options.dry_run).await
+    let if_exists = IfExists::Refuse("it was created in the meantime: run the command again");
+    write::all(site, secrets.into_iter().map(|secret| (secret, if_exists)).collect(), options.dry_run).await
 }
 
 /// Issues a certificate for each server, and returns their Secrets. The lifetime is cut to the days that the CA has left.

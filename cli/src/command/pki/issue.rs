@@ -11,7 +11,7 @@ use super::{check_apart, trust_secret};
 use crate::failure::Failure;
 use crate::operator::authority::{LEAF_DAYS, authority, issue};
 use crate::operator::keys::KeyOptions;
-use crate::operator::write::{self, IfThere, TLS, secret};
+use crate::operator::write::{self, IfExists, TLS, secret};
 use crate::operator::{DryRun, Site, Targets, names};
 
 /// The common name of the principal's certificate, which is also the name of its Service.
@@ -79,8 +79,8 @@ pub(crate) struct Common {
 }
 
 impl Common {
-    fn if_there(&self) -> IfThere {
-        if self.upsert { IfThere::Replace } else { IfThere::Refuse("give --upsert to replace it") }
+    fn if_exists(&self) -> IfExists {
+        if self.upsert { IfExists::Replace } else { IfExists::Refuse("give --upsert to replace it") }
     }
 
     /// Issues a server's certificate and stores it at the control plane.
@@ -94,7 +94,7 @@ impl Common {
         let site = targets.control_plane().await?;
         let ca = authority(&site).await?.ca;
         let issued = issue(&ca, self.days, &self.key, common_name, hosts, None)?;
-        write::all(&site, vec![(tls_secret(secret_name, &issued), self.if_there())], self.dry_run).await
+        write::all(&site, vec![(tls_secret(secret_name, &issued), self.if_exists())], self.dry_run).await
     }
 }
 
@@ -133,7 +133,7 @@ impl Issue {
                 let ca = authority(&site).await?.ca;
                 let name = "argocd-agent-shared-client";
                 let issued = issue(&ca, common.days, &common.key, name, &[], Some(Purpose::Cluster))?;
-                let secret = (tls_secret(names::SHARED_CLIENT_TLS, &issued), common.if_there());
+                let secret = (tls_secret(names::SHARED_CLIENT_TLS, &issued), common.if_exists());
                 write::all(&site, vec![secret], common.dry_run).await
             }
             Self::Agent(options) => options.run(targets).await,
@@ -161,9 +161,9 @@ impl Agent {
         let common = &self.common;
         let issued =
             issue(&authority.ca, common.days, &common.key, self.name.as_str(), &[], Some(Purpose::Agent))?;
-        let client = (tls_secret(names::CLIENT_TLS, &issued), common.if_there());
+        let client = (tls_secret(names::CLIENT_TLS, &issued), common.if_exists());
         // Keep the CAs that the agent trusts now: the principal's certificate may still be signed by an older CA.
-        let ca = (trust_secret(&authority), IfThere::Extend);
+        let ca = (trust_secret(&authority), IfExists::Extend);
         write::all(&edge, vec![client, ca], common.dry_run).await
     }
 }

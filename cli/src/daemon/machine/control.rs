@@ -37,7 +37,7 @@ pub(crate) enum ControlRequest {
 /// The state of a machine's connection to its principal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum State {
+pub(crate) enum ConnectionState {
     /// The agent does not connect, because `offline_mode` is set.
     Offline,
     Joining,
@@ -49,7 +49,7 @@ pub(crate) enum State {
     Dormant,
 }
 
-impl State {
+impl ConnectionState {
     pub(crate) fn word(self) -> &'static str {
         match self {
             Self::Offline => "offline",
@@ -72,7 +72,7 @@ impl State {
 pub(crate) struct Status {
     /// The name under which the machine has joined.
     pub(crate) agent: Option<String>,
-    pub(crate) state: State,
+    pub(crate) state: ConnectionState,
     /// Why the agent is not connected.
     pub(crate) reason: Option<String>,
     pub(crate) principal: String,
@@ -110,11 +110,11 @@ impl fmt::Display for Status {
         let principal = &self.principal;
         let reason = self.reason.as_deref().unwrap_or_default();
         f.write_str(&output::visible(&match self.state {
-            State::Connected => format!("{name} is connected to {principal}"),
-            State::Dormant => format!("{name} waits for the end of the fleet's shutdown"),
-            State::Offline => format!("{name} does not connect, because offline_mode is true"),
-            State::Unjoined => format!("{name} cannot join: {reason}"),
-            State::Joining | State::Connecting => {
+            ConnectionState::Connected => format!("{name} is connected to {principal}"),
+            ConnectionState::Dormant => format!("{name} waits for the end of the fleet's shutdown"),
+            ConnectionState::Offline => format!("{name} does not connect, because offline_mode is true"),
+            ConnectionState::Unjoined => format!("{name} cannot join: {reason}"),
+            ConnectionState::Joining | ConnectionState::Connecting => {
                 format!("{name} keeps trying to reach {principal}: {reason}")
             }
         }))
@@ -198,7 +198,7 @@ pub(crate) async fn settled(folder: &Path, settle_timeout: Duration) -> Result<S
     loop {
         let is_late = Instant::now() >= end;
         match ask(folder, ControlRequest::Status).await? {
-            Some(status) if status.state == State::Unjoined => {
+            Some(status) if status.state == ConnectionState::Unjoined => {
                 return Err(Failure::new(status.to_string()).remedy(NEW_TOKEN));
             }
             Some(status) if is_late && status.is_refused() => return Err(Failure::new(status.to_string())),

@@ -270,7 +270,7 @@ impl Sink {
             Target::File(file) => (&*file).write_all(&bytes),
         });
         match written.await.or_fail("cannot write the output")? {
-            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(Failure::Unheard),
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(Failure::StdoutClosed),
             written => written.or_fail("cannot write the output"),
         }
     }

@@ -132,7 +132,7 @@ impl Watch<'_> {
             never = self.say_progress(&progress) => match never {},
         };
 
-        if matches!(done, Err(Failure::Unheard)) {
+        if matches!(done, Err(Failure::StdoutClosed)) {
             // Ctrl-C may have killed the reader of stdout. Give the same signal time to arrive here.
             self.remote.is_signalled().await;
         }
@@ -248,7 +248,7 @@ impl Watch<'_> {
                 delivery.is_short = self.save.is_some() || !self.is_own;
                 delivery.refusal = Some(error.failure.what());
             }
-            Err(ApiError { failure: failure @ (Failure::Unheard | Failure::Exit(_)), .. }) => {
+            Err(ApiError { failure: failure @ (Failure::StdoutClosed | Failure::Exit(_)), .. }) => {
                 return Err(failure);
             }
             Err(error) => {
