@@ -50,7 +50,7 @@ use self::agent_flags::first_argument_is_agent;
 use self::arguments::normalised;
 use crate::daemon::{self, Server, agent, load, principal, runner};
 use crate::failure::{Failure, INTERRUPTED, OrFail as _, Remedy as _};
-use crate::operator::api::Route;
+use crate::operator::client::Route;
 use crate::operator::runs::Remote;
 use crate::operator::{self, Targets};
 use crate::output::{self, Format, Output};

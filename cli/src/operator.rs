@@ -1,13 +1,11 @@
 //! Code shared by operators' commands: choosing clusters, writing Secrets, asking for confirmation.
 
 pub(crate) mod agent_states;
-pub(crate) mod api;
 pub(crate) mod authority;
 pub(crate) mod blocklist;
 pub(crate) mod client;
 pub(crate) mod cluster_secrets;
 mod confirm;
-mod connection;
 mod discovery;
 mod fallback;
 pub(crate) mod installation;
@@ -19,7 +17,6 @@ pub(crate) mod machine;
 pub(crate) mod names;
 pub(crate) mod outside_pods;
 pub(crate) mod principal_address;
-mod principals;
 pub(crate) mod refusal;
 pub(crate) mod runs;
 pub(crate) mod scrape;
@@ -31,10 +28,9 @@ mod subcommand;
 mod targets;
 pub(crate) mod write;
 
-pub(crate) use self::client::with_query;
+pub(crate) use self::client::{ApiClient, with_query};
 pub(crate) use self::confirm::Consent;
 pub(crate) use self::discovery::PrincipalPods;
-pub(crate) use self::principals::Principals;
 pub(crate) use self::site::Site;
 pub(crate) use self::subcommand::command_with;
 pub(crate) use self::targets::Targets;

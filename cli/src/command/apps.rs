@@ -6,7 +6,7 @@ use tiphys_admin::applications::{ApplicationList, ApplicationRow};
 use crate::failure::Failure;
 use crate::operator::selection::Labels;
 use crate::operator::standby::warn_of_standby;
-use crate::operator::{Principals, Targets, with_query};
+use crate::operator::{ApiClient, Targets, with_query};
 use crate::output::{self, Format, Output, Table, counted};
 
 /// List Applications across clusters, problems first
@@ -41,7 +41,7 @@ pub(super) async fn run(options: Options, targets: &Targets) -> Result<(), Failu
     selection.find(&site).await?;
     warn_of_standby(&site).await;
 
-    let principals = Principals::find(&site).await?.with_long_timeout();
+    let principals = ApiClient::of_principals(&site).await?.with_long_timeout();
     let search_text = search.join(" ");
     let fetch = async |only_problems: bool, limit: &str| {
         let mut query = vec![

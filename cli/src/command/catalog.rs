@@ -5,7 +5,7 @@ use tiphys_admin::catalog::ExportedService;
 use tiphys_core::process::clock;
 
 use crate::failure::Failure;
-use crate::operator::{Principals, Targets, command_with};
+use crate::operator::{ApiClient, Targets, command_with};
 use crate::output::{self, Output};
 
 /// The name of this subcommand of `catalog`.
@@ -32,7 +32,7 @@ pub(super) async fn run(
     Options { service, output: Output { output } }: Options,
     targets: &Targets,
 ) -> Result<(), Failure> {
-    let principals = Principals::find(&targets.control_plane().await?).await?;
+    let principals = ApiClient::of_principals(&targets.control_plane().await?).await?;
     let mut services: Vec<ExportedService> = principals.get("/api/catalog/services").await?;
     if let Some(name) = &service {
         services.retain(|exported| name.eq_ignore_ascii_case(&exported.name));

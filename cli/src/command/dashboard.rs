@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::client::ApiError;
 use crate::operator::standby::warn_of_standby;
-use crate::operator::{Principals, Site, Targets};
+use crate::operator::{ApiClient, Site, Targets};
 use crate::output;
 
 /// Open the web page in a browser
@@ -39,7 +39,7 @@ pub(super) struct Options {
 /// The principals to which the page's requests are forwarded, and the control plane in which to find them again.
 struct Upstream {
     site: Site,
-    principals: Mutex<Arc<Principals>>,
+    principals: Mutex<Arc<ApiClient>>,
 }
 
 /// Serves the web page on loopback and opens it in a browser, until `stop` is cancelled.
@@ -80,7 +80,7 @@ impl Upstream {
     async fn connect(targets: &Targets) -> Result<Self, Failure> {
         let site = targets.control_plane().await?;
         warn_of_standby(&site).await;
-        let principals = Mutex::new(Arc::new(Principals::find(&site).await?.with_long_timeout()));
+        let principals = Mutex::new(Arc::new(ApiClient::of_principals(&site).await?.with_long_timeout()));
         let upstream = Self { site, principals };
         match upstream.read("/api/applications?limit=1").await {
             // A standby answers 503 here. The page can still show its state.
@@ -92,12 +92,12 @@ impl Upstream {
     /// Gets `path` from a principal. If none answers, it looks for the principals again, and tries once more.
     async fn read(&self, path: &str) -> Result<Value, ApiError> {
         let known = Arc::clone(&self.principals.lock());
-        match known.get_or_refusal(path).await {
+        match known.get(path).await {
             // A pod may have been replaced, or the token renewed.
             Err(error) if !error.is_answer() => {
-                let found = Arc::new(Principals::find(&self.site).await?.with_long_timeout());
+                let found = Arc::new(ApiClient::of_principals(&self.site).await?.with_long_timeout());
                 *self.principals.lock() = Arc::clone(&found);
-                found.get_or_refusal(path).await
+                found.get(path).await
             }
             answer => answer,
         }

@@ -17,7 +17,7 @@ use tiphys_kube::client::is_forbidden;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::selection::{Labels, Selected, no_such_agent};
 use crate::operator::standby::{check_role, warn_of_standby};
-use crate::operator::{Consent, DryRun, Principals, Site, Targets, refusal};
+use crate::operator::{ApiClient, Consent, DryRun, Site, Targets, refusal};
 use crate::output::{self, Format, Table};
 
 /// The effect of confirming the deletion of fleet-wide keys.
@@ -330,7 +330,8 @@ async fn write_confirmation(site: &Site, shown: &Confirmed, dry_run: bool) -> Re
     match held_deletions::confirm(&site.api(), shown, dry_run).await {
         Err(Error::Kube(error)) if is_forbidden(&error) => {
             let path = format!("/api/deletions/confirm?dry_run={dry_run}");
-            Principals::find(site).await?.post::<Value>(&path, Some(shown)).await.map(drop)
+            ApiClient::of_principals(site).await?.post_once::<Value>(&path, Some(shown)).await?;
+            Ok(())
         }
         Err(error @ Error::Changed) => {
             Err(Failure::new(error.to_string()).remedy("run the command again, and look at the new list"))

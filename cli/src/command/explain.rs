@@ -17,7 +17,7 @@ use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::client::ApiError;
 use crate::operator::installation::{Installation, OwnOptions, Part};
 use crate::operator::scrape::Sample;
-use crate::operator::{Principals, Site, Targets, with_query};
+use crate::operator::{ApiClient, Site, Targets, with_query};
 use crate::output::{self, Format, Table};
 
 /// The remedy for a resource that does not exist at the control plane.
@@ -124,7 +124,7 @@ async fn ask_principal(site: &Site, question: &Question) -> Result<Answer, ApiEr
     let Question { agent, kind, name } = question;
     let path =
         with_query("/api/explain", [("agent", agent.as_str()), ("kind", &kind.to_string()), ("name", name)]);
-    Principals::find(site).await?.get_or_refusal(&path).await
+    ApiClient::of_principals(site).await?.get(&path).await
 }
 
 /// Computes the answer in this process, with the principal's code and options.
@@ -148,7 +148,7 @@ async fn answer_locally(site: &Site, question: &Question, own: &OwnOptions) -> R
 
 /// Returns the agent's mode from the principal's metrics, or `None` if they cannot be read or do not list the agent.
 async fn mode(site: &Site, agent: &AgentName) -> Option<String> {
-    let samples = Principals::find(site).await.ok()?.metrics().await.ok()?.samples;
+    let samples = ApiClient::of_principals(site).await.ok()?.metrics().await.ok()?.samples;
     let is_about_agent = |sample: &&Sample| {
         sample.name == "tiphys_principal_agent_connected"
             && sample.label("agent_name") == Some(agent.as_str())

@@ -10,7 +10,7 @@ use tiphys_core::process::clock;
 use tiphys_kube::client::is_forbidden;
 
 use crate::failure::{Failure, OrFail as _};
-use crate::operator::{Consent, Principals, Site, Targets};
+use crate::operator::{ApiClient, Consent, Site, Targets};
 use crate::output::{self, Format, Output, Table, counted};
 
 const SITE: &str = "/api/site";
@@ -149,7 +149,8 @@ async fn submit(site: &Site, request: SiteRequest, status: &Status) -> Result<Re
                 SiteRequest::Demote => "/api/site/demote?force=true",
                 SiteRequest::Resync => "/api/site/resync",
             };
-            Principals::find(site).await?.that_answer(SITE).post(path, None::<&()>).await
+            let principals = ApiClient::of_principals(site).await?.with_probe(SITE);
+            Ok(principals.post_once(path, None::<&()>).await?)
         }
         written => written.or_fail("cannot change the role of this site"),
     }

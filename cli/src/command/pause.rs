@@ -20,7 +20,7 @@ use crate::failure::{Failure, OrFail as _};
 use crate::operator::agent_states::agents;
 use crate::operator::selection::{Labels, Selected, Selection, no_such_agent};
 use crate::operator::standby::{check_role, warn_of_standby};
-use crate::operator::{Consent, Principals, Site, Targets, with_query};
+use crate::operator::{ApiClient, Consent, Site, Targets, with_query};
 use crate::output::{self, Format, Output, Table};
 
 #[derive(Debug, Subcommand)]
@@ -374,7 +374,7 @@ fn commands_to_await(log: &[Record]) -> Vec<Record> {
 }
 
 async fn print_stats(site: &Site, format: Format) -> Result<(), Failure> {
-    let stats: Value = Principals::find(site).await?.get("/api/cluster/stats").await?;
+    let stats: Value = ApiClient::of_principals(site).await?.get("/api/cluster/stats").await?;
     let fields = stats.as_object().cloned().unwrap_or_default();
     format.print(&stats, || {
         Table::of(["FIELD", "VALUE"], &fields, |(field, value)| [field.clone(), output::plain(value)])
@@ -483,7 +483,7 @@ async fn preview(site: &Site, resume: &Record, format: Option<Format>) -> Result
         query.push(("selector", &resume.selector));
     }
     let path = with_query("/api/cluster/preview", query);
-    let held: Preview = Principals::find(site).await?.with_long_timeout().get(&path).await?;
+    let held: Preview = ApiClient::of_principals(site).await?.with_long_timeout().get(&path).await?;
     if let Some(format) = format.filter(|format| !format.is_table()) {
         return format.print(&held, Table::default);
     }

@@ -13,8 +13,8 @@ use tiphys_sync::protocol::rollout_mark::is_rollout_name;
 use tokio::time::{Instant, sleep};
 
 use crate::failure::Failure;
-use crate::operator::api::{Api, Route};
-use crate::operator::{Consent, Principals, Targets, with_query};
+use crate::operator::client::Route;
+use crate::operator::{ApiClient, Consent, Targets, with_query};
 use crate::output::{self, Format, Output, counted};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -108,14 +108,14 @@ fn approver(text: &str) -> Result<String, &'static str> {
 /// Sends requests about one rollout to the principals.
 struct RolloutClient<'a> {
     targets: &'a Targets,
-    principals: Principals,
+    principals: ApiClient,
     /// The path of the rollout in the operator API.
     path: String,
 }
 
 impl RolloutClient<'_> {
     async fn status(&self) -> Result<Report, Failure> {
-        self.principals.get(&self.path).await
+        Ok(self.principals.get(&self.path).await?)
     }
 
     /// Sends a command such as `rollback` for the rollout, and returns the rollout's state after it.
@@ -124,11 +124,11 @@ impl RolloutClient<'_> {
         let user = std::env::var("USER").unwrap_or_default();
         let query = query.iter().copied().chain([("updated_by", user.as_str())]);
         let path = with_query(&format!("{}/{command}", self.path), query);
-        match self.principals.post_or_refusal(&path, None::<&()>).await {
+        match self.principals.post_once(&path, None::<&()>).await {
             // A principal outside pods gets tokens only at its web port.
             Err(error) if error.is(StatusCode::UNAUTHORIZED) => {
-                let answer = Api::new(&Route::default(), self.targets).await?.post_once(&path).await;
-                answer.map_err(|error| {
+                let web_port = ApiClient::of_route(&Route::default(), self.targets).await?;
+                web_port.post_once(&path, None::<&()>).await.map_err(|error| {
                     if error.is_answer() {
                         return error.into();
                     }
@@ -141,8 +141,8 @@ impl RolloutClient<'_> {
     }
 }
 
-async fn find_principals(targets: &Targets) -> Result<Principals, Failure> {
-    Ok(Principals::find(&targets.control_plane().await?).await?.with_long_timeout())
+async fn find_principals(targets: &Targets) -> Result<ApiClient, Failure> {
+    Ok(ApiClient::of_principals(&targets.control_plane().await?).await?.with_long_timeout())
 }
 
 /// Runs a verb of `rollout` through a principal. After a vote or a rollback, it prints the rollout's new state.
@@ -265,7 +265,7 @@ async fn wait(mut client: RolloutClient<'_>, timeout: Duration) -> Result<(), Fa
 
         sleep(POLL_INTERVAL).await;
         // A principal may restart during a rollout, so a request without an answer is repeated until the deadline.
-        match client.principals.get_or_refusal(&client.path).await {
+        match client.principals.get(&client.path).await {
             Ok(newer) => report = newer,
             Err(error) if error.is_answer() || Instant::now() >= deadline => return Err(error.into()),
             Err(error) => {

@@ -7,7 +7,7 @@ use tiphys_runs::{Again, NOT_RUN, Name, View};
 
 use crate::failure::Failure;
 use crate::operator::Consent;
-use crate::operator::api::Api;
+use crate::operator::client::ApiClient;
 use crate::operator::runs::{Launch, Remote, Shown, Template, Until, Watch, report, requests};
 use crate::output::{self, Format, Output, Table, counted};
 
@@ -103,7 +103,7 @@ pub(super) async fn run(verb: Verb, remote: &Remote) -> Result<(), Failure> {
         Verb::Again { run, failed, missed, queue_for, new_id, check, save, consent } => {
             let id = new_id.unwrap_or_else(|| run.id.again());
             let path = format!("/api/runs/{}/again", run.id);
-            let send = async |api: &Api, check| {
+            let send = async |api: &ApiClient, check| {
                 let again =
                     Again { id: Some(id.clone()), failed, missed, queue_for: queue_for.clone(), check };
                 api.call(Method::POST, &path, Some(&again))
@@ -130,7 +130,7 @@ pub(super) async fn run(verb: Verb, remote: &Remote) -> Result<(), Failure> {
 
 /// Connects, and sends one request for the run `id`: GET reads it, and DELETE cancels it. Returns the connection and the
 /// run's state.
-async fn request_run(remote: &Remote, method: Method, id: &Name) -> Result<(Api, View), Failure> {
+async fn request_run(remote: &Remote, method: Method, id: &Name) -> Result<(ApiClient, View), Failure> {
     let fetched = async {
         let api = remote.connect().await?;
         requests::one(&api, method, id).await.map(|view| (api, view))
@@ -139,7 +139,7 @@ async fn request_run(remote: &Remote, method: Method, id: &Name) -> Result<(Api,
 }
 
 /// Returns a watch for a run that this process has not started, so it sends no input and saves nothing.
-fn onlooker<'a>(remote: &'a Remote, api: &'a Api, shown: Shown, until: Until) -> Watch<'a> {
+fn onlooker<'a>(remote: &'a Remote, api: &'a ApiClient, shown: Shown, until: Until) -> Watch<'a> {
     Watch {
         remote,
         api,

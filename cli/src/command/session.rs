@@ -13,7 +13,7 @@ use tiphys_runs::{AgentSessions, Name, Request, length};
 
 use crate::failure::Failure;
 use crate::operator::Consent;
-use crate::operator::api::Api;
+use crate::operator::client::ApiClient;
 use crate::operator::runs::{OneAgent, Remote, Start, report};
 use crate::output::{self, Format, Output, Table};
 
@@ -104,7 +104,7 @@ impl Transition {
     }
 
     /// Asks the agent's runner to begin the transition of the session `name`, and returns the session's first state.
-    async fn begin(&self, api: &Api, agent: &AgentName, name: &Name) -> Result<Session, Failure> {
+    async fn begin(&self, api: &ApiClient, agent: &AgentName, name: &Name) -> Result<Session, Failure> {
         let (method, path, body) = match self {
             Self::Create { file } => {
                 let body = NewSession { name: name.clone(), command: file.clone() };
@@ -216,7 +216,7 @@ fn new_name(file: &Name) -> Result<Name, Failure> {
 /// Polls a session until it is in a state that does not change by itself, and returns it. That state may differ from
 /// `goal`. If the wait is long, the runner's messages about its progress are printed.
 async fn until_settled(
-    api: &Api,
+    api: &ApiClient,
     agent: &AgentName,
     mut session: Session,
     goal: SessionState,

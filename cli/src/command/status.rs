@@ -12,7 +12,7 @@ use crate::failure::Failure;
 use crate::operator::agent_states::unreachable;
 use crate::operator::selection::{Labels, no_such_agent};
 use crate::operator::status::{Fleet, Row, read_fleet, table};
-use crate::operator::{Principals, Site, Targets};
+use crate::operator::{ApiClient, Site, Targets};
 use crate::output::{self, Format, Screen, Table, counted};
 
 /// Time between two refreshes of `status --watch`.
@@ -154,7 +154,7 @@ pub(super) async fn run_top(options: TopOptions, targets: &Targets) -> Result<()
 /// The most recently read state of the fleet, with the means to read it again.
 struct FleetView {
     scope: Scope,
-    principals: Principals,
+    principals: ApiClient,
     /// The control plane, or `None` if `--metrics-url` names a principal directly.
     site: Option<Site>,
     fleet: Fleet,
@@ -211,11 +211,11 @@ impl FleetView {
 }
 
 /// Returns the principals to ask, and their control plane. With `--metrics-url`, no control plane is contacted.
-async fn find_principals(scope: &Scope, targets: &Targets) -> Result<(Principals, Option<Site>), Failure> {
+async fn find_principals(scope: &Scope, targets: &Targets) -> Result<(ApiClient, Option<Site>), Failure> {
     if let Some(url) = scope.metrics_url.as_deref().filter(|url| !url.is_empty()) {
-        return Ok((Principals::at(url)?, None));
+        return Ok((ApiClient::at_metrics_url(url)?, None));
     }
     let site = targets.control_plane().await?;
-    let found = Principals::find(&site).await?;
+    let found = ApiClient::of_principals(&site).await?;
     Ok((found, Some(site)))
 }

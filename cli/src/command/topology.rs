@@ -5,7 +5,7 @@ use tiphys_admin::topology::{Edge, Topology};
 use tiphys_core::process::clock;
 
 use crate::failure::Failure;
-use crate::operator::{Principals, Targets};
+use crate::operator::{ApiClient, Targets};
 use crate::output::{self, Format, Table};
 
 #[derive(Debug, Args)]
@@ -36,7 +36,7 @@ enum GraphFormat {
 
 /// Prints the lookups between the clusters' catalogs, as a table, as data, or as a graph for Graphviz.
 pub(super) async fn run(Options { all, output }: Options, targets: &Targets) -> Result<(), Failure> {
-    let principals = Principals::find(&targets.control_plane().await?).await?.with_long_timeout();
+    let principals = ApiClient::of_principals(&targets.control_plane().await?).await?.with_long_timeout();
     let topology: Topology = principals.get(&format!("/api/topology?all={all}")).await?;
     // Tables leave out the edges that were never used, which come only from joining, and would hide the others.
     let used: Vec<_> = topology.edges.iter().filter_map(|edge| Some((edge, edge.last_used?))).collect();

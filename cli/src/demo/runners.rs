@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::layer::Layer;
 use crate::failure::{Failure, OrFail as _};
-use crate::operator::api::Api;
+use crate::operator::client::ApiClient;
 
 /// The name of the command file that defines a session. It is written only on Linux, because the processes of a session are
 /// found in `/proc`.
@@ -70,7 +70,7 @@ pub(super) async fn start(cluster: &str, folder: &Path, layer: &mut Layer) -> Re
     let config = Config::new(commands, folder.join("runner"), Address::Unix(socket.clone()), &program);
     let server = Server::bind(config).await?;
 
-    let api = Api::local(&socket);
+    let api = ApiClient::of_local_runner(&socket);
     layer.spawn(|stop| async move {
         let end = CancellationToken::new();
         let cleaning = async {
@@ -101,7 +101,7 @@ fn write_files(cluster: &str, commands: &Path) -> io::Result<()> {
 }
 
 /// Cancels a runner's unfinished runs and deletes its sessions, because their processes would outlive the runner.
-async fn end_processes(api: &Api) -> Result<(), Failure> {
+async fn end_processes(api: &ApiClient) -> Result<(), Failure> {
     let runs: Vec<Entry> = api.get("/runs").await?;
     let sessions: Vec<Session> = api.get("/sessions").await?;
 

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tiphys_sync::pause::Details;
 
-use super::principals::Principals;
+use super::client::ApiClient;
 use super::selection::AGENTS;
 use super::site::Site;
 use crate::failure::Failure;
@@ -38,7 +38,7 @@ pub(crate) fn state_word(state: &str) -> &str {
 
 /// Asks the principals of a control plane for the states of all agents.
 pub(crate) async fn agents(site: &Site) -> Result<Vec<AgentRow>, Failure> {
-    Principals::find(site).await?.get(AGENTS).await
+    Ok(ApiClient::of_principals(site).await?.get(AGENTS).await?)
 }
 
 /// Asks the principals for the states of all agents. If that fails, this tells the user why, and returns `None`.

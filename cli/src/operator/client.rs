@@ -1,230 +1,313 @@
-//! The client of the operator API: one request to one principal or runner.
+//! The client of the operator API, with which all commands reach principals and the runner of this machine.
 //!
-//! [`super::principals`] asks all principals with it at once, and [`super::api`] stays with one.
+//! The constructor of an [`ApiClient`] decides which port it talks to. The methods for requests are the same for all ports:
+//!
+//! | port | used for | a request goes to | after a transient failure |
+//! |---|---|---|---|
+//! | [metrics](metrics_port) | all but remote commands | all principals if it is a GET, else the first that answers a probe | it fails |
+//! | [web](web_port), runner's socket | remote commands; commands that need a token | the first server that has answered a probe, until that fails | it is repeated |
+//!
+//! Repeating a request does no harm, except for those of [`ApiClient::post_once`].
 
+mod connection;
+mod error;
+mod metrics_port;
+mod retry;
+mod server;
+mod web_port;
+
+use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt as _};
-use http::header::CONTENT_TYPE;
 use http::{Method, StatusCode};
-use kube::Client;
 use kube::client::Connection;
+use kube::config::AuthInfo;
 use serde::Serialize;
-use serde_json::Value;
-use tiphys_kube::client::is_forbidden;
-use tiphys_net::body::{self, Body};
-use tokio::time;
+use serde::de::DeserializeOwned;
+use tiphys_core::model::AgentName;
+use tiphys_kube::pod_status::NotRunning;
+use tiphys_net::body::Body;
+use tokio::sync::Mutex;
 
-use crate::failure::{Failure, OrFail as _, error_chain};
-use crate::output;
+pub(crate) use self::error::ApiError;
+pub(crate) use self::metrics_port::Metrics;
+pub(crate) use self::retry::Retry;
+pub(crate) use self::server::whole;
+use self::server::{LONG_TIMEOUT, Server};
+pub(crate) use self::web_port::Route;
+use super::site::Site;
+use super::targets::Targets;
+use crate::failure::{Failure, OrFail as _};
 
-/// The largest answer that is read, in bytes. The limit is needed because `--metrics-url` may point to any server.
-const MAX_ANSWER_BYTES: usize = 64 << 20;
-/// How long a server may take to answer a request that changes something, or to finish a long answer.
-pub(super) const LONG_TIMEOUT: Duration = Duration::from_secs(30);
-/// The remedy for a principal whose metrics port does not answer as expected.
-pub(super) const CHECK: &str =
-    "check that the principal runs, and --metrics-url or permission to forward ports of its pod";
-/// The remedy for a missing or rejected token.
-pub(super) const TOKEN: &str = "give a token of the control plane: --token \"$(kubectl create token tiphys-operator -n NAMESPACE)\"; the \
-                     principal's chart has that service account with runs.enabled";
-/// The service account as which users log in if their kubeconfig has no token.
-pub(super) const OPERATOR: &str = "tiphys-operator";
-
-/// The error of a request that got no answer, or was refused.
-pub(crate) struct ApiError {
-    pub(crate) failure: Failure,
-    /// The HTTP status of the refusal, or `None` if the request got no usable answer.
-    pub(crate) status: Option<StatusCode>,
-    /// Whether the same request may succeed later.
-    pub(crate) is_transient: bool,
+/// A client for the principals of a control plane, for one principal at a URL, or for the runner of this machine.
+pub(crate) struct ApiClient {
+    port: PortKind,
+    servers: Servers,
+    /// The path that is read to find out whether a server can take a request.
+    probe_path: &'static str,
+    /// The web port or socket that gets the requests. It is `None` before the first request, after that server has failed,
+    /// and always for metrics ports.
+    chosen: Mutex<Option<Arc<Server>>>,
+    /// How long a metrics port may take to begin its answer to a GET.
+    get_timeout: Duration,
+    /// The path of the page with the metrics.
+    metrics_path: String,
+    /// The pods of principals that should run and do not, as [`Self::of_principals`] has found them.
+    pub(crate) stuck_pods: Vec<NotRunning>,
 }
 
-impl ApiError {
-    /// Returns a transient error for a connection or an answer that broke off.
-    pub(crate) fn lost(what: impl Into<String>) -> Self {
-        Self::transient(Failure::new(what))
-    }
-
-    pub(super) fn transient(failure: Failure) -> Self {
-        Self { failure, status: None, is_transient: true }
-    }
-
-    pub(crate) fn is(&self, status: StatusCode) -> bool {
-        self.status == Some(status)
-    }
-
-    /// Returns true if the server has understood the request and judged it (400, 404 or 409), so that its error is the answer.
-    pub(crate) fn is_answer(&self) -> bool {
-        matches!(self.status, Some(StatusCode::BAD_REQUEST | StatusCode::NOT_FOUND | StatusCode::CONFLICT))
-    }
+/// The kind of port at which the servers of a client listen.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PortKind {
+    Metrics,
+    Web,
+    RunnerSocket,
 }
 
-impl From<Failure> for ApiError {
-    fn from(failure: Failure) -> Self {
-        Self { failure, status: None, is_transient: false }
+/// The servers that may get a client's requests.
+enum Servers {
+    /// The servers were found, or named by a flag, when the client was made.
+    Known(Vec<Arc<Server>>),
+    /// The web ports are looked up in this control plane whenever one has to be chosen, and get the token of this user.
+    WebPortsOf(Site, Box<AuthInfo>),
+}
+
+impl Servers {
+    fn one(server: Server) -> Self {
+        Self::Known(vec![Arc::new(server)])
     }
-}
-
-impl From<ApiError> for Failure {
-    fn from(error: ApiError) -> Self {
-        error.failure
-    }
-}
-
-/// An HTTP client for one port of one principal, or for the socket of a runner.
-pub(super) struct ApiClient {
-    /// The name of the server in messages, such as `principal NAME`.
-    pub(super) name: String,
-    pub(super) http: Client,
-    pub(super) port: Port,
-}
-
-/// The kind of port that a client talks to. The kinds authenticate users differently, so their errors have different remedies.
-pub(super) enum Port {
-    /// The metrics port of a principal.
-    Metrics {
-        /// The client of the API server, and the path of its proxy for the principal's pod. `None` outside pods.
-        proxy: Option<(Client, String)>,
-    },
-    /// The web port of a principal, or the socket of a runner.
-    Web {
-        has_token: bool,
-        /// The advice for the user if the server cannot be reached.
-        remedy: String,
-    },
 }
 
 impl ApiClient {
-    /// Sends a request once, and returns the whole body of the answer. The answer has to begin within `timeout`.
-    pub(super) async fn read(
-        &self,
-        method: Method,
-        path: &str,
-        body: Vec<u8>,
-        timeout: Duration,
-    ) -> Result<Vec<u8>, ApiError> {
-        let answer = self.open(method, path, body, timeout).await?;
-        self.read_body(answer, timeout).await
+    /// Finds the principals of a control plane, and makes a client for their metrics ports. Fails if none runs.
+    pub(crate) async fn of_principals(site: &Site) -> Result<Self, Failure> {
+        let (servers, stuck_pods) = metrics_port::find(site).await?;
+        let servers = Servers::Known(servers.into_iter().map(Arc::new).collect());
+        Ok(Self { stuck_pods, ..Self::new(PortKind::Metrics, servers) })
     }
 
-    /// Sends a request once, and returns the body of a successful answer as a stream. The answer has to begin within `timeout`.
-    pub(super) async fn open(
+    /// Makes a client for the one principal whose metrics are at `url`, the value of `--metrics-url`.
+    pub(crate) fn at_metrics_url(url: &str) -> Result<Self, Failure> {
+        let (server, metrics_path) = metrics_port::at_url(url)?;
+        Ok(Self { metrics_path, ..Self::new(PortKind::Metrics, Servers::one(server)) })
+    }
+
+    /// Makes a client for the server that the flags choose: the runner of `--local`, the web port of `--api`, or else the web
+    /// ports of the control plane's principals. No principal or runner is contacted yet.
+    pub(crate) async fn of_route(route: &Route, targets: &Targets) -> Result<Self, Failure> {
+        if let Some(socket) = &route.local {
+            return Ok(Self::of_local_runner(socket));
+        }
+        let servers = match &route.api {
+            Some(url) => Servers::one(route.server_at(url, targets).await?),
+            None => {
+                let site = targets.control_plane().await?;
+                let user = route.user_at(&site).await?;
+                Servers::WebPortsOf(site, Box::new(user))
+            }
+        };
+        Ok(Self::new(PortKind::Web, servers))
+    }
+
+    /// Makes a client for the runner that listens at this Unix socket.
+    pub(crate) fn of_local_runner(socket: &Path) -> Self {
+        Self::new(PortKind::RunnerSocket, Servers::one(web_port::runner_at(socket)))
+    }
+
+    fn new(port: PortKind, servers: Servers) -> Self {
+        let probe_path = match port {
+            PortKind::Metrics => "/api/store/status",
+            PortKind::Web => "/api/runs?limit=1",
+            PortKind::RunnerSocket => "/commands",
+        };
+        Self {
+            port,
+            servers,
+            probe_path,
+            chosen: Mutex::default(),
+            get_timeout: metrics_port::ANSWER_TIMEOUT,
+            metrics_path: metrics_port::METRICS_PATH.to_owned(),
+            stuck_pods: Vec::new(),
+        }
+    }
+
+    /// Gives metrics ports more time to answer a GET. Use it for requests that principals forward to each other.
+    pub(crate) fn with_long_timeout(self) -> Self {
+        Self { get_timeout: LONG_TIMEOUT, ..self }
+    }
+
+    /// Makes the client choose a principal by its answer to a GET of `probe_path`. Use it for commands that a principal accepts
+    /// even while it serves no agents.
+    pub(crate) fn with_probe(self, probe_path: &'static str) -> Self {
+        Self { probe_path, ..self }
+    }
+
+    /// Returns true if the client talks to the runner of this machine, and not to a principal.
+    pub(crate) fn is_local(&self) -> bool {
+        self.port == PortKind::RunnerSocket
+    }
+
+    /// Returns the control plane in which web ports are looked up, or `None` if the client knows its servers already.
+    pub(crate) fn site(&self) -> Option<&Site> {
+        match &self.servers {
+            Servers::WebPortsOf(site, _) => Some(site),
+            Servers::Known(_) => None,
+        }
+    }
+
+    /// Returns the path of a request that reaches `path` at the runner of `agent`, directly or through the principal.
+    pub(crate) fn at_runner(&self, agent: &AgentName, path: &str) -> String {
+        if self.is_local() { format!("/{path}") } else { format!("/api/agents/{agent}/{path}") }
+    }
+
+    /// Chooses a server, and fails at once if none answers. Only interruptions after this call are waited out.
+    pub(crate) async fn connect(&self) -> Result<(), Failure> {
+        Ok(self.server().await.map(drop)?)
+    }
+
+    /// Sends a GET, and parses the JSON answer. Among metrics ports the first answer counts, so all principals must give the
+    /// same one.
+    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ApiError> {
+        self.call(Method::GET, path, None::<&()>).await
+    }
+
+    /// Sends a request with an optional JSON body, and parses the JSON answer. Transient failures of a web port or a runner are
+    /// retried.
+    pub(crate) async fn call<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&impl Serialize>,
+    ) -> Result<T, ApiError> {
+        let page = self.read(method.clone(), path, json(body)?).await?;
+        self.parse(&method, path, &page)
+    }
+
+    /// Sends a POST with an optional JSON body exactly once, and parses the answer. Use it for a command that must not be
+    /// repeated.
+    pub(crate) async fn post_once<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: Option<&impl Serialize>,
+    ) -> Result<T, ApiError> {
+        let page = self.read_once(Method::POST, path, json(body)?).await?;
+        self.parse(&Method::POST, path, &page)
+    }
+
+    /// Reads the metrics of all principals. Fails if none has answered with metrics.
+    pub(crate) async fn metrics(&self) -> Result<Metrics, Failure> {
+        let principals = self.all_servers().await?;
+        metrics_port::read_metrics(&principals, &self.metrics_path, self.get_timeout).await
+    }
+
+    /// Parses `page`, the body of the answer to a request with `method` and `path`.
+    fn parse<T: DeserializeOwned>(&self, method: &Method, path: &str, page: &[u8]) -> Result<T, ApiError> {
+        let answer = match self.port {
+            PortKind::Metrics if method == Method::GET => "the principal's",
+            PortKind::Metrics => "the principal's answer to",
+            PortKind::Web | PortKind::RunnerSocket => "the answer to",
+        };
+        Ok(serde_json::from_slice(page).or_fail(format!("{answer} {path} is unreadable"))?)
+    }
+
+    /// Returns the whole body of the answer. Transient failures of a web port or a runner are retried for up to
+    /// [`LONG_TIMEOUT`]. Those of metrics ports are not, because a standby answers 503 there for as long as it is one.
+    async fn read(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Vec<u8>, ApiError> {
+        if self.port == PortKind::Metrics {
+            return self.read_once(method, path, body).await;
+        }
+        let mut retry = Retry::new(LONG_TIMEOUT);
+        loop {
+            match self.read_once(method.clone(), path, body.clone()).await {
+                Ok(page) => return Ok(page),
+                // The principal cannot reach the agent. That is not waited out, because it can last for days.
+                Err(error) if error.is(StatusCode::BAD_GATEWAY) && path.starts_with("/api/agents/") => {
+                    return Err(error);
+                }
+                Err(error) => retry.back_off(error).await?,
+            }
+        }
+    }
+
+    /// Sends a request once, and returns the whole body of the answer.
+    pub(super) async fn read_once(
         &self,
         method: Method,
         path: &str,
         body: Vec<u8>,
-        timeout: Duration,
-    ) -> Result<Body, ApiError> {
-        let is_read = method == Method::GET;
-        let request =
-            http::Request::builder().method(method).uri(path).header(CONTENT_TYPE, "application/json");
-        let request = request.body(body.into()).or_fail("cannot write the request")?;
-        let sent = time::timeout(timeout, self.http.send(request)).await.map_err(|_| self.timed_out())?;
-
-        let sent = match (sent, &self.port) {
-            // The roles of earlier versions allow no port-forward, but a GET through the API server's proxy for pods.
-            (Err(error), Port::Metrics { proxy: Some((client, prefix)) })
-                if is_read && is_forbidden(&error) =>
-            {
-                let request = http::Request::get(format!("{prefix}{path}")).body(Vec::new().into());
-                let sent = client.send(request.or_fail("cannot write the request")?);
-                time::timeout(timeout, sent).await.map_err(|_| self.timed_out())?
-            }
-            (sent, _) => sent,
-        };
-
-        let answer = sent.map_err(|error| self.unreachable(&error))?;
-        let status = answer.status();
-        let body = body::boxed(answer.into_body());
-        if status.is_success() {
-            return Ok(body);
+    ) -> Result<Vec<u8>, ApiError> {
+        match self.port {
+            PortKind::Metrics if method == Method::GET => self.get_from_any(path).await,
+            PortKind::Metrics => self.server().await?.read(method, path, body, LONG_TIMEOUT).await,
+            PortKind::Web | PortKind::RunnerSocket => whole(self.open(method, path, body).await?).await,
         }
-        let page = self.read_body(body, timeout).await?;
-        Err(self.refusal(is_read, path, status, &page))
+    }
+
+    /// Sends a GET to all servers at once, and returns the body of the first successful answer.
+    async fn get_from_any(&self, path: &str) -> Result<Vec<u8>, ApiError> {
+        let servers = self.all_servers().await?;
+        let requests =
+            servers.iter().map(|server| server.read(Method::GET, path, Vec::new(), self.get_timeout));
+        // If all fail, the earliest error is reported, because it says more than the timeouts that follow it.
+        first_answer(requests, |_| true).await
+    }
+
+    /// Sends a request once, and returns the body of the answer as a stream when its headers have arrived.
+    pub(crate) async fn open(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Body, ApiError> {
+        let server = self.server().await?;
+        let answer = server.open(method, path, body, 2 * LONG_TIMEOUT).await;
+        self.forget_if_failed(&server, answer).await
     }
 
     /// Tries once to open a WebSocket with the channels of `kubectl exec`.
-    pub(super) async fn upgrade(&self, path: &str) -> Result<Connection, ApiError> {
-        let request = http::Request::get(path).body(Vec::new()).or_fail("cannot write the request")?;
-        match time::timeout(LONG_TIMEOUT, self.http.connect(request)).await.map_err(|_| self.timed_out())? {
-            Err(kube::Error::Api(refusal)) => {
-                let status = StatusCode::from_u16(refusal.code).unwrap_or(StatusCode::BAD_GATEWAY);
-                Err(self.refusal(true, path, status, refusal.message.as_bytes()))
-            }
-            opened => opened.map_err(|error| self.unreachable(&error)),
+    pub(crate) async fn upgrade(&self, path: &str) -> Result<Connection, ApiError> {
+        let server = self.server().await?;
+        let answer = server.upgrade(path).await;
+        self.forget_if_failed(&server, answer).await
+    }
+
+    /// Returns `answer` unchanged. If it shows that `server` has failed, the next request chooses a server again.
+    async fn forget_if_failed<T>(
+        &self,
+        server: &Arc<Server>,
+        answer: Result<T, ApiError>,
+    ) -> Result<T, ApiError> {
+        // A 502 says that the agent cannot be reached, and the principal itself works.
+        if answer.as_ref().is_err_and(|error| error.is_transient && !error.is(StatusCode::BAD_GATEWAY)) {
+            self.chosen.lock().await.take_if(|chosen| Arc::ptr_eq(chosen, server));
         }
+        answer
     }
 
-    /// Reads the body of an answer to its end, with the timeout and the error texts of this kind of port.
-    async fn read_body(&self, body: Body, timeout: Duration) -> Result<Vec<u8>, ApiError> {
-        if let Port::Web { .. } = self.port {
-            return whole(body).await;
+    /// Returns the server for the next request. Unless one is chosen, this probes all, and takes the first that answers. A web
+    /// port or a runner then stays chosen.
+    async fn server(&self) -> Result<Arc<Server>, ApiError> {
+        let mut chosen = self.chosen.lock().await;
+        if let Some(server) = &*chosen {
+            return Ok(Arc::clone(server));
         }
-        let page = time::timeout(timeout.max(LONG_TIMEOUT), body::read_limited(body, MAX_ANSWER_BYTES)).await;
-        let page = page.map_err(|_| self.timed_out())?;
-        Ok(page.or_fail(format!("the answer of {} cannot be read", self.name))?.into())
+
+        let servers = self.all_servers().await.map_err(ApiError::transient)?;
+        if self.port == PortKind::Metrics {
+            let probes = servers.into_iter().map(|server| metrics_port::probe(server, self.probe_path));
+            // If all fail, the last error is reported.
+            return first_answer(probes, |_| false).await;
+        }
+        let probes = servers.into_iter().map(|server| web_port::probe(server, self.probe_path));
+        // If all fail, an error with an HTTP status is reported, because it says more than a timeout.
+        let server = first_answer(probes, |error| error.status.is_some()).await?;
+        Ok(Arc::clone(chosen.insert(server)))
     }
 
-    fn timed_out(&self) -> ApiError {
-        let name = &self.name;
-        ApiError::transient(match &self.port {
-            Port::Metrics { .. } => Failure::new(format!("{name} does not answer")).remedy(CHECK),
-            Port::Web { remedy, .. } => {
-                Failure::new(format!("cannot ask {name}: it does not answer")).remedy(remedy)
-            }
-        })
-    }
-
-    fn unreachable(&self, error: &kube::Error) -> ApiError {
-        let what = format!("cannot ask {}", self.name);
-        ApiError::transient(match &self.port {
-            Port::Metrics { .. } => Failure::because(&what, error),
-            Port::Web { remedy, .. } => {
-                Failure::new(format!("{what}: {}", error_chain(error))).remedy(remedy)
-            }
-        })
-    }
-
-    /// Turns an answer with an error status into an error, with the remedy that fits the port and the status. `page` is the
-    /// body of the answer.
-    fn refusal(&self, is_read: bool, path: &str, status: StatusCode, page: &[u8]) -> ApiError {
-        let name = &self.name;
-        let message = message_of(status, page);
-        // The web port names the authentication scheme that it expects.
-        let scheme = json_field(page, "scheme");
-        let failure = match (&self.port, status, scheme.as_deref()) {
-            // The principal lacks the route. The error gets no status, so that callers do not take it for a missing object.
-            (Port::Metrics { .. }, StatusCode::NOT_FOUND, _) if page.is_empty() => {
-                let unknown = Failure::new(format!("{name} does not know {path}"));
-                return unknown.remedy("upgrade it to the version of this command").into();
-            }
-            (Port::Metrics { proxy }, StatusCode::UNAUTHORIZED, _) => {
-                Failure::new(format!("{name}: {message}")).remedy(match proxy {
-                    Some(_) => "use a kubeconfig with a token, as `kubectl create token NAME` makes one",
-                    None if is_read => "use the account of the principal, or sudo",
-                    None => "use a kubeconfig that may create ConfigMaps in the principal's namespace",
-                })
-            }
-            (Port::Web { .. }, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, Some("Basic" | "")) => {
-                Failure::new(format!("{name} has --web-auth password or none, and starts no commands"))
-                    .remedy("start it with --web-auth kubernetes")
-            }
-            (Port::Web { has_token: true, .. }, StatusCode::UNAUTHORIZED, _) => {
-                Failure::new(format!("{name}: {message}")).remedy(TOKEN)
-            }
-            (Port::Web { .. }, StatusCode::UNAUTHORIZED, _) => {
-                Failure::new(format!("{name} needs a token, and the kubeconfig has none")).remedy(TOKEN)
-            }
-            (Port::Web { .. }, StatusCode::FORBIDDEN, _) if message.contains(&format!(":{OPERATOR}")) => {
-                Failure::new(message).remedy(
-                    "a kubeconfig without a token uses this account: give your own token with --token",
-                )
-            }
-            _ => Failure::new(message),
-        };
-        let is_transient = matches!(status.as_u16(), 429 | 502..=504);
-        ApiError { failure, status: Some(status), is_transient }
+    /// Returns all servers that may get a request. The web ports of a control plane are looked up with each call.
+    async fn all_servers(&self) -> Result<Vec<Arc<Server>>, Failure> {
+        match &self.servers {
+            Servers::Known(servers) => Ok(servers.clone()),
+            // The box keeps the large future of the lookup out of the futures of all requests.
+            Servers::WebPortsOf(site, user) => Box::pin(web_port::find(site, user)).await,
+        }
     }
 }
 
@@ -232,7 +315,7 @@ impl ApiClient {
 ///
 /// # Errors
 /// If all requests fail, this returns the first error for which `is_informative` is true, or else the last error.
-pub(super) async fn first_answer<T>(
+async fn first_answer<T>(
     requests: impl Iterator<Item = impl Future<Output = Result<T, ApiError>>>,
     is_informative: fn(&ApiError) -> bool,
 ) -> Result<T, ApiError> {
@@ -256,33 +339,99 @@ pub(crate) fn json(body: Option<&impl Serialize>) -> Result<Vec<u8>, Failure> {
     serde_json::to_vec(body).or_fail("cannot write the request")
 }
 
-/// Reads the body of an answer to its end. A body that breaks off, is too large or takes too long is a transient error.
-pub(crate) async fn whole(body: Body) -> Result<Vec<u8>, ApiError> {
-    match time::timeout(LONG_TIMEOUT, body::read_limited(body, MAX_ANSWER_BYTES)).await {
-        Ok(Ok(page)) => Ok(page.into()),
-        Ok(Err(error)) => Err(ApiError::lost(format!("the answer cannot be read: {error}"))),
-        Err(_) => Err(ApiError::lost("the answer does not end")),
-    }
-}
-
-/// Returns the text of a refusal, safe to print: the `message` of a JSON body, or else the first line, or else the status.
-fn message_of(status: StatusCode, page: &[u8]) -> String {
-    let message = json_field(page, "message");
-    let text = String::from_utf8_lossy(page);
-    let message = message.as_deref().or_else(|| text.lines().next()).filter(|text| !text.is_empty());
-    output::visible(message.unwrap_or(status.as_str())).into_owned()
-}
-
-/// Returns a string field of a refusal's body. Any server or proxy may have written the body, so it need not be JSON.
-fn json_field(page: &[u8], name: &str) -> Option<String> {
-    let answer: Value = serde_json::from_slice(page).ok()?;
-    answer.get(name)?.as_str().map(str::to_owned)
-}
-
 /// Returns `path` with the parameters as its URL-encoded query.
 pub(crate) fn with_query<'a>(
     path: &str,
     parameters: impl IntoIterator<Item = (&'a str, impl AsRef<str>)>,
 ) -> String {
     format!("{path}?{}", form_urlencoded::Serializer::new(String::new()).extend_pairs(parameters).finish())
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// Serves one request with `body` repeated `times` times, and keeps the connection open. If `ends` is false, the
+    /// `content-length` promises more.
+    async fn serving(body: &'static [u8], times: usize, ends: bool) -> ApiClient {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        tokio::spawn(async move {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let (mut asked, mut bytes) = (Vec::new(), [0; 1024]);
+            while !asked.ends_with(b"\r\n\r\n") {
+                let read = stream.read(&mut bytes).await.unwrap();
+                assert_ne!(read, 0, "nobody asks");
+                asked.extend_from_slice(&bytes[..read]);
+            }
+            let length = if ends { body.len() * times } else { 1 << 50 };
+            let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {length}\r\n\r\n");
+            stream.write_all(head.as_bytes()).await.unwrap();
+            for _ in 0..times {
+                // The client closes the connection at its limit.
+                if stream.write_all(body).await.is_err() {
+                    return;
+                }
+            }
+            std::future::pending::<()>().await;
+        });
+        ApiClient::at_metrics_url(&url).unwrap()
+    }
+
+    async fn refused(principal: &ApiClient) -> String {
+        principal.metrics().await.err().unwrap().what()
+    }
+
+    #[tokio::test]
+    async fn page_without_metrics_of_a_principal_is_refused() {
+        for body in [&b"hello\n"[..], b"<html>1</html>\n", b"go_goroutines 7\n", b""] {
+            let said = refused(&serving(body, 1, true).await).await;
+            assert!(said.contains("no metrics of a principal"), "{said}");
+        }
+        let own = serving(b"argocd_principal_connected_agents 0\n", 1, true).await;
+        assert_eq!(own.metrics().await.unwrap().samples.len(), 1);
+    }
+
+    #[tokio::test]
+    async fn page_without_end_is_read_to_the_limit() {
+        let body: &'static [u8] = vec![b'x'; 1 << 20].leak();
+        let principal = serving(body, 1 << 20, false).await;
+        // A busy machine may need more than the usual time.
+        let said =
+            refused(&ApiClient { get_timeout: metrics_port::ANSWER_TIMEOUT * 1000, ..principal }).await;
+        assert!(said.contains("cannot be read"), "{said}");
+    }
+
+    #[tokio::test]
+    async fn hung_principal_is_not_waited_for() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let hung = ApiClient::at_metrics_url(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
+        let said = refused(&ApiClient { get_timeout: Duration::from_millis(1), ..hung }).await;
+        assert!(said.contains("does not answer"), "{said}");
+    }
+
+    #[tokio::test]
+    async fn principal_that_fails_is_named_beside_others() {
+        let working = serving(b"argocd_principal_connected_agents 0\n", 1, true).await;
+        let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+        let failing = ApiClient::at_metrics_url(&format!("http://{closed}")).unwrap();
+        let servers = [working.all_servers().await.unwrap(), failing.all_servers().await.unwrap()].concat();
+        let both = ApiClient { servers: Servers::Known(servers), ..working };
+        let metrics = both.metrics().await.unwrap();
+        assert_eq!((metrics.samples.len(), metrics.missing.len()), (1, 1));
+        assert!(metrics.missing[0].contains(&closed.to_string()), "{:?}", metrics.missing);
+    }
+
+    #[tokio::test]
+    async fn address_leads_to_its_page() {
+        let page = |url: &str| ApiClient::at_metrics_url(url).unwrap().metrics_path;
+        assert_eq!(page("http://127.0.0.1:8000"), "/metrics");
+        assert_eq!(page("http://h:1/m"), "/m");
+        for wrong in ["", "127.0.0.1:8000", "ftp://h/", "http://"] {
+            assert!(ApiClient::at_metrics_url(wrong).is_err(), "{wrong:?}");
+        }
+    }
 }

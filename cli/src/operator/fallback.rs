@@ -3,7 +3,7 @@
 use serde::de::DeserializeOwned;
 use tiphys_kube::client;
 
-use super::principals::Principals;
+use super::client::ApiClient;
 use super::site::Site;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 
@@ -22,7 +22,7 @@ impl Site {
         if !read.as_ref().is_err_and(client::is_forbidden) {
             return read.or_fail(what);
         }
-        let asked = async { Principals::find(self).await?.get_or_refusal(path).await };
+        let asked = async { ApiClient::of_principals(self).await?.get(path).await };
         match asked.await {
             Ok(answer) => Ok(answer),
             Err(error) if error.is_answer() => Err(error.failure),

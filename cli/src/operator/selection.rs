@@ -5,8 +5,8 @@ use tiphys_core::model::AgentName;
 use tiphys_core::model::selector::{self, Selector};
 use tiphys_kube::cluster_secret::{Summary, selection};
 
+use super::client::ApiClient;
 use super::client::with_query;
-use super::principals::Principals;
 use super::site::Site;
 use super::targets::Targets;
 use crate::failure::Failure;
@@ -166,6 +166,6 @@ pub(crate) async fn listed(site: &Site) -> Vec<String> {
     struct Named {
         name: String,
     }
-    let asked = async { Principals::find(site).await?.get::<Vec<Named>>(AGENTS).await };
+    let asked = async { ApiClient::of_principals(site).await?.get::<Vec<Named>>(AGENTS).await };
     asked.await.unwrap_or_default().into_iter().map(|agent| agent.name).collect()
 }

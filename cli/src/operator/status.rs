@@ -10,7 +10,7 @@ use tiphys_core::process::clock;
 use tiphys_kube::cluster_secret::{Summary, selection};
 
 use super::agent_states::{AgentRow, state_word};
-use super::principals::{Metrics, Principals};
+use super::client::{ApiClient, Metrics};
 use super::scrape::Sample;
 use super::selection::AGENTS;
 use super::site::Site;
@@ -19,7 +19,7 @@ use crate::output::{self, Table, counted, span};
 
 /// Returns a row for each agent, as `status` shows it, and tells the user about principals that do not answer.
 pub(crate) async fn rows(site: &Site) -> Vec<Row> {
-    let read = async { read_fleet(&Principals::find(site).await?, None, &[]).await };
+    let read = async { read_fleet(&ApiClient::of_principals(site).await?, None, &[]).await };
     let (rows, missing) = match read.await {
         Ok((fleet, missing)) => (fleet.agents, missing),
         Err(failure) => (Vec::new(), vec![format!("the agents' states are unknown: {}", failure.what())]),
@@ -33,7 +33,7 @@ pub(crate) async fn rows(site: &Site) -> Vec<Row> {
 /// Asks the principals for the state of the agents in `only`, or of all agents if it is empty. Also returns warnings about
 /// principals whose agents may be missing. If no principal lists its agents, the cluster Secrets of `site` name them.
 pub(crate) async fn read_fleet(
-    principals: &Principals,
+    principals: &ApiClient,
     site: Option<&Site>,
     only: &[String],
 ) -> Result<(Fleet, Vec<String>), Failure> {
@@ -60,12 +60,12 @@ pub(crate) async fn read_fleet(
 }
 
 /// Returns a line for each principal that has not answered or whose pod is stuck, and one if the site is on standby.
-fn warnings(principals: &Principals, metrics: &Metrics) -> Vec<String> {
+fn warnings(principals: &ApiClient, metrics: &Metrics) -> Vec<String> {
     let mut warnings = Vec::new();
     for error in &metrics.missing {
         warnings.push(format!("{error}: its agents may be missing here"));
     }
-    for pod in &principals.stuck {
+    for pod in &principals.stuck_pods {
         warnings.push(output::visible(&format!("{pod}; {}", pod.remedy())).into_owned());
     }
     let is_standby = metrics.samples.iter().any(|sample| {

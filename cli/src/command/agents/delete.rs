@@ -27,7 +27,7 @@ use crate::operator::cluster_secrets::cluster_secrets_of;
 use crate::operator::installation::{Installation, Part};
 use crate::operator::scrape::Sample;
 use crate::operator::standby::check_role;
-use crate::operator::{Consent, DryRun, Principals, Site, blocklist, write};
+use crate::operator::{ApiClient, Consent, DryRun, Site, blocklist, write};
 use crate::output::{self, joined};
 
 /// How long the principals may take to end the agent's session after its certificates are blocked.
@@ -203,7 +203,7 @@ async fn until_disconnected(site: &Site, agent: &AgentName, force: bool) -> Resu
 
 /// Returns true if the metrics of a principal show the agent as connected. Fails unless all principals answer.
 async fn is_connected(site: &Site, agent: &AgentName) -> Result<bool, Failure> {
-    let metrics = Principals::find(site).await?.metrics().await?;
+    let metrics = ApiClient::of_principals(site).await?.metrics().await?;
     if let Some(missing) = metrics.missing.first() {
         return Err(Failure::new(missing));
     }

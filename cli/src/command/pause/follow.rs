@@ -13,7 +13,7 @@ use super::show::summary;
 use crate::failure::Failure;
 use crate::operator::agent_states::{AgentRow, agents_if_known, say_unknown};
 use crate::operator::selection::{AGENTS, Selected};
-use crate::operator::{Principals, Site};
+use crate::operator::{ApiClient, Site};
 use crate::output;
 
 /// How long a command without `--wait` watches the agents before it reports their states as they are.
@@ -109,7 +109,7 @@ pub(super) async fn say_paused(site: &Site, resume: &Record) {
 
 /// Returns the states of all agents once a principal has read `resume`.
 async fn agents_after(site: &Site, resume: &Record) -> Result<Vec<AgentRow>, Failure> {
-    let principal = Principals::find(site).await?;
+    let principal = ApiClient::of_principals(site).await?;
     while !has_read(&principal, resume.version).await? {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -137,7 +137,7 @@ struct LogPosition {
 }
 
 /// Returns true if the principal has read the fleet's log up to `version`.
-async fn has_read(principal: &Principals, version: u64) -> Result<bool, Failure> {
+async fn has_read(principal: &ApiClient, version: u64) -> Result<bool, Failure> {
     let position: LogPosition = principal.get("/api/cluster/stats").await?;
     Ok(position.current_version.is_some_and(|known| known >= version))
 }
@@ -215,7 +215,7 @@ async fn poll_agents(
     let began = Instant::now();
     let mut last_printed = began;
     loop {
-        let principal = Principals::find(site).await?;
+        let principal = ApiClient::of_principals(site).await?;
         let is_read = has_read(&principal, newest_version(commands)).await?;
         let mut agents: Vec<AgentRow> = principal.get(AGENTS).await?;
         agents.retain(|agent| selected.has(&agent.name));

@@ -17,7 +17,7 @@ use tiphys_sync::pause::{self, Command, Details, Invalid, Record, Request, relev
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::selection::listed;
 use crate::operator::standby::check_role;
-use crate::operator::{Principals, Site, with_query};
+use crate::operator::{ApiClient, Site, with_query};
 use crate::output;
 
 /// The place in the fleet's log at which a record may be appended.
@@ -65,7 +65,7 @@ pub(super) async fn ask_principal(site: &Site, name: &str, mut request: Request)
     let parameters = query_parameters(request)?;
     let parameters = parameters.iter().map(|(key, value)| (key.as_str(), value));
     let path = with_query(&format!("/api/cluster/{name}"), parameters);
-    let mut answer: Value = Principals::find(site).await?.post(&path, None::<&()>).await?;
+    let mut answer: Value = ApiClient::of_principals(site).await?.post_once(&path, None::<&()>).await?;
     match serde_json::from_value(answer["record"].take()) {
         Ok(record) => Ok(record),
         // Principals of earlier versions do not return the whole record, so it is read from the log.
@@ -111,7 +111,7 @@ pub(super) async fn check(site: &Site, command: Command, request: Request) -> Re
 
 /// Returns the agents' reports on their pauses, or none if no principal answers.
 async fn agent_details(site: &Site) -> Vec<Details> {
-    match Principals::find(site).await {
+    match ApiClient::of_principals(site).await {
         Ok(principals) => principals.get("/api/cluster/agents").await.unwrap_or_default(),
         Err(_) => Vec::new(),
     }

@@ -15,8 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use super::follow::{AGENT_TIMEOUT, Progress};
 use crate::failure::{Failure, OrFail as _};
-use crate::operator::api::{Api, Retry};
-use crate::operator::client::{ApiError, whole};
+use crate::operator::client::{ApiClient, ApiError, Retry, whole};
 use crate::output;
 
 /// How long a running command may be silent before the connection is replaced, because routers forget idle connections.
@@ -67,7 +66,7 @@ pub(super) fn has_run(outcome: &Outcome) -> bool {
 
 /// The place from which one agent's output in a run is read.
 pub(super) struct Source<'a> {
-    pub(super) api: &'a Api,
+    pub(super) api: &'a ApiClient,
     pub(super) agent: &'a AgentName,
     pub(super) progress: watch::Receiver<Progress>,
     /// How long failed requests for the first byte of an ended command are retried.

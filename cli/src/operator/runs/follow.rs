@@ -9,7 +9,7 @@ use tokio::sync::watch;
 
 use super::requests::{changes, recount};
 use crate::failure::Failure;
-use crate::operator::api::{Api, Retry};
+use crate::operator::client::{ApiClient, Retry};
 
 /// How long a run is followed while no principal answers. It leaves time for a restart.
 const PRINCIPAL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -43,7 +43,7 @@ impl Progress {
 
 /// Keeps the run in `progress` current for as long as `until` says, and then sets `is_over`.
 pub(super) async fn follow(
-    api: &Api,
+    api: &ApiClient,
     progress: &watch::Sender<Progress>,
     until: Until,
 ) -> Result<(), Failure> {
@@ -57,7 +57,7 @@ pub(super) async fn follow(
 }
 
 /// Merges the changes of the run into `progress`, and reconnects after interruptions. Returns only when it gives up.
-async fn receive(api: &Api, progress: &watch::Sender<Progress>) -> Failure {
+async fn receive(api: &ApiClient, progress: &watch::Sender<Progress>) -> Failure {
     let known = progress.borrow().view.clone();
     let mut retry = Retry::new(PRINCIPAL_TIMEOUT);
     loop {

@@ -13,8 +13,7 @@ use tokio::sync::{Mutex, mpsc};
 use super::download::Source;
 use super::remote::Remote;
 use crate::failure::{Failure, OrFail as _};
-use crate::operator::api::Retry;
-use crate::operator::client::ApiError;
+use crate::operator::client::{ApiError, Retry};
 use crate::output;
 
 /// The most bytes of input for several agents. Agents start at different times, so all of it is kept in memory.

@@ -12,7 +12,7 @@ use super::save::Template;
 use super::watch::{Shown, Watch};
 use super::{requests, terminal};
 use crate::failure::Failure;
-use crate::operator::api::Api;
+use crate::operator::client::ApiClient;
 use crate::operator::confirm::Consent;
 use crate::output::{self, Format, Output, Table, counted};
 use crate::runtime;
@@ -91,7 +91,8 @@ impl Start {
             save,
             format: self.output.output,
         };
-        let send = async |api: &Api, check| requests::start(api, &Request { check, ..request.clone() }).await;
+        let send =
+            async |api: &ApiClient, check| requests::start(api, &Request { check, ..request.clone() }).await;
         launch.run(remote, send).await
     }
 }
@@ -118,7 +119,7 @@ impl Launch {
     pub(crate) async fn run(
         self,
         remote: &Remote,
-        send: impl AsyncFn(&Api, bool) -> Result<View, Failure>,
+        send: impl AsyncFn(&ApiClient, bool) -> Result<View, Failure>,
     ) -> Result<(), Failure> {
         self.start_and_watch(remote, send).await.map_err(|failure| failure.with_code(NOT_RUN))
     }
@@ -127,7 +128,7 @@ impl Launch {
     async fn start_and_watch(
         self,
         remote: &Remote,
-        send: impl AsyncFn(&Api, bool) -> Result<View, Failure>,
+        send: impl AsyncFn(&ApiClient, bool) -> Result<View, Failure>,
     ) -> Result<(), Failure> {
         let api = &remote.until_stopped(remote.connect()).await?;
         if self.is_check || self.asks {
@@ -208,7 +209,7 @@ async fn confirm_if_many(dry_run: &View, remote: &Remote) -> Result<(), Failure>
 }
 
 /// Returns the error for a signal that arrived before the start was answered. After Ctrl-C, it tries to cancel the run first.
-async fn interrupted_start(remote: &Remote, api: &Api, id: &Name) -> Failure {
+async fn interrupted_start(remote: &Remote, api: &ApiClient, id: &Name) -> Failure {
     let runs = remote.runs_command();
     let is_cancelled = runtime::is_interrupted() && requests::cancel_unanswered(api, id).await;
     let remedy = if is_cancelled {

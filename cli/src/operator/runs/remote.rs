@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::requests::local_agent;
 use crate::failure::Failure;
-use crate::operator::api::{Api, Route};
+use crate::operator::client::{ApiClient, Route};
 use crate::operator::standby::check_role;
 use crate::operator::targets::Targets;
 use crate::runtime;
@@ -45,8 +45,8 @@ impl Remote {
     }
 
     /// Connects to a principal, or to the local runner.
-    pub(crate) async fn connect(&self) -> Result<Api, Failure> {
-        let api = Api::new(&self.route, &self.targets).await?;
+    pub(crate) async fn connect(&self) -> Result<ApiClient, Failure> {
+        let api = ApiClient::of_route(&self.route, &self.targets).await?;
         let connected = api.connect().await;
         if let (Err(_), Some(site)) = (&connected, api.site()) {
             // The principals of a standby have no web port. If that is the cause, say so instead.

@@ -13,8 +13,7 @@ use tiphys_runs::runner::{Command, Entry, Intent, Session, Start, Verdict};
 use tiphys_runs::{CommandRequest, GRACE, Name, Offered, Outcome, Request, State, View};
 
 use crate::failure::{Failure, OrFail as _};
-use crate::operator::api::{Api, Retry};
-use crate::operator::client::{ApiError, json};
+use crate::operator::client::{ApiClient, ApiError, Retry, json};
 
 /// How long a followed run may be silent before the connection counts as lost. The server sends empty lines more often.
 const SILENCE: Duration = Duration::from_secs(40);
@@ -29,7 +28,7 @@ pub(crate) fn local_agent() -> Result<AgentName, Failure> {
 }
 
 /// Lists the commands that the runners offer, each with the agents that have it.
-pub(crate) async fn commands(api: &Api) -> Result<Vec<Offered>, Failure> {
+pub(crate) async fn commands(api: &ApiClient) -> Result<Vec<Offered>, Failure> {
     if !api.is_local() {
         return Ok(api.get("/api/commands").await?);
     }
@@ -45,7 +44,7 @@ pub(crate) async fn commands(api: &Api) -> Result<Vec<Offered>, Failure> {
 
 /// Starts a run, or only checks it if `request.check` is set. The request goes to the local runner, into a session, or to the
 /// principal.
-pub(super) async fn start(api: &Api, request: &Request) -> Result<View, Failure> {
+pub(super) async fn start(api: &ApiClient, request: &Request) -> Result<View, Failure> {
     let id = request.id.as_ref().or_fail("the run has no id")?;
     let started = if api.is_local() {
         start_locally(api, id, request.clone()).await
@@ -74,7 +73,7 @@ pub(crate) fn unanswered(error: ApiError, id: &Name) -> Failure {
 
 /// Starts a run at the local runner, with the steps that a principal would take: it asks whether the command would start,
 /// starts it, and reads the runner's entry for it.
-async fn start_locally(api: &Api, id: &Name, mut request: Request) -> Result<View, ApiError> {
+async fn start_locally(api: &ApiClient, id: &Name, mut request: Request) -> Result<View, ApiError> {
     if request.queue_for.is_some() {
         return Err(Failure::usage("a local runner has no queue").remedy("leave out --queue-for").into());
     }
@@ -121,7 +120,7 @@ async fn start_locally(api: &Api, id: &Name, mut request: Request) -> Result<Vie
 }
 
 /// Sends `start` to the local runner until it answers, and returns the first outcome that it reports.
-async fn first_outcome(api: &Api, path: &str, start: &Start) -> Result<Outcome, ApiError> {
+async fn first_outcome(api: &ApiClient, path: &str, start: &Start) -> Result<Outcome, ApiError> {
     let body = json(Some(start))?;
     let mut retry = Retry::new(GRACE);
     loop {
@@ -134,11 +133,11 @@ async fn first_outcome(api: &Api, path: &str, start: &Start) -> Result<Outcome, 
 }
 
 /// Asks the local runner whether it would start a command.
-async fn check(api: &Api, order: &CommandRequest) -> Result<Verdict, ApiError> {
+async fn check(api: &ApiClient, order: &CommandRequest) -> Result<Verdict, ApiError> {
     api.call(Method::POST, "/check", Some(order)).await
 }
 
-pub(crate) async fn list(api: &Api, limit: usize) -> Result<Vec<View>, Failure> {
+pub(crate) async fn list(api: &ApiClient, limit: usize) -> Result<Vec<View>, Failure> {
     if api.is_local() {
         return api.get::<Vec<Entry>>("/runs").await?.into_iter().take(limit).map(view_of).collect();
     }
@@ -146,7 +145,7 @@ pub(crate) async fn list(api: &Api, limit: usize) -> Result<Vec<View>, Failure> 
 }
 
 /// Reads the run with `GET`, or cancels it with `DELETE`.
-pub(crate) async fn one(api: &Api, method: Method, id: &Name) -> Result<View, Failure> {
+pub(crate) async fn one(api: &ApiClient, method: Method, id: &Name) -> Result<View, Failure> {
     if api.is_local() {
         return view_of(api.call(method, &format!("/runs/{id}"), None::<&()>).await?);
     }
@@ -154,7 +153,7 @@ pub(crate) async fn one(api: &Api, method: Method, id: &Name) -> Result<View, Fa
 }
 
 /// Cancels a run whose start may still be on its way. Returns false if that does not succeed within [`LATE_START`].
-pub(super) async fn cancel_unanswered(api: &Api, id: &Name) -> bool {
+pub(super) async fn cancel_unanswered(api: &ApiClient, id: &Name) -> bool {
     let path = if api.is_local() { format!("/runs/{id}") } else { format!("/api/runs/{id}") };
     let mut retry = Retry::new(LATE_START);
     while let Err(mut error) = api.open(Method::DELETE, &path, Vec::new()).await {
@@ -167,7 +166,11 @@ pub(super) async fn cancel_unanswered(api: &Api, id: &Name) -> bool {
 }
 
 /// Calls `changed` with each new state of the run `known`, until the connection ends, which is an error.
-pub(super) async fn changes(api: &Api, known: &View, mut changed: impl FnMut(View)) -> Result<(), ApiError> {
+pub(super) async fn changes(
+    api: &ApiClient,
+    known: &View,
+    mut changed: impl FnMut(View),
+) -> Result<(), ApiError> {
     let id = &known.id;
     if api.is_local()
         && let Some(order) = &known.order

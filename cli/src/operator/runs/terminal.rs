@@ -16,8 +16,7 @@ use tokio_tungstenite::tungstenite::Message;
 use super::download::{Sink, Source};
 use super::input::read_stdin;
 use crate::failure::{Failure, OrFail as _};
-use crate::operator::api::Retry;
-use crate::operator::client::ApiError;
+use crate::operator::client::{ApiError, Retry};
 use crate::output;
 
 /// The key with which the user detaches from the terminal: Ctrl-], as in telnet.

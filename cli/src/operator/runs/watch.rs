@@ -19,8 +19,7 @@ use super::save::Template;
 use super::terminal::{self, End};
 use super::{report, requests};
 use crate::failure::{Failure, INTERRUPTED, OrFail as _};
-use crate::operator::api::Api;
-use crate::operator::client::ApiError;
+use crate::operator::client::{ApiClient, ApiError};
 use crate::output::{self, Format, Table, counted};
 use crate::runtime;
 
@@ -51,7 +50,7 @@ pub(crate) enum Shown {
 /// The options with which a run is followed and shown.
 pub(crate) struct Watch<'a> {
     pub(crate) remote: &'a Remote,
-    pub(crate) api: &'a Api,
+    pub(crate) api: &'a ApiClient,
     pub(crate) shown: Shown,
     pub(crate) save: Option<Template>,
     pub(crate) input: Option<Input>,

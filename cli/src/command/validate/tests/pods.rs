@@ -1,7 +1,7 @@
 //! Pods that do not run.
 
 use super::*;
-use crate::operator::Principals;
+use crate::operator::ApiClient;
 
 async fn add_pod(world: &World, name: &str, arguments: &[&str], status: Value) {
     let spec = workload("Deployment", name, "", arguments)["spec"]["template"]["spec"].take();
@@ -31,7 +31,7 @@ async fn stuck_pods_of_tiphys_and_argo_cd_are_named() {
         ("pod-starting", Severity::Warning, "pod argocd/argocd-redis does not run: ContainerCreating"),
     ];
     assert_eq!(found, expected);
-    let failure = Principals::find(&world.control).await.err().unwrap();
+    let failure = ApiClient::of_principals(&world.control).await.err().unwrap();
     assert_eq!(failure.what(), "the principal's pod argocd/hub does not run: ErrImagePull");
 }
 
@@ -49,5 +49,5 @@ async fn deployment_whose_pods_are_refused_is_named() {
     let expected = "Deployment argocd/hub gets no pod: FailedCreate: exceeded quota";
     let found = world.findings(false).await;
     assert!(found.iter().any(|it| (it.severity, it.what.as_str()) == (Severity::Error, expected)));
-    assert_eq!(Principals::find(&world.control).await.err().unwrap().what(), expected);
+    assert_eq!(ApiClient::of_principals(&world.control).await.err().unwrap().what(), expected);
 }

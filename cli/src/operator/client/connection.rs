@@ -28,8 +28,8 @@ use tokio::net::UnixStream;
 use tokio_rustls::TlsConnector;
 use tower::{BoxError, ServiceBuilder, service_fn};
 
-use super::outside_pods::WebPort;
 use crate::failure::{Failure, OrFail as _};
+use crate::operator::outside_pods::WebPort;
 
 /// A server whose identity is known without a certificate.
 pub(super) enum Endpoint {
@@ -51,6 +51,9 @@ pub(super) enum Login {
 }
 
 /// The connections to one endpoint, which are reused for later requests.
+///
+/// hyper-util's client is no substitute. It wraps the error of a failed connection in its own, so a port-forward that the API
+/// server forbids would not reach the caller as a 403. It also starts a new port-forward while it waits for an idle one.
 struct Pool {
     endpoint: Endpoint,
     plugin: Option<Box<PluginToken>>,
