@@ -1,15 +1,13 @@
 //! Reads pages from the demo's own ports.
 
+use std::error::Error;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::Request;
-use http::header::HOST;
 use http_body_util::{BodyExt as _, Empty};
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
-use tokio::net::TcpStream;
+use hyper_util::client::legacy::Client;
+use hyper_util::rt::TokioExecutor;
 use tower::BoxError;
 
 /// How long a request may take. The limit is needed because a process that got SIGSTOP still accepts connections.
@@ -21,14 +19,20 @@ pub(super) async fn get(address: SocketAddr, path: &str) -> Result<String, BoxEr
 }
 
 async fn exchange(address: SocketAddr, path: &str) -> Result<String, BoxError> {
-    let request = Request::get(path).header(HOST, address.to_string()).body(Empty::<Bytes>::new())?;
-    let (mut sender, connection) = http1::handshake(TokioIo::new(TcpStream::connect(address).await?)).await?;
-    // The connection ends when the sender is dropped.
-    let response = async move {
-        let (head, body) = sender.send_request(request).await?.into_parts();
-        Ok((head.status, body.collect().await?.to_bytes()))
-    };
-    let ((status, body), ()) = tokio::try_join!(response, connection)?;
+    let client = Client::builder(TokioExecutor::new()).build_http::<Empty<Bytes>>();
+    let url = format!("http://{address}{path}").parse()?;
+    let response = client.get(url).await.map_err(|error| root_cause(&error))?;
+
+    let status = response.status();
+    let body = response.into_body().collect().await?.to_bytes();
     let text = String::from_utf8(body.into())?;
     if status.is_success() { Ok(text) } else { Err(format!("{status}: {}", text.trim()).into()) }
+}
+
+/// Returns the message of an error's innermost cause. hyper-util's own message only names the step that has failed.
+fn root_cause(error: &dyn Error) -> String {
+    match error.source() {
+        Some(cause) => root_cause(cause),
+        None => error.to_string(),
+    }
 }
