@@ -6,6 +6,7 @@
 mod command;
 mod daemon;
 mod demo;
+mod earlier_releases;
 mod file;
 mod operator;
 mod output;

@@ -19,13 +19,12 @@ use tokio::net::TcpStream;
 
 use super::names::RECORDED_OPTIONS;
 use super::site::Site;
+use crate::earlier_releases;
 
 /// The label of the ConfigMaps with the principals' addresses. These ConfigMaps mean nothing at another control plane.
 pub(crate) const LABEL: &str = "tiphys.io/principal-address";
 /// The header with the ID of the principal that a request is meant for. After a crash, another principal can have its port.
 const RECIPIENT: HeaderName = HeaderName::from_static("tiphys-principal");
-/// The default of the principal's `--metrics-port`.
-const METRICS_PORT: u16 = 8000;
 /// How long writing or deleting the ConfigMap may delay a principal's start or end. It also limits the check of a recorded
 /// port.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -37,7 +36,7 @@ pub(super) struct Address {
     pub(super) url: String,
     /// The header that requests must carry, so that no other principal at the same port accepts them.
     pub(super) recipient: Option<(HeaderName, HeaderValue)>,
-    /// The principal's options that differ from the defaults, or `None` for earlier versions, which do not record them.
+    /// The principal's options that differ from the defaults, or `None` if they were not recorded with the address.
     pub(super) options: Option<BTreeMap<String, String>>,
     pub(super) web: Option<WebPort>,
 }
@@ -178,7 +177,7 @@ pub(super) async fn find(site: &Site) -> Vec<Address> {
         }
     }
     if found.is_empty() {
-        found.extend(address_of_earlier_version(site).await);
+        found.extend(address_in_options(site).await);
     }
     found
 }
@@ -189,16 +188,10 @@ async fn refuses_connections(address: &Address) -> bool {
     matches!(connected, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
 }
 
-/// Derives the address of an embedded control plane's principal from its options, which is all that earlier versions record.
-async fn address_of_earlier_version(site: &Site) -> Option<Address> {
+/// Derives the address of an embedded control plane's principal from its recorded options.
+async fn address_in_options(site: &Site) -> Option<Address> {
     let options = site.api::<ConfigMap>().get_opt(RECORDED_OPTIONS).await.ok()??;
-    let port = match options.data.unwrap_or_default().get("metrics-port") {
-        Some(port) => port.parse().ok()?,
-        None => METRICS_PORT,
-    };
-    if port == 0 {
-        return None;
-    }
+    let port = earlier_releases::metrics_port_in_options(&options.data.unwrap_or_default())?;
     let url = format!("http://{}", site.neighbour(port)?);
     let name = "of the embedded control plane".to_owned();
     Some(Address { name, url, recipient: None, options: None, web: None })

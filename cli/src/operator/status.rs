@@ -306,7 +306,7 @@ impl Row {
             // This metric has one series for each reason, and the row has their sum.
             "tiphys_principal_held_deletions" => *self.held_deletions.get_or_insert(0) += count,
             "tiphys_principal_agent_last_lag_seconds" => self.lag_seconds = Some(value),
-            // argocd-agent and older versions of Tiphys use the names without a prefix.
+            // argocd-agent uses the names without a prefix.
             "tiphys_principal_agent_events_sent_total" | "principal_events_sent" => {
                 self.events_sent = Some(count);
             }

@@ -8,6 +8,7 @@ use tiphys_core::model::AgentName;
 use tiphys_core::process::options::{Problem, Problems};
 use tiphys_core::security::pki::Certificate;
 
+use crate::earlier_releases;
 use crate::failure::Failure;
 
 /// The settings in which kubectl's connection to the resource proxy differs from Argo CD's.
@@ -99,8 +100,7 @@ impl Context {
         for KubeconfigEntry { list, kind, settings } in self.entries(name) {
             let is_foreign = |existing: &Value| {
                 let is_marked = existing["extensions"].as_array().is_some_and(|all| all.contains(&marker));
-                // Earlier versions did not mark their entries, so an equal entry counts as ours.
-                !is_marked && *existing != settings
+                !is_marked && !earlier_releases::is_own_unmarked_entry(existing, &settings)
             };
             let mut existing = kubeconfig[list].as_array().into_iter().flatten();
             if existing.any(|entry| entry["name"] == name && is_foreign(&entry[kind])) {

@@ -14,6 +14,7 @@ use tiphys_core::process::clock;
 use tiphys_kube::client::is_forbidden;
 use tiphys_sync::pause::{self, Command, Details, Invalid, Record, Request, relevant};
 
+use crate::earlier_releases;
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::selection::listed;
 use crate::operator::standby::check_role;
@@ -65,11 +66,10 @@ pub(super) async fn ask_principal(site: &Site, name: &str, mut request: Request)
     let parameters = query_parameters(request)?;
     let parameters = parameters.iter().map(|(key, value)| (key.as_str(), value));
     let path = with_query(&format!("/api/cluster/{name}"), parameters);
-    let mut answer: Value = ApiClient::of_principals(site).await?.post_once(&path, None::<&()>).await?;
-    match serde_json::from_value(answer["record"].take()) {
-        Ok(record) => Ok(record),
-        // Principals of earlier versions do not return the whole record, so it is read from the log.
-        Err(_) => read_log(site).await?.pop().or_fail("the command is not in the history yet"),
+    let answer: Value = ApiClient::of_principals(site).await?.post_once(&path, None::<&()>).await?;
+    match earlier_releases::record_in_answer(answer) {
+        Some(record) => Ok(record),
+        None => read_log(site).await?.pop().or_fail("the command is not in the history yet"),
     }
 }
 

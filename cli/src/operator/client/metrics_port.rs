@@ -17,6 +17,7 @@ use tiphys_kube::pod_status::NotRunning;
 use super::connection::{Endpoint, login, token_of};
 use super::error::ApiError;
 use super::server::{CHECK, Port, Server};
+use crate::earlier_releases::PodProxy;
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::discovery::{self, PrincipalPod};
 use crate::operator::scrape::{Sample, parse};
@@ -137,8 +138,8 @@ async fn in_pods(site: &Site, pods: &[PrincipalPod]) -> Result<Vec<Server>, Fail
         let endpoint = Endpoint::Pod { pods: Box::new(site.api()), name: name.clone(), port };
         let may_have_tls = false;
         let http = endpoint.client(login, may_have_tls);
-        let prefix = format!("/api/v1/namespaces/{}/pods/{name}:{port}/proxy", site.namespace);
-        let port = Port::Metrics { proxy: Some((site.client.clone(), prefix)) };
+        let proxy = PodProxy::new(site.client.clone(), &site.namespace, name, port);
+        let port = Port::Metrics { proxy: Some(proxy) };
         found.push(Server { name: format!("principal {name}"), http, port });
     }
     Ok(found)

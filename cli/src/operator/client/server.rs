@@ -12,6 +12,7 @@ use tiphys_net::body::{self, Body};
 use tokio::time;
 
 use super::error::ApiError;
+use crate::earlier_releases::{self, PodProxy};
 use crate::failure::{Failure, OrFail as _, error_chain};
 use crate::output;
 
@@ -40,8 +41,8 @@ pub(super) struct Server {
 pub(super) enum Port {
     /// The metrics port of a principal.
     Metrics {
-        /// The client of the API server, and the path of its proxy for the principal's pod. `None` outside pods.
-        proxy: Option<(Client, String)>,
+        /// The second way to a principal in a pod, for users who may not forward ports. It is `None` outside pods.
+        proxy: Option<PodProxy>,
     },
     /// The web port of a principal, or the socket of a runner.
     Web {
@@ -79,13 +80,9 @@ impl Server {
         let sent = time::timeout(timeout, self.http.send(request)).await.map_err(|_| self.timed_out())?;
 
         let sent = match (sent, &self.port) {
-            // The roles of earlier versions allow no port-forward, but a GET through the API server's proxy for pods.
-            (Err(error), Port::Metrics { proxy: Some((client, prefix)) })
-                if is_read && is_forbidden(&error) =>
-            {
-                let request = http::Request::get(format!("{prefix}{path}")).body(Vec::new().into());
-                let sent = client.send(request.or_fail("cannot write the request")?);
-                time::timeout(timeout, sent).await.map_err(|_| self.timed_out())?
+            // A user who may not forward ports may still have a role that allows the proxy.
+            (Err(error), Port::Metrics { proxy: Some(proxy) }) if is_read && is_forbidden(&error) => {
+                time::timeout(timeout, proxy.get(path)).await.map_err(|_| self.timed_out())?
             }
             (sent, _) => sent,
         };
@@ -152,8 +149,7 @@ impl Server {
         let failure = match (&self.port, status, scheme.as_deref()) {
             // The principal lacks the route. The error gets no status, so that callers do not take it for a missing object.
             (Port::Metrics { .. }, StatusCode::NOT_FOUND, _) if page.is_empty() => {
-                let unknown = Failure::new(format!("{name} does not know {path}"));
-                return unknown.remedy("upgrade it to the version of this command").into();
+                return earlier_releases::unknown_route(name, path).into();
             }
             (Port::Metrics { proxy }, StatusCode::UNAUTHORIZED, _) => {
                 Failure::new(format!("{name}: {message}")).remedy(match proxy {

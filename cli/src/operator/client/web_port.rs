@@ -20,6 +20,7 @@ use tiphys_runs::runner::SOCKET;
 use super::connection::{Endpoint, login, token_of};
 use super::error::ApiError;
 use super::server::{OPERATOR, Port, Server, TOKEN};
+use crate::earlier_releases;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::discovery;
 use crate::operator::site::Site;
@@ -97,9 +98,7 @@ pub(super) async fn probe(server: Arc<Server>, path: &str) -> Result<Arc<Server>
         // The server works, and the user may be allowed to send other requests than this one.
         Err(error) if error.is(StatusCode::FORBIDDEN) => Ok(server),
         Err(error) if error.is(StatusCode::NOT_FOUND) => {
-            let failure = Failure::new(format!("{} knows no remote commands", server.name))
-                .remedy("upgrade it to the version of this command; --api needs its web port, not that of the metrics");
-            Err(ApiError { failure, ..error })
+            Err(ApiError { failure: earlier_releases::no_remote_commands(&server.name), ..error })
         }
         Err(error) => Err(error),
     }
