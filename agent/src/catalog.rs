@@ -3,6 +3,7 @@
 //! The agent meets the catalog only at the API server. Fleet-wide keys are synchronised like any other kind, in `sync`.
 
 mod link;
+pub(crate) mod options;
 mod reports;
 
 use std::sync::Arc;

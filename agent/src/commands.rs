@@ -1,5 +1,7 @@
 //! Passes requests from the tunnel to the runner. The agent itself starts no command, and reads none of these requests.
 
+pub(crate) mod options;
+
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;

@@ -1,4 +1,7 @@
 //! The agent's options, with argocd-agent's flags, environment variables and defaults.
+//!
+//! Each feature declares its options in its own directory. This module puts them in the order of `--help`, and has the options of
+//! the connection and the process.
 
 use std::time::Duration;
 
@@ -13,40 +16,33 @@ use tiphys_kube::client::Access;
 use tiphys_net::transport::bus::Bus;
 use tiphys_net::transport::proxy::Proxy;
 
-mod applications;
 mod bus;
-mod catalog;
 mod compatibility;
 mod connection;
-mod fleet;
 mod kubernetes;
 mod process;
-pub(crate) mod proxy;
-mod redis;
-mod repo_server;
-mod runner;
 mod tls;
 pub(crate) mod transport;
 
-use applications::ApplicationOptions;
-pub use applications::SyncSettings;
 use bus::AgentBusOptions;
-use catalog::CatalogOptions;
 use connection::ConnectionOptions;
-use fleet::FleetOptions;
 use kubernetes::KubernetesOptions;
 use process::ProcessOptions;
-use proxy::ProxyOptions;
-pub use proxy::{PolicySource, ProxySettings};
-use redis::RedisOptions;
-use repo_server::RepoServerOptions;
-use runner::RunnerOptions;
 pub use tiphys_core::process::options::Roots;
 use tls::TlsOptions;
 pub use tls::Transport;
 
+use crate::catalog::options::CatalogOptions;
 use crate::commands::RunnerAddress;
+use crate::commands::options::RunnerOptions;
 use crate::pause::PauseSettings;
+use crate::pause::options::FleetOptions;
+use crate::redis_proxy::options::RedisOptions;
+use crate::repo_server::options::RepoServerOptions;
+use crate::resource_proxy::options::ProxyOptions;
+pub use crate::resource_proxy::options::{PolicySource, ProxySettings};
+use crate::sync::options::ApplicationOptions;
+pub use crate::sync::options::SyncSettings;
 
 #[derive(Debug, Clone, Args)]
 pub struct Options {

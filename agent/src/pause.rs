@@ -8,6 +8,7 @@ mod client;
 mod config_map;
 pub(crate) mod follower;
 mod machine;
+pub(crate) mod options;
 pub(crate) mod pages;
 mod stored;
 mod topic;

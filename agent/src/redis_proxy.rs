@@ -3,6 +3,7 @@
 //!
 //! Requests are queued, so that a slow Redis does not delay other events.
 
+pub(crate) mod options;
 mod subscriptions;
 mod translate;
 

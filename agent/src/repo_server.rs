@@ -6,6 +6,7 @@
 //! A failure is always an error or stored manifests, never an empty response, after which Argo CD would prune everything.
 
 mod failure;
+pub(crate) mod options;
 mod port;
 mod principal;
 mod slots;

@@ -14,7 +14,8 @@
 mod application_objects;
 pub(crate) mod argocd_agent;
 mod impersonation;
-pub(crate) mod policy;
+pub(crate) mod options;
+mod policy;
 mod serve;
 mod template;
 

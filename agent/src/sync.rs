@@ -8,6 +8,7 @@ pub(crate) mod event_recorder;
 pub(crate) mod imports;
 pub(crate) mod inbound;
 pub(crate) mod late_applications;
+pub(crate) mod options;
 pub(crate) mod other_namespaces;
 pub(crate) mod outbound;
 pub(crate) mod outdated;

@@ -23,8 +23,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::connection::{BACKOFF, Grpc, Sites};
 use crate::onboarding::renewal::Renewal;
-use crate::options::proxy::read_allow_list;
 use crate::options::{PolicySource, Roots, Settings, Transport};
+use crate::resource_proxy::options::read_allow_list;
 use crate::{AllowList, ClusterCacheConfig, Config, ProxyConfig, ProxyPolicy, RepoServerPort};
 
 /// How often the allow-list is read again. It is polled, because Kubernetes swaps a symlink above mounted files, which file watchers

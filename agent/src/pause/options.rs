@@ -5,11 +5,11 @@ use std::time::Duration;
 use clap::{ArgAction, Args, ValueEnum};
 use tiphys_core::process::options;
 
-use crate::pause::PauseSettings;
+use super::PauseSettings;
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Fleet control")]
-pub(super) struct FleetOptions {
+pub(crate) struct FleetOptions {
     /// Obey fleet-wide pauses and shutdowns
     #[arg(long, env = "ENABLE_DISTRIBUTED_CONTROL", action = ArgAction::Set, default_value = "true")]
     distributed_control: bool,
@@ -36,7 +36,7 @@ enum Effect {
 }
 
 impl FleetOptions {
-    pub(super) fn settings(&self) -> PauseSettings {
+    pub(crate) fn settings(&self) -> PauseSettings {
         PauseSettings {
             is_enabled: self.distributed_control,
             polling: (!self.change_streams).then_some(self.control_polling_interval),

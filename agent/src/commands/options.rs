@@ -2,12 +2,12 @@
 
 use clap::Args;
 
-use crate::commands::RunnerAddress;
+use super::RunnerAddress;
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Remote commands")]
-pub(super) struct RunnerOptions {
+pub(crate) struct RunnerOptions {
     /// The runner that starts remote commands: unix:PATH, or pod:NAMESPACE/LABELS; none if not given
     #[arg(long, env = "TIPHYS_AGENT_RUNNER", value_name = "ADDRESS")]
-    pub(super) runner: Option<RunnerAddress>,
+    pub(crate) runner: Option<RunnerAddress>,
 }

@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use clap::{ArgAction, Args};
 use tiphys_core::process::options::{self, Problem};
 
-use crate::resource_proxy::policy::AllowList;
+use super::policy::AllowList;
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Resource proxy: this cluster's API, for Argo CD and kubectl")]
-pub(super) struct ProxyOptions {
+pub(crate) struct ProxyOptions {
     /// Serve this cluster's API to the control plane
     #[arg(long, env = "ARGOCD_AGENT_ENABLE_RESOURCE_PROXY", action = ArgAction::Set, default_value = "true")]
     enable_resource_proxy: bool,
@@ -51,7 +51,7 @@ pub enum PolicySource {
 
 impl ProxyOptions {
     /// Checks that the policy and its file go together. Returns `None` if the resource proxy is disabled.
-    pub(super) fn check(self) -> Result<Option<ProxySettings>, Problem> {
+    pub(crate) fn check(self) -> Result<Option<ProxySettings>, Problem> {
         if !self.enable_resource_proxy {
             return Ok(None);
         }

@@ -9,7 +9,7 @@ use tiphys_sync::redis;
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Redis of Argo CD, for the control plane's view of this cluster")]
-pub(super) struct RedisOptions {
+pub(crate) struct RedisOptions {
     /// Address of this cluster's Redis; with none, the control plane sees no cluster statistics and no resource trees
     #[arg(long, env = "REDIS_ADDR", value_name = "HOST:PORT", default_value = "argocd-redis:6379")]
     redis_addr: String,
@@ -38,12 +38,12 @@ pub(super) struct RedisOptions {
     /// How often to read Argo CD's statistics of this cluster; changes are sent to the control plane
     #[arg(long, env = "ARGOCD_AGENT_CACHE_REFRESH_INTERVAL", value_name = "DURATION")]
     #[arg(default_value = "10s", value_parser = options::duration)]
-    pub(super) cache_refresh_interval: Duration,
+    pub(crate) cache_refresh_interval: Duration,
 }
 
 impl RedisOptions {
     /// Checks the options, and returns how to access Redis, or `None` for `--redis-addr none`. Warnings are added to `notices`.
-    pub(super) fn check(&self, notices: &mut Vec<String>) -> Result<Option<redis::Access>, Problems> {
+    pub(crate) fn check(&self, notices: &mut Vec<String>) -> Result<Option<redis::Access>, Problems> {
         let mut problems = Problems::default();
         if self.cache_refresh_interval.is_zero() {
             problems.add(

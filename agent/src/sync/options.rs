@@ -4,14 +4,12 @@ use std::time::Duration;
 
 use clap::{ArgAction, Args, ValueEnum};
 use tiphys_core::model::Mode;
-use tiphys_core::process::options::{self, NamePattern, Problems};
+use tiphys_core::process::options::{self, NamePattern, Problems, non_zero};
 use tiphys_sync::protocol::ownership::{AdoptionPolicy, MismatchPolicy, Policy};
-
-use super::non_zero;
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Applications")]
-pub(super) struct ApplicationOptions {
+pub(crate) struct ApplicationOptions {
     /// Namespaces to manage applications in besides the agent's own: names, globs or /regular expressions/
     #[arg(long, env = "ARGOCD_AGENT_ALLOWED_NAMESPACES", value_name = "LIST", value_delimiter = ',')]
     allowed_namespaces: Vec<String>,
@@ -99,7 +97,7 @@ impl Default for SyncSettings {
 
 impl ApplicationOptions {
     /// Checks the options, and converts them to settings. `mode` is `None` if the connection's options are invalid.
-    pub(super) fn check(&self, mode: Option<Mode>) -> Result<SyncSettings, Problems> {
+    pub(crate) fn check(&self, mode: Option<Mode>) -> Result<SyncSettings, Problems> {
         let mut problems = Problems::default();
         let allowed = options::check_selection(&self.allowed_namespaces, self.label_selector.as_deref());
         let allowed = problems.ok_or_record_all(allowed);
