@@ -16,6 +16,7 @@ pub(crate) mod argocd_agent;
 mod impersonation;
 pub(crate) mod options;
 mod policy;
+pub(crate) mod policy_file;
 mod serve;
 mod template;
 

@@ -1,10 +1,8 @@
 //! Turns checked options into a configuration: reads Secrets and files, and reloads certificates.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use prometheus::Registry;
-use tiphys_core::model::Mode;
 use tiphys_core::process::options::{KeyPair, Problem, Problems};
 use tiphys_core::process::spire::Trust;
 use tiphys_core::process::{metrics, tasks};
@@ -18,18 +16,14 @@ use tiphys_kube::event_recorder::{self, EventRecorder};
 use tiphys_net::transport::DialOptions;
 use tiphys_sync::redis;
 use tiphys_sync::session::spans;
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::connection::{BACKOFF, Grpc, Sites};
 use crate::onboarding::renewal::Renewal;
-use crate::options::{PolicySource, Roots, Settings, Transport};
-use crate::resource_proxy::options::read_allow_list;
-use crate::{AllowList, ClusterCacheConfig, Config, ProxyConfig, ProxyPolicy, RepoServerPort};
+use crate::options::{Roots, Settings, Transport};
+use crate::resource_proxy::policy_file;
+use crate::{ClusterCacheConfig, Config, ProxyConfig, RepoServerPort};
 
-/// How often the allow-list is read again. It is polled, because Kubernetes swaps a symlink above mounted files, which file watchers
-/// miss.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 /// The default keepalive interval over WebSocket, where the agent cannot ping the principal on the stream's connection.
 const WEBSOCKET_KEEPALIVE: Duration = Duration::from_secs(5);
 /// The keys of a Secret that may hold the CA's certificate.
@@ -58,7 +52,7 @@ pub async fn prepare(
         None => None,
         Some(proxy) => Some(ProxyConfig {
             api_server: ApiServer::connect_process(&settings.kubernetes, &access).map_err(Problem::from)?,
-            policy: policy(&proxy.policy, settings.mode, cancel),
+            policy: policy_file::policy(&proxy.policy, settings.mode, cancel),
             read_only: proxy.read_only,
             impersonate: proxy.impersonate,
         }),
@@ -211,76 +205,6 @@ pub(super) fn log_route(dial: &DialOptions) {
     }
 }
 
-/// Returns a channel with the resource proxy's policy. If the policy has a file with rules, that is reloaded until `cancel`.
-///
-/// An invalid file does not prevent the start: rules only allow requests, so fewer pass without them.
-fn policy(source: &PolicySource, mode: Mode, cancel: &CancellationToken) -> watch::Receiver<ProxyPolicy> {
-    let (initial, path) = match source {
-        PolicySource::All => (ProxyPolicy::All, None),
-        PolicySource::Managed(path) => (ProxyPolicy::Managed(mode, AllowList::default()), path.clone()),
-        PolicySource::AllowList(path) => (ProxyPolicy::AllowList(AllowList::default()), Some(path.clone())),
-    };
-    let (policy, receiver) = watch::channel(initial);
-    let Some(path) = path else { return receiver };
-
-    let mut file = RulesFile { path, policy, rules: AllowList::default(), last_failure: String::new() };
-    file.reload();
-    tasks::spawn(cancel.clone().run_until_cancelled_owned(async move {
-        let mut ticks = tokio::time::interval(RELOAD_INTERVAL);
-        loop {
-            ticks.tick().await;
-            file.reload();
-        }
-    }));
-    receiver
-}
-
-/// The file with the rules of the resource proxy, and the policy that they belong to.
-struct RulesFile {
-    path: PathBuf,
-    policy: watch::Sender<ProxyPolicy>,
-    /// The last valid rules in the file.
-    rules: AllowList,
-    /// The error of the last attempt to read the file, which is not logged again. It is empty after a success.
-    last_failure: String,
-}
-
-impl RulesFile {
-    /// Reads the file, and puts its rules into the policy if they have changed. After a failure, the last valid rules stay.
-    fn reload(&mut self) {
-        let rules = match read_allow_list(&self.path) {
-            Ok(rules) => rules,
-            Err(problem) => {
-                if problem.message != self.last_failure {
-                    tracing::warn!(
-                        error = problem.message,
-                        remedy = problem.remedy,
-                        "cannot load the rules of the resource proxy; the last valid ones stay in force, if there were any"
-                    );
-                    self.last_failure = problem.message;
-                }
-                return;
-            }
-        };
-        self.last_failure.clear();
-        if rules == self.rules {
-            return;
-        }
-
-        let path = self.path.display();
-        tracing::info!(%path, "rules of the resource proxy loaded");
-        for word in rules.upper_case_words() {
-            tracing::warn!(%path, word, "this matches nothing: Kubernetes writes verbs and resources in lower case");
-        }
-        self.policy.send_modify(|policy| {
-            if let ProxyPolicy::Managed(_, in_force) | ProxyPolicy::AllowList(in_force) = policy {
-                in_force.clone_from(&rules);
-            }
-        });
-        self.rules = rules;
-    }
-}
-
 /// Builds the TLS configuration from the SPIFFE Workload API, and follows its updates until `cancel`.
 async fn spire_tls(spire: &Spire, policy: Policy, cancel: &CancellationToken) -> Result<ClientTls, Problem> {
     let trust = match policy.server.clone() {
@@ -334,26 +258,4 @@ pub(super) async fn client_tls(
     let reloaded = tls.clone();
     reader.reload_on_change("client", sources, material, cancel, move |material| reloaded.replace(material));
     Ok(tls)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn invalid_proxy_rules_count_once_they_are_right() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("rules.yaml");
-        std::fs::write(&file, "rules: [{verb: [get], resources: [pods]}]").unwrap();
-        let cancel = CancellationToken::new();
-        let of = |rules| ProxyPolicy::Managed(Mode::Managed, rules);
-        let mut policy = policy(&PolicySource::Managed(Some(file.clone())), Mode::Managed, &cancel);
-        assert_eq!(*policy.borrow_and_update(), of(AllowList::default()));
-
-        let rules = "rules: [{verbs: [get], resources: [pods]}]";
-        std::fs::write(&file, rules).unwrap();
-        policy.changed().await.unwrap();
-        assert_eq!(*policy.borrow(), of(AllowList::parse(rules).unwrap()));
-        cancel.cancel();
-    }
 }

@@ -3,9 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{ArgAction, Args};
-use tiphys_core::process::options::{self, Problem};
-
-use super::policy::AllowList;
+use tiphys_core::process::options::Problem;
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Resource proxy: this cluster's API, for Argo CD and kubectl")]
@@ -78,14 +76,4 @@ impl ProxyOptions {
             impersonate: self.proxy_impersonate,
         }))
     }
-}
-
-pub(crate) fn read_allow_list(path: &std::path::Path) -> Result<AllowList, Problem> {
-    let text = options::read_text("--proxy-policy-file", path)?;
-    AllowList::parse(&text).map_err(|error| {
-        Problem::new(
-            format!("--proxy-policy-file: {} is not an allow-list: {error}", path.display()),
-            "write rules: [{verbs: [get, list, watch], apiGroups: [apps], resources: [deployments]}]",
-        )
-    })
 }
