@@ -2,6 +2,7 @@
 
 pub(crate) mod facts;
 pub(crate) mod health;
+pub(crate) mod options;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -33,6 +33,7 @@ use tls::TlsOptions;
 pub use tls::Transport;
 
 use crate::catalog::options::CatalogOptions;
+use crate::cluster_info::options::StatisticsOptions;
 use crate::commands::RunnerAddress;
 use crate::commands::options::RunnerOptions;
 use crate::pause::PauseSettings;
@@ -60,6 +61,8 @@ pub struct Options {
     proxy: ProxyOptions,
     #[command(flatten)]
     redis: RedisOptions,
+    #[command(flatten)]
+    statistics: StatisticsOptions,
     #[command(flatten)]
     repo_server: RepoServerOptions,
     #[command(flatten)]
@@ -166,6 +169,7 @@ impl Options {
         let mode = connection.as_ref().map(|(_, mode)| *mode);
         let sync = problems.ok_or_record_all(self.applications.check(mode));
         let access = problems.ok_or_record(self.kubernetes.check());
+        let cache_refresh_interval = problems.ok_or_record(self.statistics.interval());
         let redis = problems.ok_or_record_all(self.redis.check(&mut notices));
         let proxy = problems.ok_or_record(self.proxy.check());
         let collector = problems.ok_or_record(self.process.collector());
@@ -206,7 +210,7 @@ impl Options {
                 sync: sync?,
                 proxy: proxy?,
                 redis: redis?,
-                cache_refresh_interval: self.redis.cache_refresh_interval,
+                cache_refresh_interval: cache_refresh_interval?,
                 repo_server,
                 profiles: ListenAddress::loopback_unless_zero(self.process.pprof_port),
                 collector: collector?,

@@ -1,10 +1,9 @@
 //! Redis of this cluster's Argo CD.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use clap::{ArgAction, Args};
-use tiphys_core::process::options::{self, Problems};
+use tiphys_core::process::options::Problems;
 use tiphys_sync::redis;
 
 #[derive(Debug, Clone, Args)]
@@ -35,22 +34,11 @@ pub(crate) struct RedisOptions {
     /// INSECURE: accept any certificate from Redis
     #[arg(long, env = "ARGOCD_AGENT_REDIS_TLS_INSECURE", action = ArgAction::Set, default_value = "false")]
     redis_tls_insecure: bool,
-    /// How often to read Argo CD's statistics of this cluster; changes are sent to the control plane
-    #[arg(long, env = "ARGOCD_AGENT_CACHE_REFRESH_INTERVAL", value_name = "DURATION")]
-    #[arg(default_value = "10s", value_parser = options::duration)]
-    pub(crate) cache_refresh_interval: Duration,
 }
 
 impl RedisOptions {
     /// Checks the options, and returns how to access Redis, or `None` for `--redis-addr none`. Warnings are added to `notices`.
     pub(crate) fn check(&self, notices: &mut Vec<String>) -> Result<Option<redis::Access>, Problems> {
-        let mut problems = Problems::default();
-        if self.cache_refresh_interval.is_zero() {
-            problems.add(
-                "--cache-refresh-interval must not be 0",
-                "set a duration, such as 10s; to send no statistics, set --redis-addr none",
-            );
-        }
         let access = redis::RedisOptions {
             address: ("--redis-addr", &self.redis_addr),
             username: self.redis_username.as_deref(),
@@ -61,7 +49,6 @@ impl RedisOptions {
             ca_path: ("--redis-tls-ca-path", self.redis_tls_ca_path.as_deref()),
             ca_secret: &self.redis_tls_ca_secret_name,
         };
-        let access = problems.ok_or_record_all(access.check(notices));
-        problems.finish(|| access)
+        access.check(notices)
     }
 }
