@@ -20,6 +20,7 @@ pub(crate) mod to_local;
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::claims::ClusterDescriber;
 use self::event_recorder::ResourceEventRecorder;
 use self::imports::Imports;
 use self::late_applications::LateApplications;
@@ -34,6 +35,7 @@ pub(crate) struct SyncTopic {
     pub(crate) resync: Arc<Resync>,
     pub(crate) late: Arc<LateApplications>,
     pub(crate) replaced: Arc<ReplacedObjects>,
+    pub(crate) describer: Arc<ClusterDescriber>,
     pub(crate) event_recorder: ResourceEventRecorder,
     /// The mean time between two resyncs with a Tiphys principal. With `None`, they happen only at the start of a session.
     pub(crate) resync_interval: Option<Duration>,

@@ -135,6 +135,7 @@ pub(super) fn assemble<L: Link>(
         resync: resync.clone(),
         late: late.clone(),
         replaced: replaced.clone(),
+        describer: describer.clone(),
         event_recorder,
         resync_interval: sync.resync_interval,
         imports: Imports::new(config.import_limit),

@@ -1,14 +1,12 @@
 //! The principal as the agent's components see it: the names that it has given, its features, and the outbox to it.
 
-use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use tiphys_core::model::argocd::label;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Event, EventKind, Kind, Mode, Object, Payload, Target};
-use tiphys_core::process::clock;
 use tiphys_sync::session::features::{Feature, Features};
 use tiphys_sync::session::pump::{Outgoing, SharedOutbox};
 
@@ -29,19 +27,10 @@ pub(crate) struct Principal {
     pub(crate) metrics: Arc<Metrics>,
     /// The principal's name for this agent.
     pub(crate) agent_name: GivenName,
-    /// The UID of the namespace `kube-system`, which identifies this cluster. It stays unset if the agent may not read it.
-    pub(crate) cluster: OnceLock<String>,
-    /// A random ID of this process, by which the principal tells replicas of the agent apart.
-    pub(crate) instance: String,
     /// True while another process is connected as this agent. This one then writes nothing to the cluster.
     pub(crate) is_replaced: AtomicBool,
     /// The principal's features, or `None` until it has announced them.
     features: Mutex<Option<Features>>,
-    /// For each kind, the newest change at the control plane that the agent has heard of. The agent reports these when it connects,
-    /// so that a principal which lags behind can catch up first.
-    pub(crate) newest_changes: Mutex<BTreeMap<Kind, u64>>,
-    /// The number of the last session that this process has tried to open.
-    last_session: Mutex<u64>,
 }
 
 impl Principal {
@@ -57,20 +46,9 @@ impl Principal {
             namespaces,
             metrics,
             agent_name: GivenName::default(),
-            cluster: OnceLock::new(),
-            instance: uuid::Uuid::new_v4().to_string(),
             is_replaced: AtomicBool::new(false),
             features: Mutex::default(),
-            newest_changes: Mutex::default(),
-            last_session: Mutex::default(),
         }
-    }
-
-    /// Returns the number for a new session. It follows the clock, so it is larger than all earlier ones, also across restarts.
-    pub(crate) fn next_session(&self) -> u64 {
-        let mut last = self.last_session.lock();
-        *last = (*last + 1).max(clock::now().as_millisecond().unsigned_abs());
-        *last
     }
 
     pub(crate) fn is_replaced(&self) -> bool {

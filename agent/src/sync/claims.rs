@@ -4,17 +4,19 @@
 //! Applications on this cluster from those that Argo CD deploys to other clusters.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Namespace, Secret};
 use kube::api::{Api, ListParams};
 use kube::{Client, ResourceExt as _};
+use parking_lot::Mutex;
 use tiphys_core::model::argocd::{IN_CLUSTER, IN_CLUSTER_SERVER, annotation, label};
 use tiphys_core::model::cluster_claims::{ClusterClaims, SAMPLE_SIZE};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Mode};
 use tiphys_core::process::backoff::Schedule;
+use tiphys_core::process::clock;
 use tiphys_core::process::retry::{FOREVER, QUICK, retry_with};
 use tiphys_kube::client::is_transient;
 use tiphys_kube::reflector::{Reflector, Select};
@@ -64,6 +66,15 @@ impl OwnNames {
 pub(crate) struct ClusterDescriber {
     outbound: Arc<Outbound>,
     client: Client,
+    /// The UID of the namespace `kube-system`, which identifies this cluster. It stays unset if the agent may not read it.
+    cluster: OnceLock<String>,
+    /// A random ID of this process, by which the principal tells replicas of the agent apart.
+    instance: String,
+    /// For each kind, the newest change at the control plane that the agent has heard of. The agent reports these when it connects,
+    /// so that a principal which lags behind can catch up first.
+    newest_changes: Mutex<BTreeMap<Kind, u64>>,
+    /// The number of the last session that this process has tried to open.
+    last_session: Mutex<u64>,
 }
 
 #[tonic::async_trait]
@@ -71,14 +82,33 @@ impl Component for ClusterDescriber {
     async fn ready(&self, waiting_for: WaitingFor<'_>) {
         if let Some(uid) = cluster_uid(&self.client, waiting_for).await {
             // This cannot fail, because nothing else sets the cell.
-            let _ = self.outbound.principal.cluster.set(uid);
+            let _ = self.cluster.set(uid);
         }
     }
 }
 
 impl ClusterDescriber {
     pub(crate) fn new(outbound: Arc<Outbound>, client: Client) -> Self {
-        Self { outbound, client }
+        Self {
+            outbound,
+            client,
+            cluster: OnceLock::new(),
+            instance: uuid::Uuid::new_v4().to_string(),
+            newest_changes: Mutex::default(),
+            last_session: Mutex::default(),
+        }
+    }
+
+    /// Records the number of the newest change of this kind at the control plane, for the claims of the next session.
+    pub(crate) fn set_newest_change(&self, kind: Kind, number: u64) {
+        self.newest_changes.lock().insert(kind, number);
+    }
+
+    /// Returns the number for a new session. It follows the clock, so it is larger than all earlier ones, also across restarts.
+    fn next_session(&self) -> u64 {
+        let mut last = self.last_session.lock();
+        *last = (*last + 1).max(clock::now().as_millisecond().unsigned_abs());
+        *last
     }
 
     /// Describes this cluster, so that the principal can detect a wrong agent name, mode or mapping.
@@ -119,15 +149,15 @@ impl ClusterDescriber {
                 .map(|copy| (copy.agent.clone(), (copy.control_plane.clone(), copy.uid.clone())))
                 .collect(),
             namespace: principal.namespaces.own.clone(),
-            cluster: principal.cluster.get().cloned(),
+            cluster: self.cluster.get().cloned(),
             cluster_names: own.names,
             cluster_servers: own.servers,
-            instance: Some(principal.instance.clone()),
+            instance: Some(self.instance.clone()),
             is_replaced: principal.is_replaced(),
-            session: Some(principal.next_session()),
+            session: Some(self.next_session()),
             ..ClusterClaims::default()
         };
-        claims.with_newest_changes(&principal.newest_changes.lock())
+        claims.with_newest_changes(&self.newest_changes.lock())
     }
 
     /// Returns true if the agent watches any copy of a resource of the control plane.

@@ -540,7 +540,7 @@ impl Topic for SyncTopic {
                 && let Ok(newest) = newest.parse()
             {
                 // A lower number replaces a higher one, because the control plane may have been restored from an older state.
-                self.outbound.principal.newest_changes.lock().insert(kind, newest);
+                self.describer.set_newest_change(kind, newest);
             }
             let outcome = self.dispatch(&event).await;
             if let Outcome::Refused(reason) = &outcome
