@@ -69,14 +69,14 @@ impl Component for ClusterReports {
                 }
                 HealthSource::ApiServer { store, applications, readiness } => {
                     tokio::join!(
-                        facts::follow(&self.facts, &self.client, &self.principal.namespaces.own),
+                        facts::follow(&self.facts, &self.client, self.principal.namespaces().own()),
                         health::follow_api_server(&self.health, store, applications, readiness),
                     );
                 }
             }
         };
         let statistics = async {
-            if self.principal.mode == Mode::Managed
+            if self.principal.mode() == Mode::Managed
                 && let Some(cache) = self.cache.clone()
             {
                 report_changes(cache, &self.principal, self.connected.clone()).await;

@@ -115,7 +115,7 @@ impl RedisProxy {
         };
         let response = event(&uuid, connection, answer);
         // Delivery is not awaited: the principal repeats a request that gets no response.
-        drop(self.keys.principal.outbox.send_now(response, Instant::now() + RESPONSE_TIMEOUT));
+        drop(self.keys.principal.outbox().send_now(response, Instant::now() + RESPONSE_TIMEOUT));
     }
 
     /// Executes a command without waiting for Redis. Returns its answer, or `None` for a `GET`, which is only queued.
@@ -216,12 +216,12 @@ async fn read(keys: &KeyTranslator, redis: &Redis, request: GetRequest) {
     };
     // Waits until the value is sent, to limit the memory in use.
     let response = event(&uuid, connection.clone(), answer);
-    if let Err(unsent) = keys.principal.outbox.send_now(response, until).await {
+    if let Err(unsent) = keys.principal.outbox().send_now(response, until).await {
         count_error();
         tracing::warn!(key, %unsent, "a value of this cluster's redis was not sent");
         if unsent == SendError::TooLarge {
             let answer = failed_get(format!("the value is {unsent}"));
-            drop(keys.principal.outbox.send_now(event(&uuid, connection, answer), until));
+            drop(keys.principal.outbox().send_now(event(&uuid, connection, answer), until));
         }
     }
 }

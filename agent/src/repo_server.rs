@@ -145,7 +145,7 @@ impl<L: Link> Component for RepoServer<L> {
     /// Queues the removal of a deleted Application's Secrets.
     fn on_resource(&self, change: &ResourceChange<'_>) {
         if let (Kind::Application, Change::Deleted(last)) = (change.kind, change.change) {
-            let name = if last.namespace() == self.service.principal.namespaces.own {
+            let name = if last.namespace() == self.service.principal.namespaces().own() {
                 last.name().to_owned()
             } else {
                 format!("{}_{}", last.namespace(), last.name())
@@ -158,7 +158,8 @@ impl<L: Link> Component for RepoServer<L> {
 impl<L: Link> ManifestService<L> {
     /// Returns the key of the Application that Argo CD's requests call `name`, which is `NAME` or `NAMESPACE_NAME`.
     fn key(&self, name: &str) -> ResourceKey {
-        let (namespace, name) = name.split_once('_').unwrap_or((&self.principal.namespaces.own, name));
+        let own = self.principal.namespaces().own();
+        let (namespace, name) = name.split_once('_').unwrap_or((own, name));
         ResourceKey::new(Kind::Application, namespace, name)
     }
 

@@ -82,17 +82,17 @@ fn reconciler(config: &Config, stores: Stores, recorder: &ResourceEventRecorder)
     Reconciler::new(stores, Backend::new(config.client.clone()), rules)
 }
 
-/// Returns the only namespace in which Applications are watched, or `None` for all namespaces with destination-based mapping.
-fn applications_namespace(config: &Config) -> Option<&str> {
-    if config.sync.destination_based_mapping { None } else { Some(&config.namespace) }
-}
-
 /// Chooses where the reported health comes from: the machine's own check if the agent runs on one, and otherwise the API server.
-fn health_source(config: &Config, applications: &Store, readiness: Arc<Condition>) -> HealthSource {
+fn health_source(
+    config: &Config,
+    watched: Option<&str>,
+    applications: &Store,
+    readiness: Arc<Condition>,
+) -> HealthSource {
     if let Some((problem, interval)) = config.machine_health.clone() {
         return HealthSource::Machine { problem, interval };
     }
-    let api = kinds::api(&config.client, Kind::Application, applications_namespace(config));
+    let api = kinds::api(&config.client, Kind::Application, watched);
     HealthSource::ApiServer { store: applications.clone(), applications: Box::new(api), readiness }
 }
 
@@ -107,7 +107,7 @@ pub(super) fn assemble<L: Link>(
     let Base { link, principal, pauses, connected, cluster, repo_server } = base;
 
     // The stores and the reconciler, on which most components work.
-    let watched = applications_namespace(config);
+    let watched = principal.namespaces().of_applications();
     let (stores, informers) =
         Stores::watch(client, namespace, watched, sync.label_selector.as_deref(), config.catalog);
     let applications = stores.applications().clone();
@@ -172,9 +172,9 @@ pub(super) fn assemble<L: Link>(
     let reports = ClusterReports {
         client: client.clone(),
         principal: principal.clone(),
-        facts: Arc::new(ReportTopic::new(facts::REPORT, principal.outbox.clone())),
-        health: Arc::new(ReportTopic::new(health::REPORT, principal.outbox.clone())),
-        source: health_source(config, &applications, cluster),
+        facts: Arc::new(ReportTopic::new(facts::REPORT, principal.outbox().clone())),
+        health: Arc::new(ReportTopic::new(health::REPORT, principal.outbox().clone())),
+        source: health_source(config, watched, &applications, cluster),
         cache: config.cluster_cache.clone(),
         connected,
     };
@@ -209,7 +209,7 @@ pub(super) fn assemble<L: Link>(
         Arc::new(PlainTopic(Arc::new(Heartbeat))),
     ];
     if config.catalog {
-        list.push(Arc::new(Catalog::new(client.clone(), principal.outbox.clone())));
+        list.push(Arc::new(Catalog::new(client.clone(), principal.outbox().clone())));
     }
     if let Some(repo_server) = repo_server {
         list.push(Arc::new(repo_server));

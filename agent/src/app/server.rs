@@ -212,12 +212,11 @@ impl<L: Link> Agent<L> {
         let tasks = Tasks::default();
         let stop = cancel.child_token();
         let cluster = Arc::new(cluster);
-        let namespaces = Namespaces {
-            own: config.namespace.clone(),
-            keep_namespaces: config.sync.destination_based_mapping,
-            allowed: config.sync.allowed_namespaces.clone(),
-            principal: Arc::default(),
-        };
+        let namespaces = Namespaces::new(
+            config.namespace.clone(),
+            config.sync.destination_based_mapping,
+            config.sync.allowed_namespaces.clone(),
+        );
         let peer = Arc::new(Principal::new(config.mode, outbox, namespaces, metrics));
         let serves_manifests = config.repo_server.is_some();
         let base = Base {

@@ -2,7 +2,6 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -105,7 +104,7 @@ impl<L: Link> Session<L> {
             // A replica that waits for its turn is refused again and again, which is logged only once.
             let mut is_repeated = false;
             if matches!(reason, Error::Replaced) {
-                is_repeated = self.principal.is_replaced.swap(true, Ordering::Relaxed);
+                is_repeated = self.principal.mark_replaced();
             }
             let worked = self.report_disconnected(&reason);
             if cancel.is_cancelled() {
@@ -176,7 +175,7 @@ impl<L: Link> Session<L> {
             if is_first { self.parts.other_namespaces.copies_elsewhere().await } else { Vec::new() };
         let cluster_names = self.parts.describer.cluster_names().await;
         let claims = self.parts.describer.claims(&elsewhere, cluster_names.clone());
-        let opened = match self.link.open(self.principal.mode, offer, claims).await {
+        let opened = match self.link.open(self.principal.mode(), offer, claims).await {
             Ok(opened) => opened,
             Err(error) => return error,
         };
@@ -204,7 +203,7 @@ impl<L: Link> Session<L> {
         // Events have a task of their own, so that each of them does not poll everything else that the agent waits for.
         let pumping = in_own_task(pump::run(
             Arc::clone(&self.topics),
-            Arc::clone(&self.principal.outbox),
+            Arc::clone(self.principal.outbox()),
             opened.features,
             opened.max_message_size,
             opened.incoming,
@@ -225,9 +224,9 @@ impl<L: Link> Session<L> {
 
     /// Stores the names that the principal has given with a new stream, and its features if it has announced them already.
     fn remember_principal(&self, opened: &OpenStream) {
-        self.principal.agent_name.set(&opened.agent);
+        self.principal.set_agent_name(&opened.agent);
         if !opened.principal_namespace.is_empty() {
-            self.principal.namespaces.principal.set(&opened.principal_namespace);
+            self.principal.namespaces().set_control_plane(&opened.principal_namespace);
         }
         // This must precede the first status, which would hide its operation from a principal that is not known to be Tiphys.
         if let Some(features) = &*opened.features.borrow() {
@@ -249,7 +248,7 @@ impl<L: Link> Session<L> {
     fn spawn_tunnel(&self, features: watch::Receiver<Option<Features>>) -> AbortOnDropHandle<Infallible> {
         let link = Arc::clone(&self.link);
         let hosts = self.parts.hosts.clone();
-        let mode = self.principal.mode;
+        let mode = self.principal.mode();
         AbortOnDropHandle::new(tasks::spawn(
             async move { keep_tunnel_open(&*link, mode, &hosts, features).await },
         ))
@@ -259,7 +258,7 @@ impl<L: Link> Session<L> {
     fn spawn_logs_and_terminals(&self) -> AbortOnDropHandle<Infallible> {
         let link = Arc::clone(&self.link);
         let requests = self.parts.api_requests.clone();
-        let mode = self.principal.mode;
+        let mode = self.principal.mode();
         AbortOnDropHandle::new(tasks::spawn(async move { requests.serve_streams(&*link, mode).await }))
     }
 

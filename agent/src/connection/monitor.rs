@@ -26,7 +26,7 @@ impl Monitor for SessionMonitor {
             Outcome::Refused(_) => "discarded",
             Outcome::Retry(_) => "failure",
         };
-        self.0.metrics.record_processed(status, self.0.mode, target, duration);
+        self.0.metrics.record_processed(status, self.0.mode(), target, duration);
     }
 
     fn unsendable(&self, event: &Event, reason: &str) {

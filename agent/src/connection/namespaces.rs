@@ -7,31 +7,31 @@ use tiphys_core::model::{Kind, ResourceKey};
 use tiphys_core::process::options::NamePattern;
 
 /// The rules for the namespace that a resource of the control plane gets on this cluster.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(crate) struct Namespaces {
     /// The namespace of Argo CD and the agent.
-    pub(crate) own: String,
+    own: String,
     /// Applications keep the namespace that they have at the control plane, which is called destination-based mapping.
-    pub(crate) keep_namespaces: bool,
+    keep_namespaces: bool,
     /// The namespaces besides `own` in which Applications are allowed.
-    pub(crate) allowed: Vec<NamePattern>,
+    allowed: Vec<NamePattern>,
     /// The namespace of Argo CD at the control plane, which is known after the first connection. Its Applications are mapped to
     /// `own`, even if namespaces are kept.
-    pub(crate) principal: Arc<GivenName>,
+    principal: GivenName,
 }
 
 /// A name that the agent learns from the principal. Each connection sets it again, because the certificate or the principal may have
 /// changed.
 #[derive(Debug, Default)]
-pub(crate) struct GivenName(Mutex<Option<Arc<str>>>);
+pub(super) struct GivenName(Mutex<Option<Arc<str>>>);
 
 impl GivenName {
-    pub(crate) fn set(&self, name: &str) {
+    pub(super) fn set(&self, name: &str) {
         *self.0.lock() = Some(name.into());
     }
 
     /// Returns the name, or `None` before the first connection.
-    pub(crate) fn get(&self) -> Option<Arc<str>> {
+    pub(super) fn get(&self) -> Option<Arc<str>> {
         self.0.lock().clone()
     }
 }
@@ -47,6 +47,32 @@ pub(crate) enum Error {
 }
 
 impl Namespaces {
+    /// Creates the rules for an agent in the namespace `own`. `keep_namespaces` turns destination-based mapping on, with which
+    /// Applications may also be in the `allowed` namespaces.
+    pub(crate) fn new(own: String, keep_namespaces: bool, allowed: Vec<NamePattern>) -> Self {
+        Self { own, keep_namespaces, allowed, principal: GivenName::default() }
+    }
+
+    /// Returns the namespace of Argo CD and the agent.
+    pub(crate) fn own(&self) -> &str {
+        &self.own
+    }
+
+    /// Returns true if Applications keep the namespace that they have at the control plane (destination-based mapping).
+    pub(crate) fn are_kept(&self) -> bool {
+        self.keep_namespaces
+    }
+
+    /// Returns the only namespace in which Applications are watched, or `None` for all namespaces with destination-based mapping.
+    pub(crate) fn of_applications(&self) -> Option<&str> {
+        if self.keep_namespaces { None } else { Some(&self.own) }
+    }
+
+    /// Records the namespace of Argo CD at the control plane.
+    pub(crate) fn set_control_plane(&self, namespace: &str) {
+        self.principal.set(namespace);
+    }
+
     /// Returns the local key for the control plane's resource `namespace`/`name`. Fails if the name is empty, or if the agent may
     /// not write to the resulting namespace.
     pub(crate) fn key(&self, kind: Kind, namespace: &str, name: &str) -> Result<ResourceKey, Error> {
@@ -89,7 +115,7 @@ mod tests {
     use super::*;
 
     fn namespaces(keep: bool, allowed: Vec<NamePattern>) -> Namespaces {
-        Namespaces { own: "argocd".into(), keep_namespaces: keep, allowed, principal: Arc::default() }
+        Namespaces::new("argocd".into(), keep, allowed)
     }
 
     #[test]
@@ -109,12 +135,12 @@ mod tests {
     #[test]
     fn principals_namespace_is_mapped_to_agents() {
         let many = namespaces(true, vec![NamePattern::new("team-*").unwrap()]);
-        many.principal.set("gitops");
+        many.set_control_plane("gitops");
         assert_eq!(many.key(Kind::Application, "gitops", "a").unwrap().namespace, "argocd");
         assert!(many.is_remapped("gitops") && !many.is_remapped("team-a"));
         assert_eq!(many.to_control_plane("argocd"), "gitops");
         assert_eq!(many.to_control_plane("team-a"), "team-a");
-        many.principal.set("moved");
+        many.set_control_plane("moved");
         assert!(many.is_remapped("moved") && !many.is_remapped("gitops"));
     }
 }

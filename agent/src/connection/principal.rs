@@ -20,15 +20,12 @@ pub(crate) const SOURCE: &str = "agent://agent-managed";
 /// The state of the agent's relation to its principal, which all components share and which outlasts sessions.
 #[derive(Debug)]
 pub(crate) struct Principal {
-    /// The mode of this agent.
-    pub(crate) mode: Mode,
-    pub(crate) outbox: Arc<SharedOutbox>,
-    pub(crate) namespaces: Namespaces,
+    mode: Mode,
+    outbox: Arc<SharedOutbox>,
+    namespaces: Namespaces,
     pub(crate) metrics: Arc<Metrics>,
-    /// The principal's name for this agent.
-    pub(crate) agent_name: GivenName,
-    /// True while another process is connected as this agent. This one then writes nothing to the cluster.
-    pub(crate) is_replaced: AtomicBool,
+    agent_name: GivenName,
+    is_replaced: AtomicBool,
     /// The principal's features, or `None` until it has announced them.
     features: Mutex<Option<Features>>,
 }
@@ -51,8 +48,42 @@ impl Principal {
         }
     }
 
+    /// Returns the mode in which this agent connects.
+    pub(crate) fn mode(&self) -> Mode {
+        self.mode
+    }
+
+    /// Returns the queue of everything that waits to be sent to the principal, or to be acknowledged.
+    pub(crate) fn outbox(&self) -> &Arc<SharedOutbox> {
+        &self.outbox
+    }
+
+    pub(crate) fn namespaces(&self) -> &Namespaces {
+        &self.namespaces
+    }
+
+    /// Returns the principal's name for this agent, or `None` before the first connection.
+    pub(crate) fn agent_name(&self) -> Option<Arc<str>> {
+        self.agent_name.get()
+    }
+
+    pub(crate) fn set_agent_name(&self, name: &str) {
+        self.agent_name.set(name);
+    }
+
+    /// Returns true while another process is connected as this agent. This one then writes nothing to the cluster.
     pub(crate) fn is_replaced(&self) -> bool {
         self.is_replaced.load(Ordering::Relaxed)
+    }
+
+    /// Records that another process is connected as this agent. Returns true if that was known already.
+    pub(crate) fn mark_replaced(&self) -> bool {
+        self.is_replaced.swap(true, Ordering::Relaxed)
+    }
+
+    /// Records that this process has taken over from the other one, and may write to the cluster again.
+    pub(crate) fn clear_replaced(&self) {
+        self.is_replaced.store(false, Ordering::Relaxed);
     }
 
     pub(crate) fn set_peer_features(&self, peer: &Features) {

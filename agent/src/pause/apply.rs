@@ -111,7 +111,7 @@ impl PauseState {
     pub(crate) async fn apply(&self, cluster: &Cluster, on_stop: impl Fn(bool)) {
         let settings = self.settings;
         let stops_argocd =
-            settings.is_enabled && (cluster.principal.mode == Mode::Managed || settings.freezes);
+            settings.is_enabled && (cluster.principal.mode() == Mode::Managed || settings.freezes);
         let setup = Setup { settings, stops_argocd, has_selector: cluster.has_selector };
         let mut machine = PauseMachine::new(setup, self.restore(cluster, setup).await);
 

@@ -43,7 +43,7 @@ impl<L: Link> Component for PauseFollower<L> {
             && let Some(interval) = settings.polling
         {
             cancel
-                .run_until_cancelled(self.state.poll(&*self.link, self.cluster.principal.mode, interval))
+                .run_until_cancelled(self.state.poll(&*self.link, self.cluster.principal.mode(), interval))
                 .await;
         }
     }

@@ -165,7 +165,7 @@ impl Subscriptions {
             let body = RedisAnswer::PushFromSubscribe { channel: listener.channel };
             let event = event(&uuid, listener.connection, body);
             let message = Outgoing::Message(Box::new(event));
-            self.keys.principal.outbox.fill(|outbox| outbox.request(format!("redis/{uuid}"), message));
+            self.keys.principal.outbox().fill(|outbox| outbox.request(format!("redis/{uuid}"), message));
         }
     }
 }

@@ -45,19 +45,19 @@ impl KeyTranslator {
 
     /// Returns the local name of a channel. Unlike [`Self::key`], this works before the Application has arrived here.
     pub(super) fn channel(&self, channel: &str) -> Result<LocalKey, Refused> {
-        let name = self.principal.agent_name.get();
-        local(self.principal.mode, &self.principal.namespaces, name.as_deref(), channel)
+        let name = self.principal.agent_name();
+        local(self.principal.mode(), self.principal.namespaces(), name.as_deref(), channel)
     }
 
     /// Translates the value of `key` for the control plane. Only the resource trees of an autonomous cluster change: their child
     /// Applications get the namespace of their copies, so that links in Argo CD's UI lead to them.
     pub(super) fn value(&self, key: &str, value: Vec<u8>) -> Vec<u8> {
-        if self.principal.mode != Mode::Autonomous {
+        if self.principal.mode() != Mode::Autonomous {
             return value;
         }
         let tree = CacheKey::parse(key).filter(|key| key.tree_channel().is_some());
         let Some(namespace_of_copies) = tree.and_then(|key| key.namespace) else { return value };
-        match resource_tree::move_children(&value, &self.principal.namespaces.own, namespace_of_copies) {
+        match resource_tree::move_children(&value, self.principal.namespaces().own(), namespace_of_copies) {
             Ok(Some(moved)) => moved,
             Ok(None) => value,
             Err(error) => {
@@ -80,7 +80,7 @@ impl KeyTranslator {
 /// name.
 fn local(mode: Mode, namespaces: &Namespaces, agent: Option<&str>, key: &str) -> Result<LocalKey, Refused> {
     let key = CacheKey::parse(key).ok_or(Refused::NotOfApplication)?;
-    let own = namespaces.own.as_str();
+    let own = namespaces.own();
     let application = match (mode, key.namespace) {
         (Mode::Managed, Some(namespace)) => namespaces.key(Kind::Application, namespace, key.name)?,
         // Without a namespace, the Application is in Argo CD's own namespace, on both sides.
@@ -108,13 +108,8 @@ mod tests {
 
     fn namespaces(keep: bool) -> Namespaces {
         let allowed = vec![NamePattern::new("team-*").unwrap()];
-        let namespaces = Namespaces {
-            own: "argocd".into(),
-            keep_namespaces: keep,
-            allowed,
-            principal: Default::default(),
-        };
-        namespaces.principal.set("gitops");
+        let namespaces = Namespaces::new("argocd".into(), keep, allowed);
+        namespaces.set_control_plane("gitops");
         namespaces
     }
 

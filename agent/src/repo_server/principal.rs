@@ -104,7 +104,7 @@ impl<L: Link> Renderer<L> {
         }
         let mut session = self.connected.clone();
         session.mark_unchanged();
-        let client = self.link.manifest_client(self.principal.mode).await?;
+        let client = self.link.manifest_client(self.principal.mode()).await?;
         *known = Some((client.clone(), session));
         Ok(client)
     }

@@ -67,7 +67,7 @@ enum PersistError {
 impl Store {
     pub(super) fn new(client: kube::Client, principal: &Principal) -> Self {
         Self {
-            secrets: Api::namespaced(client, &principal.namespaces.own),
+            secrets: Api::namespaced(client, principal.namespaces().own()),
             status: ReadStatus::default(),
             applications: Mutex::default(),
             upkeep: WorkQueue::default(),

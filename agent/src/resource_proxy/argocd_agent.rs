@@ -160,7 +160,7 @@ impl EventRequests {
         let event = Event::request(Target::Resource, EventKind::Response, payload);
         // The principal matches responses to requests by this ID.
         let id = EventId(request.uuid.clone());
-        self.principal.outbox.send_now(Event { id, ..event }, until)
+        self.principal.outbox().send_now(Event { id, ..event }, until)
     }
 }
 

@@ -32,7 +32,7 @@ pub(crate) struct AbsentObjects {
 #[tonic::async_trait]
 impl Component for AbsentObjects {
     async fn run(&self, cancel: CancellationToken) {
-        match self.outbound.principal.mode {
+        match self.outbound.principal.mode() {
             Mode::Managed => self.report_deleted_copies(cancel).await,
             Mode::Autonomous => self.report_deleted_originals(cancel).await,
         }
@@ -100,7 +100,7 @@ impl AbsentObjects {
             }
             match self.outbound.reconciler.read(&key).await {
                 Ok(Some(there)) if there.uid() == last.uid() => {}
-                Ok(_) => self.outbound.principal.outbox.fill(|outbox| {
+                Ok(_) => self.outbound.principal.outbox().fill(|outbox| {
                     // A new original of the same name is reported by its own event, which replaces this one at the
                     // control plane.
                     let next = self.outbound.reconciler.stores.of(key.kind).get(&key);

@@ -135,7 +135,7 @@ impl ClusterDescriber {
         let elsewhere = if self.has_copies() { &[] } else { elsewhere };
 
         let claims = ClusterClaims {
-            destination_based_mapping: principal.namespaces.keep_namespaces,
+            destination_based_mapping: principal.namespaces().are_kept(),
             copies: applications.iter().filter_map(|copy| copy.source_uid()).take(SAMPLE_SIZE).collect(),
             copies_of: agents.into_iter().take(SAMPLE_SIZE).map(str::to_owned).collect(),
             control_planes,
@@ -148,7 +148,7 @@ impl ClusterDescriber {
                 .iter()
                 .map(|copy| (copy.agent.clone(), (copy.control_plane.clone(), copy.uid.clone())))
                 .collect(),
-            namespace: principal.namespaces.own.clone(),
+            namespace: principal.namespaces().own().to_owned(),
             cluster: self.cluster.get().cloned(),
             cluster_names: own.names,
             cluster_servers: own.servers,
@@ -169,15 +169,16 @@ impl ClusterDescriber {
     /// Reads this cluster's names and URLs from the cluster Secrets of its Argo CD. The result is empty for a managed agent, and
     /// for one that may not list Secrets.
     pub(crate) async fn cluster_names(&self) -> OwnNames {
-        if self.outbound.principal.mode == Mode::Managed {
+        if self.outbound.principal.mode() == Mode::Managed {
             return OwnNames::default();
         }
-        let secrets = Api::<Secret>::namespaced(self.client.clone(), &self.outbound.principal.namespaces.own);
+        let secrets =
+            Api::<Secret>::namespaced(self.client.clone(), self.outbound.principal.namespaces().own());
         let clusters = ListParams::default().labels(&format!("{}=cluster", label::SECRET_TYPE));
         let warn = |error: &kube::Error, _| tracing::warn!(%error, "cannot list the cluster secrets of argocd; retrying");
         match retry_with(QUICK, FOREVER, is_transient, warn, || secrets.list(&clusters)).await {
             Ok(listed) => {
-                let agent = self.outbound.principal.agent_name.get().unwrap_or_default();
+                let agent = self.outbound.principal.agent_name().unwrap_or_default();
                 OwnNames::find(&listed.items, &agent, self.outbound.settings().refuses_own_url)
             }
             Err(error) => {
@@ -190,10 +191,11 @@ impl ClusterDescriber {
     /// Watches Argo CD's cluster Secrets and settings, and returns when this cluster's names differ from `reported`. For a managed
     /// agent, it never returns.
     pub(crate) async fn cluster_renamed(&self, reported: &OwnNames) {
-        if self.outbound.principal.mode == Mode::Managed {
+        if self.outbound.principal.mode() == Mode::Managed {
             return std::future::pending().await;
         }
-        let secrets = Api::<Secret>::namespaced(self.client.clone(), &self.outbound.principal.namespaces.own);
+        let secrets =
+            Api::<Secret>::namespaced(self.client.clone(), self.outbound.principal.namespaces().own());
         let labels = format!("{}=cluster", label::SECRET_TYPE);
         let mut secrets = Reflector::new(secrets, Select::Labels(&labels), |_| Some(()));
         let mut settings = self.outbound.settings.clone();

@@ -1,7 +1,6 @@
 //! Keeps the copies on this cluster as the control plane wants them, and reports their status.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use tiphys_core::model::argocd::annotation;
 use tiphys_core::model::object::ObjectExt as _;
@@ -67,13 +66,13 @@ impl Copies {
         let Outbound { principal, reconciler, .. } = &*self.outbound;
         let mut mirror = reconciler.mirror.lock();
         mirror.remove_matching(|_, _| true);
-        for kind in Kind::ALL.into_iter().filter(|kind| kind.mode_at(principal.mode) == Mode::Managed) {
+        for kind in Kind::ALL.into_iter().filter(|kind| kind.mode_at(principal.mode()) == Mode::Managed) {
             for copy in reconciler.stores.of(kind).all() {
                 assume_desired(&mut mirror, kind, &copy);
             }
         }
         drop(mirror);
-        principal.is_replaced.store(false, Ordering::Relaxed);
+        principal.clear_replaced();
     }
 
     /// Counts and logs a write of the reconciler, and queues the written resource for the principal.
@@ -91,7 +90,7 @@ impl Copies {
             outbound.send_status(key, None);
         }
         // An autonomous agent writes the sync windows of a pause, and its watch does not report its own writes.
-        if outbound.principal.mode == Mode::Autonomous
+        if outbound.principal.mode() == Mode::Autonomous
             && let WriteResult::Updated { object, .. } = done
         {
             outbound.put_update(key.kind, object);

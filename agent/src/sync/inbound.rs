@@ -53,7 +53,7 @@ impl SyncTopic {
                 Outcome::of_document(document, |report: Report| self.resync.compare_report(&report))
             }
             _ => {
-                let agent_mode = self.outbound.principal.mode;
+                let agent_mode = self.outbound.principal.mode();
                 let mode = match Kind::from_target(&event.target) {
                     Some(kind) => kind.mode_at(agent_mode),
                     None => agent_mode,
@@ -78,7 +78,7 @@ impl SyncTopic {
     fn key(&self, kind: Kind, object: &Object) -> Result<ResourceKey, Outcome> {
         self.outbound
             .principal
-            .namespaces
+            .namespaces()
             .key(kind, object.namespace(), object.name())
             .map_err(|error| Outcome::Refused(error.to_string()))
     }
@@ -120,7 +120,7 @@ impl SyncTopic {
             (Target::ResourceResync, EventKind::ResponseSyncedResource, Payload::SyncedResource(named)) => {
                 if let Some(kind) = Kind::parse(&named.kind)
                     && let Ok(key) =
-                        self.outbound.principal.namespaces.key(kind, &named.namespace, &named.name)
+                        self.outbound.principal.namespaces().key(kind, &named.namespace, &named.name)
                 {
                     let copy = self.outbound.reconciler.stores.of(kind).get(&key);
                     self.resync.request_update(&key, copy.as_deref());
@@ -144,7 +144,7 @@ impl SyncTopic {
             Err(outcome) if incoming.is_deleting() => return self.confirm_absence(incoming, outcome).await,
             Err(outcome) => return outcome,
         };
-        let agent = self.outbound.principal.agent_name.get();
+        let agent = self.outbound.principal.agent_name();
         let local = Arc::new(self.desired_copy(&key, incoming, principal_uid, agent.as_deref()));
 
         let outdated = self.outdated_by_rollout(&key, incoming, principal_uid);
@@ -197,7 +197,7 @@ impl SyncTopic {
         principal_uid: Option<&str>,
         agent: Option<&str>,
     ) -> Object {
-        let namespaces = &self.outbound.principal.namespaces;
+        let namespaces = self.outbound.principal.namespaces();
         let remapped = key.kind == Kind::Application && namespaces.is_remapped(incoming.namespace());
         let settings = self.outbound.settings();
         let mut local =
@@ -353,7 +353,7 @@ impl SyncTopic {
     /// here, because it belongs to another agent, or follows an original that has replaced `incoming`.
     fn deletion_start(&self, key: &ResourceKey, incoming: &Object) -> Option<Timestamp> {
         let reconciler = &self.outbound.reconciler;
-        let own_name = self.outbound.principal.agent_name.get();
+        let own_name = self.outbound.principal.agent_name();
         let copy = reconciler.stores.applications().get(key);
         let made_for = copy.as_ref().and_then(|copy| copy.annotation(annotation::AGENT));
         let is_of_other_agent = made_for.is_some() && made_for != own_name.as_deref();
@@ -438,8 +438,8 @@ impl SyncTopic {
     /// which has the agent's name under the default mapping.
     fn mapping_mismatch(&self, kind: Kind, incoming: &Object) -> Option<String> {
         let principal = &self.outbound.principal;
-        let agent = principal.agent_name.get().filter(|name| !name.is_empty())?;
-        if kind != Kind::Application || principal.namespaces.keep_namespaces {
+        let agent = principal.agent_name().filter(|name| !name.is_empty())?;
+        if kind != Kind::Application || principal.namespaces().are_kept() {
             return None;
         }
         let namespace = incoming.namespace();
@@ -505,7 +505,7 @@ impl Topic for SyncTopic {
     /// Starts a resync that suits the principal's features, and returns the time until the next one, if the session needs one.
     fn compare(&self, peer: &Features) -> Option<Duration> {
         self.outbound.principal.set_peer_features(peer);
-        if self.outbound.principal.mode == Mode::Autonomous {
+        if self.outbound.principal.mode() == Mode::Autonomous {
             self.replaced.check_replaced();
         }
         if !peer.has(Feature::Resync) {

@@ -109,7 +109,7 @@ impl OtherNamespaces {
     async fn remove_copy(&self, backend: &Backend, key: ResourceKey, uid: SourceUid) -> bool {
         let reconciler = &self.outbound.reconciler;
         let has_same_original = |copy: &Object| copy.source_uid().as_ref() == Some(&uid);
-        let own_key = ResourceKey::new(key.kind, &*self.outbound.principal.namespaces.own, &*key.name);
+        let own_key = ResourceKey::new(key.kind, self.outbound.principal.namespaces().own(), &*key.name);
         if !reconciler.stores.of(key.kind).get(&own_key).is_some_and(|own| has_same_original(&own)) {
             return false;
         }
@@ -135,8 +135,8 @@ impl OtherNamespaces {
     /// Lists the copies of Applications in other namespaces. The list is empty for an agent that is autonomous, maps by
     /// destination, or may not list them.
     pub(crate) async fn copies_elsewhere(&self) -> Vec<OtherCopy> {
-        let namespaces = &self.outbound.principal.namespaces;
-        if self.outbound.principal.mode == Mode::Autonomous || namespaces.keep_namespaces {
+        let namespaces = self.outbound.principal.namespaces();
+        if self.outbound.principal.mode() == Mode::Autonomous || namespaces.are_kept() {
             return Vec::new();
         }
         let warn = |error: &kube::Error, _| tracing::warn!(%error, "cannot list the Applications of other namespaces; retrying");
@@ -145,12 +145,12 @@ impl OtherNamespaces {
             tracing::debug!(%error, "this agent may not list the Applications of other namespaces");
             Vec::new()
         });
-        listed.into_iter().filter_map(|application| OtherCopy::of(application, &namespaces.own)).collect()
+        listed.into_iter().filter_map(|application| OtherCopy::of(application, namespaces.own())).collect()
     }
 
     /// Queues the copies of this agent for their deletion. Call this when the principal has accepted the agent.
     pub(crate) fn queue_copies_elsewhere(&self, copies: Vec<OtherCopy>) {
-        let own = self.outbound.principal.agent_name.get();
+        let own = self.outbound.principal.agent_name();
         for copy in copies.into_iter().filter(|copy| own.as_deref() == Some(&*copy.agent)) {
             tracing::warn!(
                 key = %copy.key,

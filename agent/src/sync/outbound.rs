@@ -152,12 +152,12 @@ impl Outbound {
     /// Queues the state of a resource, unless an autonomous agent does not publish it. `created` says that the control plane may
     /// not have the resource yet.
     pub(crate) fn put(&self, kind: Kind, object: &Arc<Object>, created: bool) {
-        if self.principal.mode == Mode::Autonomous && !is_published(kind, object) {
+        if self.principal.mode() == Mode::Autonomous && !is_published(kind, object) {
             return;
         }
         let key = object.key(kind);
         let object = Outgoing::Object(Arc::clone(object));
-        self.principal.outbox.fill(|outbox| outbox.put(key, object, created));
+        self.principal.outbox().fill(|outbox| outbox.put(key, object, created));
     }
 
     /// Queues the state of a resource that the control plane may not have yet.
@@ -191,7 +191,7 @@ impl Outbound {
             (Outgoing::Object(one), Outgoing::Object(other)) => one.origin_uid() == other.origin_uid(),
             _ => false,
         };
-        self.principal.outbox.fill(|outbox| outbox.report_gone(key, Outgoing::Object(last), same_uid));
+        self.principal.outbox().fill(|outbox| outbox.report_gone(key, Outgoing::Object(last), same_uid));
     }
 
     /// Queues the status of an Application's copy, if it exists. With a `source_uid`, only a copy of that original is sent.
@@ -229,7 +229,7 @@ impl Outbound {
     fn present_state(&self, key: &ResourceKey, queued: &Object) -> Option<Arc<Object>> {
         let present = self.reconciler.stores.of(key.kind).get(key)?;
         let is_same = present.uid() == queued.uid();
-        let is_visible = self.principal.mode == Mode::Managed || is_published(key.kind, &present);
+        let is_visible = self.principal.mode() == Mode::Managed || is_published(key.kind, &present);
         (is_same && is_visible).then_some(present)
     }
 
@@ -248,12 +248,12 @@ impl Outbound {
             && refusal.is_lasting()
         {
             // Without this condition, the status of the old copy would hide the error that the principal shows.
-            let agent = self.principal.agent_name.get().unwrap_or_default();
+            let agent = self.principal.agent_name().unwrap_or_default();
             let message = format!("agent {agent}: {}", refusal.reason);
             argocd::add_condition(&mut payload, argocd::condition(AGENT_ERROR, &message, refusal.since));
         }
-        if key.kind == Kind::Application && self.principal.namespaces.keep_namespaces {
-            payload.metadata.namespace = Some(self.principal.namespaces.to_control_plane(&key.namespace));
+        if key.kind == Kind::Application && self.principal.namespaces().are_kept() {
+            payload.metadata.namespace = Some(self.principal.namespaces().to_control_plane(&key.namespace));
         }
         payload
     }
@@ -271,7 +271,7 @@ impl Renderer for Outbound {
         };
         // A Tiphys principal checks these copies before it accepts the agent. An argocd-agent principal would overwrite
         // its originals with them.
-        if self.principal.mode == Mode::Autonomous
+        if self.principal.mode() == Mode::Autonomous
             && !self.principal.is_tiphys_principal()
             && object.annotation(annotation::PRINCIPAL_UID).is_some()
         {
@@ -283,7 +283,7 @@ impl Renderer for Outbound {
             return None;
         }
 
-        let kind = match (item, self.principal.mode) {
+        let kind = match (item, self.principal.mode()) {
             (Item::Delete(_), _) => EventKind::Delete,
             (_, Mode::Managed) => EventKind::StatusUpdate,
             (Item::State { created: true, .. }, Mode::Autonomous) => EventKind::Create,

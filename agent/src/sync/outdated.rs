@@ -29,7 +29,7 @@ pub(crate) struct OutdatedCopies {
 #[tonic::async_trait]
 impl Component for OutdatedCopies {
     async fn run(&self, cancel: CancellationToken) {
-        if self.outbound.principal.mode == Mode::Managed {
+        if self.outbound.principal.mode() == Mode::Managed {
             tokio::join!(self.update_outdated(cancel.clone()), self.follow_settings(cancel));
         }
     }

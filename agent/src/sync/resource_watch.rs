@@ -35,7 +35,7 @@ impl ResourceWatch {
         informer.recorder = self.recorder.clone();
         let store = informer.store();
         let kind = store.kind();
-        let mode = kind.mode_at(principal.mode);
+        let mode = kind.mode_at(principal.mode());
         if kind.is_optional() && mode != Mode::Managed {
             return;
         }
@@ -68,7 +68,8 @@ impl Component for ResourceWatch {
     /// Waits for the first lists. A managed agent does not wait for kinds that it may not read, except Applications, because it
     /// never deletes anything for being missing in a list.
     async fn ready(&self, waiting_for: WaitingFor<'_>) {
-        let is_needed = |kind| self.outbound.principal.mode == Mode::Autonomous || kind == Kind::Application;
+        let is_needed =
+            |kind| self.outbound.principal.mode() == Mode::Autonomous || kind == Kind::Application;
         self.outbound.reconciler.stores.synced(is_needed, waiting_for).await;
     }
 

@@ -32,8 +32,8 @@ impl Resync {
     /// Returns the name that a local resource has in the hash trees, which use the control plane's namespaces.
     fn leaf_name(&self, key: &ResourceKey) -> LeafName {
         let namespace = match key.kind {
-            Kind::Application if self.outbound.principal.namespaces.keep_namespaces => {
-                self.outbound.principal.namespaces.to_control_plane(&key.namespace)
+            Kind::Application if self.outbound.principal.namespaces().are_kept() => {
+                self.outbound.principal.namespaces().to_control_plane(&key.namespace)
             }
             _ => String::new(),
         };
@@ -42,11 +42,11 @@ impl Resync {
 
     /// Returns the local key for a name in a hash tree, or `None` if this agent may not write to that namespace.
     fn key_of(&self, name: &LeafName) -> Option<ResourceKey> {
-        let namespace = match self.outbound.principal.mode {
+        let namespace = match self.outbound.principal.mode() {
             Mode::Managed => name.namespace.as_str(),
-            Mode::Autonomous => self.outbound.principal.namespaces.own.as_str(),
+            Mode::Autonomous => self.outbound.principal.namespaces().own(),
         };
-        self.outbound.principal.namespaces.key(name.kind, namespace, &name.name).ok()
+        self.outbound.principal.namespaces().key(name.kind, namespace, &name.name).ok()
     }
 
     /// Returns the hash tree of this cluster's resources for `scope`, from the cache if it has a recent one.
@@ -57,7 +57,7 @@ impl Resync {
 
     /// Builds the hash tree for `scope`. It is empty if an agent of this mode has nothing to compare in that scope.
     fn build_tree(&self, scope: Scope) -> Tree {
-        match (self.outbound.principal.mode, scope) {
+        match (self.outbound.principal.mode(), scope) {
             (_, Scope::Spec) => self.tree_of_desired_states(),
             (Mode::Managed, Scope::Status) => self.tree_of_statuses(),
             (Mode::Autonomous, Scope::Whole) => self.tree_of_originals(),
@@ -133,7 +133,7 @@ impl Resync {
 
     /// Sends the parts of the hash tree that the principal asks for. Does nothing while the outbox is crowded.
     pub(crate) fn answer_query(&self, query: &Query) {
-        if self.outbound.principal.outbox.read(Outbox::is_crowded) {
+        if self.outbound.principal.outbox().read(Outbox::is_crowded) {
             return;
         }
         for report in exchange::answer(&self.tree(query.scope), query) {
@@ -144,7 +144,7 @@ impl Resync {
     /// Compares a part of the principal's hash tree with this cluster's. Asks for the details of nodes that differ, and sends the
     /// resources that differ. Does nothing while the outbox is crowded.
     pub(crate) fn compare_report(&self, report: &Report) {
-        if self.outbound.principal.outbox.read(Outbox::is_crowded) {
+        if self.outbound.principal.outbox().read(Outbox::is_crowded) {
             return;
         }
         let verdict = exchange::compare(&self.tree(report.scope), report);
@@ -168,10 +168,10 @@ impl Resync {
         let Some(key) = self.key_of(name) else { return };
         // A pending message repairs the difference. This does not hold for a resource that the principal has requested, which may
         // have been overwritten there after that message was handled.
-        if !report.is_request() && principal.outbox.read(|outbox| outbox.is_pending(&key)) {
+        if !report.is_request() && principal.outbox().read(|outbox| outbox.is_pending(&key)) {
             return;
         }
-        match (self.outbound.reconciler.stores.of(key.kind).get(&key), principal.mode) {
+        match (self.outbound.reconciler.stores.of(key.kind).get(&key), principal.mode()) {
             (Some(object), Mode::Autonomous) if is_published(key.kind, &object) => {
                 self.outbound.put_created(key.kind, &object);
             }
@@ -203,7 +203,7 @@ impl Resync {
     /// Resyncs with an argocd-agent principal, which has no hash trees. A managed agent asks for all specs and sends all statuses.
     /// An autonomous agent sends all its originals, and asks the principal to compare its copies.
     pub(crate) fn compare_by_list(&self) {
-        match self.outbound.principal.mode {
+        match self.outbound.principal.mode() {
             Mode::Managed => {
                 self.request_resync();
                 for object in self.outbound.reconciler.stores.applications().all() {
@@ -252,8 +252,8 @@ impl Resync {
     /// no copy.
     pub(crate) fn request_update(&self, key: &ResourceKey, copy: Option<&Object>) {
         let namespace = match key.kind {
-            Kind::Application if self.outbound.principal.namespaces.keep_namespaces => {
-                self.outbound.principal.namespaces.to_control_plane(&key.namespace)
+            Kind::Application if self.outbound.principal.namespaces().are_kept() => {
+                self.outbound.principal.namespaces().to_control_plane(&key.namespace)
             }
             _ => key.namespace.clone(),
         };
@@ -296,12 +296,12 @@ impl Resync {
             return;
         };
         let mut name = request.name.as_str();
-        if let (Kind::AppProject, Some(agent)) = (kind, self.outbound.principal.agent_name.get()) {
+        if let (Kind::AppProject, Some(agent)) = (kind, self.outbound.principal.agent_name()) {
             // At the control plane, a project's name has the agent's name as a prefix.
             let rest = name.strip_prefix(&*agent).and_then(|rest| rest.strip_prefix('-'));
             name = rest.filter(|rest| !rest.is_empty()).unwrap_or(name);
         }
-        let key = ResourceKey::new(kind, self.outbound.principal.namespaces.own.as_str(), name);
+        let key = ResourceKey::new(kind, self.outbound.principal.namespaces().own(), name);
         match self.outbound.reconciler.stores.of(kind).get(&key).filter(|object| is_published(kind, object)) {
             Some(object) => {
                 let is_current =
@@ -311,7 +311,7 @@ impl Resync {
                     self.outbound.put(kind, &object, is_missing_at_principal);
                 }
             }
-            None if request.uid.is_empty() || self.outbound.principal.outbox.read(Outbox::is_crowded) => {}
+            None if request.uid.is_empty() || self.outbound.principal.outbox().read(Outbox::is_crowded) => {}
             None => self.absent.check_unknown(key, &SourceUid(request.uid.clone())),
         }
     }

@@ -98,7 +98,7 @@ impl SyncTopic {
                 "the cluster does not accept the present spec of the application: {}",
                 refusal.reason
             ))
-        } else if self.outbound.principal.mode == Mode::Managed
+        } else if self.outbound.principal.mode() == Mode::Managed
             && let Some(outdated) = rollout_mark::refusal(existing, incoming, principal_uid)
         {
             // The operation may name the revision from which the rollout keeps this cluster.
@@ -119,8 +119,8 @@ impl SyncTopic {
     fn with_local_children(&self, operation: &Value, parent: &Object) -> Result<Value, AmbiguousChild> {
         let principal = &self.outbound.principal;
         let mut operation = operation.clone();
-        if principal.mode == Mode::Autonomous
-            && let Some(agent) = principal.agent_name.get()
+        if principal.mode() == Mode::Autonomous
+            && let Some(agent) = principal.agent_name()
             && let Some(Value::Array(selection)) = operation.pointer_mut("/sync/resources")
         {
             let status = Application::of(parent).status();
@@ -151,7 +151,7 @@ impl SyncTopic {
     /// that only when it next compares the Application.
     fn closed_project(&self, application: &Object) -> Option<String> {
         let name = named_project(application)?;
-        let key = ResourceKey::new(Kind::AppProject, &self.outbound.principal.namespaces.own, name);
+        let key = ResourceKey::new(Kind::AppProject, self.outbound.principal.namespaces().own(), name);
         let mirror = self.outbound.reconciler.mirror.lock();
         let Some(Desired::Present(project)) = mirror.get(&key) else { return None };
         if !is_closed(project) {
@@ -246,7 +246,7 @@ impl SyncTopic {
     ) -> Result<&'a Object, Blocker> {
         let existing =
             existing.ok_or(Blocker::Permanent("the application does not exist on this cluster"))?;
-        let is_same = match self.outbound.principal.mode {
+        let is_same = match self.outbound.principal.mode() {
             Mode::Managed => existing.source_uid() == Some(incoming.origin_uid()),
             Mode::Autonomous => incoming.source_uid().is_none_or(|uid| uid.0 == existing.uid()),
         };
