@@ -9,7 +9,7 @@ use tiphys_kube::reflector::Reflector;
 use tiphys_sync::protocol::tracking::Tracking;
 use tokio::sync::watch;
 
-use crate::component::{Component, Components, WaitingFor};
+use crate::component::{Component, Components, Context, WaitingFor};
 
 /// The settings in the ConfigMap `argocd-cm` that matter to the agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -32,9 +32,20 @@ impl From<Option<ConfigMap>> for ArgoCdSettings {
 
 /// The component that watches Argo CD's settings. While they cannot be read, the last known ones count, or else Argo CD's defaults.
 pub(crate) struct SettingsWatch {
-    pub(crate) maps: Api<ConfigMap>,
+    maps: Api<ConfigMap>,
     /// Publishes the settings. Its value is `None` until the first attempt to read them has ended.
-    pub(crate) known: watch::Sender<Option<ArgoCdSettings>>,
+    known: watch::Sender<Option<ArgoCdSettings>>,
+}
+
+impl SettingsWatch {
+    pub(crate) fn new(context: &Context) -> Self {
+        Self { maps: context.config_maps(), known: watch::Sender::new(None) }
+    }
+
+    /// Returns a channel with the settings. Its value is `None` until the first attempt to read them has ended.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Option<ArgoCdSettings>> {
+        self.known.subscribe()
+    }
 }
 
 #[tonic::async_trait]

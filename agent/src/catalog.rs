@@ -11,14 +11,14 @@ use std::sync::Arc;
 use futures::future::{join, join_all};
 use kube::Api;
 use tiphys_core::model::catalog::NAMESPACE;
-use tiphys_sync::session::pump::SharedOutbox;
 use tiphys_sync::session::topic::Topic;
 use tokio_util::sync::CancellationToken;
 
 use self::link::LinkTopic;
 use self::reports::{ConfigMapReporter, EXPORTS, USES};
-use crate::component::Component;
+use crate::component::{Component, Context};
 
+/// The component that links this cluster's catalog to the principal.
 pub(crate) struct Catalog {
     client: kube::Client,
     link: Arc<LinkTopic>,
@@ -27,10 +27,11 @@ pub(crate) struct Catalog {
 }
 
 impl Catalog {
-    pub(crate) fn new(client: kube::Client, outbox: Arc<SharedOutbox>) -> Self {
-        let exports = ConfigMapReporter::new(EXPORTS, Arc::clone(&outbox));
-        let uses = ConfigMapReporter::new(USES, outbox);
-        Self { client, link: Arc::default(), exports, uses }
+    pub(crate) fn new(context: &Context) -> Self {
+        let outbox = context.principal().outbox();
+        let exports = ConfigMapReporter::new(EXPORTS, Arc::clone(outbox));
+        let uses = ConfigMapReporter::new(USES, Arc::clone(outbox));
+        Self { client: context.client(), link: Arc::default(), exports, uses }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Reports this cluster's facts and health to the control plane, and the statistics that its Argo CD keeps in Redis.
 
-pub(crate) mod facts;
-pub(crate) mod health;
+mod facts;
+mod health;
 pub(crate) mod options;
 
 use std::sync::Arc;
@@ -11,16 +11,17 @@ use kube::Api;
 use tiphys_core::model::argocd::IN_CLUSTER_SERVER;
 use tiphys_core::model::cluster::{ClusterInfo, Compression, Counts, Health};
 use tiphys_core::model::cluster_facts::ClusterFacts;
-use tiphys_core::model::{EventKind, Mode, Object, Payload, Target};
+use tiphys_core::model::{EventKind, Kind, Mode, Object, Payload, Target};
 use tiphys_core::process::backoff::{Backoff, Schedule};
 use tiphys_core::process::readiness::Condition;
 use tiphys_kube::informer::Store;
+use tiphys_kube::kinds;
 use tiphys_sync::redis::{self, Redis};
 use tiphys_sync::session::topic::Topic;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::component::Component;
+use crate::component::{Component, Context};
 use crate::connection::principal::Principal;
 use crate::connection::report::ReportTopic;
 
@@ -33,7 +34,7 @@ pub struct ClusterCacheConfig {
 }
 
 /// The source of the reports about the cluster's health.
-pub(crate) enum HealthSource {
+enum HealthSource {
     /// The agent runs in a cluster, which is healthy while its API server answers.
     ApiServer {
         /// The store of Applications. While its watch is open, the API server works.
@@ -49,14 +50,49 @@ pub(crate) enum HealthSource {
 
 /// Reports facts, health and statistics of this cluster.
 pub(crate) struct ClusterReports {
-    pub(crate) client: kube::Client,
-    pub(crate) principal: Arc<Principal>,
-    pub(crate) facts: Arc<ReportTopic<ClusterFacts>>,
-    pub(crate) health: Arc<ReportTopic<Health>>,
-    pub(crate) source: HealthSource,
+    client: kube::Client,
+    principal: Arc<Principal>,
+    facts: Arc<ReportTopic<ClusterFacts>>,
+    health: Arc<ReportTopic<Health>>,
+    source: HealthSource,
     /// The Redis with Argo CD's statistics. Only managed agents report them.
-    pub(crate) cache: Option<ClusterCacheConfig>,
-    pub(crate) connected: watch::Receiver<bool>,
+    cache: Option<ClusterCacheConfig>,
+    connected: watch::Receiver<bool>,
+}
+
+impl ClusterReports {
+    /// Creates the component. On a machine without Kubernetes, `machine_health` has the machine's problem and the time between two
+    /// reports. Otherwise the health is that of the API server, whose outage also fails `readiness`.
+    pub(crate) fn new(
+        context: &Context,
+        cache: Option<ClusterCacheConfig>,
+        machine_health: Option<(watch::Receiver<Option<String>>, Duration)>,
+        applications: &Store,
+        readiness: Arc<Condition>,
+    ) -> Self {
+        let client = context.client();
+        let principal = context.principal();
+        let source = match machine_health {
+            Some((problem, interval)) => HealthSource::Machine { problem, interval },
+            None => {
+                let api = kinds::api(&client, Kind::Application, principal.namespaces().of_applications());
+                HealthSource::ApiServer {
+                    store: applications.clone(),
+                    applications: Box::new(api),
+                    readiness,
+                }
+            }
+        };
+        Self {
+            client,
+            principal: Arc::clone(principal),
+            facts: Arc::new(ReportTopic::new(facts::REPORT, Arc::clone(principal.outbox()))),
+            health: Arc::new(ReportTopic::new(health::REPORT, Arc::clone(principal.outbox()))),
+            source,
+            cache,
+            connected: context.connected(),
+        }
+    }
 }
 
 #[tonic::async_trait]

@@ -6,11 +6,66 @@
 
 use std::sync::Arc;
 
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::{Api, Client};
 use tiphys_core::model::{Kind, Mode};
 use tiphys_core::process::tasks::Tasks;
 use tiphys_kube::informer::Change;
 use tiphys_sync::session::topic::Topic;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+
+use crate::connection::principal::Principal;
+
+/// The services of the agent from which a feature builds its components.
+pub(crate) struct Context {
+    client: Client,
+    principal: Arc<Principal>,
+    connected: watch::Receiver<bool>,
+    tasks: Tasks,
+    stop: CancellationToken,
+}
+
+impl Context {
+    pub(crate) fn new(
+        client: Client,
+        principal: Arc<Principal>,
+        connected: watch::Receiver<bool>,
+        tasks: Tasks,
+        stop: CancellationToken,
+    ) -> Self {
+        Self { client, principal, connected, tasks, stop }
+    }
+
+    /// Returns a client of this cluster's API server.
+    pub(crate) fn client(&self) -> Client {
+        self.client.clone()
+    }
+
+    /// Returns the API for the ConfigMaps in the agent's namespace.
+    pub(crate) fn config_maps(&self) -> Api<ConfigMap> {
+        Api::namespaced(self.client(), self.principal.namespaces().own())
+    }
+
+    pub(crate) fn principal(&self) -> &Arc<Principal> {
+        &self.principal
+    }
+
+    /// Returns a channel whose value is true while the agent has a session with a principal.
+    pub(crate) fn connected(&self) -> watch::Receiver<bool> {
+        self.connected.clone()
+    }
+
+    /// Returns the tasks for which the agent waits when it stops.
+    pub(crate) fn tasks(&self) -> &Tasks {
+        &self.tasks
+    }
+
+    /// Returns the token that is cancelled when the agent stops.
+    pub(crate) fn stop(&self) -> &CancellationToken {
+        &self.stop
+    }
+}
 
 /// A change of a synchronised resource on this cluster.
 pub(crate) struct ResourceChange<'a> {

@@ -6,7 +6,7 @@
 mod apply;
 mod client;
 mod config_map;
-pub(crate) mod follower;
+mod follower;
 mod machine;
 pub(crate) mod options;
 pub(crate) mod pages;
@@ -26,7 +26,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::apply::Cluster;
+pub(crate) use self::follower::PauseFollower;
 
 /// How long the sync windows stay closed after a local pause has ended, so that the principal can say that it has held changes.
 const ANSWER_TIME: Duration = Duration::from_secs(3);
@@ -143,7 +143,7 @@ pub struct PauseState {
 
 /// The state of the fleet, as the principal sends it.
 #[derive(Debug, Deserialize)]
-pub(crate) struct FleetState {
+struct FleetState {
     /// The pauses that are active at the moment.
     pauses: Vec<Record>,
     /// The active pauses and the schedules that are not active. Principals of earlier releases do not send this field.
@@ -196,7 +196,7 @@ impl PauseState {
     }
 
     /// Replaces the fleet's pauses with those that a principal has sent, and notes a shutdown.
-    pub(crate) fn set(&self, fleet: FleetState) {
+    fn set(&self, fleet: FleetState) {
         for pause in &fleet.pauses {
             tracing::info!(version = pause.version, reason = pause.reason, "the fleet is paused");
         }

@@ -15,18 +15,16 @@ use futures::future::BoxFuture;
 use tiphys_core::model::event::random_uuid;
 use tiphys_core::model::redis::{RedisAnswer, RedisCommand, RedisRequest, RedisResponse};
 use tiphys_core::model::{Event, EventId, EventKind, Payload, Target};
-use tiphys_core::process::tasks::Tasks;
 use tiphys_kube::informer::Store;
 use tiphys_sync::redis::{self, Redis};
 use tiphys_sync::session::topic::{Outcome, Topic};
 use tiphys_sync::session::urgent::SendError;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use self::subscriptions::Subscriptions;
 use self::translate::{KeyTranslator, Refused};
-use crate::connection::principal::Principal;
+use crate::component::{Component, Context};
 
 /// How long the principal waits for a response. A later one is not sent.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -73,22 +71,18 @@ enum RequestError {
 }
 
 impl RedisProxy {
-    /// Starts the tasks that access Redis; they end with `stop`.
-    pub(crate) fn start(
-        redis: Option<redis::Config>,
-        principal: &Arc<Principal>,
-        applications: Store,
-        tasks: &Tasks,
-        stop: &CancellationToken,
-    ) -> Self {
-        let keys = KeyTranslator { principal: Arc::clone(principal), applications };
+    /// Starts the tasks that access Redis, which end when the agent stops. Without `redis`, each request is refused.
+    pub(crate) fn start(context: &Context, redis: Option<redis::Config>, applications: Store) -> Self {
+        let keys = KeyTranslator { principal: Arc::clone(context.principal()), applications };
         let workers = redis.map(|config| {
             let (get_requests, waiting) = mpsc::channel(WAITING);
             let reads = read_all(keys.clone(), waiting, Redis::new(config.clone()));
-            tasks.spawn(stop.clone().run_until_cancelled_owned(reads));
+            context.tasks().spawn(context.stop().clone().run_until_cancelled_owned(reads));
             let subscriptions = Arc::new(Subscriptions::new(config, keys.clone()));
             let listener = Arc::clone(&subscriptions);
-            tasks.spawn(stop.clone().run_until_cancelled_owned(async move { listener.run().await }));
+            context
+                .tasks()
+                .spawn(context.stop().clone().run_until_cancelled_owned(async move { listener.run().await }));
             Workers { get_requests, subscriptions }
         });
         Self { keys, workers }
@@ -147,6 +141,12 @@ impl RedisProxy {
                 Ok(None)
             }
         }
+    }
+}
+
+impl Component for RedisProxy {
+    fn topics(self: Arc<Self>) -> Vec<Arc<dyn Topic>> {
+        vec![self]
     }
 }
 

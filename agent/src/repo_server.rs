@@ -24,7 +24,7 @@ use tiphys_kube::informer::Change;
 use tiphys_manifests::packed;
 use tiphys_proto::repository::ManifestResponse;
 use tiphys_sync::reconciler::Reconciler;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -34,7 +34,7 @@ use self::principal::Renderer;
 use self::slots::Found;
 use self::store::{ApplicationAnswers, Store};
 use self::wanted::{Lookup, Wanted};
-use crate::component::{Component, Components, ResourceChange, WaitingFor};
+use crate::component::{Component, Components, Context, ResourceChange, WaitingFor};
 use crate::connection::Link;
 use crate::connection::principal::Principal;
 
@@ -98,17 +98,11 @@ impl Origin {
 }
 
 impl<L: Link> RepoServer<L> {
-    pub(crate) fn new(
-        port: Port,
-        client: kube::Client,
-        link: Arc<L>,
-        connected: watch::Receiver<bool>,
-        reconciler: Arc<Reconciler>,
-        principal: Arc<Principal>,
-    ) -> Self {
+    pub(crate) fn new(context: &Context, port: Port, link: Arc<L>, reconciler: Arc<Reconciler>) -> Self {
+        let principal = Arc::clone(context.principal());
         let service = ManifestService {
-            store: Store::new(client, &principal),
-            renderer: Renderer::new(link, connected, Arc::clone(&principal)),
+            store: Store::new(context.client(), &principal),
+            renderer: Renderer::new(link, context.connected(), Arc::clone(&principal)),
             reconciler,
             principal,
             retries: WorkQueue::default(),

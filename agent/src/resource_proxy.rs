@@ -12,7 +12,7 @@
 //! The caller's credentials never reach the API server. [`impersonation`] decides on the identity of a request.
 
 mod application_objects;
-pub(crate) mod argocd_agent;
+mod argocd_agent;
 mod impersonation;
 pub(crate) mod options;
 mod policy;
@@ -20,15 +20,23 @@ pub(crate) mod policy_file;
 mod serve;
 mod template;
 
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use http::StatusCode;
+use tiphys_core::model::Mode;
 use tiphys_kube::client::api_server::ApiServer;
+use tiphys_kube::informer::Store;
 use tiphys_net::http::refusal::Refusal;
+use tiphys_sync::session::topic::Topic;
 use tokio::sync::watch;
 
-pub(crate) use self::application_objects::ApplicationObjects;
+use self::application_objects::ApplicationObjects;
+use self::argocd_agent::EventRequests;
 pub use self::policy::{AllowList, Policy};
+use crate::argocd_settings::ArgoCdSettings;
+use crate::component::{Component, Context};
+use crate::connection::Link;
 use crate::metrics::Metrics;
 
 /// The settings of the agent's resource proxy.
@@ -43,24 +51,57 @@ pub struct ProxyConfig {
     pub impersonate: bool,
 }
 
-/// The agent's part of the resource proxy.
+/// The component that answers the control plane's requests to this cluster's API, in the tunnel and as events.
+pub(crate) struct ResourceProxy {
+    /// The proxy, or `None` if the control plane has no access.
+    proxy: Option<Arc<Proxy>>,
+    /// Answers the requests of argocd-agent principals, which have no tunnel.
+    event_requests: Arc<EventRequests>,
+}
+
+impl ResourceProxy {
+    /// Creates the component. Without `config`, it refuses each request. Port-forwards into `runner_namespace` are always refused.
+    pub(crate) fn new(
+        context: &Context,
+        config: Option<ProxyConfig>,
+        applications: Store,
+        argocd_settings: watch::Receiver<Option<ArgoCdSettings>>,
+        runner_namespace: Option<String>,
+    ) -> Self {
+        let metrics = Arc::clone(&context.principal().metrics);
+        let proxy = config.map(|config| {
+            let namespace = context.principal().namespaces().own().to_owned();
+            let managed = ApplicationObjects::new(context.client(), namespace, applications, argocd_settings);
+            Arc::new(Proxy { config, managed, runner_namespace, metrics })
+        });
+        let event_requests = Arc::new(EventRequests::new(context, proxy.clone()));
+        Self { proxy, event_requests }
+    }
+
+    /// Returns the server of the requests in the tunnel, or `None` if the control plane has no access.
+    pub(crate) fn tunnel_host(&self) -> Option<Arc<Proxy>> {
+        self.proxy.clone()
+    }
+
+    /// Serves logs and terminals for an argocd-agent principal during a session. Dropping the future ends them.
+    pub(crate) async fn serve_streams(&self, link: &impl Link, mode: Mode) -> Infallible {
+        self.event_requests.serve_streams(link, mode).await
+    }
+}
+
+impl Component for ResourceProxy {
+    fn topics(self: Arc<Self>) -> Vec<Arc<dyn Topic>> {
+        vec![self.event_requests.clone()]
+    }
+}
+
+/// Checks requests against the policy, and forwards them to the API server.
 pub(crate) struct Proxy {
     config: ProxyConfig,
     managed: ApplicationObjects,
     /// The namespace of the runner's pod. Port-forwards into it are refused, even if the policy allows them.
     runner_namespace: Option<String>,
     metrics: Arc<Metrics>,
-}
-
-impl Proxy {
-    pub(crate) fn new(
-        config: ProxyConfig,
-        managed: ApplicationObjects,
-        runner_namespace: Option<String>,
-        metrics: Arc<Metrics>,
-    ) -> Self {
-        Self { config, managed, runner_namespace, metrics }
-    }
 }
 
 fn forbidden(why: String) -> Refusal {

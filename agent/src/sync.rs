@@ -1,43 +1,197 @@
 //! Synchronisation of Argo CD resources with the control plane.
 
-pub(crate) mod absent;
-pub(crate) mod claims;
-pub(crate) mod copies;
-pub(crate) mod debouncer;
-pub(crate) mod event_recorder;
-pub(crate) mod imports;
-pub(crate) mod inbound;
-pub(crate) mod late_applications;
+mod absent;
+mod claims;
+mod copies;
+mod debouncer;
+mod event_recorder;
+mod imports;
+mod inbound;
+mod late_applications;
 pub(crate) mod options;
-pub(crate) mod other_namespaces;
-pub(crate) mod outbound;
-pub(crate) mod outdated;
-pub(crate) mod replaced;
-pub(crate) mod resource_watch;
-pub(crate) mod resync;
-pub(crate) mod to_local;
+mod other_namespaces;
+mod outbound;
+mod outdated;
+mod replaced;
+mod resource_watch;
+mod resync;
+mod to_local;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::claims::ClusterDescriber;
+use tiphys_core::model::cluster_claims::ClusterClaims;
+use tiphys_kube::event_recorder::EventRecorder;
+use tiphys_kube::informer::Stores;
+use tiphys_sync::backend::Backend;
+use tiphys_sync::protocol::resync::digest::Scope;
+use tiphys_sync::reconciler::{NamespaceCreation, Reconciler, Rules};
+
+use self::absent::AbsentObjects;
+use self::claims::{ClusterDescriber, OwnNames};
+use self::copies::Copies;
 use self::event_recorder::ResourceEventRecorder;
 use self::imports::Imports;
 use self::late_applications::LateApplications;
+use self::options::SyncSettings;
+use self::other_namespaces::{OtherCopy, OtherNamespaces};
 use self::outbound::Outbound;
+use self::outdated::OutdatedCopies;
 use self::replaced::ReplacedObjects;
+use self::resource_watch::ResourceWatch;
 use self::resync::Resync;
+use crate::argocd_settings::SettingsWatch;
+use crate::component::{Component, Context, PlainTopic};
+
+/// The synchronisation as the rest of the agent sees it: its components, and the steps that it takes in each session.
+pub(crate) struct Synchronisation {
+    /// All components except `describer`, in the order in which they become ready and hear of changes.
+    components: Vec<Arc<dyn Component>>,
+    reconciler: Arc<Reconciler>,
+    describer: Arc<ClusterDescriber>,
+    copies: Arc<Copies>,
+    late: Arc<LateApplications>,
+    other_namespaces: Arc<OtherNamespaces>,
+}
+
+/// The facts about this cluster from which the claims of one session were built.
+pub(crate) struct Findings {
+    cluster_names: OwnNames,
+    copies_elsewhere: Vec<OtherCopy>,
+}
+
+impl Synchronisation {
+    /// Creates the stores, the reconciler and the components, and starts nothing.
+    ///
+    /// `argocd_settings` becomes one of the components, because copies cannot be translated before it is ready. With `has_catalog`,
+    /// fleet-wide keys are synchronised too, and the exports of other clusters up to `import_limit` bytes.
+    pub(crate) fn new(
+        context: &Context,
+        settings: &SyncSettings,
+        argocd_settings: Arc<SettingsWatch>,
+        recorder: EventRecorder,
+        has_catalog: bool,
+        import_limit: u64,
+    ) -> Self {
+        let client = context.client();
+        let principal = Arc::clone(context.principal());
+        let namespaces = principal.namespaces();
+        let selector = settings.label_selector.as_deref();
+        let (stores, informers) =
+            Stores::watch(&client, namespaces.own(), namespaces.of_applications(), selector, has_catalog);
+        let event_recorder = ResourceEventRecorder::new(recorder.clone());
+        let rules = reconciler_rules(settings, &event_recorder);
+        let reconciler = Arc::new(Reconciler::new(stores, Backend::new(client.clone()), rules));
+
+        let outbound = Arc::new(Outbound::new(
+            principal,
+            reconciler.clone(),
+            argocd_settings.subscribe(),
+            settings.buffer_interval,
+        ));
+        let absent = Arc::new(AbsentObjects::new(outbound.clone()));
+        let resync = Arc::new(Resync::new(outbound.clone(), absent.clone()));
+        let copies = Arc::new(Copies::new(outbound.clone(), absent.clone(), event_recorder.clone()));
+        let late = Arc::new(LateApplications::new(outbound.clone()));
+        let replaced = Arc::new(ReplacedObjects::new(outbound.clone()));
+        let describer = Arc::new(ClusterDescriber::new(outbound.clone(), client.clone()));
+        let other_namespaces = Arc::new(OtherNamespaces::new(outbound.clone(), client));
+        let topic = SyncTopic {
+            outbound: outbound.clone(),
+            resync: resync.clone(),
+            late: late.clone(),
+            replaced: replaced.clone(),
+            describer: describer.clone(),
+            event_recorder,
+            resync_interval: settings.resync_interval,
+            imports: Imports::new(import_limit),
+        };
+
+        let components: Vec<Arc<dyn Component>> = vec![
+            Arc::new(ResourceWatch::new(outbound.clone(), resync, recorder, informers)),
+            argocd_settings,
+            outbound.clone(),
+            copies.clone(),
+            absent,
+            Arc::new(OutdatedCopies::new(outbound)),
+            late.clone(),
+            replaced,
+            other_namespaces.clone(),
+            Arc::new(PlainTopic(Arc::new(topic))),
+        ];
+        Self { components, reconciler, describer, copies, late, other_namespaces }
+    }
+
+    /// Returns the components that watch, write and send resources. They are ready when the first lists are complete.
+    pub(crate) fn components(&self) -> Vec<Arc<dyn Component>> {
+        self.components.clone()
+    }
+
+    /// Returns the component that reads the cluster's identity. It is separate, because it becomes ready later than the others,
+    /// when the pauses are in force again.
+    pub(crate) fn identity_reader(&self) -> Arc<dyn Component> {
+        self.describer.clone()
+    }
+
+    /// Returns the reconciler, through which other features read and write the synchronised resources.
+    pub(crate) fn reconciler(&self) -> &Arc<Reconciler> {
+        &self.reconciler
+    }
+
+    /// Describes this cluster for a new session. Copies in other namespaces are looked for only if no principal has accepted this
+    /// process yet (`is_first`).
+    pub(crate) async fn describe_cluster(&self, is_first: bool) -> (ClusterClaims, Findings) {
+        let copies_elsewhere =
+            if is_first { self.other_namespaces.copies_elsewhere().await } else { Vec::new() };
+        let cluster_names = self.describer.cluster_names().await;
+        let claims = self.describer.claims(&copies_elsewhere, cluster_names.clone());
+        (claims, Findings { cluster_names, copies_elsewhere })
+    }
+
+    /// Begins to remove this agent's copies from other namespaces, because a principal has accepted the claims that name them.
+    pub(crate) fn on_accepted(&self, findings: &Findings) {
+        self.other_namespaces.queue_copies_elsewhere(&findings.copies_elsewhere);
+    }
+
+    /// Waits until Argo CD knows this cluster by other names than those in `findings`. For a managed agent, it never returns.
+    pub(crate) async fn cluster_renamed(&self, findings: &Findings) {
+        self.describer.cluster_renamed(&findings.cluster_names).await;
+    }
+
+    /// Takes over from another replica of this agent, whose copies on the cluster become the desired states.
+    pub(crate) fn take_over(&self) {
+        self.copies.take_over();
+    }
+
+    /// Lets Argo CD look at the affected Applications again, when a pause stops it (`is_stopped`) or lets it go on.
+    pub(crate) fn on_pause(&self, is_stopped: bool) {
+        self.late.check_applications(is_stopped);
+    }
+}
+
+/// Returns the rules by which the agent writes its copies.
+fn reconciler_rules(settings: &SyncSettings, recorder: &ResourceEventRecorder) -> Rules {
+    Rules {
+        scope: Scope::Spec,
+        policy: settings.policy,
+        on_adoption: Some(recorder.on_adoption()),
+        recorder: recorder.recorder(),
+        namespaces: settings.create_namespaces.then(NamespaceCreation::default),
+        on_recreate: settings.on_recreate.clone(),
+        missing_delay: Duration::ZERO,
+    }
+}
 
 /// The topic for events about Argo CD's resources. The module `inbound` handles those from the principal, and `outbound` builds
 /// those for it.
-pub(crate) struct SyncTopic {
-    pub(crate) outbound: Arc<Outbound>,
-    pub(crate) resync: Arc<Resync>,
-    pub(crate) late: Arc<LateApplications>,
-    pub(crate) replaced: Arc<ReplacedObjects>,
-    pub(crate) describer: Arc<ClusterDescriber>,
-    pub(crate) event_recorder: ResourceEventRecorder,
+struct SyncTopic {
+    outbound: Arc<Outbound>,
+    resync: Arc<Resync>,
+    late: Arc<LateApplications>,
+    replaced: Arc<ReplacedObjects>,
+    describer: Arc<ClusterDescriber>,
+    event_recorder: ResourceEventRecorder,
     /// The mean time between two resyncs with a Tiphys principal. With `None`, they happen only at the start of a session.
-    pub(crate) resync_interval: Option<Duration>,
-    pub(crate) imports: Imports,
+    resync_interval: Option<Duration>,
+    imports: Imports,
 }

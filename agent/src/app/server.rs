@@ -23,7 +23,7 @@ use crate::app::components::{Base, assemble};
 use crate::app::session::{self, ConnectionStatus, Session};
 use crate::cluster_info::ClusterCacheConfig;
 use crate::commands::RunnerAddress;
-use crate::component::{self, Component};
+use crate::component::{self, Component, Context};
 use crate::connection::monitor::SessionMonitor;
 use crate::connection::namespaces::Namespaces;
 use crate::connection::principal::{Principal, SOURCE};
@@ -222,16 +222,21 @@ impl<L: Link> Agent<L> {
         let base = Base {
             repo_server: config.repo_server.take(),
             link: Arc::clone(&link),
-            principal: Arc::clone(&peer),
             pauses: fleet.clone(),
-            connected: connected.subscribe(),
             cluster: Arc::clone(&cluster),
         };
-        let parts = assemble(&config, base, &tasks, &stop);
+        let context = Context::new(
+            config.client.clone(),
+            Arc::clone(&peer),
+            connected.subscribe(),
+            tasks.clone(),
+            stop.clone(),
+        );
+        let parts = assemble(&config, &context, base);
 
         let serve = async {
             component::start(&parts.components, &tasks, &stop, &|reason| cluster.not_ready(reason)).await;
-            let stores = &parts.outbound.reconciler.stores;
+            let stores = &parts.sync.reconciler().stores;
             tracing::info!(
                 applications = stores.applications().len(),
                 projects = stores.of(Kind::AppProject).len(),

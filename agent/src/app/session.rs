@@ -171,10 +171,7 @@ impl<L: Link> Session<L> {
     /// `is_first` says that no principal has accepted this process yet. `ping_timeout` is the timeout of the first ping.
     async fn connect(&self, cancel: &CancellationToken, is_first: bool, ping_timeout: Duration) -> Error {
         let offer = self.offered_features();
-        let elsewhere =
-            if is_first { self.parts.other_namespaces.copies_elsewhere().await } else { Vec::new() };
-        let cluster_names = self.parts.describer.cluster_names().await;
-        let claims = self.parts.describer.claims(&elsewhere, cluster_names.clone());
+        let (claims, findings) = self.parts.sync.describe_cluster(is_first).await;
         let opened = match self.link.open(self.principal.mode(), offer, claims).await {
             Ok(opened) => opened,
             Err(error) => return error,
@@ -194,7 +191,7 @@ impl<L: Link> Session<L> {
         let acceptance = async {
             if features.wait_for(Option::is_some).await.is_ok() {
                 self.report_connected();
-                self.parts.other_namespaces.queue_copies_elsewhere(elsewhere);
+                self.parts.sync.on_accepted(&findings);
             }
             std::future::pending().await
         };
@@ -218,7 +215,7 @@ impl<L: Link> Session<L> {
             never = self.send_heartbeats() => never,
             has_answered = silence => if has_answered { pump::End::Silent.into() } else { Error::Stalled },
             reason = self.link.needs_reconnect() => reason,
-            () = self.parts.describer.cluster_renamed(&cluster_names) => Error::Renamed,
+            () = self.parts.sync.cluster_renamed(&findings) => Error::Renamed,
         }
     }
 
@@ -240,7 +237,7 @@ impl<L: Link> Session<L> {
         let answer = tokio::time::timeout(ANSWER_TIME, features.wait_for(Option::is_some)).await;
         let is_refused = matches!(answer, Ok(Err(_)));
         if !is_refused {
-            self.parts.copies.take_over();
+            self.parts.sync.take_over();
         }
     }
 
@@ -257,9 +254,9 @@ impl<L: Link> Session<L> {
     /// Serves logs and terminals for an argocd-agent principal in a task of their own. Dropping the handle ends them.
     fn spawn_logs_and_terminals(&self) -> AbortOnDropHandle<Infallible> {
         let link = Arc::clone(&self.link);
-        let requests = self.parts.api_requests.clone();
+        let proxy = Arc::clone(&self.parts.resource_proxy);
         let mode = self.principal.mode();
-        AbortOnDropHandle::new(tasks::spawn(async move { requests.serve_streams(&*link, mode).await }))
+        AbortOnDropHandle::new(tasks::spawn(async move { proxy.serve_streams(&*link, mode).await }))
     }
 
     /// Queues a heartbeat event at each interval, if one is configured. Never returns.

@@ -18,7 +18,7 @@ const VERSION_INTERVAL: Duration = Duration::from_mins(10);
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// The report of the cluster's facts. It is sent in each session and after each change, once any fact is known.
-pub(crate) const REPORT: Report<ClusterFacts> = Report {
+pub(super) const REPORT: Report<ClusterFacts> = Report {
     target: &[Target::ClusterFacts],
     kind: EventKind::StatusUpdate,
     name: "facts",

@@ -22,7 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The report of the cluster's health. The principal assumes that each session begins without a problem, so a new session needs
 /// the report only if the cluster has one.
-pub(crate) const REPORT: Report<Health> = Report {
+pub(super) const REPORT: Report<Health> = Report {
     target: &[Target::ClusterCacheInfo],
     kind: EventKind::ClusterHealth,
     name: "health",

@@ -25,13 +25,13 @@ use super::stored::{self, StoredPauses};
 use crate::connection::principal::Principal;
 
 /// The parts of the agent on which pauses act.
-pub(crate) struct Cluster {
-    pub(crate) reconciler: Arc<Reconciler>,
-    pub(crate) principal: Arc<Principal>,
+pub(super) struct Cluster {
+    pub(super) reconciler: Arc<Reconciler>,
+    pub(super) principal: Arc<Principal>,
     /// The API for the ConfigMaps in the agent's namespace.
-    pub(crate) maps: Api<ConfigMap>,
+    pub(super) maps: Api<ConfigMap>,
     /// The agent has a label selector, which may hide AppProjects from it.
-    pub(crate) has_selector: bool,
+    pub(super) has_selector: bool,
 }
 
 impl Cluster {
@@ -108,7 +108,7 @@ impl PauseState {
     /// Applies each change of the pauses to the cluster and the readiness, and then confirms it to the principal. Never returns.
     ///
     /// `on_stop` is called with true when Argo CD has to stop, and with false when it may go on.
-    pub(crate) async fn apply(&self, cluster: &Cluster, on_stop: impl Fn(bool)) {
+    pub(super) async fn apply(&self, cluster: &Cluster, on_stop: impl Fn(bool)) {
         let settings = self.settings;
         let stops_argocd =
             settings.is_enabled && (cluster.principal.mode() == Mode::Managed || settings.freezes);

@@ -71,7 +71,7 @@ fn parse_state(text: &str) -> Result<FleetState, Error> {
 
 impl PauseState {
     /// Asks the principal for the pauses at each interval, and backs off after failures. Never returns.
-    pub(crate) async fn poll<L: Link>(&self, link: &L, mode: Mode, interval: Duration) {
+    pub(super) async fn poll<L: Link>(&self, link: &L, mode: Mode, interval: Duration) {
         tracing::info!("Distributed Control: polling, interval: {}s", interval.as_secs_f64());
         let mut connection = Connection { link, fleet: self, mode, client: None, known_tag: String::new() };
         let mut backoff = Backoff::random(Schedule::default());

@@ -14,7 +14,7 @@ const NAME: &str = "tiphys-control";
 
 impl PauseState {
     /// Watches the ConfigMap with local commands, and applies each of its states. Returns only if the agent may not read it.
-    pub(crate) async fn follow_config_map(&self, maps: Api<ConfigMap>) {
+    pub(super) async fn follow_config_map(&self, maps: Api<ConfigMap>) {
         let mut states = Reflector::one(maps, NAME);
         loop {
             match states.next_state().await {

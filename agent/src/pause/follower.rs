@@ -2,22 +2,40 @@
 
 use std::sync::Arc;
 
+use tiphys_sync::reconciler::Reconciler;
 use tiphys_sync::session::topic::Topic;
 use tokio_util::sync::CancellationToken;
 
 use super::PauseState;
-use crate::component::{Component, Components, WaitingFor};
+use crate::component::{Component, Components, Context, WaitingFor};
 use crate::connection::Link;
 use crate::pause::apply::Cluster;
 use crate::pause::topic::PauseTopic;
 
 /// The component that receives pauses from the principal and from the local ConfigMap, and applies them.
 pub(crate) struct PauseFollower<L> {
-    pub(crate) state: PauseState,
-    pub(crate) cluster: Cluster,
-    pub(crate) link: Arc<L>,
+    state: PauseState,
+    cluster: Cluster,
+    link: Arc<L>,
     /// Called with true when Argo CD has to stop, and with false when it may go on.
-    pub(crate) on_stop: Box<dyn Fn(bool) + Send + Sync>,
+    on_stop: Box<dyn Fn(bool) + Send + Sync>,
+}
+
+impl<L> PauseFollower<L> {
+    /// Creates the component. `has_selector` says that the agent has a label selector, which may hide AppProjects from it. `on_stop`
+    /// is called with true when Argo CD has to stop, and with false when it may go on.
+    pub(crate) fn new(
+        context: &Context,
+        state: PauseState,
+        link: Arc<L>,
+        reconciler: Arc<Reconciler>,
+        has_selector: bool,
+        on_stop: impl Fn(bool) + Send + Sync + 'static,
+    ) -> Self {
+        let principal = Arc::clone(context.principal());
+        let cluster = Cluster { reconciler, principal, maps: context.config_maps(), has_selector };
+        Self { state, cluster, link, on_stop: Box::new(on_stop) }
+    }
 }
 
 #[tonic::async_trait]

@@ -10,7 +10,7 @@ use tiphys_sync::session::topic::{Outcome, Topic};
 
 use super::PauseState;
 
-pub(crate) struct PauseTopic(pub(crate) PauseState);
+pub(super) struct PauseTopic(pub(super) PauseState);
 
 impl Topic for PauseTopic {
     fn targets(&self) -> &'static [Target] {

@@ -38,7 +38,7 @@ const KINDS: usize = 1000;
 const CRD_KIND: &str = "CustomResourceDefinition";
 
 /// Asks the API server whether objects belong to an Application.
-pub(crate) struct ApplicationObjects {
+pub(super) struct ApplicationObjects {
     client: Client,
     /// The namespace of Argo CD.
     namespace: String,
@@ -71,7 +71,7 @@ impl Candidate {
 }
 
 impl ApplicationObjects {
-    pub(crate) fn new(
+    pub(super) fn new(
         client: Client,
         namespace: String,
         applications: Store,

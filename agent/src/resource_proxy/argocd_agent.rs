@@ -37,6 +37,7 @@ use self::recent_ids::RecentIds;
 use self::streams::{StreamRequest, StreamRequests};
 use self::translate::ApiCall;
 use super::{Proxy, bad_request};
+use crate::component::Context;
 use crate::connection::Link;
 use crate::connection::principal::Principal;
 
@@ -53,7 +54,7 @@ const MAX_LOGGED_ID: usize = 64;
 
 /// Handles API requests that arrive as events.
 #[derive(Clone)]
-pub(crate) struct EventRequests {
+pub(super) struct EventRequests {
     /// The resource proxy, or `None` if it is disabled.
     proxy: Option<Arc<Proxy>>,
     principal: Arc<Principal>,
@@ -67,18 +68,13 @@ pub(crate) struct EventRequests {
 }
 
 impl EventRequests {
-    /// Creates the topic. Its requests run in `tasks`, and are cancelled with `stop`.
-    pub(crate) fn new(
-        proxy: Option<Arc<Proxy>>,
-        principal: &Arc<Principal>,
-        tasks: &Tasks,
-        stop: &CancellationToken,
-    ) -> Self {
+    /// Creates the topic. Its requests are cancelled when the agent stops.
+    pub(super) fn new(context: &Context, proxy: Option<Arc<Proxy>>) -> Self {
         Self {
             proxy,
-            principal: Arc::clone(principal),
-            tasks: tasks.clone(),
-            stop: stop.clone(),
+            principal: Arc::clone(context.principal()),
+            tasks: context.tasks().clone(),
+            stop: context.stop().clone(),
             pending_permits: Arc::new(Semaphore::new(MAX_PENDING_REQUESTS)),
             request_permits: Arc::new(Semaphore::new(MAX_PARALLEL_REQUESTS)),
             recent_writes: Arc::default(),
@@ -87,7 +83,7 @@ impl EventRequests {
     }
 
     /// Serves logs and terminals during a session. Dropping the future ends them.
-    pub(crate) async fn serve_streams(&self, link: &impl Link, mode: Mode) -> Infallible {
+    pub(super) async fn serve_streams(&self, link: &impl Link, mode: Mode) -> Infallible {
         self.stream_requests.serve(link, mode, self.proxy.as_ref()).await
     }
 

@@ -23,7 +23,7 @@ const WORKERS: usize = 4;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The component that asks the API server about missing resources, before their deletion is reported to the principal.
-pub(crate) struct AbsentObjects {
+pub(super) struct AbsentObjects {
     outbound: Arc<Outbound>,
     /// The resources that wait for their check, each with its last known state.
     absent: WorkQueue<ResourceKey, Arc<Object>>,
@@ -50,17 +50,17 @@ impl Component for AbsentObjects {
 }
 
 impl AbsentObjects {
-    pub(crate) fn new(outbound: Arc<Outbound>) -> Self {
+    pub(super) fn new(outbound: Arc<Outbound>) -> Self {
         Self { outbound, absent: WorkQueue::default() }
     }
 
     /// Queues a check of whether a resource was deleted. `last` is its last known state.
-    pub(crate) fn check_absent(&self, key: ResourceKey, last: Arc<Object>) {
+    pub(super) fn check_absent(&self, key: ResourceKey, last: Arc<Object>) {
         self.absent.enqueue(key, last);
     }
 
     /// Queues a check of whether a resource was deleted, when only its key and UID are known.
-    pub(crate) fn check_unknown(&self, key: ResourceKey, uid: &SourceUid) {
+    pub(super) fn check_unknown(&self, key: ResourceKey, uid: &SourceUid) {
         let mut last = Object::new(&key.name, &kinds::api_resource(key.kind));
         last.metadata.namespace = Some(key.namespace.clone());
         last.metadata.uid = Some(uid.0.clone());

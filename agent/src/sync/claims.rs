@@ -30,9 +30,9 @@ const BACKOFF: Schedule = Schedule::between(Duration::from_millis(500), Duration
 
 /// The names and server URLs under which this cluster's own Argo CD knows the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct OwnNames {
-    pub(crate) names: BTreeSet<String>,
-    pub(crate) servers: BTreeSet<String>,
+pub(super) struct OwnNames {
+    pub(super) names: BTreeSet<String>,
+    pub(super) servers: BTreeSet<String>,
 }
 
 impl OwnNames {
@@ -63,7 +63,7 @@ impl OwnNames {
 }
 
 /// The component that builds the description of this cluster, which the agent sends when it connects.
-pub(crate) struct ClusterDescriber {
+pub(super) struct ClusterDescriber {
     outbound: Arc<Outbound>,
     client: Client,
     /// The UID of the namespace `kube-system`, which identifies this cluster. It stays unset if the agent may not read it.
@@ -88,7 +88,7 @@ impl Component for ClusterDescriber {
 }
 
 impl ClusterDescriber {
-    pub(crate) fn new(outbound: Arc<Outbound>, client: Client) -> Self {
+    pub(super) fn new(outbound: Arc<Outbound>, client: Client) -> Self {
         Self {
             outbound,
             client,
@@ -100,7 +100,7 @@ impl ClusterDescriber {
     }
 
     /// Records the number of the newest change of this kind at the control plane, for the claims of the next session.
-    pub(crate) fn set_newest_change(&self, kind: Kind, number: u64) {
+    pub(super) fn set_newest_change(&self, kind: Kind, number: u64) {
         self.newest_changes.lock().insert(kind, number);
     }
 
@@ -114,7 +114,7 @@ impl ClusterDescriber {
     /// Describes this cluster, so that the principal can detect a wrong agent name, mode or mapping.
     ///
     /// `elsewhere` are the copies in other namespaces. They are reported only if the agent's own namespace has no copies.
-    pub(crate) fn claims(&self, elsewhere: &[OtherCopy], own: OwnNames) -> ClusterClaims {
+    pub(super) fn claims(&self, elsewhere: &[OtherCopy], own: OwnNames) -> ClusterClaims {
         let principal = &self.outbound.principal;
         let stores = &self.outbound.reconciler.stores;
 
@@ -168,7 +168,7 @@ impl ClusterDescriber {
 
     /// Reads this cluster's names and URLs from the cluster Secrets of its Argo CD. The result is empty for a managed agent, and
     /// for one that may not list Secrets.
-    pub(crate) async fn cluster_names(&self) -> OwnNames {
+    pub(super) async fn cluster_names(&self) -> OwnNames {
         if self.outbound.principal.mode() == Mode::Managed {
             return OwnNames::default();
         }
@@ -190,7 +190,7 @@ impl ClusterDescriber {
 
     /// Watches Argo CD's cluster Secrets and settings, and returns when this cluster's names differ from `reported`. For a managed
     /// agent, it never returns.
-    pub(crate) async fn cluster_renamed(&self, reported: &OwnNames) {
+    pub(super) async fn cluster_renamed(&self, reported: &OwnNames) {
         if self.outbound.principal.mode() == Mode::Managed {
             return std::future::pending().await;
         }

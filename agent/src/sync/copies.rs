@@ -19,7 +19,7 @@ use crate::sync::event_recorder::ResourceEventRecorder;
 use crate::sync::outbound::{Outbound, has_reportable_change};
 
 /// The component that reverts local changes and deletions of copies, and queues their status for the principal.
-pub(crate) struct Copies {
+pub(super) struct Copies {
     outbound: Arc<Outbound>,
     absent: Arc<AbsentObjects>,
     event_recorder: ResourceEventRecorder,
@@ -52,7 +52,7 @@ impl Component for Copies {
 }
 
 impl Copies {
-    pub(crate) fn new(
+    pub(super) fn new(
         outbound: Arc<Outbound>,
         absent: Arc<AbsentObjects>,
         event_recorder: ResourceEventRecorder,
@@ -62,7 +62,7 @@ impl Copies {
 
     /// Lets this process take over from another replica, once the principal has accepted it. The other replica may have changed
     /// the copies, so their present state becomes the desired one, as after a start.
-    pub(crate) fn take_over(&self) {
+    pub(super) fn take_over(&self) {
         let Outbound { principal, reconciler, .. } = &*self.outbound;
         let mut mirror = reconciler.mirror.lock();
         mirror.remove_matching(|_, _| true);

@@ -11,7 +11,7 @@ use tiphys_core::model::{Object, ResourceKey};
 
 /// Holds back the updates of resources that were sent less than one interval ago.
 #[derive(Debug)]
-pub(crate) struct Debouncer {
+pub(super) struct Debouncer {
     interval: Duration,
     /// The resources whose interval is running, each with the update to send at its end, if any has arrived.
     resources: BTreeMap<ResourceKey, Option<Arc<Object>>>,
@@ -20,12 +20,12 @@ pub(crate) struct Debouncer {
 }
 
 impl Debouncer {
-    pub(crate) fn new(interval: Duration) -> Self {
+    pub(super) fn new(interval: Duration) -> Self {
         Self { interval, resources: BTreeMap::new(), due: BTreeSet::new() }
     }
 
     /// Returns true if the update is to be sent now. Otherwise it is kept until the interval ends.
-    pub(crate) fn offer(&mut self, key: &ResourceKey, object: &Arc<Object>, now: Instant) -> bool {
+    pub(super) fn offer(&mut self, key: &ResourceKey, object: &Arc<Object>, now: Instant) -> bool {
         match self.resources.get_mut(key) {
             Some(waiting) => {
                 *waiting = Some(Arc::clone(object));
@@ -39,14 +39,14 @@ impl Debouncer {
     }
 
     /// Discards a pending update, because the resource was deleted or is no longer published.
-    pub(crate) fn discard_pending(&mut self, key: &ResourceKey) {
+    pub(super) fn discard_pending(&mut self, key: &ResourceKey) {
         if let Some(waiting) = self.resources.get_mut(key) {
             *waiting = None;
         }
     }
 
     /// Removes and returns the pending updates whose interval has ended. Each of them starts a new interval.
-    pub(crate) fn take_due(&mut self, now: Instant) -> Vec<(ResourceKey, Arc<Object>)> {
+    pub(super) fn take_due(&mut self, now: Instant) -> Vec<(ResourceKey, Arc<Object>)> {
         let mut released = Vec::new();
         while self.due.first().is_some_and(|(due, _)| *due <= now) {
             let Some((_, key)) = self.due.pop_first() else { break };
@@ -59,7 +59,7 @@ impl Debouncer {
     }
 
     /// Returns when the next interval ends, or `None` if none is running.
-    pub(crate) fn next_due(&self) -> Option<Instant> {
+    pub(super) fn next_due(&self) -> Option<Instant> {
         self.due.first().map(|(due, _)| *due)
     }
 

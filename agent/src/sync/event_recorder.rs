@@ -5,26 +5,26 @@ use tiphys_kube::event_recorder::{Event, EventRecorder, Regarding};
 use tiphys_sync::reconciler::Reverted;
 
 #[derive(Clone, Debug)]
-pub(crate) struct ResourceEventRecorder(EventRecorder);
+pub(super) struct ResourceEventRecorder(EventRecorder);
 
 impl ResourceEventRecorder {
-    pub(crate) fn new(recorder: EventRecorder) -> Self {
+    pub(super) fn new(recorder: EventRecorder) -> Self {
         Self(recorder)
     }
 
-    pub(crate) fn recorder(&self) -> EventRecorder {
+    pub(super) fn recorder(&self) -> EventRecorder {
         self.0.clone()
     }
 
     /// Returns the recorder and the Event with which the reconciler reports that a cluster's own object has become a copy.
-    pub(crate) fn on_adoption(&self) -> (EventRecorder, Event) {
+    pub(super) fn on_adoption(&self) -> (EventRecorder, Event) {
         let note = "the control plane has a resource of this name, and owns this one from now on: the annotation \
                     tiphys.io/replaced has the former content, which comes back when the control plane's is deleted";
         (self.0.clone(), Event::warning("TakenOver", "Adopt", note))
     }
 
     /// Records on the local object `here` that the agent has refused a change from the control plane.
-    pub(crate) fn record_refusal(&self, kind: Kind, here: &Object, why: &str) {
+    pub(super) fn record_refusal(&self, kind: Kind, here: &Object, why: &str) {
         let note = format!("a change from the control plane was refused: {why}");
         self.0.record(
             Regarding::object(kind, here),
@@ -33,7 +33,7 @@ impl ResourceEventRecorder {
     }
 
     /// Records that a local change or deletion was reverted, because the control plane owns the resource.
-    pub(crate) fn record_revert(&self, kind: Kind, undone: &Reverted) {
+    pub(super) fn record_revert(&self, kind: Kind, undone: &Reverted) {
         let (object, note) = match undone {
             Reverted::Change(object) => {
                 (object, "a local change was reverted: the control plane owns this resource, change it there")

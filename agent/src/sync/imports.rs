@@ -10,7 +10,7 @@ use tiphys_core::model::object::ObjectExt as _;
 use tiphys_sync::protocol::key_removal::is_export;
 
 /// Accounts for the space that other clusters' catalog exports take in this cluster's ConfigMaps.
-pub(crate) struct Imports {
+pub(super) struct Imports {
     /// The most bytes that all exports together may have.
     limit: u64,
     /// The size of each ConfigMap as it was last admitted, or 0 if it was refused. The informer's store shows it only later.
@@ -18,7 +18,7 @@ pub(crate) struct Imports {
 }
 
 impl Imports {
-    pub(crate) fn new(limit: u64) -> Self {
+    pub(super) fn new(limit: u64) -> Self {
         Self { limit, decided: Mutex::default() }
     }
 

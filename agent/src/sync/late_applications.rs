@@ -26,7 +26,7 @@ const DELAYS: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(5), D
 
 /// Selects the Applications of a changed AppProject that need a refresh.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Late {
+pub(super) enum Late {
     /// Selects the Applications that wait for a sync, and those whose conditions do not match the AppProject any more.
     Waiting,
     /// Selects the Applications with a running sync that Argo CD has not halted yet.
@@ -34,7 +34,7 @@ pub(crate) enum Late {
 }
 
 /// The component that refreshes "late" Applications, whose state does not reflect a change of their AppProject yet.
-pub(crate) struct LateApplications {
+pub(super) struct LateApplications {
     outbound: Arc<Outbound>,
     /// The AppProjects that allow other syncs than before, and wait for the refreshes of their Applications.
     opened: WorkQueue<ResourceKey, Late>,
@@ -58,12 +58,12 @@ impl Component for LateApplications {
 }
 
 impl LateApplications {
-    pub(crate) fn new(outbound: Arc<Outbound>) -> Self {
+    pub(super) fn new(outbound: Arc<Outbound>) -> Self {
         Self { outbound, opened: WorkQueue::default() }
     }
 
     /// Queues the AppProjects with late Applications when a pause stops Argo CD, or lets it go on.
-    pub(crate) fn check_applications(&self, is_stopped: bool) {
+    pub(super) fn check_applications(&self, is_stopped: bool) {
         let late = if is_stopped { Late::Syncing } else { Late::Waiting };
         for project in self.outbound.reconciler.stores.of(Kind::AppProject).all() {
             let key = project.key(Kind::AppProject);
@@ -74,7 +74,7 @@ impl LateApplications {
     }
 
     /// Queues an AppProject if its desired state has fewer sync windows than `old`, or if it was closed or reopened.
-    pub(crate) fn check_project(&self, key: &ResourceKey, old: &Object) {
+    pub(super) fn check_project(&self, key: &ResourceKey, old: &Object) {
         let windows = |project: &Object| ProjectSpec::of(project).sync_windows().len();
         let is_late = match self.outbound.reconciler.mirror.lock().get(key) {
             Some(Desired::Present(new)) => windows(new) < windows(old) || is_closed(new) != is_closed(old),

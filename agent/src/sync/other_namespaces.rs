@@ -36,14 +36,14 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The copy of an Application in another namespace than the agent's.
 #[derive(Debug)]
-pub(crate) struct OtherCopy {
+pub(super) struct OtherCopy {
     /// The name of the agent that the copy was made for.
-    pub(crate) agent: String,
-    pub(crate) key: ResourceKey,
+    pub(super) agent: String,
+    pub(super) key: ResourceKey,
     /// The UID of the original.
-    pub(crate) uid: SourceUid,
+    pub(super) uid: SourceUid,
     /// The UID of the control plane that the copy came from.
-    pub(crate) control_plane: String,
+    pub(super) control_plane: String,
 }
 
 impl OtherCopy {
@@ -82,7 +82,7 @@ async fn list_everywhere(client: &Client) -> kube::Result<Vec<Identity>> {
 }
 
 /// The component that removes copies which destination-based mapping has left in other namespaces.
-pub(crate) struct OtherNamespaces {
+pub(super) struct OtherNamespaces {
     outbound: Arc<Outbound>,
     client: Client,
     /// The copies that wait for their removal, each with the UID of its original.
@@ -100,7 +100,7 @@ impl Component for OtherNamespaces {
 }
 
 impl OtherNamespaces {
-    pub(crate) fn new(outbound: Arc<Outbound>, client: Client) -> Self {
+    pub(super) fn new(outbound: Arc<Outbound>, client: Client) -> Self {
         Self { outbound, client, elsewhere: WorkQueue::default() }
     }
 
@@ -134,7 +134,7 @@ impl OtherNamespaces {
 
     /// Lists the copies of Applications in other namespaces. The list is empty for an agent that is autonomous, maps by
     /// destination, or may not list them.
-    pub(crate) async fn copies_elsewhere(&self) -> Vec<OtherCopy> {
+    pub(super) async fn copies_elsewhere(&self) -> Vec<OtherCopy> {
         let namespaces = self.outbound.principal.namespaces();
         if self.outbound.principal.mode() == Mode::Autonomous || namespaces.are_kept() {
             return Vec::new();
@@ -149,14 +149,14 @@ impl OtherNamespaces {
     }
 
     /// Queues the copies of this agent for their deletion. Call this when the principal has accepted the agent.
-    pub(crate) fn queue_copies_elsewhere(&self, copies: Vec<OtherCopy>) {
+    pub(super) fn queue_copies_elsewhere(&self, copies: &[OtherCopy]) {
         let own = self.outbound.principal.agent_name();
-        for copy in copies.into_iter().filter(|copy| own.as_deref() == Some(&*copy.agent)) {
+        for copy in copies.iter().filter(|copy| own.as_deref() == Some(&*copy.agent)) {
             tracing::warn!(
                 key = %copy.key,
                 "keeping a copy from destination-based mapping until this agent's namespace has one of the same original"
             );
-            self.elsewhere.enqueue(copy.key, copy.uid);
+            self.elsewhere.enqueue(copy.key.clone(), copy.uid.clone());
         }
     }
 }

@@ -26,12 +26,12 @@ use crate::sync::debouncer::Debouncer;
 
 /// The component that puts changed resources into the outbox, and builds their events when they are sent.
 #[derive(Debug)]
-pub(crate) struct Outbound {
-    pub(crate) principal: Arc<Principal>,
-    pub(crate) reconciler: Arc<Reconciler>,
-    pub(crate) digests: DigestCache,
+pub(super) struct Outbound {
+    pub(super) principal: Arc<Principal>,
+    pub(super) reconciler: Arc<Reconciler>,
+    pub(super) digests: DigestCache,
     /// The settings of this cluster's Argo CD, or `None` until they have been read.
-    pub(crate) settings: watch::Receiver<Option<ArgoCdSettings>>,
+    pub(super) settings: watch::Receiver<Option<ArgoCdSettings>>,
     /// Limits how often each Application is sent. Without it, each update is queued at once.
     debouncer: Option<Mutex<Debouncer>>,
     /// Wakes the task that sends delayed updates when the debouncer has held one back.
@@ -76,7 +76,7 @@ impl Component for Outbound {
 
 impl Outbound {
     /// Creates the component. `interval` is the shortest time between two updates of an Application; `None` sets no limit.
-    pub(crate) fn new(
+    pub(super) fn new(
         principal: Arc<Principal>,
         reconciler: Arc<Reconciler>,
         settings: watch::Receiver<Option<ArgoCdSettings>>,
@@ -93,7 +93,7 @@ impl Outbound {
         }
     }
 
-    pub(crate) fn settings(&self) -> ArgoCdSettings {
+    pub(super) fn settings(&self) -> ArgoCdSettings {
         self.settings.borrow().clone().unwrap_or_default()
     }
 
@@ -128,7 +128,7 @@ impl Outbound {
     }
 
     /// Queues a resource like [`Self::put`], but delays the update of an Application that was sent a moment ago.
-    pub(crate) fn put_debounced(&self, kind: Kind, object: &Arc<Object>, created: bool) {
+    pub(super) fn put_debounced(&self, kind: Kind, object: &Arc<Object>, created: bool) {
         if kind == Kind::Application
             && !created
             && let Some(debouncer) = &self.debouncer
@@ -143,7 +143,7 @@ impl Outbound {
     }
 
     /// Drops the delayed update of a resource, if it has one.
-    pub(crate) fn discard_pending(&self, key: &ResourceKey) {
+    pub(super) fn discard_pending(&self, key: &ResourceKey) {
         if let Some(debouncer) = &self.debouncer {
             debouncer.lock().discard_pending(key);
         }
@@ -151,7 +151,7 @@ impl Outbound {
 
     /// Queues the state of a resource, unless an autonomous agent does not publish it. `created` says that the control plane may
     /// not have the resource yet.
-    pub(crate) fn put(&self, kind: Kind, object: &Arc<Object>, created: bool) {
+    pub(super) fn put(&self, kind: Kind, object: &Arc<Object>, created: bool) {
         if self.principal.mode() == Mode::Autonomous && !is_published(kind, object) {
             return;
         }
@@ -161,18 +161,18 @@ impl Outbound {
     }
 
     /// Queues the state of a resource that the control plane may not have yet.
-    pub(crate) fn put_created(&self, kind: Kind, object: &Arc<Object>) {
+    pub(super) fn put_created(&self, kind: Kind, object: &Arc<Object>) {
         self.put(kind, object, true);
     }
 
     /// Queues the state of a resource that the control plane has already.
-    pub(crate) fn put_update(&self, kind: Kind, object: &Arc<Object>) {
+    pub(super) fn put_update(&self, kind: Kind, object: &Arc<Object>) {
         self.put(kind, object, false);
     }
 
     /// Records that this cluster has no copy of the original `source_uid`. For an Application, it also tells the principal, so
     /// that the original's deletion can finish.
-    pub(crate) fn report_absent(&self, key: &ResourceKey, source_uid: SourceUid) {
+    pub(super) fn report_absent(&self, key: &ResourceKey, source_uid: SourceUid) {
         self.reconciler.mirror.lock().confirm_deletion(key, &source_uid);
         if key.kind != Kind::Application {
             return;
@@ -186,7 +186,7 @@ impl Outbound {
     }
 
     /// Queues the report that a copy is gone. `last` is its last known state.
-    pub(crate) fn report_gone(&self, key: ResourceKey, last: Arc<Object>) {
+    pub(super) fn report_gone(&self, key: ResourceKey, last: Arc<Object>) {
         let same_uid = |one: &Outgoing, other: &Outgoing| match (one, other) {
             (Outgoing::Object(one), Outgoing::Object(other)) => one.origin_uid() == other.origin_uid(),
             _ => false,
@@ -195,7 +195,7 @@ impl Outbound {
     }
 
     /// Queues the status of an Application's copy, if it exists. With a `source_uid`, only a copy of that original is sent.
-    pub(crate) fn send_status(&self, key: &ResourceKey, source_uid: Option<&SourceUid>) {
+    pub(super) fn send_status(&self, key: &ResourceKey, source_uid: Option<&SourceUid>) {
         let copy = self.reconciler.stores.of(key.kind).get(key);
         if key.kind == Kind::Application
             && let Some(copy) = copy
@@ -206,7 +206,7 @@ impl Outbound {
     }
 
     /// Reports that a change from the control plane has failed: to the principal for an Application, and otherwise to the log.
-    pub(crate) fn report_failure(&self, key: &ResourceKey, message: &str) {
+    pub(super) fn report_failure(&self, key: &ResourceKey, message: &str) {
         // Only Applications have conditions in which the control plane can show the error.
         if key.kind != Kind::Application {
             tracing::error!(%key, message, "cannot apply a resource from the control plane");
@@ -321,7 +321,7 @@ impl Renderer for Outbound {
 
 /// Returns true if a copy has changed in a field that the control plane shows. Without an `old` state, that is so if the copy has
 /// a status or an operation.
-pub(crate) fn has_reportable_change(old: Option<&Object>, new: &Object) -> bool {
+pub(super) fn has_reportable_change(old: Option<&Object>, new: &Object) -> bool {
     let Some(old) = old else { return new.status.is_some() || Application::of(new).has_operation() };
     old.status != new.status
         || Application::of(old).operation() != Application::of(new).operation()

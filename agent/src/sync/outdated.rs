@@ -21,7 +21,7 @@ const PACE: Duration = Duration::from_millis(50);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The component that rewrites copies whose translation for this cluster is outdated.
-pub(crate) struct OutdatedCopies {
+pub(super) struct OutdatedCopies {
     outbound: Arc<Outbound>,
     outdated: WorkQueue<ResourceKey, ()>,
 }
@@ -46,7 +46,7 @@ impl Component for OutdatedCopies {
 }
 
 impl OutdatedCopies {
-    pub(crate) fn new(outbound: Arc<Outbound>) -> Self {
+    pub(super) fn new(outbound: Arc<Outbound>) -> Self {
         Self { outbound, outdated: WorkQueue::default() }
     }
 

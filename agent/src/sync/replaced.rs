@@ -20,7 +20,7 @@ use crate::component::Component;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The component that restores overwritten resources from the backup in their annotation.
-pub(crate) struct ReplacedObjects {
+pub(super) struct ReplacedObjects {
     outbound: Arc<Outbound>,
     replaced: WorkQueue<ResourceKey, ()>,
 }
@@ -50,12 +50,12 @@ impl Component for ReplacedObjects {
 }
 
 impl ReplacedObjects {
-    pub(crate) fn new(outbound: Arc<Outbound>) -> Self {
+    pub(super) fn new(outbound: Arc<Outbound>) -> Self {
         Self { outbound, replaced: WorkQueue::default() }
     }
 
     /// Queues all overwritten resources. Called once the principal has accepted this agent as autonomous.
-    pub(crate) fn check_replaced(&self) {
+    pub(super) fn check_replaced(&self) {
         for kind in Kind::ALL {
             let all = self.outbound.reconciler.stores.of(kind).all();
             for object in all.iter().filter(|object| object.annotation(annotation::REPLACED).is_some()) {

@@ -19,15 +19,24 @@ use crate::sync::resync::Resync;
 const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The component that runs the informers, and passes their changes to all components.
-pub(crate) struct ResourceWatch {
-    pub(crate) outbound: Arc<Outbound>,
-    pub(crate) resync: Arc<Resync>,
-    pub(crate) recorder: EventRecorder,
+pub(super) struct ResourceWatch {
+    outbound: Arc<Outbound>,
+    resync: Arc<Resync>,
+    recorder: EventRecorder,
     /// The informers that have not started yet. `watch` takes them out.
-    pub(crate) informers: Mutex<Vec<Informer>>,
+    informers: Mutex<Vec<Informer>>,
 }
 
 impl ResourceWatch {
+    pub(super) fn new(
+        outbound: Arc<Outbound>,
+        resync: Arc<Resync>,
+        recorder: EventRecorder,
+        informers: Vec<Informer>,
+    ) -> Self {
+        Self { outbound, resync, recorder, informers: Mutex::new(informers) }
+    }
+
     /// Runs one informer, and tells `all` components of each change. An optional kind is watched only if the control plane owns
     /// it. `began` is the start from which the duration of the first list is measured.
     async fn run_informer(&self, mut informer: Informer, all: &Components, began: Instant) {

@@ -18,14 +18,14 @@ use crate::sync::absent::AbsentObjects;
 
 /// Compares this cluster's resources with the control plane's: by hash trees with a Tiphys principal, and one by one with an
 /// argocd-agent principal.
-pub(crate) struct Resync {
+pub(super) struct Resync {
     outbound: Arc<Outbound>,
     absent: Arc<AbsentObjects>,
     trees: TreeCache,
 }
 
 impl Resync {
-    pub(crate) fn new(outbound: Arc<Outbound>, absent: Arc<AbsentObjects>) -> Self {
+    pub(super) fn new(outbound: Arc<Outbound>, absent: Arc<AbsentObjects>) -> Self {
         Self { outbound, absent, trees: TreeCache::default() }
     }
 
@@ -111,7 +111,7 @@ impl Resync {
     }
 
     /// Starts a resync with a Tiphys principal, by sending the root of the hash tree.
-    pub(crate) fn start_resync(&self) {
+    pub(super) fn start_resync(&self) {
         self.trees.clear();
         self.report(&exchange::summary(Scope::Spec, &self.tree(Scope::Spec)));
         self.outbound.principal.metrics.resync_rounds.inc();
@@ -119,7 +119,7 @@ impl Resync {
 
     /// Starts another resync after the first list of an optional kind. Sessions do not wait for these lists, so the first resync
     /// may have lacked the copies of that kind.
-    pub(crate) fn compare_late(&self, kind: Kind) {
+    pub(super) fn compare_late(&self, kind: Kind) {
         if kind.is_optional() && self.outbound.principal.sent_kinds().contains(&kind) {
             self.start_resync();
         }
@@ -132,7 +132,7 @@ impl Resync {
     }
 
     /// Sends the parts of the hash tree that the principal asks for. Does nothing while the outbox is crowded.
-    pub(crate) fn answer_query(&self, query: &Query) {
+    pub(super) fn answer_query(&self, query: &Query) {
         if self.outbound.principal.outbox().read(Outbox::is_crowded) {
             return;
         }
@@ -143,7 +143,7 @@ impl Resync {
 
     /// Compares a part of the principal's hash tree with this cluster's. Asks for the details of nodes that differ, and sends the
     /// resources that differ. Does nothing while the outbox is crowded.
-    pub(crate) fn compare_report(&self, report: &Report) {
+    pub(super) fn compare_report(&self, report: &Report) {
         if self.outbound.principal.outbox().read(Outbox::is_crowded) {
             return;
         }
@@ -202,7 +202,7 @@ impl Resync {
 
     /// Resyncs with an argocd-agent principal, which has no hash trees. A managed agent asks for all specs and sends all statuses.
     /// An autonomous agent sends all its originals, and asks the principal to compare its copies.
-    pub(crate) fn compare_by_list(&self) {
+    pub(super) fn compare_by_list(&self) {
         match self.outbound.principal.mode() {
             Mode::Managed => {
                 self.request_resync();
@@ -229,7 +229,7 @@ impl Resync {
     }
 
     /// Asks an argocd-agent principal to compare each copy with its original, and to name the originals that have no copy.
-    pub(crate) fn request_resync(&self) {
+    pub(super) fn request_resync(&self) {
         let mut copies: Vec<(Kind, Arc<Object>, SourceUid)> = Vec::new();
         for kind in Kind::of_argocd() {
             for object in self.outbound.reconciler.stores.of(kind).all() {
@@ -250,7 +250,7 @@ impl Resync {
 
     /// Asks an argocd-agent principal to send the original for `key` if it differs from `copy`. `None` says that this cluster has
     /// no copy.
-    pub(crate) fn request_update(&self, key: &ResourceKey, copy: Option<&Object>) {
+    pub(super) fn request_update(&self, key: &ResourceKey, copy: Option<&Object>) {
         let namespace = match key.kind {
             Kind::Application if self.outbound.principal.namespaces().are_kept() => {
                 self.outbound.principal.namespaces().to_control_plane(&key.namespace)
@@ -269,7 +269,7 @@ impl Resync {
 
     /// Answers an argocd-agent principal that asks for all resources. Sends nothing if its checksum shows that it knows
     /// them.
-    pub(crate) fn list_originals(&self, list: &SyncedResourceList) {
+    pub(super) fn list_originals(&self, list: &SyncedResourceList) {
         let originals = self.originals();
         let uids: Vec<SourceUid> =
             originals.iter().map(|(_, object)| SourceUid(object.uid().to_owned())).collect();
@@ -291,7 +291,7 @@ impl Resync {
 
     /// Answers an argocd-agent principal that asks whether one of its copies is current. Sends the original if it differs, or
     /// queues a check of its deletion if this cluster does not have it.
-    pub(crate) fn compare_original(&self, request: &RequestUpdate) {
+    pub(super) fn compare_original(&self, request: &RequestUpdate) {
         let Some(kind) = Kind::parse(&request.kind).filter(|kind| kind.is_published()) else {
             return;
         };

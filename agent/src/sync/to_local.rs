@@ -14,7 +14,7 @@ use crate::argocd_settings::ArgoCdSettings;
 ///
 /// `principal_uid` and `agent` identify the control plane and this agent, if they are known. `remapped` marks an Application
 /// that changes its namespace despite destination-based mapping. `settings` are those of this cluster's Argo CD.
-pub(crate) fn to_local(
+pub(super) fn to_local(
     kind: Kind,
     incoming: &Object,
     namespace: &str,
@@ -55,7 +55,7 @@ pub(crate) fn to_local(
 ///
 /// A copy that someone has edited is left alone, because the control plane sends it again. An edited AppProject is translated
 /// anyway, because its sync windows have to apply until then.
-pub(crate) fn update(kind: Kind, copy: &Object, settings: &ArgoCdSettings) -> Option<Object> {
+pub(super) fn update(kind: Kind, copy: &Object, settings: &ArgoCdSettings) -> Option<Object> {
     copy.source_uid()?;
     let mut next = copy.clone();
     translate(kind, &mut next, settings);
