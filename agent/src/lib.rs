@@ -29,10 +29,10 @@ mod repo_server;
 mod resource_proxy;
 mod sync;
 
+pub use app::feature_metrics::describe as metrics;
 pub use app::server::{Agent, Config, End, Handle};
 pub use cluster_info::ClusterCacheConfig;
 pub use error::Error;
-pub use metrics::describe as metrics;
 pub use options::SyncSettings;
 pub use repo_server::Port as RepoServerPort;
 pub use resource_proxy::{AllowList, Policy as ProxyPolicy, ProxyConfig};

@@ -3,6 +3,7 @@
 //!
 //! Requests are queued, so that a slow Redis does not delay other events.
 
+pub(crate) mod metrics;
 pub(crate) mod options;
 mod subscriptions;
 mod translate;
@@ -22,6 +23,7 @@ use tiphys_sync::session::urgent::SendError;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use self::metrics::Metrics;
 use self::subscriptions::Subscriptions;
 use self::translate::{KeyTranslator, Refused};
 use crate::component::{Component, Context};
@@ -37,6 +39,7 @@ const WAITING: usize = 256;
 #[derive(Clone, Debug)]
 pub(crate) struct RedisProxy {
     keys: KeyTranslator,
+    metrics: Arc<Metrics>,
     /// The tasks that access Redis, or `None` if the agent is configured without one.
     workers: Option<Workers>,
 }
@@ -72,27 +75,33 @@ enum RequestError {
 
 impl RedisProxy {
     /// Starts the tasks that access Redis, which end when the agent stops. Without `redis`, each request is refused.
-    pub(crate) fn start(context: &Context, redis: Option<redis::Config>, applications: Store) -> Self {
+    pub(crate) fn start(
+        context: &Context,
+        metrics: Metrics,
+        redis: Option<redis::Config>,
+        applications: Store,
+    ) -> Self {
         let keys = KeyTranslator { principal: Arc::clone(context.principal()), applications };
+        let metrics = Arc::new(metrics);
         let workers = redis.map(|config| {
             let (get_requests, waiting) = mpsc::channel(WAITING);
-            let reads = read_all(keys.clone(), waiting, Redis::new(config.clone()));
+            let reads = read_all(keys.clone(), Arc::clone(&metrics), waiting, Redis::new(config.clone()));
             context.tasks().spawn(context.stop().clone().run_until_cancelled_owned(reads));
-            let subscriptions = Arc::new(Subscriptions::new(config, keys.clone()));
+            let subscriptions = Arc::new(Subscriptions::new(config, keys.clone(), Arc::clone(&metrics)));
             let listener = Arc::clone(&subscriptions);
             context
                 .tasks()
                 .spawn(context.stop().clone().run_until_cancelled_owned(async move { listener.run().await }));
             Workers { get_requests, subscriptions }
         });
-        Self { keys, workers }
+        Self { keys, metrics, workers }
     }
 
     /// Counts and executes a request, and queues its response or refusal as an event. A `GET` is answered later, by a reader.
     fn answer(&self, request: RedisRequest) {
         let RedisRequest { uuid, connection, body } = request;
         let label = body.label();
-        let metrics = &self.keys.principal.metrics;
+        let metrics = &self.metrics;
         if !matches!(body, RedisCommand::Ping {}) {
             metrics.redis_proxy_requests.with_label_values(&[label]).inc();
         }
@@ -183,16 +192,21 @@ fn event(uuid: &str, connection: String, body: RedisAnswer) -> Event {
 }
 
 /// Reads and sends the requested values, [`READERS`] at a time.
-async fn read_all(keys: KeyTranslator, mut waiting: mpsc::Receiver<GetRequest>, redis: Redis) {
+async fn read_all(
+    keys: KeyTranslator,
+    metrics: Arc<Metrics>,
+    mut waiting: mpsc::Receiver<GetRequest>,
+    redis: Redis,
+) {
     let requests = futures::stream::poll_fn(|context| waiting.poll_recv(context));
-    requests.for_each_concurrent(READERS, |request| read(&keys, &redis, request)).await;
+    requests.for_each_concurrent(READERS, |request| read(&keys, &metrics, &redis, request)).await;
 }
 
 /// Reads one value from Redis, and sends it to the principal. If it cannot be read or is too large, the principal gets an error.
 /// A request that has waited beyond its deadline gets no answer.
-async fn read(keys: &KeyTranslator, redis: &Redis, request: GetRequest) {
+async fn read(keys: &KeyTranslator, metrics: &Metrics, redis: &Redis, request: GetRequest) {
     let GetRequest { uuid, connection, key, until } = request;
-    let count_error = || keys.principal.metrics.redis_proxy_errors.with_label_values(&["get"]).inc();
+    let count_error = || metrics.redis_proxy_errors.with_label_values(&["get"]).inc();
     if until <= Instant::now() {
         count_error();
         return;

@@ -6,6 +6,7 @@
 //! A failure is always an error or stored manifests, never an empty response, after which Argo CD would prune everything.
 
 mod failure;
+pub(crate) mod metrics;
 pub(crate) mod options;
 mod port;
 mod principal;
@@ -29,6 +30,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use self::failure::Failure;
+use self::metrics::Metrics;
 pub use self::port::Port;
 use self::principal::Renderer;
 use self::slots::Found;
@@ -63,6 +65,7 @@ struct ManifestService<L> {
     renderer: Renderer<L>,
     reconciler: Arc<Reconciler>,
     principal: Arc<Principal>,
+    metrics: Metrics,
     /// The calls that the principal has not answered, by the name of their Application. They are repeated in the background.
     retries: WorkQueue<String, Retry>,
     unpackers: Semaphore,
@@ -98,13 +101,20 @@ impl Origin {
 }
 
 impl<L: Link> RepoServer<L> {
-    pub(crate) fn new(context: &Context, port: Port, link: Arc<L>, reconciler: Arc<Reconciler>) -> Self {
+    pub(crate) fn new(
+        context: &Context,
+        metrics: Metrics,
+        port: Port,
+        link: Arc<L>,
+        reconciler: Arc<Reconciler>,
+    ) -> Self {
         let principal = Arc::clone(context.principal());
         let service = ManifestService {
-            store: Store::new(context.client(), &principal),
+            store: Store::new(context.client(), principal.namespaces().own(), &metrics),
             renderer: Renderer::new(link, context.connected(), Arc::clone(&principal)),
             reconciler,
             principal,
+            metrics,
             retries: WorkQueue::default(),
             unpackers: Semaphore::new(UNPACKERS),
         };
@@ -164,7 +174,7 @@ impl<L: Link> ManifestService<L> {
     /// Answers a call of the controller with manifests, and counts it. `time_limit` is the longest wait for the principal.
     async fn generate(&self, wanted: Wanted, time_limit: Duration) -> Result<ManifestResponse, Failure> {
         let wanted = Arc::new(wanted);
-        let count = |label: &str| self.principal.metrics.manifest_requests.with_label_values(&[label]).inc();
+        let count = |label: &str| self.metrics.manifest_requests.with_label_values(&[label]).inc();
         let (found, origin) = self.select(&wanted, time_limit).await.inspect_err(|_| count("error"))?;
         let response = self.unpack(&wanted, found).await.inspect_err(|_| count("error"))?;
         count(origin.label());

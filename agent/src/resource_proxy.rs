@@ -14,6 +14,7 @@
 mod application_objects;
 mod argocd_agent;
 mod impersonation;
+pub(crate) mod metrics;
 pub(crate) mod options;
 mod policy;
 pub(crate) mod policy_file;
@@ -33,11 +34,11 @@ use tokio::sync::watch;
 
 use self::application_objects::ApplicationObjects;
 use self::argocd_agent::EventRequests;
+use self::metrics::Metrics;
 pub use self::policy::{AllowList, Policy};
 use crate::argocd_settings::ArgoCdSettings;
 use crate::component::{Component, Context};
 use crate::connection::Link;
-use crate::metrics::Metrics;
 
 /// The settings of the agent's resource proxy.
 #[derive(Clone)]
@@ -63,18 +64,19 @@ impl ResourceProxy {
     /// Creates the component. Without `config`, it refuses each request. Port-forwards into `runner_namespace` are always refused.
     pub(crate) fn new(
         context: &Context,
+        metrics: Metrics,
         config: Option<ProxyConfig>,
         applications: Store,
         argocd_settings: watch::Receiver<Option<ArgoCdSettings>>,
         runner_namespace: Option<String>,
     ) -> Self {
-        let metrics = Arc::clone(&context.principal().metrics);
+        let metrics = Arc::new(metrics);
         let proxy = config.map(|config| {
             let namespace = context.principal().namespaces().own().to_owned();
             let managed = ApplicationObjects::new(context.client(), namespace, applications, argocd_settings);
-            Arc::new(Proxy { config, managed, runner_namespace, metrics })
+            Arc::new(Proxy { config, managed, runner_namespace, metrics: Arc::clone(&metrics) })
         });
-        let event_requests = Arc::new(EventRequests::new(context, proxy.clone()));
+        let event_requests = Arc::new(EventRequests::new(context, proxy.clone(), metrics));
         Self { proxy, event_requests }
     }
 

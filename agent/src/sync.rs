@@ -8,6 +8,7 @@ mod event_recorder;
 mod imports;
 mod inbound;
 mod late_applications;
+pub(crate) mod metrics;
 pub(crate) mod options;
 mod other_namespaces;
 mod outbound;
@@ -33,6 +34,7 @@ use self::copies::Copies;
 use self::event_recorder::ResourceEventRecorder;
 use self::imports::Imports;
 use self::late_applications::LateApplications;
+use self::metrics::Metrics;
 use self::options::SyncSettings;
 use self::other_namespaces::{OtherCopy, OtherNamespaces};
 use self::outbound::Outbound;
@@ -67,6 +69,7 @@ impl Synchronisation {
     /// fleet-wide keys are synchronised too, and the exports of other clusters up to `import_limit` bytes.
     pub(crate) fn new(
         context: &Context,
+        metrics: Metrics,
         settings: &SyncSettings,
         argocd_settings: Arc<SettingsWatch>,
         recorder: EventRecorder,
@@ -85,6 +88,7 @@ impl Synchronisation {
 
         let outbound = Arc::new(Outbound::new(
             principal,
+            metrics,
             reconciler.clone(),
             argocd_settings.subscribe(),
             settings.buffer_interval,

@@ -8,6 +8,7 @@ use tiphys_core::process::readiness::Condition;
 use tiphys_sync::session::topic::Heartbeat;
 
 use crate::Config;
+use crate::app::feature_metrics::FeatureMetrics;
 use crate::app::tunnel::Hosts;
 use crate::argocd_settings::SettingsWatch;
 use crate::catalog::Catalog;
@@ -32,6 +33,7 @@ pub(super) struct Assembly {
 /// The parts of an agent that exist before it runs.
 pub(super) struct Base<L> {
     pub(super) link: Arc<L>,
+    pub(super) metrics: FeatureMetrics,
     pub(super) pauses: PauseState,
     /// The readiness check that passes while the API server can be used.
     pub(super) cluster: Arc<Condition>,
@@ -40,13 +42,14 @@ pub(super) struct Base<L> {
 
 /// Creates all features, and lists their components in the order in which they become ready and hear of changes.
 pub(super) fn assemble<L: Link>(config: &Config, context: &Context, base: Base<L>) -> Assembly {
-    let Base { link, pauses, cluster, repo_server } = base;
+    let Base { link, metrics, pauses, cluster, repo_server } = base;
 
     // The synchronisation comes first, because the other features work on its stores.
     let settings_watch = Arc::new(SettingsWatch::new(context));
     let argocd_settings = settings_watch.subscribe();
     let sync = Synchronisation::new(
         context,
+        metrics.sync,
         &config.sync,
         settings_watch,
         config.recorder.clone(),
@@ -61,6 +64,7 @@ pub(super) fn assemble<L: Link>(config: &Config, context: &Context, base: Base<L
     let runner_namespace = config.runner.as_ref().and_then(RunnerAddress::namespace);
     let resource_proxy = ResourceProxy::new(
         context,
+        metrics.resource_proxy,
         config.proxy.clone(),
         applications.clone(),
         argocd_settings,
@@ -71,9 +75,10 @@ pub(super) fn assemble<L: Link>(config: &Config, context: &Context, base: Base<L
         let pauses = pauses.clone();
         Arc::new(RunnerLink::new(address, context.client(), move || pauses.pause_reason()))
     });
-    let repo_server =
-        repo_server.map(|port| RepoServer::new(context, port, link.clone(), reconciler.clone()));
-    let redis_proxy = RedisProxy::start(context, config.redis.clone(), applications.clone());
+    let repo_server = repo_server
+        .map(|port| RepoServer::new(context, metrics.repo_server, port, link.clone(), reconciler.clone()));
+    let redis_proxy =
+        RedisProxy::start(context, metrics.redis_proxy, config.redis.clone(), applications.clone());
 
     // These features follow pauses, and report about this cluster.
     let has_selector = config.sync.label_selector.is_some();

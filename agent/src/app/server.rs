@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::Error;
 use crate::app::components::{Base, assemble};
+use crate::app::feature_metrics::FeatureMetrics;
 use crate::app::session::{self, ConnectionStatus, Session};
 use crate::cluster_info::ClusterCacheConfig;
 use crate::commands::RunnerAddress;
@@ -28,7 +29,7 @@ use crate::connection::monitor::SessionMonitor;
 use crate::connection::namespaces::Namespaces;
 use crate::connection::principal::{Principal, SOURCE};
 use crate::connection::{self, Link};
-use crate::metrics::Metrics;
+use crate::metrics::SessionMetrics;
 use crate::options::SyncSettings;
 use crate::pause::{PauseSettings, PauseState, Shutdown, pages};
 use crate::repo_server;
@@ -208,7 +209,8 @@ impl<L: Link> Agent<L> {
         let Self { mut config, link, connected, synced, cluster, principal, handle } = self;
         let Handle { outbox, fleet, .. } = handle;
         let link = Arc::new(link);
-        let metrics = Arc::new(Metrics::new(&config.registry, &outbox)?);
+        let metrics = Arc::new(SessionMetrics::new(&config.registry, &outbox)?);
+        let feature_metrics = FeatureMetrics::new(&config.registry)?;
         let tasks = Tasks::default();
         let stop = cancel.child_token();
         let cluster = Arc::new(cluster);
@@ -217,11 +219,12 @@ impl<L: Link> Agent<L> {
             config.sync.destination_based_mapping,
             config.sync.allowed_namespaces.clone(),
         );
-        let peer = Arc::new(Principal::new(config.mode, outbox, namespaces, metrics));
+        let peer = Arc::new(Principal::new(config.mode, outbox, namespaces));
         let serves_manifests = config.repo_server.is_some();
         let base = Base {
             repo_server: config.repo_server.take(),
             link: Arc::clone(&link),
+            metrics: feature_metrics,
             pauses: fleet.clone(),
             cluster: Arc::clone(&cluster),
         };
@@ -246,13 +249,15 @@ impl<L: Link> Agent<L> {
             synced.send_replace(true);
             cluster.ready();
             let topics = parts.components.iter().cloned().flat_map(Component::topics).collect();
+            let monitor = SessionMonitor::new(config.mode, Arc::clone(&metrics));
             let session = Session {
                 link: Arc::clone(&link),
                 fleet: config.fleet,
                 catalog: config.catalog,
                 serves_manifests,
-                topics: Arc::new(Topics::new(Arc::new(SessionMonitor(Arc::clone(&peer))), topics)),
+                topics: Arc::new(Topics::new(Arc::new(monitor), topics)),
                 principal: peer,
+                metrics,
                 parts,
                 heartbeat: config.heartbeat,
                 pauses: config.pauses,

@@ -25,6 +25,7 @@ use crate::app::tunnel::keep_tunnel_open;
 use crate::connection::ping::{self, wait_for_silence};
 use crate::connection::principal::Principal;
 use crate::connection::{Error, Link, OpenStream};
+use crate::metrics::SessionMetrics;
 use crate::pause::PauseSettings;
 
 /// The time between two pings of the principal. Together with the ping's timeout and a new connection, it replaces a lost connection
@@ -67,6 +68,7 @@ impl ConnectionStatus {
 pub(crate) struct Session<L> {
     pub(crate) link: Arc<L>,
     pub(crate) principal: Arc<Principal>,
+    pub(crate) metrics: Arc<SessionMetrics>,
     pub(super) parts: Assembly,
     pub(crate) topics: Arc<Topics>,
     pub(crate) heartbeat: Option<Duration>,
@@ -111,7 +113,7 @@ impl<L: Link> Session<L> {
                 return Ok(());
             }
 
-            self.principal.metrics.connection_failures.with_label_values(&[reason.label()]).inc();
+            self.metrics.connection_failures.with_label_values(&[reason.label()]).inc();
             let reason = match reason {
                 Error::Dial(error) if is_first && error.is_misconfiguration() => return Err(error),
                 other => other,
@@ -134,7 +136,7 @@ impl<L: Link> Session<L> {
 
     /// Shows a new connection in the metrics and the readiness.
     fn report_connected(&self) {
-        let metrics = &self.principal.metrics;
+        let metrics = &self.metrics;
         metrics.connections.inc();
         metrics.connection_status.set(1);
         metrics.connection_start.set(clock::now().as_millisecond() as f64 / 1000.0);
@@ -144,7 +146,7 @@ impl<L: Link> Session<L> {
     /// Shows the end of a connection in the readiness and the metrics. Returns how long the stream was open.
     fn report_disconnected(&self, reason: &Error) -> Duration {
         let worked = self.status.set_disconnected(format!("not connected: {reason}"));
-        let metrics = &self.principal.metrics;
+        let metrics = &self.metrics;
         metrics.connection_status.set(0);
         metrics.connection_start.set(0.0);
         if matches!(reason, Error::Refused(_)) {

@@ -3,21 +3,32 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tiphys_core::model::Mode;
 use tiphys_core::model::event::{Event, EventKind, Target};
 use tiphys_sync::protocol::key_removal::KeyRemoval;
 use tiphys_sync::session::topic::{Monitor, Outcome};
 
-use super::principal::Principal;
+use crate::metrics::SessionMetrics;
 
-pub(crate) struct SessionMonitor(pub(crate) Arc<Principal>);
+/// Counts the events that an agent sends and receives, and logs those that are refused.
+pub(crate) struct SessionMonitor {
+    mode: Mode,
+    metrics: Arc<SessionMetrics>,
+}
+
+impl SessionMonitor {
+    pub(crate) fn new(mode: Mode, metrics: Arc<SessionMetrics>) -> Self {
+        Self { mode, metrics }
+    }
+}
 
 impl Monitor for SessionMonitor {
     fn sent(&self) {
-        self.0.metrics.events_sent.inc();
+        self.metrics.events_sent.inc();
     }
 
     fn received(&self, event: &Event) {
-        self.0.metrics.record_received(event);
+        self.metrics.record_received(event);
     }
 
     fn handled(&self, target: &Target, _kind: &EventKind, outcome: &Outcome, duration: Duration) {
@@ -26,13 +37,13 @@ impl Monitor for SessionMonitor {
             Outcome::Refused(_) => "discarded",
             Outcome::Retry(_) => "failure",
         };
-        self.0.metrics.record_processed(status, self.0.mode(), target, duration);
+        self.metrics.record_processed(status, self.mode, target, duration);
     }
 
     fn unsendable(&self, event: &Event, reason: &str) {
         let subject = event.subject.as_deref().unwrap_or_default();
         tracing::error!(event_id = %event.id, subject, reason, "cannot send an event; others are not affected");
-        self.0.metrics.errors.with_label_values(&["unsendable"]).inc();
+        self.metrics.errors.with_label_values(&["unsendable"]).inc();
     }
 
     fn refused(&self, event: Option<&Event>, reason: &str) {
@@ -43,6 +54,6 @@ impl Monitor for SessionMonitor {
             return;
         }
         tracing::warn!(event_id, reason, "refused an event");
-        self.0.metrics.errors.with_label_values(&["refused"]).inc();
+        self.metrics.errors.with_label_values(&["refused"]).inc();
     }
 }

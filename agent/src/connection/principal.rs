@@ -11,7 +11,6 @@ use tiphys_sync::session::features::{Feature, Features};
 use tiphys_sync::session::pump::{Outgoing, SharedOutbox};
 
 use super::namespaces::{GivenName, Namespaces};
-use crate::metrics::Metrics;
 
 /// The `source` of all events, as in argocd-agent. It is the same for every agent, because the principal identifies agents by their
 /// credentials only.
@@ -23,7 +22,6 @@ pub(crate) struct Principal {
     mode: Mode,
     outbox: Arc<SharedOutbox>,
     namespaces: Namespaces,
-    pub(crate) metrics: Arc<Metrics>,
     agent_name: GivenName,
     is_replaced: AtomicBool,
     /// The principal's features, or `None` until it has announced them.
@@ -31,17 +29,11 @@ pub(crate) struct Principal {
 }
 
 impl Principal {
-    pub(crate) fn new(
-        mode: Mode,
-        outbox: Arc<SharedOutbox>,
-        namespaces: Namespaces,
-        metrics: Arc<Metrics>,
-    ) -> Self {
+    pub(crate) fn new(mode: Mode, outbox: Arc<SharedOutbox>, namespaces: Namespaces) -> Self {
         Self {
             mode,
             outbox,
             namespaces,
-            metrics,
             agent_name: GivenName::default(),
             is_replaced: AtomicBool::new(false),
             features: Mutex::default(),

@@ -2,6 +2,7 @@
 //! and expire unless the principal sends pings.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -13,6 +14,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::event;
+use super::metrics::Metrics;
 use super::translate::{KeyTranslator, LocalKey, Refused};
 
 /// Subscriptions of a connection expire this long after its last ping.
@@ -26,6 +28,7 @@ const MAX_SUBSCRIPTIONS: usize = 16 * 1024;
 pub(super) struct Subscriptions {
     redis: Config,
     keys: KeyTranslator,
+    metrics: Arc<Metrics>,
     listeners: Mutex<SubscriptionTable>,
     /// Wakes the task that talks to Redis when a subscription is added.
     changed: Notify,
@@ -48,8 +51,8 @@ struct Subscription {
 }
 
 impl Subscriptions {
-    pub(super) fn new(redis: Config, keys: KeyTranslator) -> Self {
-        Self { redis, keys, listeners: Mutex::default(), changed: Notify::new() }
+    pub(super) fn new(redis: Config, keys: KeyTranslator, metrics: Arc<Metrics>) -> Self {
+        Self { redis, keys, metrics, listeners: Mutex::default(), changed: Notify::new() }
     }
 
     /// Postpones the expiry of a connection's subscriptions. It is called for each ping of that connection.
@@ -148,7 +151,7 @@ impl Subscriptions {
 
     fn set_metric(&self, listeners: &SubscriptionTable) {
         let number = i64::try_from(listeners.all.len()).unwrap_or(i64::MAX);
-        self.keys.principal.metrics.redis_proxy_subscriptions.set(number);
+        self.metrics.redis_proxy_subscriptions.set(number);
     }
 
     /// Notifies the principal of a change in a channel. Notifications that wait in the outbox are merged.

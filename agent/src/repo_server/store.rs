@@ -23,9 +23,9 @@ use tiphys_proto::manifests::{self, Answer};
 use tokio::time::Instant;
 
 use super::failure::Failure;
+use super::metrics::Metrics;
 use super::slots::{Found, NEWEST, SLOTS, Slot, Slots, has_same_commits};
 use super::wanted::{Lookup, Wanted};
-use crate::connection::principal::Principal;
 
 /// Kubernetes' limit for the data of a Secret, in bytes.
 const MAX_SECRET: usize = 1 << 20;
@@ -65,13 +65,13 @@ enum PersistError {
 }
 
 impl Store {
-    pub(super) fn new(client: kube::Client, principal: &Principal) -> Self {
+    pub(super) fn new(client: kube::Client, namespace: &str, metrics: &Metrics) -> Self {
         Self {
-            secrets: Api::namespaced(client, principal.namespaces().own()),
+            secrets: Api::namespaced(client, namespace),
             status: ReadStatus::default(),
             applications: Mutex::default(),
             upkeep: WorkQueue::default(),
-            unpersisted: principal.metrics.manifests_in_memory.clone(),
+            unpersisted: metrics.manifests_in_memory.clone(),
         }
     }
 

@@ -36,6 +36,7 @@ use tokio_util::sync::CancellationToken;
 use self::recent_ids::RecentIds;
 use self::streams::{StreamRequest, StreamRequests};
 use self::translate::ApiCall;
+use super::metrics::Metrics;
 use super::{Proxy, bad_request};
 use crate::component::Context;
 use crate::connection::Link;
@@ -58,6 +59,7 @@ pub(super) struct EventRequests {
     /// The resource proxy, or `None` if it is disabled.
     proxy: Option<Arc<Proxy>>,
     principal: Arc<Principal>,
+    metrics: Arc<Metrics>,
     tasks: Tasks,
     stop: CancellationToken,
     pending_permits: Arc<Semaphore>,
@@ -69,10 +71,11 @@ pub(super) struct EventRequests {
 
 impl EventRequests {
     /// Creates the topic. Its requests are cancelled when the agent stops.
-    pub(super) fn new(context: &Context, proxy: Option<Arc<Proxy>>) -> Self {
+    pub(super) fn new(context: &Context, proxy: Option<Arc<Proxy>>, metrics: Arc<Metrics>) -> Self {
         Self {
             proxy,
             principal: Arc::clone(context.principal()),
+            metrics,
             tasks: context.tasks().clone(),
             stop: context.stop().clone(),
             pending_permits: Arc::new(Semaphore::new(MAX_PENDING_REQUESTS)),
@@ -113,7 +116,7 @@ impl EventRequests {
             let _permit = permit;
             if tokio::time::timeout_at(until, this.answer(&proxy, &request, until)).await.is_err() {
                 tracing::warn!(uuid = %shorten_id(&request.uuid), "a request for this cluster's api was not answered in time");
-                this.principal.metrics.proxy_errors.inc();
+                this.metrics.proxy_errors.inc();
             }
         };
         self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(answering));
@@ -126,7 +129,7 @@ impl EventRequests {
         let answer = proxy.answer(request).await;
         let (status, text) = answer.unwrap_or_else(|refusal| (refusal.code, refusal.status().to_string()));
         if let Err(unsent) = self.send(request, status, text, until).await {
-            self.principal.metrics.proxy_errors.inc();
+            self.metrics.proxy_errors.inc();
             tracing::warn!(uuid = %shorten_id(&request.uuid), %unsent, "an answer about this cluster's api was not sent");
             if unsent == SendError::TooLarge {
                 let why = format!("the answer is {unsent}");

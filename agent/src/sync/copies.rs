@@ -79,7 +79,7 @@ impl Copies {
     fn report_write(&self, key: &ResourceKey, cause: &Cause, done: &WriteResult) {
         let outbound = &self.outbound;
         if cause.is_local_change() {
-            outbound.principal.metrics.reverted.with_label_values(&[key.kind.target().label()]).inc();
+            outbound.metrics.reverted.with_label_values(&[key.kind.target().label()]).inc();
             tracing::info!(%key, "reverted a local change");
         }
         if let Some(undone) = cause.reverted(done) {

@@ -23,12 +23,14 @@ use crate::argocd_settings::ArgoCdSettings;
 use crate::component::{Component, ResourceChange};
 use crate::connection::principal::{Principal, is_published};
 use crate::sync::debouncer::Debouncer;
+use crate::sync::metrics::Metrics;
 
 /// The component that puts changed resources into the outbox, and builds their events when they are sent.
 #[derive(Debug)]
 pub(super) struct Outbound {
     pub(super) principal: Arc<Principal>,
     pub(super) reconciler: Arc<Reconciler>,
+    pub(super) metrics: Metrics,
     pub(super) digests: DigestCache,
     /// The settings of this cluster's Argo CD, or `None` until they have been read.
     pub(super) settings: watch::Receiver<Option<ArgoCdSettings>>,
@@ -78,6 +80,7 @@ impl Outbound {
     /// Creates the component. `interval` is the shortest time between two updates of an Application; `None` sets no limit.
     pub(super) fn new(
         principal: Arc<Principal>,
+        metrics: Metrics,
         reconciler: Arc<Reconciler>,
         settings: watch::Receiver<Option<ArgoCdSettings>>,
         interval: Option<Duration>,
@@ -86,6 +89,7 @@ impl Outbound {
         Self {
             principal,
             reconciler,
+            metrics,
             digests: DigestCache::default(),
             settings,
             debouncer,
@@ -309,7 +313,7 @@ impl Renderer for Outbound {
     fn on_acked(&self, acked: &Acked<Outgoing>, lag: Duration, refused: Option<&str>) {
         if let Key::Resource(key) = &acked.key {
             let refused = refused.map(|_| (acked.item.label(), key.kind));
-            self.principal.metrics.record_acknowledged(lag, refused);
+            self.metrics.record_acknowledged(lag, refused);
         }
         if let (Some(reason), Outgoing::Object(object)) = (refused, acked.item.value()) {
             let namespace = object.namespace();

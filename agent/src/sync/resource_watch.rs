@@ -57,7 +57,7 @@ impl ResourceWatch {
         };
         let first_list = async {
             store.synced().await;
-            principal.metrics.record_list_duration(kind, began.elapsed());
+            self.outbound.metrics.record_list_duration(kind, began.elapsed());
             self.resync.compare_late(kind);
         };
         // The token is never cancelled: the informer ends when this future is dropped.
@@ -88,7 +88,7 @@ impl Component for ResourceWatch {
         let mut tick = tokio::time::interval(COUNT_INTERVAL);
         while cancel.run_until_cancelled(tick.tick()).await.is_some() {
             for kind in Kind::ALL.into_iter().filter(|kind| stores.is_known(*kind)) {
-                self.outbound.principal.metrics.set_listed(kind, stores.of(kind).len());
+                self.outbound.metrics.set_listed(kind, stores.of(kind).len());
             }
         }
     }

@@ -114,7 +114,7 @@ impl Resync {
     pub(super) fn start_resync(&self) {
         self.trees.clear();
         self.report(&exchange::summary(Scope::Spec, &self.tree(Scope::Spec)));
-        self.outbound.principal.metrics.resync_rounds.inc();
+        self.outbound.metrics.resync_rounds.inc();
     }
 
     /// Starts another resync after the first list of an optional kind. Sessions do not wait for these lists, so the first resync
@@ -185,7 +185,7 @@ impl Resync {
             // The control plane decides whether an Application exists.
             (_, Mode::Managed) => return,
         }
-        principal.metrics.resync_repaired.inc();
+        self.outbound.metrics.resync_repaired.inc();
     }
 
     /// Queues a resync message. It replaces an unsent one of the same `name`.
