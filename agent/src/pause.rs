@@ -27,6 +27,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::follower::PauseFollower;
+use crate::earlier_releases;
 
 /// How long the sync windows stay closed after a local pause has ended, so that the principal can say that it has held changes.
 const ANSWER_TIME: Duration = Duration::from_secs(3);
@@ -208,7 +209,7 @@ impl PauseState {
                 state.shutdown = Some(if is_old { Shutdown::Before } else { Shutdown::Now });
             }
             state.releasing_until = fleet.is_releasing.then(|| Instant::now() + RELEASE_TIME);
-            let standing = fleet.standing.unwrap_or(fleet.pauses);
+            let standing = earlier_releases::standing_or_active_pauses(fleet.standing, fleet.pauses);
             for Record { version, reason, .. } in state.ended_windows(&standing) {
                 tracing::warn!(
                     version,

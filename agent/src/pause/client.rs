@@ -7,18 +7,14 @@ use tiphys_core::model::Mode;
 use tiphys_core::process::backoff::{Backoff, Schedule};
 use tiphys_proto::control::{StateRequest, StateResponse};
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::{FleetState, PauseState};
 use crate::connection::{Error, Link, PauseClient};
+use crate::earlier_releases;
 
 /// The shortest time between two requests, so that quick answers do not flood the principal.
 const SHORTEST_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Returns true if the principal lacks the service for pauses: it is of an earlier release, or is an argocd-agent.
-fn is_unimplemented(error: &Error) -> bool {
-    matches!(error, Error::Refused(status) if status.code() == Code::Unimplemented)
-}
 
 /// A connection for questions about pauses. It is reopened when its token expires or a request fails.
 struct Connection<'a, L> {
@@ -118,7 +114,7 @@ async fn wait_for_resume<L: Link>(fleet: &PauseState, link: &L, mode: Mode) {
                 SHORTEST_INTERVAL
             }
             // The next session tells whether the fleet is paused.
-            Err(error) if is_unimplemented(&error) => return,
+            Err(Error::Refused(status)) if earlier_releases::lacks_pause_service(&status) => return,
             Err(error) => {
                 let wait = backoff.next_delay(Duration::ZERO);
                 tracing::warn!(%error, retry_in = ?wait, "cannot ask whether the fleet is still shut down");

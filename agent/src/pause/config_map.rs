@@ -8,6 +8,7 @@ use tiphys_kube::reflector::Reflector;
 use tiphys_sync::pause::{Command, Record};
 
 use super::PauseState;
+use crate::earlier_releases;
 
 /// The name of the ConfigMap, and also of the pause that it sets.
 const NAME: &str = "tiphys-control";
@@ -24,8 +25,7 @@ impl PauseState {
                         self.change(|state| state.is_map_read = true);
                     }
                 }
-                // Roles of earlier releases lack the permission.
-                Err(failure) if failure.is_forbidden => {
+                Err(failure) if earlier_releases::role_lacks_control_config_map(&failure) => {
                     tracing::info!("the ConfigMap {NAME} has no effect, because this agent may not read it");
                     self.change(|state| state.is_map_read = true);
                     return;
