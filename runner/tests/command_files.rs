@@ -114,7 +114,9 @@ fn values_are_checked_and_inserted_once() {
 
 fn redacted<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> {
     let (mut redactor, mut out) = (Redactor::new(vec![redaction(r"key=\S+").unwrap()]), Vec::new());
-    pieces.into_iter().for_each(|piece| redactor.push(piece, &mut out));
+    for piece in pieces {
+        redactor.push(piece, &mut out);
+    }
     redactor.flush(&mut out);
     out
 }

@@ -158,10 +158,8 @@ pub async fn generate(
     request.set_timeout(time_limit);
     let mut client = RepoServerServiceClient::new(channel).max_decoding_message_size(usize::MAX);
     let response = client.generate_manifest(request).await?.into_inner().message().await?.unwrap_or_default();
-    match response.manifests.first() == Some(&manifest(&response.revision)) {
-        true => Ok(response.revision),
-        false => {
-            Err(Status::data_loss(format!("the response for {} has other manifests", response.revision)))
-        }
+    if response.manifests.first() != Some(&manifest(&response.revision)) {
+        return Err(Status::data_loss(format!("the response for {} has other manifests", response.revision)));
     }
+    Ok(response.revision)
 }

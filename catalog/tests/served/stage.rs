@@ -100,10 +100,10 @@ impl Cluster {
     pub(crate) async fn start_with(&self, config: Config) -> Catalog {
         let (service, is_away) = (self.server.service(), Arc::clone(&self.is_away));
         let gated = tower::service_fn(move |request: http::Request<kube::client::Body>| {
-            match is_away.load(Ordering::SeqCst) {
-                true => std::future::ready(Err(std::io::Error::other("connection refused"))).boxed(),
-                false => service.clone().oneshot(request).map(|answer| Ok(answer.unwrap())).boxed(),
+            if is_away.load(Ordering::SeqCst) {
+                return std::future::ready(Err(std::io::Error::other("connection refused"))).boxed();
             }
+            service.clone().oneshot(request).map(|answer| Ok(answer.unwrap())).boxed()
         });
         let (server, stop) = (Server::bind(config).await.unwrap(), CancellationToken::new());
         let addresses = server.addresses().clone();

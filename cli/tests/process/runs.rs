@@ -396,10 +396,12 @@ fn ctrl_c_cancels_and_ends_the_loop_also_in_pipes() {
                 started.send(()).unwrap();
                 std::thread::sleep(Duration::from_millis(20));
             }
-            match request.line.contains("/output?") {
-                true if state == "running" => Answer::Broken(b"line\n".into()),
-                true => refusal(403, "enough"),
-                false => ok(&view(json!({"a": {"state": state}}))),
+            if !request.line.contains("/output?") {
+                ok(&view(json!({"a": {"state": state}})))
+            } else if state == "running" {
+                Answer::Broken(b"line\n".into())
+            } else {
+                refusal(403, "enough")
             }
         });
         let pipe = ["", "| cat", "2>&1 | cat"][trial as usize % 3];

@@ -125,7 +125,9 @@ impl Kafka {
         let mut acls = vec![AclBinding::allow_write_topic(topic, &user)];
         acls.extend(may_read.then(|| AclBinding::allow_read_topic(topic, &user)));
         // Kafka's code for a literal name. The library's default has that of another pattern.
-        acls.iter_mut().for_each(|acl| acl.pattern_type = AclPatternType::from_i8(3));
+        for acl in &mut acls {
+            acl.pattern_type = AclPatternType::from_i8(3);
+        }
         let outcomes = self.admin().await?.create_acls(acls, Default::default()).await?;
         Ok(outcomes.into_iter().try_for_each(|(_, outcome)| outcome)?)
     }

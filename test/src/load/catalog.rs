@@ -171,7 +171,9 @@ fn service(name: &str, id: usize) -> Value {
 
 fn median(all: impl IntoIterator<Item = Duration>) -> anyhow::Result<f64> {
     let mut latencies = Latencies::new()?;
-    all.into_iter().for_each(|latency| latencies.record(latency));
+    for latency in all {
+        latencies.record(latency);
+    }
     Ok(latencies.summary().context("nothing was measured")?.p50_ms)
 }
 

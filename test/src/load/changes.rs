@@ -239,7 +239,9 @@ async fn observe(site: Arc<Site>, tally: Arc<Tally>) {
             }
         };
         let mut arrivals = tally.arrivals.lock();
-        arrived.into_iter().for_each(|latency| arrivals.record(latency));
+        for latency in arrived {
+            arrivals.record(latency);
+        }
     }
 }
 

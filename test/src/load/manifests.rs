@@ -164,7 +164,9 @@ async fn measure(control: &ControlPlane, principal: &Principal, plan: Plan) -> a
     };
     let (answers, at_rest) = tokio::try_join!(polls, at_rest)?;
     let (answers, mut latency) = (answers.concat(), Latencies::new()?);
-    answers.iter().for_each(|(time, _)| latency.record(*time));
+    for (time, _) in &answers {
+        latency.record(*time);
+    }
     Ok(Report {
         agents: plan.agents,
         applications: plan.agents * plan.applications,

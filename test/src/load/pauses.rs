@@ -250,7 +250,9 @@ impl Bench<'_> {
         );
         if let Some(delays) = delays {
             delays.last.record(times.iter().max().copied().unwrap_or_default());
-            times.into_iter().for_each(|time| delays.each.record(time));
+            for time in times {
+                delays.each.record(time);
+            }
         }
         Ok(())
     }

@@ -97,7 +97,9 @@ pub async fn run(plan: &Plan) -> anyhow::Result<Report> {
     let realms = edges.iter().map(|edge| control.realm(edge)).collect();
     let changes = Changes::begin(realms, plan.rate, plan.seed)?;
     sleep(AROUND).await;
-    edges.iter().for_each(|edge| edge.witness.forget_longest());
+    for edge in &edges {
+        edge.witness.forget_longest();
+    }
     let began = Instant::now();
     fleet.replace_all(&control, &service).await?;
     let took_ms = round(began.elapsed().as_secs_f64() * 1000.0);

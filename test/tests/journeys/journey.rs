@@ -363,7 +363,11 @@ impl<'a> Journey<'a> {
             let seen = self.places.iter().copied().map(|place| view::all(place, application, self.name));
             let mut seen = try_join_all(seen).await?;
             for view in &mut seen {
-                but.iter().for_each(|pointer| _ = view.pointer_mut(pointer).map(Value::take));
+                for pointer in but {
+                    if let Some(ignored) = view.pointer_mut(pointer) {
+                        *ignored = Value::Null;
+                    }
+                }
             }
             if view::differences(&self.places, &seen).is_empty() {
                 return Ok(());

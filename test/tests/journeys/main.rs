@@ -72,7 +72,9 @@ async fn walk_stage(
     let needed = stage.iter().filter(|place| journeys.iter().any(|(_, places)| places.contains(place)));
     let begun = Instant::now();
     let places = try_join_all(needed.map(|name| Box::pin(Place::start(name, folder)))).await?;
-    places.iter().for_each(|place| println!("Argo CD runs {} after {:.0?}", place.name, begun.elapsed()));
+    for place in &places {
+        println!("Argo CD runs {} after {:.0?}", place.name, begun.elapsed());
+    }
 
     let walk = async |&(name, wanted): &(&'static str, &[&str])| {
         let (begun, places) =

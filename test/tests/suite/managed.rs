@@ -8,7 +8,7 @@ mod projects;
 use std::collections::BTreeMap;
 
 use kube::ResourceExt as _;
-use kube::api::{Api, ListParams, PostParams};
+use kube::api::PostParams;
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
 use tiphys_core::model::Kind;

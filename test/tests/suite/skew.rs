@@ -43,11 +43,10 @@ struct Skewed {
 impl Link for Skewed {
     async fn open(&self, mode: Mode, offer: Features, claims: ClusterClaims) -> Result<OpenStream, Error> {
         // Agents of earlier releases send no claims. These claims agree with the principal, so it does not refuse the session.
-        let claims = match self.common.has(Feature::OriginalFinalizers) {
-            true => claims,
-            false => {
-                ClusterClaims { destination_based_mapping: self.by_destination, ..ClusterClaims::default() }
-            }
+        let claims = if self.common.has(Feature::OriginalFinalizers) {
+            claims
+        } else {
+            ClusterClaims { destination_based_mapping: self.by_destination, ..ClusterClaims::default() }
         };
         let mut opened = self.inner.open(mode, offer.intersection(&self.common), claims).await?;
         if !self.says_more {

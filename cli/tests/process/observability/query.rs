@@ -43,11 +43,17 @@ impl Query {
             Expr::Number(_) | Expr::String(_) => {}
             Expr::VectorSelector(selector) => self.select(selector),
             Expr::MatrixSelector(matrix) => self.select(&matrix.selector),
-            Expr::Call(call) => call.args.iter().for_each(|argument| self.take(argument)),
+            Expr::Call(call) => {
+                for argument in &call.args {
+                    self.take(argument);
+                }
+            }
             Expr::Aggregation(aggregation) => {
                 let grouping = aggregation.grouping.iter();
                 self.labels.extend(grouping.flat_map(|grouping| grouping.labels.iter().cloned()));
-                aggregation.param.iter().for_each(|parameter| self.take(parameter));
+                if let Some(parameter) = &aggregation.param {
+                    self.take(parameter);
+                }
                 self.take(&aggregation.expr);
             }
             Expr::Binary(binary) => {

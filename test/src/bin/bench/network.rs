@@ -67,7 +67,7 @@ impl Namespace {
             let mut object: Value = serde_saphyr::from_str(document)?;
             match object["kind"].as_str().unwrap_or_default() {
                 "Deployment" | "StatefulSet" => {
-                    self.pods.push(from_value(object["spec"]["template"].take())?)
+                    self.pods.push(from_value(object["spec"]["template"].take())?);
                 }
                 "Pod" => self.pods.push(from_value(object)?),
                 "Service" => self.services.push(from_value(object)?),

@@ -75,8 +75,14 @@ impl Link for Counted {
         link.dial.port = self.port.load(Ordering::Relaxed);
         let mut opened = link.open(mode, offer, claims).await?;
         let traffic = Arc::clone(&self.traffic);
-        opened.incoming =
-            opened.incoming.inspect(move |message| message.iter().for_each(|it| traffic.count(it))).boxed();
+        opened.incoming = opened
+            .incoming
+            .inspect(move |message| {
+                if let Ok(event) = message {
+                    traffic.count(event);
+                }
+            })
+            .boxed();
         let (sender, mut said) = mpsc::channel(32);
         let on = std::mem::replace(&mut opened.outgoing, sender);
         let traffic = Arc::clone(&self.traffic);

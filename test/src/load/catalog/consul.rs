@@ -18,9 +18,10 @@ pub(super) async fn start(program: &Path, folder: &Path) -> anyhow::Result<(Vec<
             "disable_update_check": true, "disable_host_node_id": true,
             "ports": {"http": http, "dns": -1, "serf_lan": gossip, "serf_wan": -1, "server": free_port()?},
         });
-        match is_server {
-            true => config["bootstrap"] = true.into(),
-            false => config["retry_join"] = json!([format!("127.0.0.1:{first}")]),
+        if is_server {
+            config["bootstrap"] = true.into();
+        } else {
+            config["retry_join"] = json!([format!("127.0.0.1:{first}")]);
         }
         let file = folder.join(format!("{name}.json"));
         std::fs::write(&file, config.to_string())?;

@@ -37,7 +37,7 @@ impl Charts {
         let stop = CancellationToken::new();
         let serving = stop.clone().drop_guard();
         tokio::spawn(async move {
-            HttpServer::new(listener, None).serve(axum::Router::new().fallback(file), &stop).await
+            HttpServer::new(listener, None).serve(axum::Router::new().fallback(file), &stop).await;
         });
         Ok(Self { url, folder, _serving: serving })
     }

@@ -113,7 +113,9 @@ async fn events_outlast_outages_and_a_new_leader() {
     kafka.nodes[0].process.kill().await.unwrap();
     stage.deploy("4").await;
     stage.originals().delete("shop", &DeleteParams::default()).await.unwrap();
-    kafka.nodes.iter_mut().for_each(|node| node.process.start().unwrap());
+    for node in &mut kafka.nodes {
+        node.process.start().unwrap();
+    }
     until_published(&kafka, APPLICATIONS, json!({"Deleted": true})).await;
     stage.until_up("kafka", 1.0).await;
 

@@ -10,7 +10,9 @@ use serde_json::{Map, Value};
 /// Normalises the notes of a lab.
 pub(crate) fn normal(notes: &[Value], namespace: &str) -> Vec<Value> {
     let mut seen = Seen::default();
-    notes.iter().for_each(|note| seen.gather(note));
+    for note in notes {
+        seen.gather(note);
+    }
     let mut writer = Writer { namespace, seen };
     notes.iter().map(|note| writer.value("", note)).collect()
 }
@@ -48,9 +50,15 @@ impl Seen {
                         self.uids.entry(uid.to_owned()).or_insert(number);
                     }
                 }
-                fields.values().for_each(|value| self.gather(value));
+                for value in fields.values() {
+                    self.gather(value);
+                }
             }
-            Value::Array(items) => items.iter().for_each(|item| self.gather(item)),
+            Value::Array(items) => {
+                for item in items {
+                    self.gather(item);
+                }
+            }
             _ => {}
         }
     }
