@@ -135,11 +135,21 @@ pub fn reloads(figures: &Registry, kind: &str) -> f64 {
     figure(figures, "tiphys_certificate_reloads_total", &[("kind", kind), ("outcome", "replaced")])
 }
 
-pub async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) -> anyhow::Result<()> {
+/// Waits until `is_so` returns true. After two minutes it fails with an error that names `what`.
+pub async fn until(what: &str, is_so: impl AsyncFnMut() -> bool) -> anyhow::Result<()> {
+    until_with_interval(what, LOOK, is_so).await
+}
+
+/// Like [`until`], but pauses for `interval` between two checks.
+pub async fn until_with_interval(
+    what: &str,
+    interval: Duration,
+    mut is_so: impl AsyncFnMut() -> bool,
+) -> anyhow::Result<()> {
     let deadline = Instant::now() + PATIENCE;
     while !is_so().await {
         ensure!(Instant::now() < deadline, "it never came: {what}");
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(interval).await;
     }
     Ok(())
 }

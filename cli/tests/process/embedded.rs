@@ -22,7 +22,8 @@ use tiphys_kube::client::{self, Access};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::Notify;
 
-use crate::serve::{Cluster, DAY, DEADLINE, Process, UNWATCHED, cluster};
+use crate::serve::{Cluster, DAY, Process, UNWATCHED, cluster};
+use crate::wait::{DEADLINE, until};
 use crate::{free_port, tiphys};
 
 /// Starts the principal on a folder.
@@ -303,14 +304,6 @@ async fn set_pair(secrets: &Api<Secret>, name: &str, certificate: &[u8], key: &[
     let data =
         json!({"data": {"tls.crt": ByteString(certificate.to_vec()), "tls.key": ByteString(key.to_vec())}});
     secrets.patch(name, &PatchParams::default(), &Patch::Merge(data)).await.unwrap();
-}
-
-async fn until(what: &str, is_so: impl AsyncFn() -> bool) {
-    let begin = Instant::now();
-    while !is_so().await {
-        assert!(begin.elapsed() < DEADLINE, "it never came: {what}");
-        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

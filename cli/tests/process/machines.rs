@@ -14,7 +14,8 @@ use kube::api::{DeleteParams, ListParams};
 use serde_json::Value;
 
 use crate::embedded::{connect, port};
-use crate::serve::{DEADLINE, Process};
+use crate::serve::Process;
+use crate::wait::DEADLINE;
 use crate::{Run, free_port, tiphys};
 
 /// A folder with a control plane and a machine.

@@ -25,6 +25,7 @@ mod runs;
 mod serve;
 mod sites;
 mod targets;
+mod wait;
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;

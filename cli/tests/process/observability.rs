@@ -23,7 +23,8 @@ use tiphys_rollouts::{RECORDS, ROLLOUTS};
 use self::query::Query;
 use self::scrape::{Scrape, get};
 use crate::free_port;
-use crate::serve::{DAY, DEADLINE, Process, Stage, stage};
+use crate::serve::{DAY, Process, Stage, stage};
+use crate::wait::DEADLINE;
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()

@@ -13,7 +13,8 @@ use tiphys_core::model::Kind;
 use tiphys_kube::client::{Access, connect};
 use tiphys_kube::kinds;
 
-use crate::serve::{DEADLINE, Process, stage};
+use crate::serve::{Process, stage};
+use crate::wait::{DEADLINE, until};
 use crate::{Run, free_port, run};
 
 /// Requests a page of the principal. Returns the status and the answer.
@@ -68,14 +69,6 @@ fn run_examples(folder: &str) {
     }
 }
 
-async fn until(holds: impl Fn() -> bool) {
-    let start = Instant::now();
-    while !holds() {
-        assert!(start.elapsed() < DEADLINE);
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-}
-
 /// An Application that passes is also synced, because automated syncs are off during a pause.
 async fn check_pass(folder: &str, port: u16) {
     let access = Access { kubeconfig: Some(format!("{folder}/kubeconfig").into()), context: None };
@@ -102,7 +95,7 @@ async fn check_pass(folder: &str, port: u16) {
     };
     assert_eq!(pass("edge-1/web"), 400, "without a pause");
     fleet(&["pause"]);
-    until(|| pass("edge-1/wbe") == 404).await;
+    until("the refusal of a mistyped name", async || pass("edge-1/wbe") == 404).await;
     assert_eq!(pass("edge-1/web"), 409, "its cluster is not one of the fleet");
     let cluster = json!({
         "metadata": {"name": "cluster-edge-1", "labels": {
@@ -112,7 +105,7 @@ async fn check_pass(folder: &str, port: u16) {
     });
     let secrets = Api::<Secret>::namespaced(client.clone(), "argocd");
     secrets.create(&PostParams::default(), &serde_json::from_value(cluster).unwrap()).await.unwrap();
-    until(|| pass("edge-1/web") == 200).await;
+    until("the exemption", async || pass("edge-1/web") == 200).await;
     let synced = applications.get("web").await.unwrap();
     assert_eq!(
         synced.data["operation"]["sync"]["prune"], false,
@@ -283,9 +276,7 @@ async fn agent_pauses_by_its_api_and_signals() {
     agent.wait_for("connected to the principal");
     let request = |port, method, path: &str| tokio::task::block_in_place(|| ask(port, method, path));
     let until_ready = async |status: u16| {
-        while request(health, "GET", "/readyz").0 != status {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        until("the agent's readiness", async || request(health, "GET", "/readyz").0 == status).await;
     };
     until_ready(200).await;
     assert_eq!(request(metrics, "POST", "/api/agent/resume").0, 404);

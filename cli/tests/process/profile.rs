@@ -11,7 +11,8 @@ use prost::Message as _;
 use tiphys_core::process::profile::Profile;
 
 use crate::free_port;
-use crate::serve::{DEADLINE, stage};
+use crate::serve::stage;
+use crate::wait::DEADLINE;
 
 /// Status and body of a page on loopback.
 fn get(port: u16, path: &str) -> (u16, Vec<u8>) {

@@ -20,11 +20,10 @@ use tiphys_core::security::tls::TlsCredentials;
 use tiphys_core::security::token::Issuer;
 use tokio_util::sync::CancellationToken;
 
+use crate::wait::DEADLINE;
 use crate::{free_port, kubeconfig, tiphys};
 
 pub(crate) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// Timeout for conditions that tests wait for, long enough for slow machines.
-pub(crate) const DEADLINE: Duration = Duration::from_secs(180);
 
 /// A cluster on loopback with Argo CD's CRDs and namespace.
 pub(crate) struct Cluster {

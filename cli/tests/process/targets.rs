@@ -100,6 +100,6 @@ async fn options_of_principal_beside_user_are_found() {
     let begin = std::time::Instant::now();
     // The principal records them after it listens.
     while !Run::from(command.output().unwrap()).stdout.contains("edge-1") {
-        assert!(begin.elapsed() < crate::serve::DEADLINE);
+        assert!(begin.elapsed() < crate::wait::DEADLINE);
     }
 }

@@ -12,12 +12,13 @@ mod sessions;
 mod shutdown;
 mod starts;
 mod terminal;
+#[path = "../process/wait.rs"]
+mod wait;
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::time::Duration;
 
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::BodyExt as _;
@@ -33,6 +34,8 @@ use tiphys_runs::{CommandRequest, Outcome};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::process::{Child, Command};
+
+use crate::wait::until;
 
 const TIPHYS: &str = env!("CARGO_BIN_EXE_tiphys");
 
@@ -50,16 +53,6 @@ fn user(name: &str) -> Caller {
 
 fn order(command: &str) -> CommandRequest {
     CommandRequest::new(command.parse().unwrap())
-}
-
-async fn until<T>(mut look: impl FnMut() -> Option<T>) -> T {
-    for _ in 0..6000 {
-        if let Some(found) = look() {
-            return found;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    panic!("it did not happen within a minute");
 }
 
 fn is_alive(pid: Pid) -> bool {
@@ -170,9 +163,13 @@ impl Machine {
 
     /// Waits for a line that a command writes into a file.
     async fn written(&self, name: &str) -> String {
-        let read =
-            || fs::read_to_string(self.path("work").join(name)).ok().filter(|text| text.ends_with('\n'));
-        until(read).await.trim().to_owned()
+        let mut text = String::new();
+        until(name, async || {
+            text = fs::read_to_string(self.path("work").join(name)).unwrap_or_default();
+            text.ends_with('\n')
+        })
+        .await;
+        text.trim().to_owned()
     }
 
     async fn pid(&self, name: &str) -> Pid {

@@ -83,7 +83,10 @@ async fn full_disk_leaves_room_for_the_next_command() {
     let next = machine.run("b", &machine.script("next", "sleep 0.05; echo x", "")).await;
     assert!(next.is_ok() && next.complete == Some(true), "{next:?}");
     let pid = machine.runner.as_ref().unwrap().id().unwrap();
-    until(|| (!fs::exists(format!("/proc/{pid}/cwd/data/runs/a/stdout")).unwrap()).then_some(())).await;
+    until("the removal of the output", async || {
+        !fs::exists(format!("/proc/{pid}/cwd/data/runs/a/stdout")).unwrap()
+    })
+    .await;
     assert_eq!(machine.get("/runs/a/output").await.status(), StatusCode::GONE);
 }
 
@@ -125,7 +128,7 @@ async fn full_folder_loses_old_output_but_no_outcome() {
     let count = machine.script("count", "sleep 0.05; seq 1000", "");
     let old = machine.run("old", &count).await;
     machine.run("new", &count).await;
-    until(|| (!machine.path("data/runs/old/stdout").exists()).then_some(())).await;
+    until("the removal of the output", async || !machine.path("data/runs/old/stdout").exists()).await;
     assert_eq!(machine.get("/runs/old/output").await.status(), StatusCode::GONE);
     assert_eq!(machine.run("old", &count).await, old);
     assert_eq!(machine.stdout("new").await, sequence(1000));
@@ -146,13 +149,13 @@ async fn old_output_and_older_records_expire() {
         }
     }
     machine.restart().await;
-    until(|| (!machine.path("data/runs/week/stdout").exists()).then_some(())).await;
+    until("the removal of the output", async || !machine.path("data/runs/week/stdout").exists()).await;
     assert_eq!(machine.get("/runs/month").await.status(), StatusCode::OK, "it is among the newest");
     for number in 0..100 {
         machine.put(&format!("r{number}"), &count, Intent::Ask).await;
     }
     machine.restart().await;
-    until(|| (!machine.path("data/runs/month").exists()).then_some(())).await;
+    until("the removal of the run", async || !machine.path("data/runs/month").exists()).await;
     assert_eq!(machine.get("/runs/week").await.status(), StatusCode::OK);
     assert_eq!(machine.stdout("fresh").await, sequence(10));
 }

@@ -38,7 +38,7 @@ async fn command_that_ends_without_a_runner_has_its_outcome() {
     let keeper = machine.pid("keeper").await;
     machine.kill_runner().await;
     machine.release();
-    until(|| (!is_alive(keeper)).then_some(())).await;
+    until("the keeper's end", async || !is_alive(keeper)).await;
     machine.restart().await;
     let ended = machine.run("a", &wait).await;
     assert_eq!((ended.exit_code, ended.bytes, ended.complete), (Some(7), Some(588_895), Some(true)));
@@ -75,7 +75,10 @@ async fn killed_keeper_is_unknown_and_leaves_no_process() {
         let wait = machine.script("wait", &script, "");
         machine.start("a", &wait).await;
         let (keeper, stray) = (machine.pid("keeper").await, machine.pid("stray").await);
-        until(|| (fs::read(machine.path("data/runs/a/stdout")).unwrap() == b"so far\n").then_some(())).await;
+        until("the first output", async || {
+            fs::read(machine.path("data/runs/a/stdout")).unwrap() == b"so far\n"
+        })
+        .await;
         if is_runner_killed {
             machine.kill_runner().await;
         }
@@ -85,7 +88,7 @@ async fn killed_keeper_is_unknown_and_leaves_no_process() {
         }
         let ended = machine.run("a", &wait).await;
         assert_eq!((ended.state, ended.bytes, ended.complete), (State::Unknown, Some(7), Some(false)));
-        until(|| (!is_alive(stray)).then_some(())).await;
+        until("the stray process's end", async || !is_alive(stray)).await;
     }
 }
 
@@ -134,7 +137,7 @@ async fn kept_daemon_outlives_its_run_and_may_still_write() {
         ("alive", "started\n")
     );
     let keeper = machine.pid("keeper").await;
-    until(|| (!is_alive(keeper)).then_some(())).await;
+    until("the keeper's end", async || !is_alive(keeper)).await;
 }
 
 #[tokio::test]

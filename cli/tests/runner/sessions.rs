@@ -1,6 +1,6 @@
 //! Sessions, with the provider `process` and a script in the place of `docker`. `hack/providers.sh` has the real ones.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use tiphys_runs::State;
@@ -267,10 +267,10 @@ async fn allow_holds_also_when_the_file_is_gone() {
     let has_line = |expected: Value| {
         let log = fs::read_to_string(machine.path("log")).unwrap();
         let mut lines = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
-        lines.any(|line| json!([line["stage"], line["verb"], line["user"]]) == expected).then_some(())
+        lines.any(|line| json!([line["stage"], line["verb"], line["user"]]) == expected)
     };
-    until(|| has_line(json!(["refused", "destroy", "bob"]))).await;
-    until(|| has_line(json!(["order", "destroy", "alice"]))).await;
+    until("the line about the refusal", async || has_line(json!(["refused", "destroy", "bob"]))).await;
+    until("the line about the order", async || has_line(json!(["order", "destroy", "alice"]))).await;
 }
 
 #[tokio::test]
@@ -301,7 +301,7 @@ async fn session_ends_at_its_ttl_also_after_a_restart() {
     machine.kill_runner().await;
     fs::write(machine.path("data/sessions/damaged.json"), "{").unwrap();
     machine.restart().await;
-    until(|| (machine.session_files() == 1).then_some(())).await;
+    until("the removal of a session's file", async || machine.session_files() == 1).await;
 }
 
 #[tokio::test]

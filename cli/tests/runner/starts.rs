@@ -168,8 +168,9 @@ async fn audit_log_follows_a_run() {
     machine.written("begun").await;
     outcome(machine.put("a", &wait, Intent::Cancel).await).await;
     machine.stdout("a").await;
-    let log =
-        until(|| fs::read_to_string(machine.path("log")).ok().filter(|log| log.contains("read-end"))).await;
+    let read_log = || fs::read_to_string(machine.path("log")).unwrap_or_default();
+    until("the end of the read in the log", async || read_log().contains("read-end")).await;
+    let log = read_log();
     let lines = log.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
     let lines: Vec<_> = lines.filter(|line| line["id"] == "a" && line["user"] == "alice").collect();
     let stages: Vec<_> = lines.iter().map(|line| line["stage"].as_str().unwrap()).collect();

@@ -36,8 +36,8 @@ pub(crate) use self::sides::{Process, Served};
 
 /// Interval of comparisons, which find lost changes. Short, because tests wait for them.
 const RESYNC: Duration = Duration::from_secs(2);
-/// Time limit for each wait.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Pause between two checks of a condition.
+const LOOK: Duration = Duration::from_millis(10);
 
 /// Creates a client whose tasks run in the current runtime.
 pub(crate) type Connect = Arc<dyn Fn() -> Client + Send + Sync>;
@@ -343,14 +343,13 @@ impl Fleet {
 
     /// Calls `look` until it returns a value. Fails with `what` after a timeout.
     pub(crate) async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
-        let deadline = tokio::time::Instant::now() + PATIENCE;
-        loop {
-            if let Some(found) = look().await {
-                return found;
-            }
-            assert!(tokio::time::Instant::now() < deadline, "it never came: {what}");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        let mut found = None;
+        let is_found = async || {
+            found = look().await;
+            found.is_some()
+        };
+        installation::until_with_interval(what, LOOK, is_found).await.unwrap();
+        found.unwrap()
     }
 
     pub(crate) async fn until_is(

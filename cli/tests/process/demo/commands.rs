@@ -4,7 +4,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
 
-use crate::serve::{DEADLINE, Process};
+use crate::serve::Process;
+use crate::wait::DEADLINE;
 use crate::{Run, run, tiphys};
 
 /// Shell lines that succeed, in this order, each with a part of its output. `!` begins a command that must be refused.

@@ -17,7 +17,8 @@ use tempfile::TempDir;
 
 use super::is_empty;
 use crate::embedded::argo;
-use crate::serve::{DEADLINE, Process};
+use crate::serve::Process;
+use crate::wait::DEADLINE;
 use crate::{Run, tiphys};
 
 const AGENTS: [&str; 4] = ["sales", "support", "inventory", "fraud"];

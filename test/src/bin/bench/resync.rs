@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use clap::Args;
 use futures::StreamExt as _;
 use kube::api::{Api, Patch, PatchParams, PostParams};
@@ -20,7 +20,9 @@ use tiphys_core::model::cluster_claims::ClusterClaims;
 use tiphys_core::model::{Kind, Mode, Object};
 use tiphys_kube::kinds;
 use tiphys_sync::session::features::Features;
-use tiphys_test::installation::{Agent, Builder, Cluster, Principal, create_namespace, figure};
+use tiphys_test::installation::{
+    Agent, Builder, Cluster, Principal, create_namespace, figure, until_with_interval,
+};
 use tiphys_test::load::application::minimal;
 use tiphys_test::program;
 use tokio::sync::mpsc;
@@ -28,8 +30,8 @@ use tokio_util::sync::CancellationToken;
 
 const AGENT: &str = "edge";
 const NAMESPACE: &str = "argocd";
-/// Time limit of each wait.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// Pause between two checks of a condition. It is short, because it adds to the measured times.
+const LOOK: Duration = Duration::from_millis(1);
 
 /// Measures the traffic and time of comparisons
 #[derive(Args)]
@@ -164,7 +166,7 @@ impl Pair {
 
     /// Waits until both sides have compared their resources once more than `before`, and all outboxes are empty.
     async fn until_compared(&self, principal: &Principal, agent: &Agent, before: (f64, f64)) -> Result<()> {
-        until("the comparison", async || {
+        until_with_interval("the comparison", LOOK, async || {
             let now = rounds(principal, agent);
             // In autonomous mode, the cluster has no copies to compare.
             let compared = now.0 > before.0 && (self.mode == Mode::Autonomous || now.1 > before.1);
@@ -185,22 +187,13 @@ fn rounds(principal: &Principal, agent: &Agent) -> (f64, f64) {
     )
 }
 
-async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) -> Result<()> {
-    let deadline = Instant::now() + PATIENCE;
-    while !is_so().await {
-        ensure!(Instant::now() < deadline, "it never came: {what}");
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
-    Ok(())
-}
-
 /// Starts a principal and an agent, and waits until all Applications are in sync.
 async fn in_sync(mode: Mode, applications: usize, has_peers: bool) -> Result<(Pair, Principal, Agent)> {
     let pair = Pair::new(mode, applications, has_peers).await?;
     let principal = pair.principal().await?;
     let agent = pair.agent()?;
     let held = pair.held();
-    until("everything in sync", async || {
+    until_with_interval("everything in sync", LOOK, async || {
         let list = held.list_metadata(&kube::api::ListParams::default()).await;
         list.is_ok_and(|list| list.items.len() == applications)
     })
@@ -254,7 +247,7 @@ async fn measure_restarts(mode: Mode, applications: usize) -> Result<()> {
                 before.0 = 0.0;
             }
         }
-        until("the stream", async || agent.handle.is_connected()).await?;
+        until_with_interval("the stream", LOOK, async || agent.handle.is_connected()).await?;
         let began = Instant::now();
         pair.until_compared(&principal, &agent, before).await?;
         let took = began.elapsed();
@@ -283,7 +276,7 @@ async fn measure_change(mode: Mode, applications: usize, idle: Duration) -> Resu
     pair.traffic.take();
     let principal = pair.principal().await?;
     let agent = pair.agent()?;
-    until("the change", async || {
+    until_with_interval("the change", LOOK, async || {
         held.get(&changed).await.is_ok_and(|it| it.data["spec"]["source"]["targetRevision"] == "v2")
     })
     .await?;
