@@ -144,9 +144,11 @@ async fn catalog_outside_the_cluster_leaves_the_checks_alone() {
     first.until_metric("tiphys_catalog_leader 1").await;
     laptop.until_metric("tiphys_catalog_leader 0").await;
     first.stop().await;
-    // A free Lease is taken at once, if at all.
+    // A replica takes a free Lease as soon as it sees that, if at all. So that write would come before a later registration's.
+    laptop.until_metric("tiphys_catalog_has_leader 0").await;
+    laptop.caller(2).register(json!({"Name": "web"})).await;
+    laptop.caller(2).until_listed("web", &["127.0.0.2"]).await;
     let leases = cluster.api(&json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"namespace": NAMESPACE}}));
-    tokio::time::sleep(Duration::from_millis(500)).await;
     assert_eq!(leases.get("checks").await.unwrap().data["spec"]["holderIdentity"], "");
     own().await.until_metric("tiphys_catalog_leader 1").await;
 }

@@ -32,7 +32,7 @@ use tiphys_test::installation::{self, ANY_PORT, Builder, figure, resources};
 pub(crate) use tiphys_test::installation::{Cluster, DAY};
 
 pub(crate) use self::objects::{application, delete, merge, revision, source_uid};
-pub(crate) use self::sides::{Process, Served};
+pub(crate) use self::sides::{Process, RunningAgent, Served};
 
 /// Interval of comparisons, which find lost changes. Short, because tests wait for them.
 const RESYNC: Duration = Duration::from_secs(2);
@@ -108,7 +108,7 @@ pub(crate) struct Fleet {
     principal: Option<(Process, tiphys_principal::Handle)>,
     clusters: BTreeMap<String, Cluster>,
     pub(crate) autonomous: BTreeSet<String>,
-    agents: BTreeMap<String, (Process, tiphys_agent::Handle)>,
+    agents: BTreeMap<String, RunningAgent>,
     /// Sessions that the principal had accepted when the last agent was started.
     sessions: u64,
 }
@@ -283,6 +283,11 @@ impl Fleet {
         figure(&self.figures, name, &[]) as u64
     }
 
+    /// Sums a counter of a running agent over all labels.
+    pub(crate) fn agent_figure(&self, agent: &str, name: &str) -> u64 {
+        figure(&self.agents[agent].figures, name, &[]) as u64
+    }
+
     pub(crate) fn gauge(&self, name: &str) -> i64 {
         figure(&self.figures, name, &[]) as i64
     }
@@ -368,7 +373,7 @@ impl Fleet {
 
     /// Why an agent is not ready.
     pub(crate) fn reasons(&self, name: &str) -> Vec<String> {
-        self.agents[name].1.readiness().reasons().into_iter().map(|reason| reason.detail).collect()
+        self.agents[name].handle.readiness().reasons().into_iter().map(|reason| reason.detail).collect()
     }
 
     /// Waits until the principal has accepted or refused the last started agent. Returns the reason of a refusal.
@@ -384,11 +389,27 @@ impl Fleet {
         .await
     }
 
+    /// Waits until an agent's counter has grown by two. One whole round of the counted work then lies after this call,
+    /// even if another one was already under way.
+    pub(crate) async fn until_counted_twice(&self, agent: &str, name: &str) {
+        let before = self.agent_figure(agent, name);
+        Self::until(name, async || (self.agent_figure(agent, name) >= before + 2).then_some(())).await;
+    }
+
+    /// Waits until an agent that the principal refuses has made another whole attempt to connect.
+    ///
+    /// An agent has one thread, and an embedded API server answers on that thread. So a write that was due before this call has
+    /// had its turn by then, however slow the machine is.
+    pub(crate) async fn until_refused_again(&self, agent: &str) {
+        self.until_counted_twice(agent, "tiphys_agent_connection_failures_total").await;
+    }
+
     /// Waits until all agents are connected and all outboxes are empty.
     pub(crate) async fn until_quiet(&self) {
         Self::until("quiet", async || {
             let sent = self.principal().agents().iter().all(|agent| agent.outbox == 0);
-            let said = self.agents.values().all(|(_, agent)| agent.is_connected() && agent.outbox() == 0);
+            let said =
+                self.agents.values().all(|agent| agent.handle.is_connected() && agent.handle.outbox() == 0);
             (sent && said).then_some(())
         })
         .await;

@@ -133,6 +133,9 @@ async fn out_of_sync_application_is_refreshed_after_pause() {
 #[ignore = "slow"]
 async fn pause_survives_restarts_and_keeps_local_edits() {
     let mut fleet = Fleet::embedded(&["agent"]).await;
+    let original_projects = create_project(&fleet).await;
+    let projects = fleet.at_cluster(Kind::AppProject, "agent");
+    Fleet::until_is(&projects, "shop", "the project", |_| true).await;
     fleet.create("agent", "guestbook").await;
     let here = fleet.at_cluster(Kind::Application, "agent");
     Fleet::until_is(&here, "guestbook", "the copy", |_| true).await;
@@ -144,8 +147,11 @@ async fn pause_survives_restarts_and_keeps_local_edits() {
     fleet.start_principal().await;
     fleet.start_agent("agent");
     until_agents(&fleet, "paused", 1).await;
-    // Two comparisons of resources.
-    tokio::time::sleep(std::time::Duration::from_secs(4)).await;
+    // A resync would find the edit. Its repair would pass the principal's outbox before the later change to a project.
+    fleet.until_counted_twice("agent", "tiphys_agent_resync_rounds_total").await;
+    merge(&original_projects, "shop", json!({"spec": {"description": "changed"}})).await;
+    let is_changed = |project: &DynamicObject| project.data["spec"]["description"] == "changed";
+    Fleet::until_is(&projects, "shop", "the changed project", is_changed).await;
     assert_eq!(revision(&here.get("guestbook").await.unwrap()), "by hand");
     command(&fleet, Command::Running).await;
     Fleet::until_is(&here, "guestbook", "the edit undone", |app| revision(app) == "main").await;

@@ -1,7 +1,6 @@
 //! Control planes, clusters and agents' processes that are taken for others. Each refusal names a remedy that works.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
@@ -106,11 +105,14 @@ async fn second_replica_waits_until_first_one_ends() {
         merge(&originals, "kept", json!({"spec": {"source": {"targetRevision": to}}})).await;
         Fleet::until_is(&copies, "kept", "a change", |copy| revision(copy) == to).await;
     };
+    let reverts = || fleet.agent_figure(AGENT, "tiphys_agent_reverted_total");
+    let reverts_before = reverts();
     delete(&originals, "deleted").await;
     Fleet::until_gone(&copies, "deleted").await;
     change("second").await;
-    // The first replica would restore both at once.
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    // The first replica would restore both as soon as its watch reports them.
+    fleet.until_refused_again(AGENT).await;
+    assert_eq!(reverts(), reverts_before, "the first replica has undone a write of the second");
     assert!(copies.get_opt("deleted").await.unwrap().is_none(), "a deleted Application is back");
     assert_eq!(revision(&copies.get("kept").await.unwrap()), "second");
     assert!(!reasons(&fleet).is_empty(), "both replicas are connected");

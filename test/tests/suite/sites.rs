@@ -56,7 +56,7 @@ async fn subscribe(fleet: &Fleet, site: &Place, term: u64) -> Result<(), tonic::
 }
 
 fn start_agent(fleet: &Fleet, site: &Place) -> Process {
-    fleet.run_agent("edge", DialOptions { port: site.address.port(), ..fleet.dial("edge") }).0
+    fleet.run_agent("edge", DialOptions { port: site.address.port(), ..fleet.dial("edge") }).process
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -345,7 +345,8 @@ async fn check_unreachable(error: fn() -> BoxError, text: &str) {
     fleet.kill_agent("far");
     let connect = mortal(fleet.cluster("far"), &death, error);
     fleet.as_agents.insert("far".to_owned(), connect);
-    let (_process, far) = fleet.run_agent("far", fleet.dial("far"));
+    let running = fleet.run_agent("far", fleet.dial("far"));
+    let far = &running.handle;
     Fleet::until("the session", async || far.is_connected().then_some(())).await;
     death.lock().cancel();
     fleet_control::command(&fleet, Command::Pause).await;

@@ -64,6 +64,14 @@ impl Drop for Process {
     }
 }
 
+/// An agent that runs until this is dropped.
+pub(crate) struct RunningAgent {
+    pub(crate) process: Process,
+    pub(crate) handle: tiphys_agent::Handle,
+    /// The agent's metrics.
+    pub(crate) figures: prometheus::Registry,
+}
+
 impl Fleet {
     /// Starts the writers of a side's Events and traces in its runtime.
     fn observers(
@@ -168,7 +176,7 @@ impl Fleet {
     }
 
     /// Runs an agent that the fleet does not wait for, until the result is dropped.
-    pub(crate) fn run_agent(&self, name: &str, dial: DialOptions) -> (Process, tiphys_agent::Handle) {
+    pub(crate) fn run_agent(&self, name: &str, dial: DialOptions) -> RunningAgent {
         let (cluster, served, process) = (&self.clusters[name], self.served.clone(), Process::new());
         let runtime = process.handle.clone();
         let _entered = runtime.enter();
@@ -202,11 +210,11 @@ impl Fleet {
         let mut link = self.link(dial);
         link.max_message_size = self.max_message_size;
         let agent = Agent::start(config, link, process.stop.clone());
-        (process, agent.handle)
+        RunningAgent { process, handle: agent.handle, figures: agent.figures }
     }
 
     /// Like `kill -9`.
     pub(crate) fn kill_agent(&mut self, name: &str) {
-        self.agents.remove(name).unwrap().0.kill();
+        self.agents.remove(name).unwrap().process.kill();
     }
 }

@@ -73,8 +73,8 @@ async fn agent_in_wrong_mode_keeps_the_windows() {
     fleet.autonomous.insert("agent".to_owned());
     fleet.start_agent("agent");
     assert!(fleet.refusal("agent").await.is_some());
-    // The agent would remove the window as soon as it has read the AppProjects.
-    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    // The agent decides about the windows before it first connects, so their removal would be queued already.
+    fleet.until_refused_again("agent").await;
     assert_eq!(projects.get("shop").await.unwrap(), closed);
 }
 
