@@ -12,6 +12,7 @@ mod settings;
 
 use std::sync::Arc;
 
+use futures::FutureExt as _;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::Api;
 use parking_lot::{Mutex, RwLock};
@@ -116,7 +117,7 @@ pub(crate) type Projects = Box<dyn Fn(&str) -> Option<Arc<Object>> + Send + Sync
 pub(crate) struct Originals {
     pub(crate) applications: Arc<AgentApplications>,
     pub(crate) projects: Projects,
-    pub(crate) holds: Arc<Holds>,
+    pub(crate) holds: Arc<dyn Holds>,
 }
 
 /// The component that renders manifests for agents, by calling the control plane's repo-server.
@@ -148,13 +149,10 @@ impl Component for RepoServer {
     /// Resolves the branches of the Applications whose revisions a rollout's scout has reported. The principal does not
     /// take the cluster's word, because a cluster could otherwise have a commit of another branch pinned.
     async fn run(&self, cancel: CancellationToken) {
-        let holds = &self.originals.holds;
-        let work = |key: ResourceKey, agent: AgentName| async move {
-            let resolved = self.resolve(&agent, &key).await.map_err(|error| error.to_string());
-            holds.set_resolved(&key, resolved);
-            true
+        let resolve = |agent: AgentName, key: ResourceKey| {
+            async move { self.resolve(&agent, &key).await.map_err(|error| error.to_string()) }.boxed()
         };
-        holds.unconfirmed.run(CONCURRENT_RESOLUTIONS, std::time::Duration::ZERO, cancel, work).await;
+        self.originals.holds.resolve_unconfirmed(CONCURRENT_RESOLUTIONS, cancel, &resolve).await;
     }
 
     fn on_connect(&self, session: &SessionHandle, _: &ClusterClaims) {

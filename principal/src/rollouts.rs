@@ -12,6 +12,7 @@
 mod applications;
 mod conditions;
 mod events;
+mod holds;
 mod objects;
 mod planner;
 mod publishing;
@@ -34,6 +35,7 @@ use tiphys_sync::backend::Backend;
 use tokio::sync::watch::Sender;
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::holds::HoldState;
 use self::objects::{ProgressiveRollout, RolloutRecord};
 use self::watch::Crds;
 use crate::component::{Component, Components, ResourceChange, WaitingFor};
@@ -41,14 +43,14 @@ use crate::feed::Feed;
 use crate::metrics::Metrics;
 use crate::pause::PauseController;
 use crate::routing::applications::AgentApplications;
-use crate::routing::holds::{Hold, Holds};
+use crate::routing::holds::{Hold, Holds as _};
 
 pub(crate) struct Rollouts {
     client: Client,
     rollouts: Api<ProgressiveRollout>,
     records: Api<RolloutRecord>,
     backend: Backend,
-    holds: Arc<Holds>,
+    holds: Arc<HoldState>,
     applications: Arc<AgentApplications>,
     pauses: Arc<PauseController>,
     feed: Option<Arc<Feed>>,
@@ -111,7 +113,7 @@ impl Component for Rollouts {
 impl Rollouts {
     pub(crate) fn new(
         client: &Client,
-        holds: Arc<Holds>,
+        holds: Arc<HoldState>,
         applications: Arc<AgentApplications>,
         pauses: Arc<PauseController>,
         feed: Option<Arc<Feed>>,

@@ -30,7 +30,7 @@ use crate::redis_proxy::remote::RedisTopic;
 use crate::registry::AgentRegistry;
 use crate::repo_server::{Originals, RepoServer};
 use crate::resource_proxy::argocd_agent::ApiAnswers;
-use crate::rollouts::Rollouts;
+use crate::rollouts::{HoldState, Rollouts};
 use crate::routing::clusters::Clusters;
 use crate::routing::global_projects::GlobalProjects;
 use crate::routing::mapping::Mapping;
@@ -68,7 +68,11 @@ pub(crate) struct Assembly {
 }
 
 /// Creates the inventory, and returns it with the informers that fill its stores once they are run.
-fn inventory(config: &ControlPlaneConfig, agents: Arc<Agents>) -> (Inventory, Vec<Informer>) {
+fn inventory(
+    config: &ControlPlaneConfig,
+    agents: Arc<Agents>,
+    holds: Arc<HoldState>,
+) -> (Inventory, Vec<Informer>) {
     let ControlPlaneConfig { client, namespace, sync, catalog, .. } = config;
     let (stores, informers) =
         Stores::watch(client, namespace, None, sync.label_selector.as_deref(), *catalog);
@@ -96,7 +100,7 @@ fn inventory(config: &ControlPlaneConfig, agents: Arc<Agents>) -> (Inventory, Ve
         stores,
         global_projects: GlobalProjects::default(),
         tracking: RwLock::default(),
-        holds: Arc::default(),
+        holds,
         agents,
         digests: DigestCache::default(),
     };
@@ -113,7 +117,8 @@ pub(super) fn assemble(
     tasks: &Tasks,
 ) -> Assembly {
     let ControlPlaneConfig { client, namespace, sync, catalog, .. } = config;
-    let (inventory, informers) = inventory(config, agents.clone());
+    let holds = Arc::new(HoldState::default());
+    let (inventory, informers) = inventory(config, agents.clone(), holds.clone());
     let inventory = Arc::new(inventory);
     let clusters = &inventory.mapping.clusters;
 
@@ -144,7 +149,6 @@ pub(super) fn assemble(
         send_projects,
     ));
     let feed = config.kafka.as_ref().map(|_| Arc::new(Feed::new(metrics.clone())));
-    let holds = inventory.holds.clone();
     let applications = inventory.applications();
     let rollouts =
         Arc::new(Rollouts::new(client, holds, applications, pauses.clone(), feed.clone(), metrics.clone()));

@@ -17,9 +17,10 @@ use tiphys_rollouts::{RECORDS, ROLLOUTS};
 use tokio::time::{Instant, sleep};
 
 use super::Rollouts;
+use super::holds::Stored;
 use super::objects::{self, ProgressiveRollout, RolloutRecord};
 use crate::component::{Components, WaitingFor};
-use crate::routing::holds::{Hold, Stored};
+use crate::routing::holds::{Hold, Holds as _};
 
 /// How often the principal looks for the CRDs of rollouts while they are missing.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(10);

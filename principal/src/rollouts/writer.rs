@@ -15,8 +15,8 @@ use tiphys_rollouts::report::Problem;
 use tokio::time::{Instant, sleep_until};
 
 use super::Rollouts;
+use super::holds::Stored;
 use super::objects::{RolloutRecord, name_of_entries, name_of_state};
-use crate::routing::holds::Stored;
 
 /// The shortest time between two writes of records, which keeps them below 50 a second.
 const PACE: Duration = Duration::from_millis(21);

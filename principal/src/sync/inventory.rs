@@ -44,7 +44,7 @@ pub(crate) struct Inventory {
     pub(crate) global_projects: GlobalProjects,
     /// How the control plane's Argo CD tracks the resources of its Applications.
     pub(crate) tracking: RwLock<Tracking>,
-    pub(crate) holds: Arc<Holds>,
+    pub(crate) holds: Arc<dyn Holds>,
     pub(crate) agents: Arc<Agents>,
     /// Writes resources to the API server, and remembers the desired state of the copies from autonomous agents.
     pub(crate) reconciler: Reconciler,

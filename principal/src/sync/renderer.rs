@@ -143,7 +143,7 @@ impl SyncTopic {
             return Some(hold);
         }
 
-        inventory.holds.withheld.lock().insert((self.agent.name.clone(), key.clone()));
+        inventory.holds.withhold(&self.agent.name, key);
         // If the entry has arrived just before that note, nothing would queue the item again. So look once more.
         match inventory.hold(&self.agent, key.kind, object) {
             Hold::Awaited => None,
