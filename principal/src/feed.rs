@@ -1,164 +1,175 @@
-//! The feed: a bounded queue of the records that are to be published to Kafka. Any feature may add records, and none
-//! waits.
+//! The feed: the records about the fleet that features publish, and the interface that takes them. Users' consumers of
+//! Kafka rely on the fields of these records.
 
-pub(crate) mod record;
+use std::collections::BTreeSet;
 
-use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use serde::Serialize;
+use serde_json::Value;
+use tiphys_core::model::argocd::{Application, Comparison};
+use tiphys_core::model::profile::Profile;
+use tiphys_core::model::{AgentName, Object};
+use tiphys_rollouts::plan::key_of;
+use tiphys_rollouts::spec::Revisions;
 
-use strum::IntoEnumIterator as _;
-use tiphys_core::process::clock;
-use tokio::sync::watch;
+/// Texts that come from a cluster are cut off after this many characters.
+const MAX_TEXT: usize = 1024;
 
-use self::record::{Encoded, Record, Topic};
-use crate::metrics::Metrics;
-
-/// The number of records that may be queued in all topics together, not counting those that are being written. Beyond
-/// that, the oldest are dropped.
-const CAPACITY: usize = 10_000;
-
-pub(crate) struct Feed {
-    queues: watch::Sender<Queues>,
-    metrics: Arc<Metrics>,
+/// The place where features publish records.
+pub(crate) trait Feed: Send + Sync {
+    /// Queues a record. This never waits: if too many records are queued, an old one is dropped.
+    fn push(&self, record: &Record<'_>);
 }
 
-#[derive(Default)]
-struct Queues {
-    by_topic: BTreeMap<Topic, VecDeque<Encoded>>,
-    /// The number of records that publishers have taken and not finished yet.
-    taken: usize,
-    /// The number of records that were dropped since the feed was last less than half full.
-    dropped: u64,
+#[derive(Debug, Serialize)]
+#[serde(untagged, rename_all_fields = "PascalCase")]
+pub(crate) enum Record<'a> {
+    Agent {
+        r#type: Presence,
+        #[serde(rename = "AgentID")]
+        agent: &'a AgentName,
+        role: &'a str,
+        capabilities: &'a BTreeSet<String>,
+    },
+    Application {
+        #[serde(rename = "AgentID")]
+        agent: &'a AgentName,
+        /// The Application's `NAMESPACE/NAME` at the control plane.
+        application: String,
+        #[serde(flatten)]
+        status: ApplicationStatus,
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        deleted: bool,
+    },
+    Uses {
+        #[serde(rename = "FromAgentID")]
+        from: &'a AgentName,
+        #[serde(rename = "ToAgentID")]
+        to: &'a AgentName,
+        /// The total number of look-ups so far. It is no increment, so a consumer that gets a record twice counts
+        /// nothing twice.
+        count: u64,
+    },
+    Proposal {
+        #[serde(flatten)]
+        of: ProposalId<'a>,
+        revisions: &'a Revisions,
+        strength: usize,
+    },
+    Vote {
+        #[serde(flatten)]
+        of: ProposalId<'a>,
+        /// The name of the cluster or of the approver that votes.
+        #[serde(rename = "AgentID")]
+        voter: &'a str,
+        vote: &'static str,
+        reason: String,
+    },
+    Result {
+        #[serde(flatten)]
+        of: ProposalId<'a>,
+        status: Verdict,
+        reason: String,
+    },
 }
 
-impl Queues {
-    fn queued(&self) -> usize {
-        self.by_topic.values().map(VecDeque::len).sum()
-    }
+#[derive(Clone, Copy, Debug, Serialize)]
+pub(crate) enum Presence {
+    AgentJoined,
+    AgentLeft,
+}
 
-    fn has(&self, topic: Topic) -> bool {
-        self.by_topic.get(&topic).is_some_and(|queue| !queue.is_empty())
-    }
+#[derive(Clone, Copy, Debug, Serialize)]
+#[serde(rename_all = "UPPERCASE")]
+pub(crate) enum Verdict {
+    Accepted,
+    Rejected,
+}
 
-    /// Drops one record if the feed is over its capacity, and returns that record's topic. It is the oldest of the
-    /// longest queue, so that a topic which Kafka refuses pushes out no records of the other topics.
-    fn drop_excess(&mut self) -> Option<Topic> {
-        if self.queued() <= CAPACITY {
-            return None;
+#[derive(Clone, Copy, Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct ProposalId<'a> {
+    #[serde(rename = "ProposalID")]
+    pub(crate) id: &'a str,
+    pub(crate) rollout: &'a str,
+    pub(crate) change: u64,
+    pub(crate) wave: &'a str,
+}
+
+/// The part of an Application's status that is published. All fields are empty until Argo CD has compared the
+/// Application.
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct ApplicationStatus {
+    /// The revision that was compared. An Application with several sources has one for each, separated by commas.
+    revision: String,
+    sync: String,
+    health: String,
+}
+
+impl ApplicationStatus {
+    pub(crate) fn of(application: &Object) -> Self {
+        let status = Application::of(application).status();
+        let sync = status.sync().status();
+        let health = status.health().status();
+        Self {
+            revision: shortened(&joined_revisions(status.sync())),
+            sync: sync.map(|sync| shortened(sync.as_str())).unwrap_or_default(),
+            health: health.map(|health| shortened(health.as_str())).unwrap_or_default(),
         }
-        let (topic, queue) = self.by_topic.iter_mut().max_by_key(|(_, queue)| queue.len())?;
-        queue.pop_front();
-        self.dropped += 1;
-        Some(*topic)
     }
 }
 
-impl Feed {
-    pub(crate) fn new(metrics: Arc<Metrics>) -> Self {
-        // The counters of drops start at zero. An alert on their increase would otherwise miss the drops that happen
-        // before the first scrape.
-        for topic in Topic::iter() {
-            metrics.kafka_records.with_label_values(&[topic.as_str(), "dropped"]);
-        }
-        Self { queues: watch::Sender::default(), metrics }
+/// Returns the compared revisions, separated by commas. A list of revisions takes precedence even if it is empty.
+fn joined_revisions(comparison: Comparison<'_>) -> String {
+    match comparison.json()["revisions"].as_array() {
+        Some(revisions) => revisions.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(","),
+        None => comparison.revisions().single().to_owned(),
+    }
+}
+
+fn shortened(text: &str) -> String {
+    text.chars().take(MAX_TEXT).collect()
+}
+
+impl<'a> Record<'a> {
+    pub(crate) fn agent(agent: &'a AgentName, presence: Presence, profile: &'a Profile) -> Self {
+        Self::Agent { r#type: presence, agent, role: &profile.role, capabilities: &profile.capabilities }
     }
 
-    /// Queues a record. This never waits: if the feed is full, an old record is dropped.
-    pub(crate) fn push(&self, record: &Record<'_>) {
-        let (topic, record) = record.encode(clock::now());
-        self.modify(|queues| queues.by_topic.entry(topic).or_default().push_back(record));
+    pub(crate) fn application(
+        agent: &'a AgentName,
+        application: &Object,
+        status: ApplicationStatus,
+        deleted: bool,
+    ) -> Self {
+        Self::Application { agent, application: key_of(application), status, deleted }
     }
 
-    /// Waits until a record of this topic is queued.
-    pub(crate) async fn until_filled(&self, topic: Topic) {
-        // The sender is a field of `self`, so this cannot fail.
-        let _ = self.queues.subscribe().wait_for(|queues| queues.has(topic)).await;
+    pub(crate) fn vote(of: ProposalId<'a>, voter: &'a str, is_yes: bool, reason: &str) -> Self {
+        Self::Vote { of, voter, vote: if is_yes { "yes" } else { "no" }, reason: shortened(reason) }
     }
 
-    /// Takes up to `most` of a topic's oldest records for publishing. The caller must pass them to [`Self::finish`]
-    /// afterwards.
-    pub(crate) fn take(&self, topic: Topic, most: usize) -> Vec<Encoded> {
-        let mut taken = Vec::new();
-        self.modify(|queues| {
-            let queue = queues.by_topic.entry(topic).or_default();
-            taken.extend(queue.drain(..most.min(queue.len())));
-            queues.taken += taken.len();
-        });
-        taken
-    }
-
-    /// Ends an attempt to publish records from [`Self::take`]. The first `done` of them need no further try; the others
-    /// return to the front of the queue, in their order.
-    pub(crate) fn finish(&self, topic: Topic, taken: Vec<Encoded>, done: usize) {
-        self.modify(|queues| {
-            queues.taken -= taken.len();
-            let queue = queues.by_topic.entry(topic).or_default();
-            for record in taken.into_iter().skip(done).rev() {
-                queue.push_front(record);
-            }
-            if queues.dropped > 0 && queues.queued() < CAPACITY / 2 {
-                tracing::warn!(dropped = std::mem::take(&mut queues.dropped), "Kafka has caught up");
-            }
-        });
-    }
-
-    /// Returns the number of records that Kafka has not acknowledged, both queued and being written.
-    pub(crate) fn len(&self) -> usize {
-        let queues = self.queues.borrow();
-        queues.queued() + queues.taken
-    }
-
-    pub(crate) fn has(&self, topic: Topic) -> bool {
-        self.queues.borrow().has(topic)
-    }
-
-    pub(crate) async fn until_empty(&self) {
-        // The sender is a field of `self`, so this cannot fail.
-        let _ = self.queues.subscribe().wait_for(|queues| queues.queued() + queues.taken == 0).await;
-    }
-
-    /// Changes the queues, drops records until they fit the capacity again, and updates the metrics.
-    fn modify(&self, change: impl FnOnce(&mut Queues)) {
-        self.queues.send_modify(|queues| {
-            change(queues);
-            while let Some(topic) = queues.drop_excess().map(Topic::as_str) {
-                self.metrics.kafka_records.with_label_values(&[topic, "dropped"]).inc();
-                if queues.dropped == 1 {
-                    tracing::error!(
-                        topic,
-                        "Failed to publish: {CAPACITY} records wait for Kafka, and the oldest are dropped"
-                    );
-                }
-            }
-            self.metrics.kafka_waiting.set(i64::try_from(queues.queued() + queues.taken).unwrap_or(i64::MAX));
-        });
+    pub(crate) fn result(of: ProposalId<'a>, status: Verdict, reason: &str) -> Self {
+        Self::Result { of, status, reason: shortened(reason) }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use tiphys_core::model::profile::Profile;
+    use serde_json::json;
 
-    use super::record::Presence;
     use super::*;
 
     #[test]
-    fn full_feed_drops_oldest_of_longest_topic() {
-        let feed = Feed::new(Arc::new(Metrics::new(&prometheus::Registry::new()).unwrap()));
-        let agent = &"a".parse().unwrap();
-        let push = |count| feed.push(&Record::Uses { from: agent, to: agent, count });
-        feed.push(&Record::agent(agent, Presence::AgentJoined, &Profile::default()));
-        (0..5).for_each(push);
-        let taken = feed.take(Topic::Messages, 4);
-        (5..CAPACITY as u64 + 1).for_each(push);
-        // Of the three that return, two have room.
-        feed.finish(Topic::Messages, taken, 1);
-        assert_eq!((feed.len(), feed.has(Topic::Topology)), (CAPACITY, true));
-        let count = |record: Encoded| {
-            let value = record.into_kafka("topic").value.unwrap();
-            serde_json::from_slice::<serde_json::Value>(&value).unwrap()["Count"].take()
-        };
-        assert_eq!(Vec::from_iter(feed.take(Topic::Messages, 3).into_iter().map(count)), [2, 3, 4]);
-        assert_eq!(feed.metrics.kafka_records.with_label_values(&["messages", "dropped"]).get(), 1);
+    fn status_joins_revisions_and_bounds_texts() {
+        let application = json!({
+            "metadata": {"namespace": "a", "name": "shop"},
+            "status": {"sync": {"status": "Synced", "revisions": ["1", "2"]}, "health": {"status": "x".repeat(5000)}},
+        });
+        let status = ApplicationStatus::of(&serde_json::from_value(application).unwrap());
+        assert_eq!(
+            (status.revision.as_str(), status.sync.as_str(), status.health.len()),
+            ("1,2", "Synced", MAX_TEXT)
+        );
     }
 }

@@ -8,8 +8,10 @@
 //! Nothing waits for Kafka. Each topic has connections of its own, so a missing ACL or a long poll holds up no other.
 
 mod access;
+mod encoding;
 mod health;
 mod publisher;
+mod queue;
 mod reader;
 mod requests;
 
@@ -26,12 +28,13 @@ use tiphys_rollouts::command::Command;
 use tokio_util::sync::CancellationToken;
 
 pub use self::access::{Access, Login, Mechanism, Password, Tls};
+use self::encoding::Topic;
 use self::health::Health;
+pub(crate) use self::queue::FeedQueue;
 pub(crate) use self::requests::States;
 use crate::agents::{Agents, SessionHandle};
 use crate::component::{Component, ResourceChange};
-use crate::feed::Feed;
-use crate::feed::record::{ApplicationStatus, Presence, Record, Topic};
+use crate::feed::{ApplicationStatus, Feed as _, Presence, Record};
 use crate::metrics::Metrics;
 use crate::routing::applications::AgentApplications;
 
@@ -73,15 +76,15 @@ pub(crate) enum SteeringOutcome {
 }
 
 pub(crate) struct Kafka {
-    pub(crate) config: KafkaConfig,
-    pub(crate) feed: Arc<Feed>,
-    pub(crate) agents: Arc<Agents>,
-    pub(crate) applications: Arc<AgentApplications>,
-    pub(crate) rollouts: Arc<dyn Steering>,
-    pub(crate) metrics: Arc<Metrics>,
+    config: KafkaConfig,
+    feed: Arc<FeedQueue>,
+    agents: Arc<Agents>,
+    applications: Arc<AgentApplications>,
+    rollouts: Arc<dyn Steering>,
+    metrics: Arc<Metrics>,
     /// The token that stops `run`. It is unset while the Applications are read for the first time, so that this first
     /// read is not published as changes.
-    pub(crate) running: OnceLock<CancellationToken>,
+    running: OnceLock<CancellationToken>,
 }
 
 #[tonic::async_trait]
@@ -132,10 +135,18 @@ impl Component for Kafka {
 }
 
 impl Kafka {
-    /// Also publishes the changes to Applications that this principal writes itself. The watch does not report those,
-    /// and they are most changes of statuses.
-    pub(crate) fn with_own_writes(self) -> Arc<Self> {
-        let kafka = Arc::new(self);
+    /// Creates the component, and subscribes it to the changes of Applications that this principal writes itself. The
+    /// watch does not report those, and they are most changes of statuses.
+    pub(crate) fn new(
+        config: KafkaConfig,
+        feed: Arc<FeedQueue>,
+        agents: Arc<Agents>,
+        applications: Arc<AgentApplications>,
+        rollouts: Arc<dyn Steering>,
+        metrics: Arc<Metrics>,
+    ) -> Arc<Self> {
+        let running = OnceLock::new();
+        let kafka = Arc::new(Self { config, feed, agents, applications, rollouts, metrics, running });
         let weak = Arc::downgrade(&kafka);
         kafka.applications.store.observe_own_writes(move |change| {
             if let Some(kafka) = weak.upgrade() {

@@ -53,7 +53,7 @@ pub(crate) struct Rollouts {
     holds: Arc<HoldState>,
     applications: Arc<AgentApplications>,
     pauses: Arc<PauseController>,
-    feed: Option<Arc<Feed>>,
+    feed: Option<Arc<dyn Feed>>,
     metrics: Arc<Metrics>,
     crds: Sender<Crds>,
     /// Whether the `ProgressiveRollout`s have been read.
@@ -116,7 +116,7 @@ impl Rollouts {
         holds: Arc<HoldState>,
         applications: Arc<AgentApplications>,
         pauses: Arc<PauseController>,
-        feed: Option<Arc<Feed>>,
+        feed: Option<Arc<dyn Feed>>,
         metrics: Arc<Metrics>,
     ) -> Self {
         let namespace = applications.mapping.namespace.as_str();

@@ -30,8 +30,7 @@ use self::changes::EdgeChange;
 use self::weights::Edges;
 use crate::agents::{Agent, SessionHandle};
 use crate::component::Component;
-use crate::feed::Feed;
-use crate::feed::record::Record;
+use crate::feed::{Feed, Record};
 use crate::registry::AgentRegistry;
 
 /// Up to this many connected agents, edges that were never used are listed, too. Their number is the square of the
@@ -49,7 +48,7 @@ const MAX_REDIS_REQUESTS: usize = 4;
 pub(crate) struct Topology {
     registry: Arc<AgentRegistry>,
     redis: Option<Redis>,
-    feed: Option<Arc<Feed>>,
+    feed: Option<Arc<dyn Feed>>,
     /// The principal runs with `--catalog`. Otherwise no edge is ever used, and changes of edges are not logged.
     has_catalog: bool,
     redis_permits: Semaphore,
@@ -83,7 +82,7 @@ impl Topology {
     pub(crate) fn new(
         registry: Arc<AgentRegistry>,
         redis: Option<redis::Config>,
-        feed: Option<Arc<Feed>>,
+        feed: Option<Arc<dyn Feed>>,
         has_catalog: bool,
         tasks: Tasks,
     ) -> Self {

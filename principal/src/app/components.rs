@@ -1,6 +1,6 @@
 //! The list of the principal's components.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kube::Api;
@@ -23,7 +23,7 @@ use crate::cluster_info::facts::ClusterSecrets;
 use crate::cluster_info::{ClusterReports, ClusterViewWriter};
 use crate::component::{Component, Components, PlainTopic};
 use crate::feed::Feed;
-use crate::kafka::Kafka;
+use crate::kafka::{FeedQueue, Kafka};
 use crate::metrics::Metrics;
 use crate::pause::PauseController;
 use crate::redis_proxy::remote::RedisTopic;
@@ -148,7 +148,8 @@ pub(super) fn assemble(
         metrics.clone(),
         send_projects,
     ));
-    let feed = config.kafka.as_ref().map(|_| Arc::new(Feed::new(metrics.clone())));
+    let queue = config.kafka.as_ref().map(|_| Arc::new(FeedQueue::new(metrics.clone())));
+    let feed = queue.clone().map(|queue| queue as Arc<dyn Feed>);
     let applications = inventory.applications();
     let rollouts =
         Arc::new(Rollouts::new(client, holds, applications, pauses.clone(), feed.clone(), metrics.clone()));
@@ -225,17 +226,15 @@ pub(super) fn assemble(
     if *catalog {
         list.push(Arc::new(Catalog::new(client.clone(), agents.clone(), metrics.clone(), tasks.clone())));
     }
-    if let Some((config, feed)) = config.kafka.clone().zip(feed) {
-        let kafka = Kafka {
+    if let Some((config, queue)) = config.kafka.clone().zip(queue) {
+        list.push(Kafka::new(
             config,
-            feed,
-            agents: agents.clone(),
-            applications: inventory.applications(),
-            rollouts: rollouts.clone(),
-            metrics: metrics.clone(),
-            running: OnceLock::new(),
-        };
-        list.push(kafka.with_own_writes());
+            queue,
+            agents.clone(),
+            inventory.applications(),
+            rollouts.clone(),
+            metrics.clone(),
+        ));
     }
     let admission =
         Admission { inventory: inventory.clone(), removals, registry: registry.clone(), principal_uid };

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use tiphys_core::process::backoff::Schedule;
 use tokio::time::Instant;
 
-use crate::feed::record::Topic;
+use super::encoding::Topic;
 use crate::metrics::Metrics;
 
 /// The delays before a publisher or a reader connects again after a failure.

@@ -8,8 +8,8 @@ use tiphys_core::process::backoff::Backoff;
 
 use super::Kafka;
 use super::access::{Error, REQUEST_TIMEOUT};
+use super::encoding::Topic;
 use super::health::{BACKOFF, Health};
-use crate::feed::record::Topic;
 
 /// The largest number of records that are handed to the client library at once.
 const BATCH: usize = 5000;

@@ -18,10 +18,10 @@ use tiphys_core::process::retry::retry;
 use tokio::time::{Instant, sleep};
 
 use super::access::Error;
+use super::encoding::{SOURCE, SOURCE_HEADER, Topic};
 use super::health::{BACKOFF, Health};
 use super::requests::{Ignored, Request, relevant_since};
 use super::{Kafka, SteeringOutcome};
-use crate::feed::record::{SOURCE, SOURCE_HEADER, Topic};
 
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often the reader asks for the topic's partitions and their ends. Besides new partitions, that reveals a lost

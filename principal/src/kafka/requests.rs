@@ -10,7 +10,7 @@ use tiphys_core::text;
 use tiphys_rollouts::command::{Command, Vote};
 use tiphys_rollouts::record::{Change, Phase, State};
 
-use crate::feed::record::Topic;
+use super::encoding::Topic;
 
 /// The size limit of a record's value, in bytes. A larger record is ignored.
 const MAX_VALUE: usize = 64 << 10;

@@ -10,7 +10,7 @@ use tiphys_rollouts::record::{Change, Phase, Proposal, State};
 use tiphys_rollouts::report::{Report, Vote};
 
 use super::Rollouts;
-use crate::feed::record::{ProposalId, Record, Verdict};
+use crate::feed::{ProposalId, Record, Verdict};
 
 /// The last published vote of each cluster, by the ID of the proposal. It covers only the changes that are in progress.
 pub(super) type Published = BTreeMap<String, BTreeMap<AgentName, Vote>>;
