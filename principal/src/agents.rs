@@ -491,7 +491,7 @@ pub(crate) struct Agents {
     principals: OtherPrincipals,
     moves: Moves,
     /// The agents that have shut down, and wait at this principal for the end of the shutdown.
-    pub(crate) dormant: Mutex<BTreeMap<AgentName, roster::Dormant>>,
+    dormant: Mutex<BTreeMap<AgentName, roster::Dormant>>,
     /// The address at which other principals reach this one. It is not set without `--peer-host`.
     pub(crate) own_address: OnceLock<Arc<str>>,
 }

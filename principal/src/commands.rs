@@ -116,7 +116,7 @@ impl Runs {
             Selection::Selector(text) => {
                 let selector = Selector::parse(text).map_err(SelectionError::InvalidSelector)?;
                 let known = self.registry.listed().into_keys();
-                known.filter(|name| selector.matches(&self.registry.clusters.labels(name))).collect()
+                known.filter(|name| selector.matches(&self.registry.clusters().labels(name))).collect()
             }
             Selection::Agents(names) => names.iter().cloned().collect(),
         };

@@ -126,8 +126,8 @@ impl PauseController {
             status: ReadStatus::default(),
             changed: watch::Sender::default(),
             ended: CancellationToken::new(),
-            agents: Arc::clone(&registry.agents),
-            clusters: registry.clusters.clone(),
+            agents: Arc::clone(registry.agents()),
+            clusters: registry.clusters().clone(),
             registry,
             metrics,
             send_projects: Box::new(send_projects),
@@ -200,6 +200,15 @@ impl PauseController {
     /// Returns the pauses that the log has for an agent, including those whose schedule has not begun.
     pub(crate) fn pauses(&self, agent: &AgentName, now: Timestamp) -> Vec<Record> {
         self.pauses_after(&self.log.read().relevant, agent, now)
+    }
+
+    /// Returns true if a pause holds back the agent's changes. `connected` is the agent if it has a session. Its own
+    /// state decides then, and otherwise the log does.
+    pub(crate) fn is_paused(&self, name: &AgentName, connected: Option<&Agent>, now: Timestamp) -> bool {
+        match connected {
+            Some(agent) => !matches!(state_of(agent), AgentState::Running | AgentState::OptedOut),
+            None => !pause::in_force(&self.pauses(name, now), now).is_empty(),
+        }
     }
 
     /// Returns the fleet's pauses for an agent: those in the log, and those that only the agent remembers. `witnessed`

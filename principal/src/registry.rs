@@ -45,8 +45,8 @@ const UNAVAILABLE: &str =
     "the registry of agents is outdated, so another cluster that uses an agent's name may not be noticed";
 
 pub(crate) struct AgentRegistry {
-    pub(crate) agents: Arc<Agents>,
-    pub(crate) clusters: Clusters,
+    agents: Arc<Agents>,
+    clusters: Clusters,
     maps: Api<ConfigMap>,
     state: Mutex<RegistryState>,
     /// Wakes the task that writes the entries.
@@ -142,6 +142,16 @@ impl AgentRegistry {
             search: Box::new(search),
             last_search: Mutex::default(),
         }
+    }
+
+    /// Returns the agents that have connected since this process started.
+    pub(crate) fn agents(&self) -> &Arc<Agents> {
+        &self.agents
+    }
+
+    /// Returns the clusters that Argo CD's cluster Secrets describe.
+    pub(crate) fn clusters(&self) -> &Clusters {
+        &self.clusters
     }
 
     /// Returns the agent's entry, which is empty for an unknown agent.

@@ -38,6 +38,7 @@ use tokio_util::sync::CancellationToken;
 pub(crate) use self::holds::HoldState;
 use self::objects::{ProgressiveRollout, RolloutRecord};
 use self::watch::Crds;
+use crate::agents::Agents;
 use crate::component::{Component, Components, ResourceChange, WaitingFor};
 use crate::feed::Feed;
 use crate::metrics::Metrics;
@@ -52,6 +53,7 @@ pub(crate) struct Rollouts {
     backend: Backend,
     holds: Arc<HoldState>,
     applications: Arc<AgentApplications>,
+    agents: Arc<Agents>,
     pauses: Arc<PauseController>,
     feed: Option<Arc<dyn Feed>>,
     metrics: Arc<Metrics>,
@@ -115,6 +117,7 @@ impl Rollouts {
         client: &Client,
         holds: Arc<HoldState>,
         applications: Arc<AgentApplications>,
+        agents: Arc<Agents>,
         pauses: Arc<PauseController>,
         feed: Option<Arc<dyn Feed>>,
         metrics: Arc<Metrics>,
@@ -127,6 +130,7 @@ impl Rollouts {
             backend: Backend::new(client.clone()),
             holds,
             applications,
+            agents,
             pauses,
             feed,
             metrics,

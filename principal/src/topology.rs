@@ -103,7 +103,7 @@ impl Topology {
         let EdgesFrom(edges) = &*state;
         let both_joined = |to: &AgentName| {
             let own = agent.joined()?;
-            let other = self.registry.agents.get(to)?.joined()?;
+            let other = self.registry.agents().get(to)?.joined()?;
             Some(own.max(other))
         };
 
@@ -142,7 +142,7 @@ impl Topology {
 
     /// Logs how the edges from agents with a catalog change, as long as the fleet is small. Never returns.
     async fn log_changes(&self) {
-        let agents = &self.registry.agents;
+        let agents = self.registry.agents();
         let could_exist = |edge: &Edge| {
             agents.get(&edge.from).is_some_and(|from| from.connected_since().is_some())
                 && agents.get(&edge.to).is_some_and(|to| to.joined().is_some())
@@ -192,7 +192,7 @@ impl Topology {
     /// Returns the edges from the listed agents whose present or last session is with this principal. If `with_pruned`
     /// is true, edges that have decayed but were used within the last week are included, with the weight 0.
     pub(crate) fn edges(&self, with_pruned: bool) -> Vec<Edge> {
-        let agents = self.registry.agents.all();
+        let agents = self.registry.agents().all();
         let now = clock::now();
         let joined: BTreeMap<&AgentName, Timestamp> =
             agents.iter().filter_map(|agent| Some((&agent.name, agent.joined()?))).collect();

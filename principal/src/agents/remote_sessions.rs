@@ -190,6 +190,24 @@ impl Agents {
         reports
     }
 
+    /// Counts a long poll in which an agent waits for the end of a shutdown. The agent is dormant while it has any.
+    pub(crate) fn begin_dormant(&self, agent: AgentName, may_deploy: bool) {
+        let mut dormant = self.dormant.lock();
+        let entry = dormant.entry(agent).or_default();
+        *entry = Dormant { requests: entry.requests + 1, may_deploy };
+    }
+
+    /// Ends one of the long polls that [`Self::begin_dormant`] has counted.
+    pub(crate) fn end_dormant(&self, agent: &AgentName) {
+        let mut dormant = self.dormant.lock();
+        match dormant.get_mut(agent) {
+            Some(entry) if entry.requests > 1 => entry.requests -= 1,
+            _ => {
+                dormant.remove(agent);
+            }
+        }
+    }
+
     /// Returns a report for each agent that waits at this principal for the end of a shutdown.
     pub(crate) fn own_dormant(&self) -> BTreeMap<AgentName, DormantReport> {
         let mut reports = BTreeMap::new();

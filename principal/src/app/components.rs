@@ -151,8 +151,15 @@ pub(super) fn assemble(
     let queue = config.kafka.as_ref().map(|_| Arc::new(FeedQueue::new(metrics.clone())));
     let feed = queue.clone().map(|queue| queue as Arc<dyn Feed>);
     let applications = inventory.applications();
-    let rollouts =
-        Arc::new(Rollouts::new(client, holds, applications, pauses.clone(), feed.clone(), metrics.clone()));
+    let rollouts = Arc::new(Rollouts::new(
+        client,
+        holds,
+        applications,
+        agents.clone(),
+        pauses.clone(),
+        feed.clone(),
+        metrics.clone(),
+    ));
 
     let synchronizer = Synchronizer {
         inventory: inventory.clone(),

@@ -272,7 +272,7 @@ impl Delivery {
     /// Once it has been gone for [`DELETED_AFTER`], this also ends the run for the agent: a waiting one is cancelled, and
     /// the outcome of a running one becomes unknown if it is disconnected.
     fn check_cluster_secret(&mut self, name: &AgentName, outcome: &Outcome, round: &mut Round) -> bool {
-        if self.runs.registry.clusters.has(name) {
+        if self.runs.registry.clusters().has(name) {
             self.registered.insert(name.clone(), None);
             return false;
         }

@@ -84,7 +84,7 @@ fn set_clusters(
     applications: &AgentApplications,
     registry: &AgentRegistry,
 ) -> BTreeMap<AgentName, String> {
-    let reports_disconnected = registry.agents.has_lowest_address();
+    let reports_disconnected = registry.agents().has_lowest_address();
     let mut servers = BTreeMap::new();
     for (name, agent) in registry.listed() {
         let connected = agent.as_ref().filter(|agent| agent.connected_since().is_some());

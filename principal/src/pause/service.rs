@@ -15,7 +15,6 @@ use tonic::{Request, Response, Status};
 
 use super::PauseController;
 use crate::agents::authenticator::Authenticator;
-use crate::agents::roster::Dormant;
 use crate::pause::agent_pauses::{FleetPauses, Pauses, document};
 
 /// A long poll is answered after this time even if nothing has changed, because proxies close silent connections.
@@ -41,22 +40,14 @@ struct DormantGuard<'a> {
 
 impl<'a> DormantGuard<'a> {
     fn new(fleet: &'a PauseController, agent: AgentName, may_deploy: bool) -> Self {
-        let mut dormant = fleet.agents.dormant.lock();
-        let entry = dormant.entry(agent.clone()).or_default();
-        *entry = Dormant { requests: entry.requests + 1, may_deploy };
+        fleet.agents.begin_dormant(agent.clone(), may_deploy);
         Self { fleet, agent }
     }
 }
 
 impl Drop for DormantGuard<'_> {
     fn drop(&mut self) {
-        let mut dormant = self.fleet.agents.dormant.lock();
-        match dormant.get_mut(&self.agent) {
-            Some(entry) if entry.requests > 1 => entry.requests -= 1,
-            _ => {
-                dormant.remove(&self.agent);
-            }
-        }
+        self.fleet.agents.end_dormant(&self.agent);
     }
 }
 

@@ -20,7 +20,7 @@ impl Rollouts {
 
     pub(super) fn record_event(&self, rollout: &str, event: Event) {
         if let Some(object) = self.objects.lock().get(rollout) {
-            let recorder = self.pauses.agents.event_recorder.recorder();
+            let recorder = self.agents.event_recorder.recorder();
             recorder.record(Regarding::resource(&**object), event.into_step());
         }
     }

@@ -12,14 +12,11 @@ use tiphys_core::process::clock;
 use tiphys_rollouts::plan::{self, Agent, Application, Memory, Plan, Records, Snapshot, key_of};
 use tiphys_rollouts::report::Stage;
 use tiphys_rollouts::spec::Revisions;
-use tiphys_sync::pause::in_force;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Rollouts;
 use super::publishing::Published;
 use super::writer::Writer;
-use crate::agents::roster::AgentState;
-use crate::pause::agent_pauses::state_of;
 
 /// The shortest time from the start of one pass to the start of the next. Changes that arrive meanwhile share a pass.
 const MIN_GAP: Duration = Duration::from_millis(25);
@@ -40,7 +37,7 @@ type Applications = BTreeMap<String, (Option<AgentName>, Arc<Application>)>;
 impl Rollouts {
     /// Plans all rollouts whenever something changes, and at an interval while any exist. Never returns.
     pub(super) async fn keep_planning(&self) {
-        let agents = &self.pauses.agents;
+        let agents = &self.agents;
         let mut memory = Memory::default();
         let mut applications = Applications::new();
         let mut writer = Writer::new(self);
@@ -119,7 +116,7 @@ impl Rollouts {
         if store.is_listing() || !store.is_current() {
             return Some("the principal is reading the Applications again");
         }
-        if !self.pauses.agents.sees_all_principals() {
+        if !self.agents.sees_all_principals() {
             return Some("a principal cannot be reached: see `tiphys principals`");
         }
         None
@@ -136,7 +133,7 @@ impl Rollouts {
         }
 
         let is_managed =
-            |name: &AgentName| self.pauses.agents.get(name).is_none_or(|agent| agent.mode == Mode::Managed);
+            |name: &AgentName| self.agents.get(name).is_none_or(|agent| agent.mode == Mode::Managed);
         for object in self.applications.store.all() {
             let key = key_of(&object);
             if !with_entry.contains(&key) && records.selecting(&object, None).is_none() {
@@ -154,12 +151,9 @@ impl Rollouts {
 
     /// Describes an agent for the planner. An agent that cannot use its cluster's API server counts as disconnected.
     fn agent(&self, name: &AgentName, now: Timestamp) -> Agent {
-        let connected = self.pauses.agents.get_connected(name);
-        let is_paused = match &connected {
-            Some(agent) => !matches!(state_of(agent), AgentState::Running | AgentState::OptedOut),
-            None => !in_force(&self.pauses.pauses(name, now), now).is_empty(),
-        };
+        let connected = self.agents.get_connected(name);
+        let is_paused = self.pauses.is_paused(name, connected.as_deref(), now);
         let is_connected = connected.is_some_and(|agent| agent.cluster_problem().is_none());
-        Agent { labels: self.pauses.clusters.labels(name), is_connected, is_paused }
+        Agent { labels: self.applications.mapping.clusters.labels(name), is_connected, is_paused }
     }
 }

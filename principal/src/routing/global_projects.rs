@@ -54,7 +54,7 @@ pub(crate) struct GlobalProjects {
     /// The last valid setting, or `None` if this process has found none.
     setting: RwLock<Option<Arc<Setting>>>,
     /// Deleted global projects that are still in force, by name.
-    pub(crate) deleted: Mutex<BTreeMap<String, Arc<Object>>>,
+    deleted: Mutex<BTreeMap<String, Arc<Object>>>,
 }
 
 /// The parsed setting `globalProjects`, in its order.
@@ -207,6 +207,26 @@ fn is_valid(selector: &LabelSelector) -> bool {
 }
 
 impl GlobalProjects {
+    /// Returns the deleted global project with this name, if it is still in force.
+    pub(crate) fn deleted(&self, name: &str) -> Option<Arc<Object>> {
+        self.deleted.lock().get(name).cloned()
+    }
+
+    /// Keeps a deleted global project in force, until it is created again or [`Self::end_all_deleted`] is called.
+    pub(crate) fn keep_deleted(&self, name: &str, last: Arc<Object>) {
+        self.deleted.lock().insert(name.to_owned(), last);
+    }
+
+    /// Ends the deleted global project with this name, and returns it if it was still in force.
+    pub(crate) fn end_deleted(&self, name: &str) -> Option<Arc<Object>> {
+        self.deleted.lock().remove(name)
+    }
+
+    /// Ends all deleted global projects, and returns them by name.
+    pub(crate) fn end_all_deleted(&self) -> BTreeMap<String, Arc<Object>> {
+        std::mem::take(&mut *self.deleted.lock())
+    }
+
     pub(crate) fn setting(&self) -> Arc<Setting> {
         self.setting.read().clone().unwrap_or_default()
     }

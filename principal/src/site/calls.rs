@@ -132,7 +132,7 @@ impl Site {
         }
         let mut roster = Roster::new();
         for name in registry.listed().into_keys() {
-            let is_connected = registry.agents.get_connected(&name).is_some();
+            let is_connected = registry.agents().get_connected(&name).is_some();
             roster.insert(name, is_connected);
         }
         Some(roster)

@@ -82,7 +82,7 @@ impl Site {
     /// shutdown of the fleet, but they wait at this site.
     fn roster_with_dormant_agents(&self) -> Option<Roster> {
         let mut roster = self.roster()?;
-        for agent in self.served.get()?.agents.all_dormant().into_keys() {
+        for agent in self.served.get()?.agents().all_dormant().into_keys() {
             roster.insert(agent, true);
         }
         Some(roster)
@@ -214,7 +214,6 @@ mod tests {
     use super::*;
     use crate::agents::Agents;
     use crate::agents::remote_sessions::DormantReport;
-    use crate::agents::roster::Dormant;
     use crate::registry::AgentRegistry;
     use crate::routing::clusters::Clusters;
 
@@ -298,7 +297,7 @@ mod tests {
             tokio::time::timeout(LOSS_TIMEOUT * 3, site.watch_majority()).await.unwrap_err();
             site.role()
         };
-        agents.dormant.lock().insert(AgentName::new("here").unwrap(), Dormant::default());
+        agents.begin_dormant(AgentName::new("here").unwrap(), false);
         let other: Arc<str> = "10.1.0.4:8005".into();
         agents.add_principal(Arc::clone(&other), None);
         let agent = AgentName::new("there").unwrap();

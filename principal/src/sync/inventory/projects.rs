@@ -23,7 +23,7 @@ impl Inventory {
 
     /// Returns the AppProject with this name, or a recently deleted global project that is still in force.
     pub(crate) fn global_project(&self, name: &str) -> Option<Arc<Object>> {
-        self.stored_project(name).or_else(|| self.global_projects.deleted.lock().get(name).cloned())
+        self.stored_project(name).or_else(|| self.global_projects.deleted(name))
     }
 
     /// Returns the AppProject with this name, with the restrictions of its global projects.

@@ -77,14 +77,10 @@ impl Outbound {
 
         // A deleted global project stays in force for a while, so this state replaces a missing `old` or `new`.
         let deleted = match change {
-            Change::Applied { .. } => self.inventory.global_projects.deleted.lock().remove(changed_name),
+            Change::Applied { .. } => self.inventory.global_projects.end_deleted(changed_name),
             Change::Deleted(last) => {
                 if is_global {
-                    self.inventory
-                        .global_projects
-                        .deleted
-                        .lock()
-                        .insert(changed_name.to_owned(), Arc::clone(last));
+                    self.inventory.global_projects.keep_deleted(changed_name, Arc::clone(last));
                 }
                 self.project_deleted.notify_one();
                 Some(Arc::clone(last))
@@ -216,7 +212,7 @@ impl Outbound {
             self.project_deleted.notified().await;
             while tokio::time::timeout(QUIET_PERIOD, self.project_deleted.notified()).await.is_ok() {}
             let setting = self.inventory.global_projects.setting();
-            let ended = std::mem::take(&mut *self.inventory.global_projects.deleted.lock());
+            let ended = self.inventory.global_projects.end_all_deleted();
             let find = |name: &str| self.inventory.stored_project(name).or_else(|| ended.get(name).cloned());
             self.send_restrictions(
                 |project| self.inventory.merge(&setting, project, find),
