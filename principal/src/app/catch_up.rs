@@ -49,7 +49,7 @@ impl ControlPlane {
     fn outdated_kind(&self, claims: Option<&ClusterClaims>) -> Option<(Kind, u64)> {
         Kind::of_argocd().rev().find_map(|kind| {
             let newest = claims?.newest_change(kind)?;
-            let store = self.inventory.stores.of(kind);
+            let store = self.inventory.store(kind);
             (!store.is_current() || store.reached() < newest).then_some((kind, newest))
         })
     }
@@ -69,9 +69,9 @@ impl ControlPlane {
             let is_first_question = began.elapsed() > WATCH_TIME && !asked_kinds.contains(&kind);
             if is_late || is_first_question {
                 asked_kinds.insert(kind);
-                let store = self.inventory.stores.of(kind);
+                let store = self.inventory.store(kind);
                 let namespace =
-                    (kind != Kind::Application).then_some(self.inventory.mapping.namespace.as_str());
+                    (kind != Kind::Application).then_some(self.inventory.mapping().namespace.as_str());
                 match current_resource_version(&kinds::api(&self.client, kind, namespace)).await {
                     // The control plane was restored from an older state, or replaced, so that version will not come.
                     Ok(present) if claimed > present && (is_late || store.is_current()) => return Ok(()),
@@ -119,7 +119,7 @@ impl ControlPlane {
             }
             if began.elapsed() > WATCH_TIME && !has_requested_list {
                 has_requested_list = true;
-                self.inventory.stores.applications().request_list();
+                self.inventory.application_store().request_list();
             }
             sleep(CATCH_UP_INTERVAL).await;
         }

@@ -1,19 +1,11 @@
 //! The list of the principal's components.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use kube::Api;
-use parking_lot::RwLock;
 use tiphys_core::model::AgentName;
 use tiphys_core::process::tasks::Tasks;
-use tiphys_kube::event_recorder::EventRecorder;
 use tiphys_kube::informer::{Informer, Stores};
-use tiphys_sync::backend::Backend;
-use tiphys_sync::protocol::ownership::{AdoptionPolicy, MismatchPolicy, Policy};
-use tiphys_sync::protocol::resync::cache::DigestCache;
-use tiphys_sync::protocol::resync::digest::Scope;
-use tiphys_sync::reconciler::{Reconciler, Rules};
 use tiphys_sync::session::topic::Heartbeat;
 
 use crate::ControlPlaneConfig;
@@ -32,7 +24,6 @@ use crate::repo_server::{Originals, RepoServer};
 use crate::resource_proxy::argocd_agent::ApiAnswers;
 use crate::rollouts::{HoldState, Rollouts};
 use crate::routing::clusters::Clusters;
-use crate::routing::global_projects::GlobalProjects;
 use crate::routing::mapping::Mapping;
 use crate::routing::used_urls::UsedUrls;
 use crate::sync::Synchronizer;
@@ -51,10 +42,6 @@ use crate::sync::resync::Resync;
 use crate::sync::shared_branches::SharedBranches;
 use crate::sync::sources::{ClusterWatch, ResourceWatch, SettingsWatch};
 use crate::topology::Topology;
-
-/// How long the reconciler waits before it restores a missing copy. Within this time, a principal learns whether the
-/// agent has a session with another principal, which may have deleted the copy on purpose.
-const MISSING_DELAY: Duration = Duration::from_secs(10);
 
 /// All components, and direct handles of those that the rest of `app` calls.
 pub(crate) struct Assembly {
@@ -76,35 +63,17 @@ fn inventory(
     let ControlPlaneConfig { client, namespace, sync, catalog, .. } = config;
     let (stores, informers) =
         Stores::watch(client, namespace, None, sync.label_selector.as_deref(), *catalog);
-    let rules = Rules {
-        scope: Scope::Whole,
-        // Mirrored resources are only views, so one with a new source UID replaces the old one.
-        policy: Policy { mismatch: MismatchPolicy::Upsert, adoption: AdoptionPolicy::Always },
-        on_adoption: None,
-        recorder: EventRecorder::default(),
-        namespaces: sync.namespace_creation.clone(),
-        on_recreate: None,
-        missing_delay: MISSING_DELAY,
+    let mapping = Mapping {
+        namespace: namespace.clone(),
+        allowed: sync.allowed_namespaces.clone(),
+        by_destination: sync.destination_based_mapping,
+        ignores_destinations: sync.ignore_destinations,
+        used_urls: sync.unscoped_repositories.then(UsedUrls::default),
+        rendered: config.repo_server.iter().flat_map(|repo_server| repo_server.agents.clone()).collect(),
+        clusters: Clusters::unread(),
     };
-    let inventory = Inventory {
-        mapping: Mapping {
-            namespace: namespace.clone(),
-            allowed: sync.allowed_namespaces.clone(),
-            by_destination: sync.destination_based_mapping,
-            ignores_destinations: sync.ignore_destinations,
-            used_urls: sync.unscoped_repositories.then(UsedUrls::default),
-            rendered: config.repo_server.iter().flat_map(|repo_server| repo_server.agents.clone()).collect(),
-            clusters: Clusters::unread(),
-        },
-        reconciler: Reconciler::new(stores.clone(), Backend::new(client.clone()), rules),
-        stores,
-        global_projects: GlobalProjects::default(),
-        tracking: RwLock::default(),
-        holds,
-        agents,
-        digests: DigestCache::default(),
-    };
-    (inventory, informers)
+    let namespaces = sync.namespace_creation.clone();
+    (Inventory::new(client.clone(), stores, mapping, namespaces, agents, holds), informers)
 }
 
 /// Creates all components of a principal, connects them with each other, and puts them in order. Nothing is started
@@ -120,7 +89,7 @@ pub(super) fn assemble(
     let holds = Arc::new(HoldState::default());
     let (inventory, informers) = inventory(config, agents.clone(), holds.clone());
     let inventory = Arc::new(inventory);
-    let clusters = &inventory.mapping.clusters;
+    let clusters = &inventory.mapping().clusters;
 
     // The registry of agents.
     let maps = Api::namespaced(client.clone(), namespace);
@@ -153,7 +122,7 @@ pub(super) fn assemble(
     let applications = inventory.applications();
     let rollouts = Arc::new(Rollouts::new(
         client,
-        holds,
+        holds.clone(),
         applications,
         agents.clone(),
         pauses.clone(),
@@ -186,7 +155,7 @@ pub(super) fn assemble(
     let originals = Originals {
         applications: inventory.applications(),
         projects: Box::new(move |name| of_projects.project(name)),
-        holds: inventory.holds.clone(),
+        holds,
     };
     let repo_server = RepoServer::new(
         client.clone(),

@@ -144,9 +144,9 @@ impl ControlPlane {
             return Ok(None);
         }
         tracing::info!(
-            applications = inventory.stores.applications().len(),
-            projects = inventory.stores.of(Kind::AppProject).len(),
-            repositories = inventory.stores.of(Kind::Repository).len(),
+            applications = inventory.application_store().len(),
+            projects = inventory.store(Kind::AppProject).len(),
+            repositories = inventory.store(Kind::Repository).len(),
             "control plane read"
         );
         if config.sync.argocd_metrics {

@@ -49,7 +49,7 @@ impl EventStreamService {
     fn describe_features(&self, features: &Features, metadata: &mut MetadataMap) {
         let Ok(features) = MetadataValue::try_from(features.to_metadata()) else { return };
         metadata.insert(METADATA_KEY, features);
-        if let Ok(namespace) = MetadataValue::try_from(&self.control_plane.inventory.mapping.namespace) {
+        if let Ok(namespace) = MetadataValue::try_from(&self.control_plane.inventory.mapping().namespace) {
             metadata.insert(NAMESPACE_KEY, namespace);
         }
     }

@@ -126,7 +126,7 @@ impl Admission {
         let Subject { agent, mode, .. } = subject;
         let Some(mismatch) = self.mismatch(agent, *mode, claims) else { return Ok(()) };
         let why = mismatch.to_string();
-        let agents = &self.inventory.agents;
+        let agents = self.inventory.agents();
         tracing::warn!(%agent, %mode, reason = why, "agent refused");
         agents.recent_errors.record(Some(agent), &why);
         agents.event_recorder.login_refused(agent, &why);
@@ -178,7 +178,7 @@ impl Admission {
 
     /// Refuses an agent if only one side has `--destination-based-mapping`.
     fn other_mapping(&self, claims: &ClusterClaims) -> Option<Mismatch> {
-        match (claims.destination_based_mapping, self.inventory.mapping.by_destination) {
+        match (claims.destination_based_mapping, self.inventory.mapping().by_destination) {
             (true, false) => Some(Mismatch::OnlyAgentMapsByDestination),
             (false, true) => Some(Mismatch::OnlyPrincipalMapsByDestination),
             (true, true) | (false, false) => None,
@@ -187,7 +187,7 @@ impl Admission {
 
     /// Refuses an agent whose AppProjects would lose their restrictions, because the global projects are unknown here.
     fn unknown_global_projects(&self, claims: &ClusterClaims) -> Option<Mismatch> {
-        let would_lose_them = claims.has_global_restrictions && !self.inventory.global_projects.is_known();
+        let would_lose_them = claims.has_global_restrictions && !self.inventory.global_projects().is_known();
         would_lose_them.then_some(Mismatch::UnknownGlobalProjects)
     }
 
@@ -228,7 +228,7 @@ impl Admission {
 
     /// Returns the names of the agents for which the copies on a cluster were made.
     fn owners_of_copies(&self, claims: &ClusterClaims) -> Vec<String> {
-        if claims.copies_of.is_empty() && !self.inventory.mapping.by_destination {
+        if claims.copies_of.is_empty() && !self.inventory.mapping().by_destination {
             // Copies made by older releases do not name their agent. The namespace of their originals does.
             let originals = self.originals_among(&claims.copies);
             return originals.iter().map(|original| original.namespace().to_owned()).collect();
@@ -252,7 +252,7 @@ impl Admission {
         let is_known =
             claims.control_planes.keys().any(|uid| *uid == self.principal_uid || approved.contains(uid))
                 || self.removals.knows_any(&claims.copies)
-                || self.inventory.stores.applications().all().iter().any(is_imported_original);
+                || self.inventory.application_store().all().iter().any(is_imported_original);
         (!is_known).then(|| Mismatch::CopiesOfAnotherControlPlane {
             own: self.principal_uid.clone(),
             other: other.clone(),
@@ -309,7 +309,7 @@ impl Admission {
         if uids.is_empty() {
             return Vec::new();
         }
-        let applications = self.inventory.stores.applications().all().into_iter();
+        let applications = self.inventory.application_store().all().into_iter();
         applications
             .filter(|object| object.source_uid().is_none() && uids.iter().any(|uid| uid.0 == object.uid()))
             .collect()

@@ -59,7 +59,7 @@ impl Component for Deletions {
     async fn ready(&self, waiting_for: WaitingFor<'_>) {
         self.load(waiting_for).await;
         // The destinations of these Applications may have been unknown when the informer listed them.
-        for application in self.inventory.stores.applications().all() {
+        for application in self.inventory.application_store().all() {
             if application.is_deleting() && !self.inventory.is_mirror(Kind::Application, &application) {
                 self.on_deletion(Kind::Application, &application);
             }
@@ -76,7 +76,7 @@ impl Component for Deletions {
         if is_mirror || kind.merged_entries().is_some() {
             return;
         }
-        self.removals.original_changed(kind, change, self.inventory.stores.of(kind).is_listing());
+        self.removals.original_changed(kind, change, self.inventory.store(kind).is_listing());
         match change {
             Change::Deleted(last) => self.on_deletion(kind, last),
             Change::Applied { new, .. } if kind == Kind::Application && new.is_deleting() => {
@@ -85,21 +85,21 @@ impl Component for Deletions {
             Change::Applied { new, .. }
                 if kind == Kind::AppProject && matches!(own_limit(new), Some(Err(_))) =>
             {
-                self.inventory.agents.event_recorder.invalid_deletion_limit(new);
+                self.inventory.agents().event_recorder.invalid_deletion_limit(new);
             }
             Change::Applied { .. } => {}
         }
     }
 
     fn on_cluster(&self, agent: &AgentName) {
-        let clusters = &self.inventory.mapping.clusters;
+        let clusters = &self.inventory.mapping().clusters;
         if clusters.has(agent) {
             self.removals.cluster_changed(agent, clusters.names_by_secret(agent));
         }
     }
 
     fn on_connect(&self, session: &SessionHandle, claims: &ClusterClaims) {
-        let agents = &self.inventory.agents;
+        let agents = self.inventory.agents();
         let is_connected =
             |name: &AgentName| agents.get(name).is_some_and(|agent| agent.connected_since().is_some());
         self.removals.accepted(&session.agent.name, claims, is_connected);
@@ -115,9 +115,9 @@ impl Deletions {
     fn on_deletion(&self, kind: Kind, original: &Object) {
         let agent = match kind {
             // A namespace that is served may also be one for the control plane's own Argo CD.
-            Kind::Application => self.inventory.mapping.owner_of_original(original).filter(|agent| {
+            Kind::Application => self.inventory.mapping().owner_of_original(original).filter(|agent| {
                 self.destinations.registry.is_known(agent)
-                    || !self.inventory.mapping.is_for_direct_cluster(original)
+                    || !self.inventory.mapping().is_for_direct_cluster(original)
             }),
             // One agent is enough, because the decision is about the original.
             Kind::Repository => {
@@ -133,7 +133,7 @@ impl Deletions {
             Kind::GpgKey | Kind::FleetKeys | Kind::KnownHosts | Kind::TlsCerts | Kind::Settings => None,
         };
         if let Some(agent) = agent
-            && self.inventory.agents.get(&agent).is_none()
+            && self.inventory.agents().get(&agent).is_none()
         {
             self.removals.ask_about_seen(&agent, original, kind);
         }

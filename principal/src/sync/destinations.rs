@@ -81,8 +81,8 @@ impl Component for Destinations {
         else {
             return;
         };
-        let before = old.as_ref().and_then(|old| self.inventory.mapping.owner_of_original(old));
-        let after = self.inventory.mapping.owner_of_original(new);
+        let before = old.as_ref().and_then(|old| self.inventory.mapping().owner_of_original(old));
+        let after = self.inventory.mapping().owner_of_original(new);
         if before != after && old.as_ref().is_some_and(|old| named(old) != named(new)) {
             self.removals.application_moved(&new.key(Kind::Application), before.as_ref(), after.as_ref());
         }
@@ -94,22 +94,22 @@ impl Component for Destinations {
     /// Reports the Applications whose destinations lead nowhere after a change of this agent's cluster Secrets.
     fn on_cluster(&self, agent: &AgentName) {
         self.update_former_names(agent);
-        if !self.inventory.mapping.by_destination {
+        if !self.inventory.mapping().by_destination {
             return;
         }
         // The Secret of an autonomous agent, or of one that has not connected yet, was only added or changed.
-        if self.inventory.managed(agent).is_none() && self.inventory.mapping.clusters.has(agent) {
+        if self.inventory.managed(agent).is_none() && self.inventory.mapping().clusters.has(agent) {
             return;
         }
-        for application in self.inventory.stores.applications().all() {
-            if self.inventory.mapping.owner_of_original(&application).is_none_or(|owner| owner == *agent) {
+        for application in self.inventory.application_store().all() {
+            if self.inventory.mapping().owner_of_original(&application).is_none_or(|owner| owner == *agent) {
                 self.report_invalid(&application);
             }
         }
     }
 
     fn on_connect(&self, session: &SessionHandle, claims: &ClusterClaims) {
-        self.inventory.mapping.clusters.set_namespace(&session.agent.name, &claims.namespace);
+        self.inventory.mapping().clusters.set_namespace(&session.agent.name, &claims.namespace);
         self.update_former_names(&session.agent.name);
     }
 }
@@ -126,9 +126,9 @@ impl Destinations {
     /// Returns where an Application is deployed. With destination-based mapping, a name that belongs to no known agent
     /// leads nowhere: it may be a typing error.
     fn destination(&self, application: &Object) -> Destination {
-        match self.inventory.mapping.destination(application) {
+        match self.inventory.mapping().destination(application) {
             Destination::Agent(agent)
-                if self.inventory.mapping.by_destination && !self.registry.is_known(&agent) =>
+                if self.inventory.mapping().by_destination && !self.registry.is_known(&agent) =>
             {
                 Destination::no_such_name(agent.as_str())
             }
@@ -161,7 +161,7 @@ impl Destinations {
     ///
     /// Only the copy's digest is known, so this tries each name and URL of the cluster as the destination.
     fn was_destination(&self, agent: &Agent, present: &Object, copy: &Leaf) -> bool {
-        let cluster = self.inventory.mapping.clusters.names(&agent.name);
+        let cluster = self.inventory.mapping().clusters.names(&agent.name);
         if named(present).is_none_or(|named| cluster.is_meant_by(named)) {
             return false;
         }
@@ -209,14 +209,14 @@ impl Destinations {
         after: Option<&AgentName>,
     ) {
         if !self.is_ready.load(Ordering::Relaxed)
-            || !self.inventory.mapping.is_synchronised(Kind::Application, new)
+            || !self.inventory.mapping().is_synchronised(Kind::Application, new)
         {
             return;
         }
         // An Application from a list may be old. A resync finds the changes from before the start.
         let is_new_destination = match old {
             Some(old) => named(old) != named(new),
-            None => !self.inventory.stores.applications().is_listing(),
+            None => !self.inventory.application_store().is_listing(),
         };
         match self.destination(new) {
             Destination::Nowhere(why) => {
@@ -233,11 +233,11 @@ impl Destinations {
             Destination::Agent(_) if before.is_some() && before != after => self.report_unrouted(new, None),
             Destination::Agent(agent)
                 if is_new_destination
-                    && self.inventory.mapping.is_shown_elsewhere(new, &agent)
+                    && self.inventory.mapping().is_shown_elsewhere(new, &agent)
                     && self.inventory.managed(&agent).is_some() =>
             {
-                let name = self.inventory.mapping.clusters.names(&agent);
-                self.inventory.agents.event_recorder.shown_elsewhere(&agent, new, name.name());
+                let name = self.inventory.mapping().clusters.names(&agent);
+                self.inventory.agents().event_recorder.shown_elsewhere(&agent, new, name.name());
             }
             Destination::Agent(_) | Destination::Other | Destination::Unread => {}
         }
@@ -252,7 +252,7 @@ impl Destinations {
             return Vec::new();
         }
         let mut names = self.removals.agents_keeping(&application.origin_uid());
-        if self.inventory.mapping.by_destination {
+        if self.inventory.mapping().by_destination {
             names.extend(self.removals.agents_called(cluster_text_of(application)));
         } else if let Ok(agent) = AgentName::new(application.namespace()) {
             names.insert(agent);
@@ -262,7 +262,7 @@ impl Destinations {
     }
 
     fn leads_nowhere(&self, application: &Object) -> bool {
-        self.inventory.mapping.is_synchronised(Kind::Application, application)
+        self.inventory.mapping().is_synchronised(Kind::Application, application)
             && matches!(self.destination(application), Destination::Nowhere(_))
     }
 
@@ -271,15 +271,15 @@ impl Destinations {
     /// While it has no cluster Secret, all former names count. Otherwise only those count that Applications still use: Argo
     /// CD alone would deploy nothing for these, so they must not escape the restrictions.
     pub(crate) fn update_former_names(&self, agent: &AgentName) {
-        let clusters = &self.inventory.mapping.clusters;
+        let clusters = &self.inventory.mapping().clusters;
         let present = clusters.names(agent);
         let is_used = |former: &ClusterNames| {
-            let applications = self.inventory.stores.applications().all();
+            let applications = self.inventory.application_store().all();
             let mut destinations = applications.iter().filter_map(|application| named(application));
             destinations
                 .any(|destination| former.is_meant_by(destination) && !present.is_meant_by(destination))
         };
-        let mut former = self.removals.known_names(agent, &self.inventory.mapping);
+        let mut former = self.removals.known_names(agent, self.inventory.mapping());
         former.retain(|former| former.names != present.names || former.server != present.server);
         former.retain(|former| !clusters.has(agent) || is_used(former));
         clusters.set_former_names(agent, former);
@@ -287,7 +287,7 @@ impl Destinations {
 
     /// Queues the reset of an Application's status if it is an original whose destination leads nowhere.
     fn report_invalid(&self, application: &Arc<Object>) {
-        if self.inventory.mapping.is_synchronised(Kind::Application, application)
+        if self.inventory.mapping().is_synchronised(Kind::Application, application)
             && !self.inventory.is_mirror(Kind::Application, application)
             && let Destination::Nowhere(why) = self.destination(application)
         {
@@ -329,8 +329,8 @@ impl Destinations {
     async fn write_statuses(&self, cancel: CancellationToken) {
         self.is_ready.store(true, Ordering::Relaxed);
         // An earlier process may have had another mapping, or may have ended before it finished a deletion.
-        for application in self.inventory.stores.applications().all() {
-            if !self.inventory.mapping.by_destination
+        for application in self.inventory.application_store().all() {
+            if !self.inventory.mapping().by_destination
                 || (application.is_deleting() && is_marked(&application))
             {
                 self.report_invalid(&application);
@@ -339,7 +339,7 @@ impl Destinations {
         // The others wait, because an argocd-agent without a cluster Secret is unknown until it connects.
         let report_others = async {
             tokio::time::sleep(RECONNECT_TIME).await;
-            for application in self.inventory.stores.applications().all() {
+            for application in self.inventory.application_store().all() {
                 self.report_invalid(&application);
             }
         };
@@ -360,7 +360,7 @@ impl Destinations {
             _ => Decision::Nothing,
         };
         // The store is left unchanged, so that the watch reports the write: a deletion may have to be finished after it.
-        let written = match self.inventory.reconciler.apply_unrecorded(&key, decide).await {
+        let written = match self.inventory.reconciler().apply_unrecorded(&key, decide).await {
             Ok(written) => written,
             Err(error) => {
                 tracing::warn!(%key, %error, "cannot write the status of an application without an agent; retrying");
@@ -375,7 +375,7 @@ impl Destinations {
                 tracing::info!(%key, "the deletion of an application without a workload has ended");
             } else {
                 tracing::warn!(%key, why, "an application has no valid destination; its copy and its workload are kept");
-                self.inventory.agents.event_recorder.leads_nowhere(&seen, &why);
+                self.inventory.agents().event_recorder.leads_nowhere(&seen, &why);
             }
         }
         true

@@ -49,7 +49,7 @@ impl Component for ForeignWrites {
         else {
             return;
         };
-        let mapping = &self.inventory.mapping;
+        let mapping = self.inventory.mapping();
         let Some(agent) = mapping.owner_of_original(new).and_then(|name| self.inventory.managed(&name))
         else {
             return;
@@ -67,7 +67,8 @@ impl Component for ForeignWrites {
         let Self { inventory, queue, limiter } = self;
         let work = |key: ResourceKey, (agent, object): (Arc<Agent>, Arc<Object>)| async move {
             // The mirror recognises foreign writes to copies. For a managed agent's status, only the reconciler can.
-            if agent.mode == Mode::Managed && !inventory.reconciler.is_written_elsewhere(&key, &object).await
+            if agent.mode == Mode::Managed
+                && !inventory.reconciler().is_written_elsewhere(&key, &object).await
             {
                 return true;
             }

@@ -84,7 +84,7 @@ impl SyncTopic {
             decision
         };
         let outcome = self.reconcile(key, decide_attempt).await;
-        operation_ids.end_removal(key, self.sync.inventory.stores.applications().get(key).as_deref());
+        operation_ids.end_removal(key, self.sync.inventory.application_store().get(key).as_deref());
 
         if has_crossed.into_inner() {
             self.sync.requests.crossed(&self.agent, key);
@@ -99,7 +99,7 @@ impl SyncTopic {
     fn with_conditions<'a>(&self, key: &ResourceKey, event: &Event, incoming: &'a Object) -> Cow<'a, Object> {
         let mut incoming = Cow::Borrowed(incoming);
         self.sync.shared_branches.add_condition(&self.agent.name, &mut incoming);
-        if let Some(shown) = self.sync.inventory.stores.applications().get(key) {
+        if let Some(shown) = self.sync.inventory.application_store().get(key) {
             if let Some(held) = self.sync.removals.condition(&self.agent.name, &shown) {
                 argocd::add_condition(incoming.to_mut(), held);
             }
@@ -115,7 +115,7 @@ impl SyncTopic {
         key: &ResourceKey,
         decide: impl Fn(Option<&Object>) -> Decision + Sync,
     ) -> Outcome {
-        let write = || self.sync.inventory.reconciler.apply(key, &decide);
+        let write = || self.sync.inventory.reconciler().apply(key, &decide);
         match retry(WRITE_TIMEOUT, Error::is_unavailable, write).await {
             Ok(_) => Outcome::Done,
             // A resync by hash trees repeats a refused event later. argocd-agent has none, so it must retry by itself.

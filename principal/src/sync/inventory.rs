@@ -7,17 +7,22 @@ pub(crate) mod copies;
 pub(crate) mod projects;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::RwLock;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::resource::Counted;
 use tiphys_core::model::{AgentName, Kind, Mode, Object, ResourceKey};
-use tiphys_kube::informer::Stores;
+use tiphys_kube::event_recorder::EventRecorder;
+use tiphys_kube::informer::{Store, Stores};
+use tiphys_sync::backend::Backend;
+use tiphys_sync::protocol::ownership::{AdoptionPolicy, MismatchPolicy, Policy};
 use tiphys_sync::protocol::resync::cache::DigestCache;
 use tiphys_sync::protocol::resync::digest::{self, Digest, Scope};
 use tiphys_sync::protocol::resync::tree::{Leaf, LeafName};
 use tiphys_sync::protocol::tracking::Tracking;
-use tiphys_sync::reconciler::Reconciler;
+use tiphys_sync::reconciler::NamespaceCreation;
+use tiphys_sync::reconciler::{Reconciler, Rules};
 use tiphys_sync::session::features::Feature;
 
 use super::{SyncState, projection};
@@ -27,6 +32,10 @@ use crate::routing::applications::AgentApplications;
 use crate::routing::global_projects::GlobalProjects;
 use crate::routing::holds::{Hold, Holds};
 use crate::routing::mapping::{Mapping, Rule, project_of_repository};
+
+/// How long the reconciler waits before it restores a missing copy. Within this time, a principal learns whether the
+/// agent has a session with another principal, which may have deleted the copy on purpose.
+const MISSING_DELAY: Duration = Duration::from_secs(10);
 
 /// Returns false for an agent that must never be sent the Secrets of repositories: one that has the repo-server port.
 ///
@@ -39,19 +48,103 @@ pub(super) fn may_get_repositories(agent: &Agent) -> bool {
 /// The control plane's resources and agents, with the rules that say which agent gets which resource.
 #[derive(Debug)]
 pub(crate) struct Inventory {
-    pub(crate) mapping: Mapping,
-    pub(crate) stores: Stores,
-    pub(crate) global_projects: GlobalProjects,
+    mapping: Mapping,
+    stores: Stores,
+    global_projects: GlobalProjects,
     /// How the control plane's Argo CD tracks the resources of its Applications.
-    pub(crate) tracking: RwLock<Tracking>,
-    pub(crate) holds: Arc<dyn Holds>,
-    pub(crate) agents: Arc<Agents>,
+    tracking: RwLock<Tracking>,
+    holds: Arc<dyn Holds>,
+    agents: Arc<Agents>,
     /// Writes resources to the API server, and remembers the desired state of the copies from autonomous agents.
-    pub(crate) reconciler: Reconciler,
-    pub(crate) digests: DigestCache,
+    reconciler: Reconciler,
+    digests: DigestCache,
 }
 
 impl Inventory {
+    /// Creates the inventory of the resources in `stores`. Its reconciler writes with `client`, and creates missing
+    /// namespaces as `namespaces` says.
+    pub(crate) fn new(
+        client: kube::Client,
+        stores: Stores,
+        mapping: Mapping,
+        namespaces: Option<NamespaceCreation>,
+        agents: Arc<Agents>,
+        holds: Arc<dyn Holds>,
+    ) -> Self {
+        let rules = Rules {
+            scope: Scope::Whole,
+            // Mirrored resources are only views, so one with a new source UID replaces the old one.
+            policy: Policy { mismatch: MismatchPolicy::Upsert, adoption: AdoptionPolicy::Always },
+            on_adoption: None,
+            recorder: EventRecorder::default(),
+            namespaces,
+            on_recreate: None,
+            missing_delay: MISSING_DELAY,
+        };
+        Self {
+            mapping,
+            reconciler: Reconciler::new(stores.clone(), Backend::new(client), rules),
+            stores,
+            global_projects: GlobalProjects::default(),
+            tracking: RwLock::default(),
+            holds,
+            agents,
+            digests: DigestCache::default(),
+        }
+    }
+
+    /// Returns the rules that say which agent gets which resource.
+    pub(crate) fn mapping(&self) -> &Mapping {
+        &self.mapping
+    }
+
+    /// Returns the control plane's resources of one kind, both originals and copies.
+    pub(crate) fn store(&self, kind: Kind) -> &Store {
+        self.stores.of(kind)
+    }
+
+    /// Returns the control plane's Applications, both originals and copies.
+    pub(crate) fn application_store(&self) -> &Store {
+        self.stores.applications()
+    }
+
+    /// Returns the stores of all kinds, to ask whether they have been read.
+    pub(super) fn stores(&self) -> &Stores {
+        &self.stores
+    }
+
+    pub(super) fn agents(&self) -> &Agents {
+        &self.agents
+    }
+
+    pub(super) fn reconciler(&self) -> &Reconciler {
+        &self.reconciler
+    }
+
+    pub(super) fn holds(&self) -> &dyn Holds {
+        &*self.holds
+    }
+
+    pub(super) fn global_projects(&self) -> &GlobalProjects {
+        &self.global_projects
+    }
+
+    /// Takes over a new setting of how Argo CD tracks the resources of its Applications.
+    pub(super) fn set_tracking(&self, tracking: Tracking) {
+        *self.tracking.write() = tracking;
+    }
+
+    /// Returns the digest of an original's status.
+    pub(super) fn status_digest(&self, kind: Kind, original: &Object) -> Digest {
+        self.digests.digest_of(kind, Scope::Status, original)
+    }
+
+    /// Drops the cached digests of a resource, so that they are computed again.
+    pub(super) fn forget_digests(&self, key: &ResourceKey) {
+        self.digests.remove(key);
+    }
+
+    /// Returns a view of the Applications and their agents, for other features.
     pub(crate) fn applications(self: &Arc<Self>) -> Arc<AgentApplications> {
         let inventory = Arc::clone(self);
         Arc::new(AgentApplications {

@@ -44,13 +44,13 @@ impl Component for Mirrors {
                 tracing::info!(%key, "reverted a change to a mirrored resource");
             }
             if let Some(undone) = cause.reverted(done) {
-                self.inventory.agents.event_recorder.reverted(key.kind, &undone);
+                self.inventory.agents().event_recorder.reverted(key.kind, &undone);
             }
         };
         let must_repair = |key: &ResourceKey, cause: &Cause| {
             self.is_responsible_for(key) && !self.ask_about_missing(key, cause)
         };
-        self.inventory.reconciler.run(cancel, must_repair, log, |_, _| {}).await;
+        self.inventory.reconciler().run(cancel, must_repair, log, |_, _| {}).await;
     }
 
     fn on_resource(&self, change: &ResourceChange<'_>) {
@@ -90,7 +90,7 @@ impl Mirrors {
             && old.is_none_or(|old| old.uid() != new.uid());
         if is_original {
             let recreated = new.key(kind);
-            self.inventory.reconciler.mirror.lock().remove_matching(|key, _| *key == recreated);
+            self.inventory.reconciler().mirror.lock().remove_matching(|key, _| *key == recreated);
         }
     }
 
@@ -115,13 +115,13 @@ impl Mirrors {
             self.assume_mirror(kind, new);
         }
         let key = new.key(kind);
-        if self.inventory.reconciler.decide(&key, Some(new)) != Decision::Nothing {
-            self.inventory.reconciler.mark(key, Cause::Changed);
+        if self.inventory.reconciler().decide(&key, Some(new)) != Decision::Nothing {
+            self.inventory.reconciler().mark(key, Cause::Changed);
         }
 
         if kind == Kind::Application
             && let Some(name) = self.inventory.source_agent(kind, new)
-            && let Some(agent) = self.inventory.agents.get(&name)
+            && let Some(agent) = self.inventory.agents().get(&name)
         {
             self.outbound.send_operation(&agent, old, new);
             let old = old.map(Arc::as_ref);
@@ -135,24 +135,27 @@ impl Mirrors {
     fn copy_deleted(&self, kind: Kind, last: &Arc<Object>) {
         self.accept_from_other_principal(kind, last);
         let key = last.key(kind);
-        let was_intended = self.inventory.reconciler.mirror.lock().confirm_deletion(&key, &last.origin_uid());
+        let was_intended =
+            self.inventory.reconciler().mirror.lock().confirm_deletion(&key, &last.origin_uid());
         // If a list found the copy missing, another principal may have deleted it: the reconciler looks at it later.
-        let is_from_watch = !self.inventory.stores.of(kind).is_listing();
-        if !was_intended && is_from_watch && self.inventory.reconciler.decide(&key, None) != Decision::Nothing
+        let is_from_watch = !self.inventory.store(kind).is_listing();
+        if !was_intended
+            && is_from_watch
+            && self.inventory.reconciler().decide(&key, None) != Decision::Nothing
         {
             tracing::info!(%key, "was deleted here, but not on its agent's cluster; recreating it");
-            self.inventory.reconciler.mark(key, Cause::Deleted(last.origin_uid()));
+            self.inventory.reconciler().mark(key, Cause::Deleted(last.origin_uid()));
         }
     }
 
     /// Returns false if the copy's agent is connected to another principal, which then restores and deletes the copy.
     fn is_responsible_for(&self, key: &ResourceKey) -> bool {
-        let agent = match self.inventory.reconciler.mirror.lock().get(key) {
+        let agent = match self.inventory.reconciler().mirror.lock().get(key) {
             Some(Desired::Present(object)) => agent_of_copy(key.kind, object),
             _ if key.kind == Kind::Application => AgentName::new(key.namespace.as_str()).ok(),
             _ => None,
         };
-        !agent.and_then(|name| self.inventory.agents.get(&name)).is_some_and(|agent| agent.is_elsewhere())
+        !agent.and_then(|name| self.inventory.agents().get(&name)).is_some_and(|agent| agent.is_elsewhere())
     }
 
     /// Asks the agent about a copy that was missing in a list, instead of recreating it. Returns true if it was asked,
@@ -163,10 +166,11 @@ impl Mirrors {
         if !matches!(cause, Cause::Missing(_)) {
             return false;
         }
-        let Some(Desired::Present(wanted)) = self.inventory.reconciler.mirror.lock().get(key).cloned() else {
+        let Some(Desired::Present(wanted)) = self.inventory.reconciler().mirror.lock().get(key).cloned()
+        else {
             return false;
         };
-        let agent = agent_of_copy(key.kind, &wanted).and_then(|name| self.inventory.agents.get(&name));
+        let agent = agent_of_copy(key.kind, &wanted).and_then(|name| self.inventory.agents().get(&name));
         let Some(agent) = agent.filter(|agent| agent.connected_since().is_some()) else { return false };
         self.foreign_writes.check(agent, key.kind, &wanted);
         true
@@ -198,7 +202,7 @@ impl Mirrors {
             return;
         }
         let key = object.key(kind);
-        let mirror = &self.inventory.reconciler.mirror;
+        let mirror = &self.inventory.reconciler().mirror;
         let is_new_state = {
             let mirror = mirror.lock();
             // The watch may lag, and still report copies whose originals were deleted since.
@@ -210,7 +214,7 @@ impl Mirrors {
             && digest::has_original_digest(&accepted)
         {
             mirror.lock().accept(key, Desired::Present(Arc::new(accepted)));
-            if let Some(agent) = self.inventory.agents.get(&agent) {
+            if let Some(agent) = self.inventory.agents().get(&agent) {
                 self.foreign_writes.check(agent, kind, object);
             }
         }
@@ -220,7 +224,7 @@ impl Mirrors {
     fn accept_deletion(&self, kind: Kind, copy: &Object) {
         if let Some(uid) = copy.source_uid() {
             self.inventory
-                .reconciler
+                .reconciler()
                 .mirror
                 .lock()
                 .accept_deletion(&copy.key(kind), Deletion::keeping_workload(uid));
@@ -230,7 +234,7 @@ impl Mirrors {
     /// Takes a stored copy as the desired state, unless the mirror knows one already.
     fn assume_mirror(&self, kind: Kind, object: &Object) {
         let key = object.key(kind);
-        let mirror = &self.inventory.reconciler.mirror;
+        let mirror = &self.inventory.reconciler().mirror;
         if mirror.lock().get(&key).is_some() {
             return;
         }
@@ -246,7 +250,7 @@ impl Mirrors {
     pub(crate) fn assume_mirrors(&self, agent: &Agent) {
         // The states in the mirror may be from before the agent was connected to another principal.
         let location = self.inventory.mirror_location(&agent.name);
-        self.inventory.reconciler.mirror.lock().remove_matching(|key, wanted| match wanted {
+        self.inventory.reconciler().mirror.lock().remove_matching(|key, wanted| match wanted {
             Desired::Present(object) => location.name(object, key.kind).is_some(),
             Desired::Absent(_) => false,
         });
@@ -262,7 +266,7 @@ impl Mirrors {
     /// the agent's first session with this process.
     pub(crate) fn remove_mirrors(&self, agent: &Agent) {
         let location = self.inventory.mirror_location(&agent.name);
-        self.inventory.reconciler.mirror.lock().remove_matching(|key, wanted| match wanted {
+        self.inventory.reconciler().mirror.lock().remove_matching(|key, wanted| match wanted {
             Desired::Present(object) => location.name(object, key.kind).is_some(),
             Desired::Absent(_) => key.kind == Kind::Application && key.namespace == agent.name.as_str(),
         });
@@ -276,8 +280,8 @@ impl Mirrors {
     fn remove_shown_copy(&self, kind: Kind, object: &Object) {
         let key = object.key(kind);
         tracing::info!(%key, "deleting a copy from a time when its agent was autonomous");
-        self.inventory.reconciler.mirror.lock().request_copy_deletion(key.clone(), object.origin_uid());
-        self.inventory.reconciler.mark(key, Cause::Unwritten);
+        self.inventory.reconciler().mirror.lock().request_copy_deletion(key.clone(), object.origin_uid());
+        self.inventory.reconciler().mark(key, Cause::Unwritten);
     }
 
     /// Deletes a copy from a time when its agent was autonomous, if the watch reports it only after the agent has
@@ -286,9 +290,9 @@ impl Mirrors {
         if !is_copy_of_agents(object) || object.is_deleting() {
             return;
         }
-        let agent = agent_of_copy(kind, object).and_then(|name| self.inventory.agents.get(&name));
+        let agent = agent_of_copy(kind, object).and_then(|name| self.inventory.agents().get(&name));
         let is_late = agent.is_some_and(|agent| agent.mode == Mode::Managed)
-            && self.inventory.reconciler.mirror.lock().get(&object.key(kind)).is_none();
+            && self.inventory.reconciler().mirror.lock().get(&object.key(kind)).is_none();
         if is_late {
             self.remove_shown_copy(kind, object);
         }

@@ -137,7 +137,7 @@ impl Outages {
         let mut swept = BTreeMap::new();
         loop {
             // While this principal has lost its own API server, it cannot judge the clusters.
-            if self.inventory.stores.applications().is_current() {
+            if self.inventory.application_store().is_current() {
                 let due = self.find_due_agents(&mut swept);
                 self.queue_applications_of(&due);
             }
@@ -164,7 +164,7 @@ impl Outages {
         for (agent, outage) in detector.all() {
             if !swept.contains_key(agent)
                 && self.is_overdue(outage, now)
-                && self.inventory.agents.sees_all_principals()
+                && self.inventory.agents().sees_all_principals()
             {
                 swept.insert(agent.clone(), now);
                 due.insert(agent.clone());
@@ -177,7 +177,7 @@ impl Outages {
         if agents.is_empty() {
             return;
         }
-        for application in self.inventory.stores.applications().all() {
+        for application in self.inventory.application_store().all() {
             if self.inventory.agent_running(&application).is_some_and(|agent| agents.contains(&agent)) {
                 self.paced.enqueue(application.key(Kind::Application), ());
             }
@@ -191,7 +191,7 @@ impl Outages {
 
     /// Returns why no statuses come from an agent's cluster now, or `None` if it is reachable.
     fn cause(&self, name: &AgentName) -> Option<Cause> {
-        let Some(agent) = self.inventory.agents.get(name) else { return Some(Cause::Disconnected(None)) };
+        let Some(agent) = self.inventory.agents().get(name) else { return Some(Cause::Disconnected(None)) };
         if agent.session_token().is_none() {
             return Some(Cause::Disconnected(agent.disconnected_since()));
         }
@@ -218,14 +218,14 @@ impl Outages {
             return None;
         }
         // The agent may be back since the last check, or connected to a principal that this one cannot reach.
-        let is_certain = self.cause(&agent).is_some() && self.inventory.agents.sees_all_principals();
+        let is_certain = self.cause(&agent).is_some() && self.inventory.agents().sees_all_principals();
         is_certain.then(|| outage.describe(&agent))
     }
 
     /// Returns the Application's agent if that is connected to this principal, and its cluster is reachable.
     fn reporting_agent(&self, application: &Object) -> Option<Arc<Agent>> {
         let name = self.inventory.agent_running(application).filter(|name| self.cause(name).is_none())?;
-        self.inventory.agents.get(&name).filter(|agent| agent.connected_since().is_some())
+        self.inventory.agents().get(&name).filter(|agent| agent.connected_since().is_some())
     }
 
     /// Returns the Application with the mark of an outage, or `None` if it cannot be marked yet.
@@ -233,7 +233,7 @@ impl Outages {
         let mut next = mark::mark(existing, cause, clock::now());
         if self.inventory.is_mirror(key.kind, existing) && next.status != existing.status {
             // If a user has edited the copy, the reconciler has to revert that first.
-            if self.inventory.reconciler.decide(key, Some(existing)) != Decision::Nothing {
+            if self.inventory.reconciler().decide(key, Some(existing)) != Decision::Nothing {
                 return None;
             }
             // With valid checksums, no principal reverts the mark. They are not the cluster's, so a resync ends it.
@@ -277,7 +277,7 @@ impl Outages {
         };
         // The store is left unchanged, so that the watch reports the write. That sends a refresh to the agent, and asks an
         // agent that has just connected for its status.
-        match self.inventory.reconciler.apply_unrecorded(key, decide).await {
+        match self.inventory.reconciler().apply_unrecorded(key, decide).await {
             Ok(written) => Some(written),
             Err(error) => {
                 tracing::warn!(%key, %error, "cannot show that a cluster is unreachable; retrying");
@@ -292,7 +292,7 @@ impl Outages {
         if self.update(key).await.is_none() {
             return Progress::Failed;
         }
-        let still_waits = self.inventory.stores.applications().get(key).is_some_and(|application| {
+        let still_waits = self.inventory.application_store().get(key).is_some_and(|application| {
             has_refresh(&application) && self.inventory.agent_running(&application).is_some()
         });
         if still_waits && self.grace_period.is_some() { Progress::Early } else { Progress::Done }

@@ -51,7 +51,7 @@ pub(crate) struct Outbound {
 impl Component for Outbound {
     async fn run(&self, cancel: CancellationToken) {
         let global_projects = cancel.run_until_cancelled(self.end_deleted_global_projects());
-        tokio::join!(self.operation_ids.run(&self.inventory.reconciler, cancel.clone()), global_projects);
+        tokio::join!(self.operation_ids.run(self.inventory.reconciler(), cancel.clone()), global_projects);
     }
 
     /// Sends the change of a resource to the agents that it affects. Changes of copies are left to the mirrors.
@@ -62,7 +62,7 @@ impl Component for Outbound {
         }
         if kind == Kind::Application {
             if self.may_have_moved(change) {
-                self.inventory.agents.notify_routing_change();
+                self.inventory.agents().notify_routing_change();
             }
             self.send_credentials_for(change);
             self.remember_in_cluster(change);
@@ -75,7 +75,7 @@ impl Component for Outbound {
     fn on_cluster(&self, name: &AgentName) {
         self.send_projects(name);
         // With destination-based mapping, the changed cluster Secret may lead further Applications to the agent.
-        let is_routed = self.inventory.mapping.by_destination && self.destinations.registry.is_known(name);
+        let is_routed = self.inventory.mapping().by_destination && self.destinations.registry.is_known(name);
         if is_routed && let Some(agent) = self.inventory.managed(name) {
             for application in self.inventory.originals_of_kind(Kind::Application, name) {
                 self.send(&agent, Kind::Application, &application, SendAs::Create);
@@ -129,8 +129,8 @@ impl Outbound {
 
     /// Sends a new or changed Secret or ConfigMap to its agents, and asks about the copies of those that it has left.
     fn secret_or_map_applied(&self, kind: Kind, old: Option<&Arc<Object>>, new: &Arc<Object>) {
-        if kind == Kind::Repository && self.inventory.mapping.lacks_project(new) {
-            self.inventory.agents.event_recorder.repository_without_project(new);
+        if kind == Kind::Repository && self.inventory.mapping().lacks_project(new) {
+            self.inventory.agents().event_recorder.repository_without_project(new);
         }
         for agent in self.receivers(kind) {
             let before = old.filter(|old| self.inventory.concerns(kind, old, &agent.name));
@@ -163,12 +163,12 @@ impl Outbound {
             }
             Change::Deleted(last) => (scoped_repository(last), None),
         };
-        if before == after || self.inventory.mapping.rendered.is_empty() {
+        if before == after || self.inventory.mapping().rendered.is_empty() {
             return;
         }
         for project in before.into_iter().chain(after).filter_map(|(name, _)| self.inventory.project(&name)) {
             for agent in self.affected_agents(Kind::AppProject, &project) {
-                if self.inventory.mapping.renders_for(&agent.name) {
+                if self.inventory.mapping().renders_for(&agent.name) {
                     self.send(&agent, Kind::AppProject, &project, SendAs::Update);
                 }
             }
@@ -190,12 +190,12 @@ impl Outbound {
     ///
     /// They are sent ahead of the Application. A resync finds those that are no longer used.
     fn send_credentials_for(&self, change: &Change) {
-        let urls = self.inventory.mapping.record_urls(change);
+        let urls = self.inventory.mapping().record_urls(change);
         if urls.is_empty() {
             return;
         }
         let Some(agent) = self.managed_owner(change.object()) else { return };
-        for repository in self.inventory.stores.of(Kind::Repository).all() {
+        for repository in self.inventory.store(Kind::Repository).all() {
             if used_urls::is_for_any(&repository, urls.iter())
                 && self.inventory.concerns(Kind::Repository, &repository, &agent.name)
             {
@@ -206,7 +206,7 @@ impl Outbound {
 
     /// Returns the managed agent that an Application belongs to, if that has connected since this process started.
     fn managed_owner(&self, application: &Object) -> Option<Arc<Agent>> {
-        let name = self.inventory.mapping.owner_of_original(application)?;
+        let name = self.inventory.mapping().owner_of_original(application)?;
         self.inventory.managed(&name)
     }
 
@@ -214,8 +214,8 @@ impl Outbound {
     fn may_have_moved(&self, change: &Change) -> bool {
         match change {
             Change::Applied { old: Some(old), new } => {
-                self.inventory.mapping.agent_of_application(old)
-                    != self.inventory.mapping.agent_of_application(new)
+                self.inventory.mapping().agent_of_application(old)
+                    != self.inventory.mapping().agent_of_application(new)
             }
             Change::Applied { old: None, .. } | Change::Deleted(_) => true,
         }
@@ -234,14 +234,14 @@ impl Outbound {
 
     /// Returns the agents whose clusters get copies of this kind.
     fn receivers(&self, kind: Kind) -> impl Iterator<Item = Arc<Agent>> {
-        self.inventory.agents.all().into_iter().filter(move |agent| agent.gets(kind))
+        self.inventory.agents().all().into_iter().filter(move |agent| agent.gets(kind))
     }
 
     /// Sends a new or changed Application to its agent, with its requested operation. If it had another agent before,
     /// asks about the copy there.
     fn application_applied(&self, old: Option<&Arc<Object>>, new: &Arc<Object>) {
-        let former_owner = old.and_then(|old| self.inventory.mapping.owner_of_original(old));
-        let owner = self.inventory.mapping.owner_of_original(new);
+        let former_owner = old.and_then(|old| self.inventory.mapping().owner_of_original(old));
+        let owner = self.inventory.mapping().owner_of_original(new);
         let has_new_owner = former_owner != owner;
         if has_new_owner
             && let Some(former_agent) = former_owner.and_then(|name| self.inventory.managed(&name))
@@ -249,7 +249,7 @@ impl Outbound {
             self.send_change(&former_agent, Kind::Application, old, None);
         }
 
-        let Some(agent) = owner.and_then(|name| self.inventory.agents.get(&name)) else {
+        let Some(agent) = owner.and_then(|name| self.inventory.agents().get(&name)) else {
             if let Some(old) = old {
                 self.end_operation_of_unrouted(old, new);
             }
@@ -259,7 +259,7 @@ impl Outbound {
         let old = if has_new_owner { None } else { old };
         if agent.mode == Mode::Autonomous {
             if old.is_none() {
-                self.inventory.agents.event_recorder.not_sent_to_autonomous(&agent.name, new);
+                self.inventory.agents().event_recorder.not_sent_to_autonomous(&agent.name, new);
             }
             return;
         }

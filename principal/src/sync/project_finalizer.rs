@@ -93,7 +93,7 @@ impl ProjectFinalizer {
     /// Removes Argo CD's finalizer from an AppProject that is being deleted. Returns false, and changes nothing, while an
     /// Application still uses the project.
     async fn finish_project(&self, key: &ResourceKey) -> Result<bool, FinishError> {
-        if self.inventory.stores.of(Kind::AppProject).get(key).is_none_or(|project| !project.is_deleting()) {
+        if self.inventory.store(Kind::AppProject).get(key).is_none_or(|project| !project.is_deleting()) {
             return Ok(true);
         }
         if self.is_in_use(&key.name).await? {
@@ -108,7 +108,7 @@ impl ProjectFinalizer {
             finalizers::retain(&mut next, |finalizer| !finalizers::is_argocd_finalizer(finalizer));
             replace_if_changed(project, next)
         };
-        self.inventory.reconciler.apply(key, remove_finalizer).await?;
+        self.inventory.reconciler().apply(key, remove_finalizer).await?;
         Ok(true)
     }
 
@@ -116,8 +116,7 @@ impl ProjectFinalizer {
     async fn is_in_use(&self, project: &str) -> Result<bool, kube::Error> {
         if self
             .inventory
-            .stores
-            .applications()
+            .application_store()
             .all()
             .iter()
             .any(|application| project_of(application) == project)

@@ -88,9 +88,9 @@ impl Renderer for SyncTopic {
     /// Records a Kubernetes Event on an original that cannot be sent to its agent.
     fn on_unsendable(&self, event: &Event, reason: &str) {
         if let (Some(kind), Payload::Object(sent)) = (Kind::from_target(&event.target), &event.payload)
-            && let Some(original) = self.sync.inventory.stores.of(kind).get(&sent.key(kind))
+            && let Some(original) = self.sync.inventory.store(kind).get(&sent.key(kind))
         {
-            self.sync.inventory.agents.event_recorder.cannot_be_sent(
+            self.sync.inventory.agents().event_recorder.cannot_be_sent(
                 &self.agent.name,
                 kind,
                 &original,
@@ -143,7 +143,7 @@ impl SyncTopic {
             return Some(hold);
         }
 
-        inventory.holds.withhold(&self.agent.name, key);
+        inventory.holds().withhold(&self.agent.name, key);
         // If the entry has arrived just before that note, nothing would queue the item again. So look once more.
         match inventory.hold(&self.agent, key.kind, object) {
             Hold::Awaited => None,
@@ -156,7 +156,7 @@ impl SyncTopic {
     /// If the agent moves to another replica, that one waits until it has seen the same change. The result is empty if
     /// the agent lacks the feature, or the informer is not up to date.
     fn newest_change(&self, kind: Kind) -> BTreeMap<String, String> {
-        let store = self.sync.inventory.stores.of(kind);
+        let store = self.sync.inventory.store(kind);
         let mut extensions = BTreeMap::new();
         if self.agent.has(Feature::Pings) && !kind.is_optional() && store.is_current() && !store.is_listing()
         {
@@ -200,11 +200,11 @@ impl SyncTopic {
         tracing::warn!(%agent, namespace, name, reason, "agent refused a resource");
         self.sync
             .inventory
-            .agents
+            .agents()
             .recent_errors
             .record(Some(agent), &format!("refused {namespace}/{name}: {reason}"));
-        if let Some(present) = self.sync.inventory.stores.of(kind).get(&object.key(kind)) {
-            self.sync.inventory.agents.event_recorder.resource_refused(agent, kind, &present, reason);
+        if let Some(present) = self.sync.inventory.store(kind).get(&object.key(kind)) {
+            self.sync.inventory.agents().event_recorder.resource_refused(agent, kind, &present, reason);
         }
     }
 }

@@ -86,7 +86,7 @@ impl Requests {
             .lock()
             .get_mut(key)
             .is_some_and(|delivery| std::mem::take(&mut delivery.is_crossed));
-        if is_crossed && let Some(application) = self.inventory.stores.applications().get(key) {
+        if is_crossed && let Some(application) = self.inventory.application_store().get(key) {
             if can_be_asked(agent) {
                 request_state(&self.inventory, agent, key.kind, &application);
             } else if !annotations::requests(&application).is_empty() {
@@ -124,7 +124,7 @@ impl Requests {
     ) -> bool {
         // A request moves from the API server through the watch and the outbox to the agent. The checks have the same
         // order, so that one of them finds it even if it moves meanwhile.
-        has_unreported_request(existing, self.inventory.stores.applications().reported(key).as_deref())
+        has_unreported_request(existing, self.inventory.application_store().reported(key).as_deref())
             || agent.outbox.read(|outbox| outbox.is_pending(key))
             || agent.state::<Unanswered>().deliveries.lock().get(key).is_some_and(|delivery| status.acks_before < delivery.ack)
             // Another principal delivers the requests, so this one cannot know.
@@ -143,7 +143,7 @@ impl Requests {
     }
 
     pub(super) fn forget_deleted(&self, agent: &Agent) {
-        let applications = self.inventory.stores.applications();
+        let applications = self.inventory.application_store();
         agent.state::<Unanswered>().deliveries.lock().retain(|key, _| applications.get(key).is_some());
     }
 }

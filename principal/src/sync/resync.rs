@@ -101,7 +101,7 @@ impl Resync {
         let mut leaves = self.removals.held_leaves(&agent.name, Scope::Status);
         for (kind, original) in originals {
             if kind == Kind::Application {
-                let digest = self.inventory.digests.digest_of(kind, Scope::Status, &original);
+                let digest = self.inventory.status_digest(kind, &original);
                 leaves.push(self.inventory.leaf(kind, &original, digest));
             }
         }
@@ -124,7 +124,7 @@ impl Resync {
         // The originals of held copies may be back.
         let held = self.removals.held_keys(&agent.name);
 
-        let mirror = self.inventory.reconciler.mirror.lock();
+        let mirror = self.inventory.reconciler().mirror.lock();
         let mut leaves = Vec::new();
         for kind in Kind::ALL.into_iter().filter(|kind| kind.is_published()) {
             for (key, _) in mirror.in_namespace(kind, self.inventory.namespace_of_copies(kind, &agent.name)) {
@@ -147,7 +147,7 @@ impl Resync {
     /// Returns the names of the copied Applications that still have a request which the agent has acknowledged. The
     /// cluster may have carried it out since.
     fn applications_with_delivered_requests(&self, agent: &Agent) -> BTreeSet<String> {
-        let copies = self.inventory.stores.applications().in_namespace(agent.name.as_str());
+        let copies = self.inventory.application_store().in_namespace(agent.name.as_str());
         copies
             .into_iter()
             .filter(|copy| Application::of(copy).has_operation() || !annotations::requests(copy).is_empty())
@@ -197,7 +197,7 @@ impl Resync {
     ///
     /// `unknown_copy` is the agent's copy if the control plane's tree does not have it.
     fn repair(&self, agent: &Agent, name: &LeafName, unknown_copy: Option<Leaf>) -> bool {
-        if !agent.gets(name.kind) || !self.inventory.stores.is_known(name.kind) {
+        if !agent.gets(name.kind) || !self.inventory.stores().is_known(name.kind) {
             return false;
         }
         let key = self.inventory.key_of(agent, name.kind, &name.namespace, &name.name);
@@ -294,7 +294,7 @@ impl Resync {
     pub(crate) fn request_if_missing(&self, agent: &Agent, named: &SyncedResource) {
         let Some(kind) = Kind::parse(&named.kind) else { return };
         let Ok(key) = self.inventory.mirror_location(&agent.name).key(kind, &named.name) else { return };
-        let copy = self.inventory.stores.of(kind).get(&key);
+        let copy = self.inventory.store(kind).get(&key);
         let has_copy = copy.and_then(|copy| copy.source_uid()).is_some_and(|uid| uid.0 == named.uid);
         if !has_copy {
             let theirs = ResourceKey::new(kind, agent.name.as_str(), named.name.as_str());

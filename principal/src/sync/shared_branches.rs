@@ -64,7 +64,7 @@ impl SharedBranches {
 
     fn find_writers(&self) -> Writers {
         let mut writers = Writers::new();
-        for application in self.inventory.stores.applications().all() {
+        for application in self.inventory.application_store().all() {
             let Some(branch) = HydratedBranch::of(&application) else { continue };
             let agent = self.inventory.agent_running(&application);
             writers.entry(branch).or_default().extend(agent.filter(|agent| self.registry.is_known(agent)));

@@ -37,13 +37,13 @@ impl Component for ResourceWatch {
     async fn watch(&self, all: &Components) {
         let informers = std::mem::take(&mut *self.informers.lock());
         let run = |mut informer: Informer| {
-            informer.recorder = self.inventory.agents.event_recorder.recorder();
+            informer.recorder = self.inventory.agents().event_recorder.recorder();
             let kind = informer.store().kind();
             // The informer needs no cancellation: it ends when this future is dropped.
             informer.run(CancellationToken::new(), move |change| {
                 // Digests are cached by resource version, which a restored API server may use again.
                 if let Some(last) = change.with_void_versions() {
-                    self.inventory.digests.remove(&last.key(kind));
+                    self.inventory.forget_digests(&last.key(kind));
                 }
                 let is_mirror = self.mirrors.claim(kind, &change);
                 let change = ResourceChange { kind, change: &change, is_mirror };
@@ -56,7 +56,7 @@ impl Component for ResourceWatch {
     }
 
     async fn ready(&self, waiting_for: WaitingFor<'_>) {
-        self.inventory.stores.synced(|_| true, waiting_for).await;
+        self.inventory.stores().synced(|_| true, waiting_for).await;
     }
 }
 
@@ -76,19 +76,23 @@ impl SettingsWatch {
 #[tonic::async_trait]
 impl Component for SettingsWatch {
     async fn watch(&self, _: &Components) {
-        let Inventory { mapping, global_projects, tracking, agents, .. } = &*self.outbound.inventory;
-        let maps = Api::namespaced(self.client.clone(), &mapping.namespace);
-        let projects = kinds::api(&self.client, Kind::AppProject, Some(&mapping.namespace));
+        let inventory = &self.outbound.inventory;
+        let namespace = &inventory.mapping().namespace;
+        let maps = Api::namespaced(self.client.clone(), namespace);
+        let projects = kinds::api(&self.client, Kind::AppProject, Some(namespace));
         let update_tracking = |map: &ConfigMap| {
-            *tracking.write() = Tracking::read(&map.data.clone().unwrap_or_default());
+            inventory.set_tracking(Tracking::read(&map.data.clone().unwrap_or_default()));
         };
         let send_projects =
             |former: &Setting, present: &Setting| self.outbound.global_projects_changed(former, present);
         let warn = |problem: &str| {
             tracing::warn!("{problem}");
-            agents.recent_errors.record(None, problem);
+            inventory.agents().recent_errors.record(None, problem);
         };
-        global_projects.follow(maps, projects, &self.is_read, update_tracking, send_projects, warn).await;
+        inventory
+            .global_projects()
+            .follow(maps, projects, &self.is_read, update_tracking, send_projects, warn)
+            .await;
     }
 
     async fn ready(&self, waiting_for: WaitingFor<'_>) {
@@ -108,7 +112,7 @@ pub(crate) struct ClusterWatch {
 
 impl ClusterWatch {
     pub(crate) fn new(client: kube::Client, inventory: Arc<Inventory>) -> Self {
-        let secrets = Api::namespaced(client, &inventory.mapping.namespace);
+        let secrets = Api::namespaced(client, &inventory.mapping().namespace);
         Self { secrets, inventory, status: ReadStatus::default() }
     }
 }
@@ -133,12 +137,12 @@ impl Component for ClusterWatch {
 
         loop {
             let Ok(changes) = secrets.changed().await else { continue };
-            let changed_agents = self.inventory.mapping.clusters.apply(&changes);
+            let changed_agents = self.inventory.mapping().clusters.apply(&changes);
             for change in changes {
                 announce_if_removed(change, all);
             }
             for agent in &changed_agents {
-                self.inventory.agents.notify_routing_change();
+                self.inventory.agents().notify_routing_change();
                 for component in all.iter() {
                     component.on_cluster(agent);
                 }

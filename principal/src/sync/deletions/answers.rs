@@ -76,7 +76,7 @@ impl Deletions {
             None => OriginalState::of_missing(key.kind, self.search(key.kind, &question.uid, listed)),
         };
 
-        if let Some(agent) = self.inventory.agents.get(agent_name) {
+        if let Some(agent) = self.inventory.agents().get(agent_name) {
             let questioned = QuestionedCopy { deletions: self, agent: &agent, key, question, original };
             questioned.act(verdict::judge(key.kind, state, &questioned));
         } else if let Some(cause) = verdict::judge_without_agent(key.kind, state) {
@@ -90,7 +90,7 @@ impl Deletions {
     /// Collects the evidence about an original that the informer lacks.
     fn search(&self, kind: Kind, uid: &SourceUid, listed: &ListedUids) -> Search {
         Search {
-            is_unreadable: self.inventory.stores.of(kind).has_unreadable(uid),
+            is_unreadable: self.inventory.store(kind).has_unreadable(uid),
             is_absence_verified: listed.optional.get(&kind).is_some_and(|uids| !uids.contains(uid)),
             is_unselected: listed.without_selector.contains(uid),
             is_recorded: self.removals.knows(uid),
@@ -111,7 +111,7 @@ impl Deletions {
         }
         // Agents do not wait until this principal has read an optional kind, so its store may be unread or behind.
         for &kind in kinds {
-            if !kind.is_optional() || !self.inventory.stores.is_known(kind) {
+            if !kind.is_optional() || !self.inventory.stores().is_known(kind) {
                 continue;
             }
             match self.list_uids(kind).await {
@@ -129,8 +129,8 @@ impl Deletions {
 
     /// Returns the UIDs of all originals of a kind on the API server, regardless of `--label-selector`.
     async fn list_uids(&self, kind: Kind) -> Result<BTreeSet<SourceUid>, kube::Error> {
-        let namespace =
-            (!kind.info().is_in_all_namespaces).then_some(kind.namespace(&self.inventory.mapping.namespace));
+        let namespace = (!kind.info().is_in_all_namespaces)
+            .then_some(kind.namespace(&self.inventory.mapping().namespace));
         let (label_selector, field_selector) = kinds::selectors(kind, None);
         let selection = ListParams { label_selector, field_selector, ..ListParams::default() };
         let api = kinds::api(&self.store.client, kind, namespace);
@@ -147,7 +147,7 @@ impl Deletions {
     fn originals_by_uid(&self, kinds: &BTreeSet<Kind>) -> HashMap<SourceUid, Arc<Object>> {
         let mut originals = HashMap::new();
         for &kind in kinds {
-            for object in self.inventory.stores.of(kind).all() {
+            for object in self.inventory.store(kind).all() {
                 if !self.inventory.is_mirror(kind, &object) {
                     let original = self.inventory.as_restricted(kind, &object);
                     originals.insert(original.origin_uid(), original);

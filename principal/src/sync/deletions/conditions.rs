@@ -42,11 +42,11 @@ impl Deletions {
             }
             _ => Decision::Nothing,
         };
-        match self.inventory.reconciler.apply(key, decide).await {
+        match self.inventory.reconciler().apply(key, decide).await {
             Ok(WriteResult::Updated { object, .. }) => {
                 if let Some(held) = self.removals.condition(agent, &object) {
                     self.inventory
-                        .agents
+                        .agents()
                         .event_recorder
                         .deletion_held(&object, Condition::new(&held).message());
                 }

@@ -137,12 +137,12 @@ impl DeletionStore {
     }
 
     fn objects_not_deleting(&self) -> Vec<Arc<Object>> {
-        let objects = Kind::ALL.into_iter().flat_map(|kind| self.inventory.stores.of(kind).all());
+        let objects = Kind::ALL.into_iter().flat_map(|kind| self.inventory.store(kind).all());
         objects.filter(|object| !object.is_deleting()).collect()
     }
 
     pub(super) fn maps(&self) -> Api<ConfigMap> {
-        Api::namespaced(self.client.clone(), &self.inventory.mapping.namespace)
+        Api::namespaced(self.client.clone(), &self.inventory.mapping().namespace)
     }
 
     /// Reads the decisions of earlier principals, the list of held deletions and its confirmations into memory.
@@ -187,7 +187,7 @@ impl DeletionStore {
     }
 
     fn applications_being_deleted(&self) -> Vec<SourceUid> {
-        let applications = self.inventory.stores.applications().all().into_iter();
+        let applications = self.inventory.application_store().all().into_iter();
         applications
             .filter(|object| object.is_deleting() && !self.inventory.is_mirror(Kind::Application, object))
             .map(|original| original.origin_uid())
@@ -198,11 +198,11 @@ impl DeletionStore {
     fn hold_again(&self, rules: &mut rules::Removals, held: HeldDeletion) {
         // Keys from before `--destination-based-mapping` was changed do not fit any more.
         let fits_mapping = held.kind != Kind::Application
-            || self.inventory.mapping.by_destination
+            || self.inventory.mapping().by_destination
             || held.namespace == held.agent.as_str();
         let key = ResourceKey::new(held.kind, held.namespace, held.name);
         // A new original with this name may have replaced the copy since. If it has not, a comparison finds the copy.
-        let present = self.inventory.stores.of(held.kind).get(&key);
+        let present = self.inventory.store(held.kind).get(&key);
         let has_successor = present.is_some_and(|next| next.origin_uid() != held.uid && !next.is_deleting());
         if fits_mapping && !has_successor && rules.is_held(&held.uid) {
             rules.held.add((held.agent, key), held.uid, None, held.reason, held.since);
@@ -248,8 +248,7 @@ impl DeletionStore {
 
     /// Merges the record in `map` into memory, and decides about the deletions that wait.
     fn decide(&self, map: Option<&ConfigMap>, without_crd: &[Kind], now: Timestamp) -> Draft {
-        let fleet_maps =
-            Remaining::of(self.inventory.stores.of(Kind::FleetKeys).all().iter().map(Arc::as_ref));
+        let fleet_maps = Remaining::of(self.inventory.store(Kind::FleetKeys).all().iter().map(Arc::as_ref));
         self.removals.with(|state| {
             if let Some(map) = map {
                 let (record, stored) = read_record(map).unzip();
@@ -312,7 +311,7 @@ impl DeletionStore {
             let rules = &state.rules;
             let (listing, counts) = rules.held.listing(
                 read_listing(map),
-                |agent| place(&self.inventory.agents, agent),
+                |agent| place(self.inventory.agents(), agent),
                 |held| rules.is_open(held),
             );
             (listing, counts, rules.update_confirmed(read_confirmed(map)))

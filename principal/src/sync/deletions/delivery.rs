@@ -30,7 +30,7 @@ impl Deletions {
 
         for (copy, held) in confirmed {
             let (agent, key) = &copy;
-            let place = place(&self.inventory.agents, agent);
+            let place = place(self.inventory.agents(), agent);
             if place == Place::Elsewhere {
                 continue;
             }
@@ -51,13 +51,13 @@ impl Deletions {
     pub(super) fn carry_out(&self, removal: Removal) {
         let Removal { copy: (agent_name, key), uid, cause, .. } = removal;
         if cause == Cause::AtControlPlane {
-            self.inventory.reconciler.mirror.lock().accept_deletion(&key, Deletion::keeping_workload(uid));
-            self.inventory.reconciler.mark(key, ReconcileCause::Unwritten);
+            self.inventory.reconciler().mirror.lock().accept_deletion(&key, Deletion::keeping_workload(uid));
+            self.inventory.reconciler().mark(key, ReconcileCause::Unwritten);
             return;
         }
         self.show_in_argocd(&agent_name, &key);
         // If the agent has not connected yet, its first comparison finds the copy.
-        let Some(agent) = self.inventory.agents.get(&agent_name) else { return };
+        let Some(agent) = self.inventory.agents().get(&agent_name) else { return };
 
         if let Cause::MapDeleted(keys) | Cause::KeysRemoved(keys) = cause {
             keys::allow_key_removal(&agent, &key, &uid, keys);
@@ -108,13 +108,13 @@ impl Deletions {
 
     /// Returns the original with this key, unless it has another UID.
     fn stored_original(&self, key: &ResourceKey, uid: &SourceUid) -> Option<Arc<Object>> {
-        self.inventory.stores.of(key.kind).get(key).filter(|original| original.origin_uid() == *uid)
+        self.inventory.store(key.kind).get(key).filter(|original| original.origin_uid() == *uid)
     }
 
     /// Returns true if the Application with this key belongs to another cluster than that of `agent`.
     fn belongs_to_other_cluster(&self, agent: &AgentName, key: &ResourceKey) -> bool {
-        let Some(original) = self.inventory.stores.of(key.kind).get(key) else { return false };
-        let Some(owner) = self.inventory.mapping.owner_of_original(&original) else { return false };
+        let Some(original) = self.inventory.store(key.kind).get(key) else { return false };
+        let Some(owner) = self.inventory.mapping().owner_of_original(&original) else { return false };
         let registry = &self.destinations.registry;
         // A mistyped destination belongs to no agent.
         if !registry.is_known(&owner) || owner == *agent {

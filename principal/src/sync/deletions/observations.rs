@@ -63,14 +63,14 @@ impl Observations for QuestionedCopy<'_> {
                 original.is_some_and(|original| inventory.concerns(key.kind, original, &agent.name))
             }
             Fact::InNamespaceOfOtherAgent => {
-                !inventory.mapping.by_destination
+                !inventory.mapping().by_destination
                     && original.is_some_and(|original| original.namespace() != agent.name.as_str())
             }
             Fact::MovedByUsers => original
                 .is_some_and(|original| destinations.is_moved(agent, key, original, question.leaf.as_ref())),
-            Fact::SentByUrl => original.is_some_and(|original| inventory.mapping.is_sent_by_url(original)),
+            Fact::SentByUrl => original.is_some_and(|original| inventory.mapping().is_sent_by_url(original)),
             Fact::UsedByRollout => original.is_some_and(|original| {
-                used_urls::is_for_any(original, inventory.holds.urls(&agent.name).iter())
+                used_urls::is_for_any(original, inventory.holds().urls(&agent.name).iter())
             }),
             Fact::ExcludedByClusterSecret => original
                 .is_some_and(|original| deletions.is_excluded_by_secret(key.kind, original, &agent.name)),
@@ -119,7 +119,8 @@ impl Deletions {
         if self.is_denied_by_project(kind, original, agent) {
             return false;
         }
-        let former = self.removals.with(|state| state.cluster_names.mappings(agent, &self.inventory.mapping));
+        let former =
+            self.removals.with(|state| state.cluster_names.mappings(agent, self.inventory.mapping()));
         former
             .iter()
             .any(|mapping| mapping.concerns(kind, original, agent, |name| self.inventory.project(name)))
@@ -128,7 +129,7 @@ impl Deletions {
     /// Returns true if this AppProject, or the AppProject of this repository, denies the agent's cluster.
     fn is_denied_by_project(&self, kind: Kind, original: &Object, agent: &AgentName) -> bool {
         let denies = |project: &Object| {
-            !self.inventory.mapping.holds(Rule::NotDenied, Kind::AppProject, project, agent, None)
+            !self.inventory.mapping().holds(Rule::NotDenied, Kind::AppProject, project, agent, None)
         };
         match kind {
             Kind::AppProject => denies(original),
@@ -161,6 +162,6 @@ impl Deletions {
         let is_held_user = |application: &Arc<Object>| {
             project_of(application) == project && held.contains(&application.origin_uid())
         };
-        !held.is_empty() && self.inventory.stores.applications().all().iter().any(is_held_user)
+        !held.is_empty() && self.inventory.application_store().all().iter().any(is_held_user)
     }
 }

@@ -171,7 +171,7 @@ impl Deletions {
 
             // While this was decided, the original may have come back, and the agent may have acknowledged it. Then
             // only a new question ends the hold.
-            let Some(known_agent) = self.inventory.agents.get(&agent) else { continue };
+            let Some(known_agent) = self.inventory.agents().get(&agent) else { continue };
             let Some(original) = self.inventory.original_for(&known_agent, &key) else { continue };
             let is_rightly_held = reason.is_decision() && original.is_deleting();
             if !is_rightly_held {
@@ -196,8 +196,8 @@ impl Deletions {
             reported.in_warnings.insert((agent.clone(), *reason), *count);
             let message = format!("{count} resources of agent {agent} are not deleted: {}", reason.message());
             tracing::warn!(%agent, %reason, count, "copies are not deleted: {}", reason.message());
-            self.inventory.agents.recent_errors.record(Some(agent), &message);
-            self.inventory.agents.event_recorder.deletions_held(agent, &message);
+            self.inventory.agents().recent_errors.record(Some(agent), &message);
+            self.inventory.agents().event_recorder.deletions_held(agent, &message);
         }
         reported.in_metrics = counts;
     }

@@ -70,7 +70,7 @@ impl SyncTopic {
         if let Err(error) = self.check_name(&key) {
             return Outcome::Refused(error.to_string());
         }
-        let reconciler = &self.sync.inventory.reconciler;
+        let reconciler = self.sync.inventory.reconciler();
         let replaced = self.original_in_the_way(&key);
         if let Some(original) = &replaced
             && let Some(reason) = refusal(kind, original, incoming, reconciler.policy(kind))
@@ -100,10 +100,10 @@ impl SyncTopic {
     /// Returns the original that users have created at the control plane under the key of a new copy, if there is one.
     fn original_in_the_way(&self, key: &ResourceKey) -> Option<Arc<Object>> {
         // A copy that the mirror knows stays the agent's, even if users have removed its annotations.
-        if self.sync.inventory.reconciler.mirror.lock().get(key).is_some() {
+        if self.sync.inventory.reconciler().mirror.lock().get(key).is_some() {
             return None;
         }
-        self.sync.inventory.stores.of(key.kind).get(key).filter(|stored| stored.source_uid().is_none())
+        self.sync.inventory.store(key.kind).get(key).filter(|stored| stored.source_uid().is_none())
     }
 
     /// Removes the requests from a copied Application that its cluster has carried out.
@@ -112,7 +112,7 @@ impl SyncTopic {
             let ended = status::end_requests(existing, incoming, incoming.uid(), may_be_older);
             let Decision::Replace(next) = &ended else { return ended };
             // While an operation was requested, the copy did not show the last one. The same write catches up on that.
-            match self.sync.inventory.reconciler.decide(key, Some(next)) {
+            match self.sync.inventory.reconciler().decide(key, Some(next)) {
                 Decision::Replace(next) => Decision::Replace(next),
                 _ => ended,
             }
@@ -122,7 +122,7 @@ impl SyncTopic {
 
     fn report_takeover(&self, kind: Kind, replaced: &Object) {
         let agent = &self.agent.name;
-        let agents = &self.sync.inventory.agents;
+        let agents = self.sync.inventory.agents();
         let namespace = replaced.namespace();
         let name = replaced.name();
         tracing::warn!(%agent, namespace, name, "the autonomous agent takes over a resource that was created here");
@@ -153,8 +153,8 @@ impl SyncTopic {
         if key.kind != Kind::AppProject {
             return Ok(());
         }
-        let stored = self.sync.inventory.stores.of(Kind::AppProject).get(key);
-        let wanted = match self.sync.inventory.reconciler.mirror.lock().get(key) {
+        let stored = self.sync.inventory.store(Kind::AppProject).get(key);
+        let wanted = match self.sync.inventory.reconciler().mirror.lock().get(key) {
             Some(Desired::Present(wanted)) => Some(Arc::clone(wanted)),
             _ => None,
         };

@@ -47,12 +47,12 @@ impl SyncTopic {
         let agent = &self.agent.name;
         let key = inventory.key_of(&self.agent, Kind::Application, incoming.namespace(), name);
 
-        let by_destination = inventory.mapping.by_destination;
-        let may_write = match inventory.stores.applications().get(&key) {
+        let by_destination = inventory.mapping().by_destination;
+        let may_write = match inventory.application_store().get(&key) {
             Some(original) if by_destination => inventory.concerns(Kind::Application, &original, agent),
             // In the agent's own namespace, an Application gets its status even if it is no longer sent.
             Some(original) => {
-                inventory.mapping.holds(Rule::NamesAgent, Kind::Application, &original, agent, None)
+                inventory.mapping().holds(Rule::NamesAgent, Kind::Application, &original, agent, None)
             }
             None => !by_destination,
         };
@@ -72,7 +72,7 @@ impl SyncTopic {
             Err(outcome) => return outcome,
         };
 
-        let original = self.sync.inventory.stores.applications().get(&key);
+        let original = self.sync.inventory.application_store().get(&key);
         let is_ours = incoming.annotation(annotation::PRINCIPAL_UID) == Some(&self.sync.principal_uid);
         let incoming = &*self.with_conditions(&key, event, incoming);
         let take =
@@ -83,9 +83,9 @@ impl SyncTopic {
             && is_ours
             && !original.is_deleting()
         {
-            self.sync.inventory.holds.on_status(&self.agent.name, &original, incoming);
+            self.sync.inventory.holds().on_status(&self.agent.name, &original, incoming);
         }
-        self.sync.inventory.holds.on_application();
+        self.sync.inventory.holds().on_application();
         if let Outcome::Refused(reason) = &outcome {
             let message = format!("the status from agent {} cannot be stored: {reason}", self.agent.name);
             self.reconcile(&key, |existing| status::set_failure(existing, &message, clock::now())).await;
@@ -100,7 +100,7 @@ impl SyncTopic {
             Err(outcome) => return outcome,
         };
         // The copy may have been made for another agent, from an original that still exists.
-        let originals = self.sync.inventory.stores.applications().all();
+        let originals = self.sync.inventory.application_store().all();
         let is_alive = |uid: &SourceUid| {
             originals.iter().any(|original| original.uid() == uid.0 && !original.is_deleting())
         };
@@ -123,9 +123,9 @@ impl SyncTopic {
         };
         // An agent with this feature has already reported the failure with its acknowledgement.
         if !self.features.has(Feature::Refusals)
-            && let Some(object) = self.sync.inventory.stores.applications().get(&key)
+            && let Some(object) = self.sync.inventory.application_store().get(&key)
         {
-            let events = &self.sync.inventory.agents.event_recorder;
+            let events = &self.sync.inventory.agents().event_recorder;
             events.resource_refused(&self.agent.name, Kind::Application, &object, &failure.message);
         }
         let message = format!("agent {}: {}", self.agent.name, failure.message);

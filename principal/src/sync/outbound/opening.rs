@@ -71,9 +71,9 @@ impl Outbound {
             first.key(Kind::Application)
         );
         tracing::warn!(agent = %agent.name, "{message}");
-        self.inventory.agents.recent_errors.record(Some(&agent.name), &message);
+        self.inventory.agents().recent_errors.record(Some(&agent.name), &message);
         for (_, original) in &originals {
-            self.inventory.agents.event_recorder.not_sent_to_autonomous(&agent.name, original);
+            self.inventory.agents().event_recorder.not_sent_to_autonomous(&agent.name, original);
         }
     }
 

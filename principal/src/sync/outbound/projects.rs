@@ -17,7 +17,6 @@ use crate::pause::agent_pauses::Pauses;
 use crate::routing::global_projects::Setting;
 use crate::routing::mapping::{Rule, project_of_repository};
 use crate::sync::SyncState;
-use crate::sync::inventory::Inventory;
 use crate::sync::inventory::may_get_repositories;
 use crate::sync::inventory::projects::names_in_cluster;
 
@@ -30,7 +29,7 @@ impl Outbound {
     ///
     /// The agent may keep its copy, which then still needs the sync windows for `in-cluster`.
     pub(crate) fn remember_in_cluster(&self, change: &Change) {
-        if self.inventory.mapping.by_destination {
+        if self.inventory.mapping().by_destination {
             return;
         }
         let application = change.object();
@@ -54,7 +53,7 @@ impl Outbound {
         new: &Arc<Object>,
     ) {
         let is_same = |old: &Arc<Object>| names_in_cluster(old) && project_of(old) == project_of(new);
-        if !self.inventory.mapping.by_destination
+        if !self.inventory.mapping().by_destination
             && names_in_cluster(new)
             && !old.is_some_and(is_same)
             && let Some(project) = self.inventory.project(project_of(new))
@@ -72,15 +71,15 @@ impl Outbound {
             Change::Deleted(last) => (Some(last), None, Verb::Deleted),
         };
         let changed_name = change.object().name();
-        let setting = self.inventory.global_projects.setting();
+        let setting = self.inventory.global_projects().setting();
         let is_global = setting.names().any(|name| name == changed_name);
 
         // A deleted global project stays in force for a while, so this state replaces a missing `old` or `new`.
         let deleted = match change {
-            Change::Applied { .. } => self.inventory.global_projects.end_deleted(changed_name),
+            Change::Applied { .. } => self.inventory.global_projects().end_deleted(changed_name),
             Change::Deleted(last) => {
                 if is_global {
-                    self.inventory.global_projects.keep_deleted(changed_name, Arc::clone(last));
+                    self.inventory.global_projects().keep_deleted(changed_name, Arc::clone(last));
                 }
                 self.project_deleted.notify_one();
                 Some(Arc::clone(last))
@@ -120,7 +119,7 @@ impl Outbound {
         before: impl Fn(&Arc<Object>) -> Arc<Object>,
         after: impl Fn(&Arc<Object>) -> Arc<Object>,
     ) {
-        for project in self.inventory.stores.of(Kind::AppProject).all() {
+        for project in self.inventory.store(Kind::AppProject).all() {
             let before = before(&project);
             let after = after(&project);
             if before.data != after.data {
@@ -132,13 +131,14 @@ impl Outbound {
     /// Sends the change of an AppProject to all managed agents, with the repositories that they gain or lose by it.
     fn send_project(&self, old: Option<&Arc<Object>>, new: Option<&Arc<Object>>) {
         let Some(name) = new.or(old).map(|project| project.name()) else { return };
-        let Inventory { mapping, stores, agents, .. } = &*self.inventory;
-        let mut repositories = stores.of(Kind::Repository).all();
+        let inventory = &self.inventory;
+        let mapping = inventory.mapping();
+        let mut repositories = inventory.store(Kind::Repository).all();
         repositories.retain(|repository| project_of_repository(repository).as_deref() == Some(name));
         let is_new_and_used = old.is_none()
-            && stores.applications().all().iter().any(|application| project_of(application) == name);
+            && inventory.application_store().all().iter().any(|application| project_of(application) == name);
 
-        for agent in agents.of_mode(Mode::Managed) {
+        for agent in inventory.agents().of_mode(Mode::Managed) {
             let before = old.filter(|old| mapping.project_matches(old, &agent.name));
             let after = new.filter(|new| mapping.project_matches(new, &agent.name));
             self.send_change(&agent, Kind::AppProject, before, after);
@@ -211,8 +211,8 @@ impl Outbound {
         loop {
             self.project_deleted.notified().await;
             while tokio::time::timeout(QUIET_PERIOD, self.project_deleted.notified()).await.is_ok() {}
-            let setting = self.inventory.global_projects.setting();
-            let ended = self.inventory.global_projects.end_all_deleted();
+            let setting = self.inventory.global_projects().setting();
+            let ended = self.inventory.global_projects().end_all_deleted();
             let find = |name: &str| self.inventory.stored_project(name).or_else(|| ended.get(name).cloned());
             self.send_restrictions(
                 |project| self.inventory.merge(&setting, project, find),
