@@ -28,12 +28,30 @@ pub(crate) struct ResourceChange<'a> {
 /// A callback with which a component tells the readiness check why it is not ready yet.
 pub(crate) type WaitingFor<'a> = &'a (dyn Fn(&str) + Sync);
 
+/// The place of a component on the way of a change. Components become ready, and are told of changes, stage by stage,
+/// so each can rely on those of earlier stages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Stage {
+    /// Reads which resources, clusters and agents exist.
+    Read,
+    /// Records the meaning of a change, such as that an original was deleted or has moved.
+    Record,
+    /// Holds changes back from agents.
+    Hold,
+    /// Sends changes to agents, writes to the control plane, or reports.
+    Act,
+}
+
 /// A part of the principal with its own state and tasks. All methods are optional.
 ///
 /// The task that notices a change calls the `on_` method of each component, in the order of [`Components`]. So these
 /// methods must not block.
 #[tonic::async_trait]
 pub(crate) trait Component: Any + Send + Sync {
+    fn stage(&self) -> Stage {
+        Stage::Act
+    }
+
     /// Watches Kubernetes objects, from the start until the principal stops. It may call the `on_` methods of `all`
     /// components.
     async fn watch(&self, _all: &Components) {}
@@ -88,7 +106,9 @@ impl Component for PlainTopic {
 pub(crate) struct Components(Arc<[Arc<dyn Component>]>);
 
 impl Components {
-    pub(crate) fn new(list: Vec<Arc<dyn Component>>) -> Self {
+    /// Orders the components by their [`Stage`]. Those of one stage keep the order of `list`.
+    pub(crate) fn new(mut list: Vec<Arc<dyn Component>>) -> Self {
+        list.sort_by_key(|component| component.stage());
         Self(list.into())
     }
 

@@ -31,6 +31,7 @@ mod site;
 mod tls;
 mod web;
 
+pub use crate::sync::settings::SyncSettings;
 use authentication::AuthenticationOptions;
 pub use authentication::TokenKey;
 use catalog::CatalogOptions;
@@ -38,7 +39,6 @@ use embedded::EmbeddedOptions;
 pub use embedded::EmbeddedSettings;
 use kafka::KafkaOptions;
 use kubernetes::KubernetesOptions;
-pub use kubernetes::SyncSettings;
 use onboarding::OnboardingOptions;
 pub use onboarding::{DEFAULT_PROXY_ADDRESS, OnboardingSettings};
 use peers::PeerOptions;

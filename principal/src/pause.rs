@@ -38,7 +38,7 @@ use self::agent_pauses::{FleetPauses, Pauses, details, state_of};
 use self::topic::PauseTopic;
 use crate::agents::roster::AgentState;
 use crate::agents::{Agent, Agents, SessionHandle};
-use crate::component::{Component, Components, WaitingFor};
+use crate::component::{Component, Components, Stage, WaitingFor};
 use crate::metrics::Metrics;
 use crate::registry::AgentRegistry;
 use crate::routing::clusters::Clusters;
@@ -87,6 +87,10 @@ pub(crate) struct PauseController {
 
 #[tonic::async_trait]
 impl Component for PauseController {
+    fn stage(&self) -> Stage {
+        Stage::Hold
+    }
+
     async fn watch(&self, _: &Components) {
         self.follow_log().await;
     }

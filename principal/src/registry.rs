@@ -30,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::state::{Edit, Edits, RegistryState};
 use super::agents::{Agent, Agents, SessionHandle};
-use crate::component::{Component, Components, WaitingFor};
+use crate::component::{Component, Components, Stage, WaitingFor};
 use crate::routing::clusters::Clusters;
 
 /// Delay before changes are written, so that those of thousands of agents are written together.
@@ -77,6 +77,10 @@ impl fmt::Debug for AgentRegistry {
 
 #[tonic::async_trait]
 impl Component for AgentRegistry {
+    fn stage(&self) -> Stage {
+        Stage::Read
+    }
+
     async fn watch(&self, all: &Components) {
         tokio::join!(self.follow_shards(), self.follow_legacy(), self.forget_removed(all));
     }

@@ -39,7 +39,7 @@ pub(crate) use self::holds::HoldState;
 use self::objects::{ProgressiveRollout, RolloutRecord};
 use self::watch::Crds;
 use crate::agents::Agents;
-use crate::component::{Component, Components, ResourceChange, WaitingFor};
+use crate::component::{Component, Components, ResourceChange, Stage, WaitingFor};
 use crate::feed::Feed;
 use crate::metrics::Metrics;
 use crate::pause::PauseController;
@@ -91,6 +91,10 @@ pub(crate) enum Error {
 
 #[tonic::async_trait]
 impl Component for Rollouts {
+    fn stage(&self) -> Stage {
+        Stage::Hold
+    }
+
     async fn watch(&self, all: &Components) {
         self.follow(all).await;
     }

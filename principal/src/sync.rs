@@ -1,26 +1,28 @@
 //! Synchronisation of Argo CD resources with the agents' clusters.
 
 pub(crate) mod admission;
+pub(crate) mod assembly;
 pub(crate) mod deletions;
-pub(crate) mod destinations;
-pub(crate) mod foreign_writes;
-pub(crate) mod inbound;
+mod destinations;
+mod foreign_writes;
+mod inbound;
 pub(crate) mod inventory;
-pub(crate) mod keys;
-pub(crate) mod mirror_location;
-pub(crate) mod mirrors;
-pub(crate) mod operation_ids;
-pub(crate) mod outages;
-pub(crate) mod outbound;
-pub(crate) mod project_finalizer;
-pub(crate) mod projection;
-pub(crate) mod removals;
-pub(crate) mod renderer;
-pub(crate) mod requests;
-pub(crate) mod resync;
-pub(crate) mod resync_messages;
-pub(crate) mod shared_branches;
-pub(crate) mod sources;
+mod keys;
+mod mirror_location;
+mod mirrors;
+mod operation_ids;
+mod outages;
+mod outbound;
+mod project_finalizer;
+mod projection;
+mod removals;
+mod renderer;
+mod requests;
+mod resync;
+mod resync_messages;
+pub(crate) mod settings;
+mod shared_branches;
+mod sources;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -46,19 +48,19 @@ use crate::component::Component;
 use crate::routing::cluster_references::ClusterNames;
 
 /// The parts that a session uses to synchronise resources.
-pub(crate) struct Synchronizer {
-    pub(crate) inventory: Arc<Inventory>,
-    pub(crate) removals: Arc<Removals>,
-    pub(crate) outbound: Arc<Outbound>,
-    pub(crate) mirrors: Arc<Mirrors>,
-    pub(crate) requests: Arc<Requests>,
-    pub(crate) outages: Arc<Outages>,
-    pub(crate) resync: Resync,
-    pub(crate) shared_branches: SharedBranches,
+struct Synchronizer {
+    inventory: Arc<Inventory>,
+    removals: Arc<Removals>,
+    outbound: Arc<Outbound>,
+    mirrors: Arc<Mirrors>,
+    requests: Arc<Requests>,
+    outages: Arc<Outages>,
+    resync: Resync,
+    shared_branches: SharedBranches,
     /// The UID that identifies this control plane in events about Applications.
-    pub(crate) principal_uid: String,
+    principal_uid: String,
     /// The mean interval between resyncs with a Tiphys agent, or `None` if there are no periodic ones.
-    pub(crate) resync_interval: Option<Duration>,
+    resync_interval: Option<Duration>,
 }
 
 impl Component for Synchronizer {

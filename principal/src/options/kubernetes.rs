@@ -10,6 +10,7 @@ use tiphys_kube::client::{self, Access};
 use tiphys_sync::reconciler::NamespaceCreation;
 
 use super::{embedded, non_zero};
+use crate::sync::settings::SyncSettings;
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Kubernetes")]
@@ -76,57 +77,6 @@ pub(super) struct KubernetesOptions {
     /// Write Kubernetes Events about agents and their resources
     #[arg(long, env = "TIPHYS_PRINCIPAL_KUBERNETES_EVENTS", action = ArgAction::Set, default_value = "true")]
     pub(super) kubernetes_events: bool,
-}
-
-/// Which resources are exchanged with agents, and how.
-#[derive(Debug, Clone)]
-pub struct SyncSettings {
-    /// The namespaces whose Applications are sent to agents. If the list is empty, none are.
-    pub allowed_namespaces: Vec<NamePattern>,
-    /// Whether an Application belongs to the agent of its destination, instead of the agent that is named like its
-    /// namespace.
-    pub destination_based_mapping: bool,
-    /// Whether an Application that belongs to an agent by its namespace may have another agent's cluster as its
-    /// destination.
-    pub ignore_destinations: bool,
-    /// The rules for creating missing namespaces for the Applications of autonomous agents, or `None` if none are
-    /// created.
-    pub namespace_creation: Option<NamespaceCreation>,
-    /// A label selector that limits which resources the principal watches.
-    pub label_selector: Option<String>,
-    /// The mean time between two resyncs with an agent, or `None` if there is one only when the agent connects.
-    pub resync_interval: Option<Duration>,
-    /// The time after which the Applications of an unreachable cluster get the status `Unknown`, or `None` if they
-    /// never do.
-    pub disconnect_grace_period: Option<Duration>,
-    /// Whether clusters get the application controller's part of `argocd-cm`.
-    pub controller_settings: bool,
-    /// Whether clusters get the repository Secrets that their Applications use even if those name no AppProject.
-    pub unscoped_repositories: bool,
-    /// Whether the principal exports the application controller's metrics about Applications and clusters.
-    pub argocd_metrics: bool,
-    /// The number of workloads and credentials that may be deleted at once without a confirmation, or `None` for no
-    /// limit.
-    pub deletion_limit: Option<usize>,
-}
-
-/// The defaults of the command line.
-impl Default for SyncSettings {
-    fn default() -> Self {
-        Self {
-            allowed_namespaces: Vec::new(),
-            destination_based_mapping: false,
-            ignore_destinations: false,
-            namespace_creation: None,
-            label_selector: None,
-            resync_interval: Some(Duration::from_secs(60)),
-            disconnect_grace_period: Some(Duration::from_secs(60)),
-            controller_settings: false,
-            unscoped_repositories: false,
-            argocd_metrics: true,
-            deletion_limit: Some(25),
-        }
-    }
 }
 
 impl KubernetesOptions {

@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 use self::budgets::{FormerLimit, own_limit};
 use self::config_maps::DeletionStore;
 use crate::agents::SessionHandle;
-use crate::component::{Component, ResourceChange, WaitingFor};
+use crate::component::{Component, ResourceChange, Stage, WaitingFor};
 use crate::metrics::Metrics;
 use crate::sync::destinations::Destinations;
 use crate::sync::inventory::Inventory;
@@ -56,6 +56,10 @@ pub(crate) struct Deletions {
 
 #[tonic::async_trait]
 impl Component for Deletions {
+    fn stage(&self) -> Stage {
+        Stage::Record
+    }
+
     async fn ready(&self, waiting_for: WaitingFor<'_>) {
         self.load(waiting_for).await;
         // The destinations of these Applications may have been unknown when the informer listed them.

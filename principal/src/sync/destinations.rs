@@ -27,7 +27,7 @@ use tiphys_sync::session::features::Feature;
 use tokio_util::sync::CancellationToken;
 
 use crate::agents::{Agent, SessionHandle};
-use crate::component::{Component, ResourceChange};
+use crate::component::{Component, ResourceChange, Stage};
 use crate::registry::AgentRegistry;
 use crate::routing::cluster_references::ClusterNames;
 use crate::routing::clusters::Destination;
@@ -67,6 +67,10 @@ struct Unrouted {
 
 #[tonic::async_trait]
 impl Component for Destinations {
+    fn stage(&self) -> Stage {
+        Stage::Record
+    }
+
     async fn run(&self, cancel: CancellationToken) {
         self.write_statuses(cancel).await;
     }

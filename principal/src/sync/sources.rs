@@ -16,7 +16,7 @@ use tiphys_sync::protocol::tracking::Tracking;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::component::{Component, Components, ResourceChange, WaitingFor};
+use crate::component::{Component, Components, ResourceChange, Stage, WaitingFor};
 use crate::routing::clusters::{self, ClusterSecret, MACHINE};
 use crate::routing::global_projects::{self, IsRead, Setting};
 use crate::sync::inventory::Inventory;
@@ -25,14 +25,24 @@ use crate::sync::outbound::Outbound;
 
 /// Runs the informers of the synchronised kinds, and tells all components of each change.
 pub(crate) struct ResourceWatch {
-    pub(crate) inventory: Arc<Inventory>,
-    pub(crate) mirrors: Arc<Mirrors>,
+    inventory: Arc<Inventory>,
+    mirrors: Arc<Mirrors>,
     /// The informers, until they are started.
-    pub(crate) informers: Mutex<Vec<Informer>>,
+    informers: Mutex<Vec<Informer>>,
+}
+
+impl ResourceWatch {
+    pub(crate) fn new(inventory: Arc<Inventory>, mirrors: Arc<Mirrors>, informers: Vec<Informer>) -> Self {
+        Self { inventory, mirrors, informers: Mutex::new(informers) }
+    }
 }
 
 #[tonic::async_trait]
 impl Component for ResourceWatch {
+    fn stage(&self) -> Stage {
+        Stage::Read
+    }
+
     /// Runs all informers side by side. Each change goes to all components, with whether it is about a copy.
     async fn watch(&self, all: &Components) {
         let informers = std::mem::take(&mut *self.informers.lock());
@@ -75,6 +85,10 @@ impl SettingsWatch {
 
 #[tonic::async_trait]
 impl Component for SettingsWatch {
+    fn stage(&self) -> Stage {
+        Stage::Read
+    }
+
     async fn watch(&self, _: &Components) {
         let inventory = &self.outbound.inventory;
         let namespace = &inventory.mapping().namespace;
@@ -119,6 +133,10 @@ impl ClusterWatch {
 
 #[tonic::async_trait]
 impl Component for ClusterWatch {
+    fn stage(&self) -> Stage {
+        Stage::Read
+    }
+
     /// Keeps the mapping's clusters up to date, and tells all components of each Secret and each changed cluster.
     async fn watch(&self, all: &Components) {
         let read = |secret: Secret| {

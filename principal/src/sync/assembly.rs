@@ -1,0 +1,97 @@
+//! Creates the components of the synchronisation, and connects them with each other.
+
+use std::sync::Arc;
+
+use tiphys_core::model::AgentName;
+use tiphys_kube::informer::Informer;
+
+use super::Synchronizer;
+use super::admission::Admission;
+use super::deletions::Deletions;
+use super::destinations::Destinations;
+use super::foreign_writes::ForeignWrites;
+use super::inventory::Inventory;
+use super::mirrors::Mirrors;
+use super::outages::Outages;
+use super::outbound::Outbound;
+use super::project_finalizer::ProjectFinalizer;
+use super::removals::Removals;
+use super::requests::Requests;
+use super::resync::Resync;
+use super::settings::SyncSettings;
+use super::shared_branches::SharedBranches;
+use super::sources::{ClusterWatch, ResourceWatch, SettingsWatch};
+use crate::component::Component;
+use crate::metrics::Metrics;
+use crate::registry::AgentRegistry;
+
+/// The synchronisation's components, and the parts of it that the rest of the principal calls.
+pub(crate) struct Synchronization {
+    pub(crate) components: Vec<Arc<dyn Component>>,
+    pub(crate) admission: Admission,
+    outbound: Arc<Outbound>,
+}
+
+impl Synchronization {
+    /// Creates all components, and starts none. `informers` are those that fill the inventory's stores, and
+    /// `principal_uid` identifies the control plane.
+    pub(crate) fn new(
+        client: &kube::Client,
+        settings: &SyncSettings,
+        principal_uid: String,
+        inventory: &Arc<Inventory>,
+        informers: Vec<Informer>,
+        registry: &Arc<AgentRegistry>,
+        metrics: &Arc<Metrics>,
+    ) -> Self {
+        let removals = Arc::new(Removals::new(settings.deletion_limit));
+        let destinations = Arc::new(Destinations::new(inventory.clone(), removals.clone(), registry.clone()));
+        let outbound = Arc::new(Outbound::new(
+            inventory.clone(),
+            removals.clone(),
+            destinations.clone(),
+            metrics.clone(),
+        ));
+        let foreign_writes = Arc::new(ForeignWrites::new(inventory.clone()));
+        let mirrors = Arc::new(Mirrors::new(outbound.clone(), foreign_writes.clone()));
+        let requests = Arc::new(Requests::new(outbound.clone()));
+        let outages =
+            Arc::new(Outages::new(inventory.clone(), registry.clone(), settings.disconnect_grace_period));
+        let synchronizer = Synchronizer {
+            inventory: inventory.clone(),
+            removals: removals.clone(),
+            outbound: outbound.clone(),
+            mirrors: mirrors.clone(),
+            requests: requests.clone(),
+            outages: outages.clone(),
+            resync: Resync::new(outbound.clone()),
+            shared_branches: SharedBranches::new(inventory.clone(), registry.clone()),
+            principal_uid: principal_uid.clone(),
+            resync_interval: settings.resync_interval,
+        };
+
+        let components: Vec<Arc<dyn Component>> = vec![
+            Arc::new(ResourceWatch::new(inventory.clone(), mirrors.clone(), informers)),
+            Arc::new(SettingsWatch::new(client.clone(), outbound.clone())),
+            Arc::new(ClusterWatch::new(client.clone(), inventory.clone())),
+            Arc::new(Deletions::new(client.clone(), outbound.clone(), settings.label_selector.is_some())),
+            destinations,
+            outbound.clone(),
+            mirrors,
+            foreign_writes,
+            requests,
+            outages,
+            Arc::new(ProjectFinalizer::new(client.clone(), inventory.clone())),
+            Arc::new(synchronizer),
+        ];
+        let admission =
+            Admission { inventory: inventory.clone(), removals, registry: registry.clone(), principal_uid };
+        Self { components, admission, outbound }
+    }
+
+    /// Returns a function that sends an agent its AppProjects again.
+    pub(crate) fn project_sender(&self) -> impl Fn(&AgentName) + Send + Sync + use<> {
+        let outbound = Arc::clone(&self.outbound);
+        move |agent| outbound.send_projects(agent)
+    }
+}
