@@ -44,9 +44,7 @@ use tokio::sync::mpsc;
 pub use self::access::{Access, WithoutLogin};
 pub(crate) use self::site::SiteParts;
 use self::table::Row;
-use crate::commands::Runs;
 use crate::component::{Component, Components};
-use crate::pause::PauseController;
 use crate::servers::Principal;
 
 /// The non-resource URL on which RBAC grants the permission to see the fleet. The API's own paths cannot be used for that,
@@ -58,13 +56,18 @@ const FLEET: &str = "/tiphys/fleet";
 pub(crate) struct Parts {
     pub(crate) principal: Arc<Principal>,
     pub(crate) components: Components,
-    pub(crate) fleet: Arc<PauseController>,
-    pub(crate) runs: Arc<Runs>,
     /// A client with the principal's own permissions. A handler must reveal only as much as its row's permission allows.
     pub(crate) client: kube::Client,
 }
 
 impl Parts {
+    /// Returns the component of type `T`, or fails with 404 if it is turned off.
+    fn component<T: Component>(&self) -> Result<Arc<T>, Refused> {
+        let turned_off =
+            || Refused(StatusCode::NOT_FOUND, "this feature is turned off at the principal".to_owned());
+        self.components.get().ok_or_else(turned_off)
+    }
+
     /// Returns a client for one kind of resource in the principal's namespace.
     fn api<K: Resource<DynamicType = (), Scope = NamespaceResourceScope>>(&self) -> Api<K> {
         Api::namespaced(self.client.clone(), &self.principal.namespace)
@@ -139,9 +142,7 @@ impl<T: Component> FromRequestParts<Parts> for Running<T> {
     type Rejection = Refused;
 
     async fn from_request_parts(_: &mut http::request::Parts, parts: &Parts) -> Result<Self, Refused> {
-        let turned_off =
-            || Refused(StatusCode::NOT_FOUND, "this feature is turned off at the principal".to_owned());
-        parts.components.get().map(Self).ok_or_else(turned_off)
+        parts.component().map(Self)
     }
 }
 

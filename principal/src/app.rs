@@ -5,6 +5,7 @@ mod catch_up;
 mod components;
 pub(crate) mod control_plane;
 mod event_stream;
+mod fleet_metrics;
 mod monitor;
 mod remembered_site;
 pub(crate) mod server;

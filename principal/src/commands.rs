@@ -14,7 +14,7 @@ pub(crate) mod runner;
 pub(crate) mod store;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
@@ -27,13 +27,17 @@ use tiphys_runs::runner::{Caller, Command, StartError};
 use tiphys_runs::{
     AgentSessions, MAX_AGENTS, Name, Offered, Outcome, Report, Run, Selection, State, View, Wait,
 };
+use tiphys_sync::session::features::Feature;
 use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 
 use self::revocation::Reviews;
 use self::runner::Runner;
 use self::store::{Store, WriteMode};
 use crate::agents::Agents;
+use crate::component::Component;
 use crate::registry::AgentRegistry;
+use crate::servers::Principal;
 
 /// The non-resource URL on which RBAC grants permissions for remote commands. `/COMMAND/AGENT` follows it.
 pub(crate) const RUN_URL: &str = "/tiphys/run";
@@ -61,13 +65,50 @@ pub(crate) struct Runs {
     pub(crate) agents: Arc<Agents>,
     pub(crate) registry: Arc<AgentRegistry>,
     pub(crate) reviews: Reviews,
+    /// Whether the principal offers remote commands to agents. Otherwise it delivers no runs.
+    is_offered: bool,
+    /// A reference to this value, for the tasks that deliver runs.
+    this: Weak<Self>,
+}
+
+#[tonic::async_trait]
+impl Component for Runs {
+    async fn run(&self, cancel: CancellationToken) {
+        if self.is_offered
+            && let Some(runs) = self.this.upgrade()
+        {
+            cancel.run_until_cancelled(runs.keep_delivering()).await;
+        }
+    }
 }
 
 impl Runs {
+    /// Creates the component, which stores runs in `namespace`.
+    pub(crate) fn new(
+        client: kube::Client,
+        namespace: String,
+        principal: &Principal,
+        registry: Arc<AgentRegistry>,
+    ) -> Arc<Self> {
+        Arc::new_cyclic(|this| Self {
+            store: Store::new(client.clone(), namespace, principal.issuer.clone()),
+            agents: Arc::clone(&principal.agents),
+            registry,
+            reviews: Reviews::new(client),
+            is_offered: principal.features.has(Feature::Runner),
+            this: Weak::clone(this),
+        })
+    }
+
+    /// Returns the summaries of up to `limit` runs, newest first.
+    pub(crate) fn newest(&self, limit: usize) -> Vec<View> {
+        self.store.newest(limit)
+    }
+
     /// Watches the records of runs, delivers each unfinished run in a task of its own, and deletes old records.
     ///
     /// Dropping the future ends the deliveries. Commands that have started keep running on their runners.
-    pub(crate) async fn run(self: Arc<Self>) {
+    async fn keep_delivering(self: Arc<Self>) {
         let deliver = async {
             let mut deliveries = JoinSet::new();
             loop {

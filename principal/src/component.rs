@@ -7,7 +7,9 @@
 use std::any::Any;
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use kube::api::ObjectMeta;
+use parking_lot::Mutex;
 use tiphys_core::model::cluster_claims::ClusterClaims;
 use tiphys_core::model::{AgentName, Kind, ResourceKey};
 use tiphys_core::process::tasks::Tasks;
@@ -101,6 +103,29 @@ impl Component for PlainTopic {
     }
 }
 
+/// A component that consists only of its background work.
+pub(crate) struct PlainTask(Mutex<Option<BoxFuture<'static, ()>>>);
+
+impl PlainTask {
+    /// Wraps `work`, which must end by itself when the principal stops.
+    pub(crate) fn new(work: impl Future<Output: Send> + Send + 'static) -> Self {
+        let work = async move {
+            work.await;
+        };
+        Self(Mutex::new(Some(Box::pin(work))))
+    }
+}
+
+#[tonic::async_trait]
+impl Component for PlainTask {
+    async fn run(&self, _cancel: CancellationToken) {
+        let work = self.0.lock().take();
+        if let Some(work) = work {
+            work.await;
+        }
+    }
+}
+
 /// The ordered list of a principal's components. Clones share the list.
 #[derive(Clone)]
 pub(crate) struct Components(Arc<[Arc<dyn Component>]>);
@@ -114,6 +139,11 @@ impl Components {
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<dyn Component>> {
         self.0.iter()
+    }
+
+    /// Returns a list with the components of both lists.
+    pub(crate) fn and(&self, more: &Self) -> Self {
+        Self::new(self.iter().chain(more.iter()).cloned().collect())
     }
 
     /// Returns the component of type `T`, or `None` if it is turned off.
@@ -140,11 +170,16 @@ impl Components {
                 return false;
             }
         }
+        self.run(tasks, cancel);
+        true
+    }
+
+    /// Starts the background work of all components, each in a task of its own.
+    pub(crate) fn run(&self, tasks: &Tasks, cancel: &CancellationToken) {
         for component in self.iter() {
             let component = Arc::clone(component);
             let cancel = cancel.clone();
             tasks.spawn(async move { component.run(cancel).await });
         }
-        true
     }
 }

@@ -20,7 +20,9 @@ mod renewal;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tiphys_core::process::tasks::Tasks;
+use tiphys_core::security::auth_rule::AuthRule;
 use tiphys_core::security::blocklist::Blocklist;
 use tiphys_kube::credentials::{FileOrSecret, Reader};
 use tiphys_net::transport::{Connection, serve_grpc_briefly};
@@ -31,8 +33,10 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use self::authority::Authority;
+use self::cluster_certificates::ClusterCertificates;
 use self::join_tokens::JoinTokens;
-use crate::agents::authenticator::Authenticator;
+use self::registration::Registration;
+use crate::component::Component;
 use crate::metrics::Metrics;
 
 /// A connection without a client certificate is closed after this time, so that strangers cannot occupy the port.
@@ -63,6 +67,63 @@ impl EnrolmentConfig {
     pub const DEFAULT_MAX_CONNECTIONS: usize = 256;
 }
 
+/// The component that renews the credentials in cluster Secrets, and serves agents that join with a token.
+pub(crate) struct Onboarding {
+    registration: Option<Arc<Registration>>,
+    /// The enrolment and its waiting connections, until it is started. It is `None` if enrolment is turned off.
+    enrolment: Mutex<Option<(Enrolment, mpsc::Receiver<Connection>)>>,
+    cluster_certificates: ClusterCertificates,
+    tasks: Tasks,
+}
+
+/// The parts of onboarding that the port for agents uses. Each is `None` if it is turned off.
+#[derive(Default)]
+pub(crate) struct OnboardingServices {
+    /// Creates the cluster Secret of an agent that logs in.
+    pub(crate) registration: Option<Arc<Registration>>,
+    /// The gRPC service at which agents renew their certificates.
+    pub(crate) renewal: Option<RenewalServer<Authority>>,
+    /// Takes the connections of agents that have no certificate yet.
+    pub(crate) joining: Option<mpsc::Sender<Connection>>,
+}
+
+impl Onboarding {
+    /// Creates the component, and returns it with its services.
+    pub(crate) fn new(
+        registration: Option<Registration>,
+        enrolment: Option<Enrolment>,
+        cluster_certificates: ClusterCertificates,
+        tasks: Tasks,
+    ) -> (Self, OnboardingServices) {
+        let registration = registration.map(Arc::new);
+        let mut services = OnboardingServices { registration: registration.clone(), ..Default::default() };
+        let mut waiting = None;
+        if let Some(enrolment) = enrolment {
+            let (sender, connections) = mpsc::channel(enrolment.max_waiting());
+            services.renewal = Some(enrolment.renewal());
+            services.joining = Some(sender);
+            waiting = Some((enrolment, connections));
+        }
+        (Self { registration, enrolment: Mutex::new(waiting), cluster_certificates, tasks }, services)
+    }
+}
+
+#[tonic::async_trait]
+impl Component for Onboarding {
+    async fn run(&self, cancel: CancellationToken) {
+        if let Some(registration) = &self.registration {
+            self.tasks.spawn(Arc::clone(registration).renew_on_change(cancel.clone()));
+        }
+        let mut authority = None;
+        let enrolment = self.enrolment.lock().take();
+        if let Some((enrolment, connections)) = enrolment {
+            authority = Some(Arc::clone(&enrolment.authority));
+            self.tasks.spawn(enrolment.serve(connections, cancel.clone()));
+        }
+        self.cluster_certificates.clone().run(authority, cancel).await;
+    }
+}
+
 /// Issues the first client certificate to agents that present a join token. It is the gRPC service `Join`.
 pub(crate) struct Enrolment {
     authority: Arc<Authority>,
@@ -72,33 +133,28 @@ pub(crate) struct Enrolment {
 impl Enrolment {
     pub(crate) fn new(
         config: EnrolmentConfig,
-        gate: &Authenticator,
+        rule: AuthRule,
         blocklist: Blocklist,
         metrics: &Arc<Metrics>,
     ) -> Self {
         let join_tokens = JoinTokens::new(config.reader.secrets());
-        let authority =
-            Authority { config, rule: gate.rule.clone(), blocklist, metrics: Arc::clone(metrics) };
+        let authority = Authority { config, rule, blocklist, metrics: Arc::clone(metrics) };
         Self { authority: Arc::new(authority), join_tokens }
     }
 
     /// Returns how many connections may wait while the limit of open connections is reached.
-    pub(crate) fn max_waiting(&self) -> usize {
+    fn max_waiting(&self) -> usize {
         self.authority.config.max_connections
     }
 
-    pub(crate) fn authority(&self) -> Arc<Authority> {
-        Arc::clone(&self.authority)
-    }
-
     /// Returns the gRPC service at which agents renew the certificate that they have.
-    pub(crate) fn renewal(&self) -> RenewalServer<Authority> {
+    fn renewal(&self) -> RenewalServer<Authority> {
         RenewalServer::from_arc(Arc::clone(&self.authority)).max_decoding_message_size(MAX_MESSAGE_SIZE)
     }
 
     /// Serves the connections of agents that have no certificate, at most `max_connections` at a time. After `cancel`, it
     /// accepts no more, and waits until the open ones have closed.
-    pub(crate) async fn serve(self, mut connections: mpsc::Receiver<Connection>, cancel: CancellationToken) {
+    async fn serve(self, mut connections: mpsc::Receiver<Connection>, cancel: CancellationToken) {
         let permits = Arc::new(Semaphore::new(self.authority.config.max_connections));
         let routes = Routes::new(JoinServer::new(self).max_decoding_message_size(MAX_MESSAGE_SIZE)).prepare();
         let open = Tasks::default();

@@ -26,7 +26,6 @@ use crate::Error;
 use crate::agents::{Agent, Agents};
 use crate::metrics::Metrics;
 use crate::routing::applications::AgentApplications;
-use crate::site::SharedSite;
 
 /// The settings of a port that a [`Server`] listens on.
 pub struct Port {
@@ -120,7 +119,8 @@ pub struct Principal {
     pub(crate) operator_api: OperatorApi,
     /// The handlers of requests that other principals forward, by the host name in the request.
     pub(crate) forwarded: BTreeMap<&'static str, ForwardedHandler>,
-    pub(crate) site: Option<SharedSite>,
+    /// Whether this control plane is one of two sites.
+    pub(crate) has_site: bool,
     pub(crate) stop: CancellationToken,
 }
 

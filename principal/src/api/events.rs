@@ -15,7 +15,7 @@ use tiphys_runs::runner::{Session, SessionState};
 use tiphys_runs::{AgentSessions, Name};
 use tokio::time::{Instant, sleep};
 
-use super::{Parts, streamed};
+use super::{Parts, Running, streamed};
 use crate::commands::Runs;
 use crate::pause::PauseController;
 
@@ -41,12 +41,16 @@ struct SessionEvent<'a> {
 
 /// Streams an event for each change of a run or of an agent's state and, with the parameter `sessions`, of a session. The
 /// stream begins with the state of each agent. It ends if the client reads so slowly that it would miss a change of a run.
-pub(super) async fn serve(State(parts): State<Parts>, RawQuery(query): RawQuery) -> Response {
+pub(super) async fn serve(
+    State(parts): State<Parts>,
+    Running(runs): Running<Runs>,
+    Running(fleet): Running<PauseController>,
+    RawQuery(query): RawQuery,
+) -> Response {
     let mut parameters = form_urlencoded::parse(query.as_deref().unwrap_or_default().as_bytes());
     let wants_sessions = parameters.any(|(name, value)| name == "sessions" && value != "false");
-    let mut session_events = Box::pin(session_events(Arc::clone(&parts.runs)));
-    let fleet = Arc::clone(&parts.fleet);
-    let mut run_changes = parts.runs.store.changes();
+    let mut session_events = Box::pin(session_events(Arc::clone(&runs)));
+    let mut run_changes = runs.store.changes();
 
     streamed(&parts, "text/event-stream", |client| async move {
         let mut agent_states = BTreeMap::new();

@@ -97,12 +97,14 @@ pub(super) fn command(
 
 /// Validates a command against the log, the fleet and the user's permissions, and stores it.
 async fn check_and_issue(
-    Parts { fleet, principal, .. }: &Parts,
+    parts: &Parts,
     command: Command,
     mut request: Request,
     credentials: &Credentials,
     user: Option<Extension<User>>,
 ) -> Answer {
+    let fleet = &parts.component::<PauseController>()?;
+    let principal = &parts.principal;
     // Agents can be under pauses that the log lacks, and a command may name those, too.
     let unlogged = fleet.agents.all().into_iter().flat_map(|agent| details(&agent).unlogged_pauses);
     request.unlogged = unlogged.map(|pause| pause.name).collect();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::extract::rejection::PathRejection;
-use axum::extract::{Path, Request, State};
+use axum::extract::{Path, Request};
 use axum::response::Response;
 use axum::{Extension, Json};
 use http::header::{
@@ -23,7 +23,7 @@ use tiphys_runs::{self, Name, View};
 
 use super::operator::{Operator, READ, START};
 use super::runs::{bad_request, read, start};
-use super::{Parts, Refused};
+use super::{Refused, Running};
 use crate::commands::Runs;
 use crate::commands::runner::{Failure, Runner};
 
@@ -46,7 +46,7 @@ struct OfCommand {
 
 impl Target {
     /// Validates the names in the path of a request. They become part of the path that is sent to the runner.
-    fn new(parts: &Parts, names: Names) -> Result<Self, Refused> {
+    fn new(runs: &Arc<Runs>, names: Names) -> Result<Self, Refused> {
         let Path(mut names) = names?;
         let agent = AgentName::new(names.remove("agent").unwrap_or_default());
         let agent = agent.map_err(|error| bad_request(error.to_string()))?;
@@ -56,7 +56,7 @@ impl Target {
                 part.parse::<Name>().map_err(bad_request)?;
             }
         }
-        Ok(Self { agent, name, runs: Arc::clone(&parts.runs) })
+        Ok(Self { agent, name, runs: Arc::clone(runs) })
     }
 
     /// Returns the client for the agent's runner. Fails if the agent is unknown or disconnected.
@@ -166,12 +166,12 @@ fn refusal(agent: &AgentName, failure: &Failure) -> Refused {
 
 /// Forwards a GET request to the runner. The row's middleware has already checked the permission to see the agent.
 pub(super) async fn show(
-    State(parts): State<Parts>,
+    Running(runs): Running<Runs>,
     Extension(User(user)): Extension<User>,
     names: Names,
     request: Request,
 ) -> Result<Response, Refused> {
-    let target = Target::new(&parts, names)?;
+    let target = Target::new(&runs, names)?;
     let (head, _) = request.into_parts();
     let caller = Caller { user, ..Caller::default() };
     target.forward(head, body::empty(), caller, None).await
@@ -180,12 +180,12 @@ pub(super) async fn show(
 /// Serves the output or the terminal of a run to a user who may read it. Output that is followed breaks off if the user loses
 /// that permission.
 pub(super) async fn read_run(
-    State(parts): State<Parts>,
+    Running(runs): Running<Runs>,
     Extension(operator): Extension<Operator>,
     names: Names,
     request: Request,
 ) -> Result<Response, Refused> {
-    let target = Target::new(&parts, names)?;
+    let target = Target::new(&runs, names)?;
     let (head, _) = request.into_parts();
     let (command, author) = target.command_and_author(&operator).await?;
     operator.require(READ, &command, vec![&target.agent]).await?;
@@ -207,12 +207,12 @@ pub(super) async fn read_run(
 
 /// Forwards a piece of a run's standard input to the runner, if the user may start the run's command.
 pub(super) async fn send_input(
-    State(parts): State<Parts>,
+    Running(runs): Running<Runs>,
     Extension(operator): Extension<Operator>,
     names: Names,
     request: Request,
 ) -> Result<Response, Refused> {
-    let target = Target::new(&parts, names)?;
+    let target = Target::new(&runs, names)?;
     let (head, input) = request.into_parts();
     let (command, _author) = target.command_and_author(&operator).await?;
     operator.require(START, &command, vec![&target.agent]).await?;
@@ -222,12 +222,12 @@ pub(super) async fn send_input(
 /// Asks the runner to create a session, if the user may start the session's command. The runner gets the request as it was
 /// parsed here, so that it cannot read another command from it.
 pub(super) async fn create_session(
-    State(parts): State<Parts>,
+    Running(runs): Running<Runs>,
     Extension(operator): Extension<Operator>,
     names: Names,
     request: Request,
 ) -> Result<Response, Refused> {
-    let target = Target::new(&parts, names)?;
+    let target = Target::new(&runs, names)?;
     let (head, body) = request.into_parts();
     let session: NewSession = read(body).await?;
     operator.require(START, &session.command, vec![&target.agent]).await?;
@@ -236,12 +236,12 @@ pub(super) async fn create_session(
 
 /// Forwards a request that changes a session or a service, such as stop or destroy, if the user may start its command.
 pub(super) async fn change(
-    State(parts): State<Parts>,
+    Running(runs): Running<Runs>,
     Extension(operator): Extension<Operator>,
     names: Names,
     request: Request,
 ) -> Result<Response, Refused> {
-    let target = Target::new(&parts, names)?;
+    let target = Target::new(&runs, names)?;
     let (head, _) = request.into_parts();
     // The segment after `/api/agents/AGENT/` is `sessions` or `services`.
     let kind = head.uri.path().split('/').nth(4).unwrap_or_default();
@@ -260,16 +260,16 @@ pub(super) async fn change(
 
 /// Starts a run inside a session. The session decides the run's command and agent, and the body gives the rest.
 pub(super) async fn exec(
-    State(parts): State<Parts>,
+    Running(runs): Running<Runs>,
     Extension(operator): Extension<Operator>,
     names: Names,
     body: axum::body::Body,
 ) -> Result<Json<View>, Refused> {
-    let target = Target::new(&parts, names)?;
+    let target = Target::new(&runs, names)?;
     let request: tiphys_runs::Request = read(body).await?;
     let OfCommand { command } = target.get("sessions", &operator).await?;
     let session = Some(target.name.parse().map_err(bad_request)?);
     let request =
         tiphys_runs::Request { command: Some(command), session, agents: vec![target.agent], ..request };
-    start(&parts, &operator, request).await
+    start(&runs, &operator, request).await
 }

@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 
 use super::access::Identity;
 use super::operator::{APPROVE, Operator, START};
-use super::{FLEET, Parts, Refused, streamed};
+use super::{FLEET, Parts, Refused, Running, streamed};
 use crate::commands::Runs;
 use crate::commands::store::{Error, Followed, RunRecord, WriteMode};
 
@@ -64,31 +64,27 @@ pub(super) async fn read<T: DeserializeOwned>(body: axum::body::Body) -> Result<
 }
 
 pub(super) async fn create(
-    State(parts): State<Parts>,
+    Running(runs): Running<Runs>,
     Extension(operator): Extension<Operator>,
     body: axum::body::Body,
 ) -> Result<Json<View>, Refused> {
-    start(&parts, &operator, read(body).await?).await
+    start(&runs, &operator, read(body).await?).await
 }
 
 /// Validates a request for a run, checks the user's permission, and records the run or, for a dry run, only checks it.
-pub(super) async fn start(
-    parts: &Parts,
-    operator: &Operator,
-    request: Request,
-) -> Result<Json<View>, Refused> {
+pub(super) async fn start(runs: &Runs, operator: &Operator, request: Request) -> Result<Json<View>, Refused> {
     let plan = request.plan().map_err(bad_request)?;
     let id = request.id.unwrap_or_else(Name::random);
-    let run = prepare(parts, operator, plan, id).await?;
+    let run = prepare(runs, operator, plan, id).await?;
     // This follows the check of the permission, because it reveals which agents exist.
-    parts.runs.require_known(&request.agents).map_err(|error| bad_request(error.to_string()))?;
-    submit(parts, run, request.check).await
+    runs.require_known(&request.agents).map_err(|error| bad_request(error.to_string()))?;
+    submit(runs, run, request.check).await
 }
 
 /// Chooses the agents of a plan, checks that the user may start its command on all of them, and returns the new run.
-async fn prepare(parts: &Parts, operator: &Operator, plan: Plan, id: Name) -> Result<Run, Refused> {
+async fn prepare(runs: &Runs, operator: &Operator, plan: Plan, id: Name) -> Result<Run, Refused> {
     let choosing = async {
-        let agents = parts.runs.select(&plan.selection).map_err(|error| bad_request(error.to_string()))?;
+        let agents = runs.select(&plan.selection).map_err(|error| bad_request(error.to_string()))?;
         operator.require(START, &plan.order.command, agents.keys().collect()).await?;
         Ok(agents)
     };
@@ -102,7 +98,7 @@ async fn prepare(parts: &Parts, operator: &Operator, plan: Plan, id: Name) -> Re
 }
 
 /// Records a run, which starts its delivery. For a dry run, this only asks the runners whether they would start it.
-async fn submit(Parts { runs, .. }: &Parts, run: Run, is_dry_run: bool) -> Result<Json<View>, Refused> {
+async fn submit(runs: &Runs, run: Run, is_dry_run: bool) -> Result<Json<View>, Refused> {
     if is_dry_run {
         return Ok(Json(runs.check(run).await));
     }
@@ -111,9 +107,9 @@ async fn submit(Parts { runs, .. }: &Parts, run: Run, is_dry_run: bool) -> Resul
 }
 
 /// Returns the current record of the run that a request's path names.
-async fn record(parts: &Parts, id: Id) -> Result<Arc<RunRecord>, Refused> {
+async fn record(runs: &Runs, id: Id) -> Result<Arc<RunRecord>, Refused> {
     let Path(id) = id?;
-    let followed = parts.runs.store.get(&id).await?;
+    let followed = runs.store.get(&id).await?;
     Ok(Arc::clone(&followed.borrow()))
 }
 
@@ -132,13 +128,13 @@ async fn require_view(operator: &Operator, run: &Run) -> Result<(), Refused> {
 /// Starts a new run with the command of an earlier one, on the agents where that one never started. Agents that no longer
 /// exist are marked as missed.
 pub(super) async fn again(
-    State(parts): State<Parts>,
+    Running(runs): Running<Runs>,
     Extension(operator): Extension<Operator>,
     id: Id,
     body: axum::body::Body,
 ) -> Result<Json<View>, Refused> {
     let again: Again = read(body).await?;
-    let earlier = record(&parts, id).await?;
+    let earlier = record(&runs, id).await?;
     require_view(&operator, &earlier.run).await?;
     if earlier.run.invalid_signature {
         let why = format!("the signature of run {} is not valid; start it with `tiphys run`", earlier.run.id);
@@ -147,35 +143,35 @@ pub(super) async fn again(
 
     let plan = earlier.run.again(&again).map_err(bad_request)?;
     let new_id = again.id.unwrap_or_else(|| earlier.run.id.again());
-    let mut run = prepare(&parts, &operator, plan, new_id).await?;
-    for name in parts.runs.unknown(earlier.run.agents.keys()) {
+    let mut run = prepare(&runs, &operator, plan, new_id).await?;
+    for name in runs.unknown(earlier.run.agents.keys()) {
         if let Some(outcome) = run.agents.get_mut(name) {
             *outcome = Outcome::new(tiphys_runs::State::Missed, "no agent has this name any more");
         }
     }
-    submit(&parts, run, again.check).await
+    submit(&runs, run, again.check).await
 }
 
 pub(super) async fn approve(
-    State(parts): State<Parts>,
+    Running(runs): Running<Runs>,
     Extension(operator): Extension<Operator>,
     id: Id,
 ) -> Result<Json<View>, Refused> {
-    let RunRecord { run, .. } = &*record(&parts, id).await?;
+    let RunRecord { run, .. } = &*record(&runs, id).await?;
     operator.require(APPROVE, &run.plan.order.command, run.agents.keys().collect()).await?;
     let approve = |run: &mut Run| run.approve(operator.name(), clock::now()).map(|()| WriteMode::IfChanged);
-    let approved = parts.runs.store.update(&run.id, approve).await?;
-    Ok(Json(parts.runs.view(&approved.run)))
+    let approved = runs.store.update(&run.id, approve).await?;
+    Ok(Json(runs.view(&approved.run)))
 }
 
 pub(super) async fn cancel(
-    State(parts): State<Parts>,
+    Running(runs): Running<Runs>,
     Extension(operator): Extension<Operator>,
     id: Id,
 ) -> Result<Json<View>, Refused> {
-    let RunRecord { run, .. } = &*record(&parts, id).await?;
+    let RunRecord { run, .. } = &*record(&runs, id).await?;
     operator.require(START, &run.plan.order.command, run.agents.keys().collect()).await?;
-    Ok(Json(parts.runs.cancel(&run.id, &operator.caller()).await?))
+    Ok(Json(runs.cancel(&run.id, &operator.caller()).await?))
 }
 
 /// The query parameters of a request for one run.
@@ -187,20 +183,20 @@ pub(super) struct Showing {
 /// Answers with one run or, with the parameter `follow`, with a stream of its changes until it has ended.
 pub(super) async fn show(
     State(parts): State<Parts>,
+    Running(runs): Running<Runs>,
     Extension(operator): Extension<Operator>,
     id: Id,
     query: Result<Query<Showing>, QueryRejection>,
 ) -> Result<Response, Refused> {
     let Path(id) = id?;
-    let followed = parts.runs.store.get(&id).await?;
+    let followed = runs.store.get(&id).await?;
     let record = Arc::clone(&followed.borrow());
     require_view(&operator, &record.run).await?;
 
     let Query(Showing { follow }) = query?;
     if follow.is_none_or(|follow| follow == "false") {
-        return Ok(Json(parts.runs.view(&record.run)).into_response());
+        return Ok(Json(runs.view(&record.run)).into_response());
     }
-    let runs = Arc::clone(&parts.runs);
     Ok(streamed(&parts, "application/x-ndjson", |lines| send_changes(runs, followed, lines)))
 }
 
@@ -237,16 +233,16 @@ pub(super) struct Listing {
 }
 
 pub(super) async fn list(
-    State(parts): State<Parts>,
+    Running(runs): Running<Runs>,
     query: Result<Query<Listing>, QueryRejection>,
 ) -> Result<Json<Vec<View>>, Refused> {
-    Ok(Json(parts.runs.store.list(query?.limit.unwrap_or(usize::MAX)).await?))
+    Ok(Json(runs.store.list(query?.limit.unwrap_or(usize::MAX)).await?))
 }
 
-pub(super) async fn sessions(State(parts): State<Parts>) -> Json<Vec<AgentSessions>> {
-    Json(parts.runs.sessions().await)
+pub(super) async fn sessions(Running(runs): Running<Runs>) -> Json<Vec<AgentSessions>> {
+    Json(runs.sessions().await)
 }
 
-pub(super) async fn commands(State(parts): State<Parts>) -> Json<Vec<Offered>> {
-    Json(parts.runs.commands().await)
+pub(super) async fn commands(Running(runs): Running<Runs>) -> Json<Vec<Offered>> {
+    Json(runs.commands().await)
 }

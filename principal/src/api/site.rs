@@ -30,7 +30,7 @@ impl FromRef<Parts> for SiteParts {
         Self {
             client: client.clone(),
             namespace: principal.namespace.clone(),
-            is_one_of_two: principal.site.is_some(),
+            is_one_of_two: principal.has_site,
         }
     }
 }

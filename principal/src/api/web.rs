@@ -30,9 +30,11 @@ use tokio::net::TcpListener;
 use self::agent::AgentDetails;
 use self::fleet::Fleet;
 use self::history::History;
-use super::Parts;
 use super::access::{self, Access};
+use super::{Parts, Running};
 use crate::agents::other_principals::OtherPrincipal;
+use crate::commands::Runs;
+use crate::pause::PauseController;
 use crate::servers::{OperatorApi, Port, Principal, Server};
 
 /// The page's Content Security Policy: no content from other hosts, no inline scripts or styles, no embedding in frames.
@@ -110,12 +112,14 @@ type OfPort = Option<Extension<Arc<Page>>>;
 /// Answers with the overview of all agents. Other principals are asked about their agents, unless the request comes from one.
 pub(super) async fn fleet(
     State(parts): State<Parts>,
+    Running(pauses): Running<PauseController>,
+    Running(runs): Running<Runs>,
     page: OfPort,
     uri: Uri,
     other: Option<Extension<OtherPrincipal>>,
 ) -> Json<Fleet> {
-    let runs = if page.is_some() { parts.runs.store.newest(SHOWN_RUNS) } else { Vec::new() };
-    let mut fleet = fleet::snapshot(&parts, &page.unwrap_or_default(), runs);
+    let runs = if page.is_some() { runs.newest(SHOWN_RUNS) } else { Vec::new() };
+    let mut fleet = fleet::snapshot(&parts, &pauses, &page.unwrap_or_default(), runs);
     if other.is_none() {
         fleet.add_remote_sessions(&parts.principal.agents, &uri).await;
     }
@@ -126,13 +130,14 @@ pub(super) async fn fleet(
 /// about its queue, unless the request comes from a principal.
 pub(super) async fn agent(
     State(parts): State<Parts>,
+    Running(pauses): Running<PauseController>,
     page: OfPort,
     uri: Uri,
     other: Option<Extension<OtherPrincipal>>,
     Path(name): Path<String>,
 ) -> Result<Json<AgentDetails>, (StatusCode, &'static str)> {
     let name = AgentName::new(name).ok();
-    let agent = name.and_then(|name| agent::snapshot(&parts, &page.unwrap_or_default(), &name));
+    let agent = name.and_then(|name| agent::snapshot(&parts, &pauses, &page.unwrap_or_default(), &name));
     let mut agent = agent.ok_or((StatusCode::NOT_FOUND, "not found\n"))?;
     if other.is_none() {
         agent.add_remote_session(&parts.principal.agents, &uri).await;

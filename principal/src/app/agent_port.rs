@@ -28,12 +28,13 @@ use crate::app::version::VersionService;
 use crate::onboarding::cluster_certificates::ClusterCertificates;
 use crate::onboarding::login::AuthService;
 use crate::onboarding::registration::{Registration, RegistrationConfig};
-use crate::onboarding::{Enrolment, EnrolmentConfig};
+use crate::onboarding::{Enrolment, EnrolmentConfig, Onboarding, OnboardingServices};
 use crate::options::Connections;
 use crate::pause::service::ControlService;
 use crate::repo_server::service::ManifestService;
 use crate::resource_proxy;
 use crate::servers::Principal;
+use crate::site::SharedSite;
 
 /// The number of HTTP/1.1 connections that may wait for the WebSocket server to take them.
 pub(super) const WEBSOCKET_QUEUE: usize = 512;
@@ -75,6 +76,24 @@ impl AgentPort {
         }
     }
 
+    /// Takes the settings for registration and enrolment out of this configuration, and returns the component that
+    /// they describe, with its services for [`Self::serve`].
+    pub(crate) fn take_onboarding(
+        &mut self,
+        principal: &Principal,
+        cluster_certificates: ClusterCertificates,
+        tasks: Tasks,
+    ) -> (Onboarding, OnboardingServices) {
+        let registration =
+            self.registration.take().map(|config| Registration { issuer: principal.issuer.clone(), config });
+        let blocklist = self.tls.as_ref().map(|tls| tls.blocklist().clone()).unwrap_or_default();
+        let enrolment = self
+            .enrolment
+            .take()
+            .map(|config| Enrolment::new(config, self.auth.clone(), blocklist, &principal.metrics));
+        Onboarding::new(registration, enrolment, cluster_certificates, tasks)
+    }
+
     /// Serves agents until `cancel`, and then lets open streams end.
     ///
     /// All gRPC services are served over HTTP/2 and, if enabled, through NATS and over WebSocket. Agents that join, and
@@ -84,33 +103,29 @@ impl AgentPort {
         listener: TcpListener,
         control_plane: Arc<ControlPlane>,
         principal: Arc<Principal>,
-        cluster_certificates: ClusterCertificates,
-        tasks: Tasks,
+        site: Option<SharedSite>,
+        onboarding: OnboardingServices,
         cancel: CancellationToken,
     ) {
         let metrics = &principal.metrics;
         let stop = &principal.stop;
         let limit = control_plane.max_message_size;
+        let tasks = control_plane.tasks.clone();
         let authenticator = Authenticator {
             issuer: principal.issuer.clone(),
             rule: self.auth,
             match_subject: self.client_cert_subject_match,
             refusals: metrics.authentication_failures.clone(),
         };
-        let registration = self.registration.map(|config| {
-            let registration = Arc::new(Registration { issuer: principal.issuer.clone(), config });
-            tasks.spawn(Arc::clone(&registration).renew_on_change(stop.clone()));
-            registration
-        });
         let login = AuthService {
             authenticator: authenticator.clone(),
             passwords: self.passwords,
             svids: self.svids,
             namespace: principal.namespace.clone(),
             agents: Arc::clone(&principal.agents),
-            registration,
+            registration: onboarding.registration,
         };
-        let mut routes = services(login, control_plane, &principal, &tasks);
+        let mut routes = services(login, control_plane, &principal, site, &tasks);
 
         let failures = metrics.handshake_failures.clone();
         let on_failure: OnFailure = Arc::new(move |failure: &HandshakeFailure| {
@@ -121,23 +136,18 @@ impl AgentPort {
             min_ping_interval: self.connections.min_ping_interval,
             ..Limits::default()
         };
-        let blocklist = self.tls.as_ref().map(|tls| tls.blocklist().clone()).unwrap_or_default();
         let mut incoming = transport::listen(listener, self.tls, limits);
         if let Some(broker) = self.connections.bus {
             let is_listening = metrics.broker_up.with_label_values(&["nats"]);
             incoming = incoming.with_bus(bus::Listener::start(broker, is_listening));
         }
 
-        let mut authority = None;
-        if let Some(config) = self.enrolment {
-            let enrolment = Enrolment::new(config, &authenticator, blocklist, metrics);
-            authority = Some(enrolment.authority());
-            routes.add_service(enrolment.renewal());
-            let (sender, connections) = mpsc::channel(enrolment.max_waiting());
-            incoming = incoming.with_enrolments(sender);
-            tasks.spawn(enrolment.serve(connections, stop.clone()));
+        if let Some(renewal) = onboarding.renewal {
+            routes.add_service(renewal);
         }
-        tasks.spawn(cluster_certificates.run(authority, stop.clone()));
+        if let Some(joining) = onboarding.joining {
+            incoming = incoming.with_enrolments(joining);
+        }
 
         let routes = routes.routes();
         if self.connections.websocket {
@@ -162,6 +172,7 @@ fn services(
     login: AuthService,
     control_plane: Arc<ControlPlane>,
     principal: &Principal,
+    site: Option<SharedSite>,
     tasks: &Tasks,
 ) -> RoutesBuilder {
     let authenticator = login.authenticator.clone();
@@ -179,7 +190,7 @@ fn services(
         authenticator: authenticator.clone(),
         control_plane,
         features: principal.features.clone(),
-        site: principal.site.clone(),
+        site: site.clone(),
         registration: login.registration.clone(),
     };
     let events = EventStreamServer::new(events)
@@ -192,7 +203,7 @@ fn services(
     if let Some(manifests) = manifests {
         routes.add_service(manifests);
     }
-    if let Some(site) = principal.site.clone() {
+    if let Some(site) = site {
         SiteLogin { login, site, role: Role::Active }.add_to(&mut routes, &principal.stop);
     } else {
         routes.add_service(AuthenticationServer::new(login).max_decoding_message_size(MAX_LOGIN));

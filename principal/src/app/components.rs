@@ -3,19 +3,23 @@
 use std::sync::Arc;
 
 use kube::Api;
+use prometheus::Registry;
 use tiphys_core::process::tasks::Tasks;
 use tiphys_kube::informer::{Informer, Stores};
+use tiphys_sync::session::features::Feature;
 use tiphys_sync::session::topic::Heartbeat;
 
-use crate::ControlPlaneConfig;
+use super::fleet_metrics;
 use crate::agents::Agents;
 use crate::catalog::Catalog;
 use crate::cluster_info::facts::ClusterSecrets;
 use crate::cluster_info::{ClusterReports, ClusterViewWriter};
-use crate::component::{Component, Components, PlainTopic};
+use crate::commands::Runs;
+use crate::component::{Component, Components, PlainTask, PlainTopic};
 use crate::feed::Feed;
 use crate::kafka::{FeedQueue, Kafka};
 use crate::metrics::Metrics;
+use crate::onboarding::Onboarding;
 use crate::pause::PauseController;
 use crate::redis_proxy::remote::RedisTopic;
 use crate::registry::AgentRegistry;
@@ -25,10 +29,12 @@ use crate::rollouts::{HoldState, Rollouts};
 use crate::routing::clusters::Clusters;
 use crate::routing::mapping::Mapping;
 use crate::routing::used_urls::UsedUrls;
+use crate::servers::{BoundServer, Principal};
 use crate::sync::admission::Admission;
 use crate::sync::assembly::Synchronization;
 use crate::sync::inventory::Inventory;
 use crate::topology::Topology;
+use crate::{ControlPlane, ControlPlaneConfig, Error, peers};
 
 /// All components, and direct handles of those that the rest of `app` calls.
 pub(crate) struct Assembly {
@@ -126,6 +132,44 @@ pub(super) fn assemble(
     }
     let components = Components::new(list);
     Assembly { components, inventory, registry, admission: sync.admission, pauses, rollouts, topology }
+}
+
+/// Creates the components that belong to the principal's ports: the search for other principals, remote commands, each
+/// of `servers`, the fleet's metrics and `onboarding`. They join those of [`assemble`] once the control plane has been
+/// read, so only their `run` is called.
+///
+/// Runs of remote commands are stored in `runs_namespace`, or by default in the principal's namespace followed by `-runs`.
+pub(super) fn assemble_serving(
+    control_plane: &ControlPlane,
+    principal: &Arc<Principal>,
+    servers: Vec<BoundServer>,
+    runs_namespace: Option<String>,
+    onboarding: Onboarding,
+    metrics_registry: &Registry,
+) -> Result<Components, Error> {
+    let client = &control_plane.client;
+    let mut list: Vec<Arc<dyn Component>> = Vec::new();
+    if !servers.iter().any(|server| server.port.name == peers::PORT) {
+        let watching = peers::alone::watch_others(client.clone(), principal.clone());
+        list.push(Arc::new(PlainTask::new(principal.stop.clone().run_until_cancelled_owned(watching))));
+    }
+
+    let namespace = runs_namespace.unwrap_or_else(|| format!("{}-runs", principal.namespace));
+    let runs = Runs::new(client.clone(), namespace, principal, control_plane.registry.clone());
+    if principal.features.has(Feature::Runner) {
+        let listed = runs.clone();
+        crate::metrics::register_runs(metrics_registry, move || listed.newest(usize::MAX))?;
+    }
+    list.push(runs);
+
+    for server in servers {
+        server.log_start();
+        list.push(Arc::new(PlainTask::new(server.run(principal.clone()))));
+    }
+    let updating = fleet_metrics::keep_updated(control_plane.pauses.clone(), principal.clone());
+    list.push(Arc::new(PlainTask::new(principal.stop.clone().run_until_cancelled_owned(updating))));
+    list.push(Arc::new(onboarding));
+    Ok(Components::new(list))
 }
 
 fn registry(

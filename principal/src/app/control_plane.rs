@@ -96,7 +96,7 @@ pub struct ControlPlane {
     slow_lanes: SlowLanes,
     pub(crate) max_message_size: usize,
     shutdown: CancellationToken,
-    tasks: Tasks,
+    pub(super) tasks: Tasks,
     pub(crate) metrics: Arc<Metrics>,
 }
 

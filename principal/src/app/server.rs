@@ -6,8 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::{Extension, Router};
-use jiff::Timestamp;
-use prometheus::Registry;
 use tiphys_admin::principal_lease;
 use tiphys_core::process::metrics::{CertificateInUse, register_certificate_expiry};
 use tiphys_core::process::readiness::{Guard, Readiness};
@@ -21,29 +19,20 @@ use tiphys_sync::session::features::{Feature, Features};
 use tiphys_sync::session::spans::Traces;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::agents::{AgentStatus, Agents};
 use crate::api::{self, Access, WithoutLogin};
 use crate::app::agent_port::AgentPort;
+use crate::app::components::assemble_serving;
 use crate::app::control_plane::{ControlPlane, ControlPlaneConfig};
-use crate::commands::revocation::Reviews;
-use crate::commands::store::Store;
-use crate::commands::{self, Runs};
 use crate::onboarding::cluster_certificates::ClusterCertificates;
-use crate::pause::PauseController;
 use crate::servers::{self, BoundServer, OperatorApi, Principal, Server};
 use crate::site::SharedSite;
-use crate::{Error, metrics, peers, redis_proxy, resource_proxy};
+use crate::{Error, commands, redis_proxy, resource_proxy};
 
 /// At shutdown, open streams get this long to end by themselves. Background tasks then get the same time again.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// The shortest time between two updates of the metrics about the whole fleet.
-const METRICS_INTERVAL: Duration = Duration::from_secs(5);
-/// The delay after an update of these metrics is at least this many times as long as the update took. That bounds their
-/// CPU time with thousands of agents.
-const METRICS_DELAY_FACTOR: u32 = 500;
 
 /// A principal's configuration, with its certificates and keys loaded.
 pub struct Config {
@@ -297,40 +286,35 @@ impl Bound {
                 redis_proxy::other_principal::HANDLER,
                 resource_proxy::other_principal::HANDLER,
             ]),
-            site: config.site,
+            has_site: config.site.is_some(),
             stop: stop.clone(),
         });
 
-        // Start the background tasks, the operator API and the other servers.
-        if !self.servers.iter().any(|server| server.port.name == peers::PORT) {
-            let watching = peers::alone::watch_others(client.clone(), Arc::clone(&principal));
-            tasks.spawn(stop.clone().run_until_cancelled_owned(watching));
-        }
-        let runs = start_runs(config.runs_namespace, &control_plane, &principal, &registry, &tasks)?;
-        let parts = api::Parts {
-            principal: Arc::clone(&principal),
-            components: control_plane.components.clone(),
-            fleet: Arc::clone(&control_plane.pauses),
-            runs,
-            client,
-        };
+        // Start the operator API, and the components that belong to the ports.
+        let mut port = config.agents;
+        let (onboarding, onboarding_services) =
+            port.take_onboarding(&principal, self.cluster_certificates, tasks.clone());
+        let serving = assemble_serving(
+            &control_plane,
+            &principal,
+            self.servers,
+            config.runs_namespace,
+            onboarding,
+            &registry,
+        )?;
+        let components = control_plane.components.and(&serving);
+        let parts = api::Parts { principal: Arc::clone(&principal), components, client };
         let _offered = operator_api.offer(api::router(parts));
-        for server in self.servers {
-            server.log_start();
-            tasks.spawn(server.run(Arc::clone(&principal)));
-        }
-        let updating = update_fleet_metrics(Arc::clone(&control_plane.pauses), Arc::clone(&principal));
-        tasks.spawn(stop.clone().run_until_cancelled_owned(updating));
+        serving.run(&tasks, &stop);
 
         // Serve agents.
-        let port = config.agents;
         tracing::info!(address = %self.address, tls = port.tls.is_some(), auth = port.auth.method(), "accepting agents");
         let served = port.serve(
             self.listener,
             control_plane,
             principal,
-            self.cluster_certificates,
-            tasks.clone(),
+            config.site,
+            onboarding_services,
             cancel.clone(),
         );
         self.control_plane.ready();
@@ -351,66 +335,4 @@ impl Bound {
         }
         Ok(())
     }
-}
-
-/// Creates the store for runs of remote commands, in `namespace` or the default one. If the principal offers remote
-/// commands, this also registers their metric, and starts the task that delivers them.
-fn start_runs(
-    namespace: Option<String>,
-    control_plane: &ControlPlane,
-    principal: &Principal,
-    registry: &Registry,
-    tasks: &Tasks,
-) -> Result<Arc<Runs>, Error> {
-    let client = &control_plane.client;
-    let namespace = namespace.unwrap_or_else(|| format!("{}-runs", principal.namespace));
-    let runs = Arc::new(Runs {
-        store: Store::new(client.clone(), namespace, principal.issuer.clone()),
-        agents: Arc::clone(&principal.agents),
-        registry: Arc::clone(&control_plane.registry),
-        reviews: Reviews::new(client.clone()),
-    });
-    if principal.features.has(Feature::Runner) {
-        let listed = Arc::clone(&runs);
-        metrics::register_runs(registry, move || listed.store.newest(usize::MAX))?;
-        tasks.spawn(principal.stop.clone().run_until_cancelled_owned(Arc::clone(&runs).run()));
-    }
-    Ok(runs)
-}
-
-/// Updates the metrics about the whole fleet at an interval, and drops the series of agents that are no longer listed.
-/// Never returns.
-async fn update_fleet_metrics(pauses: Arc<PauseController>, principal: Arc<Principal>) {
-    let Principal { agents, metrics, .. } = &*principal;
-    let mut forgotten = BTreeSet::new();
-    loop {
-        let began = Instant::now();
-        metrics.connected_agents.set(i64::try_from(agents.connected()).unwrap_or(i64::MAX));
-        let now = tiphys_core::process::clock::now();
-        pauses.update_metrics(now);
-
-        let fleet = agents.status();
-        let listed = pauses.states();
-        for agent in &fleet {
-            if listed.contains_key(&agent.name) {
-                forgotten.remove(&agent.name);
-            } else if forgotten.insert(agent.name.clone()) {
-                metrics.remove_agent(&agent.name);
-            }
-        }
-        metrics.average_connection_time.set(average_minutes_connected(&fleet, now));
-
-        tokio::time::sleep(METRICS_INTERVAL.max(began.elapsed() * METRICS_DELAY_FACTOR)).await;
-    }
-}
-
-/// Returns the average age of the sessions with this principal in minutes, or zero if there are none.
-fn average_minutes_connected(fleet: &[AgentStatus], now: Timestamp) -> f64 {
-    let minutes: Vec<f64> = fleet
-        .iter()
-        .filter(|agent| agent.principal.is_none())
-        .filter_map(|agent| agent.connected_since)
-        .map(|since| now.duration_since(since).as_secs_f64() / 60.0)
-        .collect();
-    if minutes.is_empty() { 0.0 } else { minutes.iter().sum::<f64>() / minutes.len() as f64 }
 }

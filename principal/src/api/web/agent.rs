@@ -14,6 +14,7 @@ use super::fleet::{Agent, PrincipalInfo, Reported, ask_others};
 use crate::agents::Agents;
 use crate::agents::recent_errors::RecentError;
 use crate::api::Parts;
+use crate::pause::PauseController;
 
 /// Limit on the Applications that are listed for an agent. Those with problems come first.
 const MAX_APPLICATIONS: usize = 500;
@@ -61,10 +62,15 @@ struct Waiting {
 }
 
 /// Returns the details of an agent as this principal knows them, or `None` if the agent is unknown.
-pub(super) fn snapshot(parts: &Parts, page: &Page, name: &AgentName) -> Option<AgentDetails> {
+pub(super) fn snapshot(
+    parts: &Parts,
+    controller: &PauseController,
+    page: &Page,
+    name: &AgentName,
+) -> Option<AgentDetails> {
     let principal = &parts.principal;
     let agents = &principal.agents;
-    let entry = parts.fleet.roster().into_iter().find(|entry| entry.name == *name)?;
+    let entry = controller.roster().into_iter().find(|entry| entry.name == *name)?;
     let applications = applications::of_agent(principal, name);
     let counts = applications.iter().map(AsRef::as_ref).collect::<ApplicationCounts>();
     let mut problems = agents.recent_errors.recent();

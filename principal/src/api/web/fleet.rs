@@ -21,6 +21,7 @@ use crate::agents::recent_errors::RecentError;
 use crate::agents::roster::{AgentState, Entry};
 use crate::api::Parts;
 use crate::catalog::Catalog;
+use crate::pause::PauseController;
 use crate::pause::agent_pauses::details;
 use crate::rollouts::Rollouts;
 use crate::servers::Principal;
@@ -171,11 +172,11 @@ struct Certificate {
 }
 
 /// Returns the overview of the fleet as this principal knows it. `runs` are the runs of remote commands to show.
-pub(super) fn snapshot(parts: &Parts, page: &Page, runs: Vec<View>) -> Fleet {
+pub(super) fn snapshot(parts: &Parts, controller: &PauseController, page: &Page, runs: Vec<View>) -> Fleet {
     let principal = &parts.principal;
     let mut applications = applications::count(principal);
     let certificates = principal.certificates.iter().flat_map(|(name, tls)| tls.validity().named(name));
-    let roster = parts.fleet.roster();
+    let roster = controller.roster();
     let pauses = distinct_pauses(&principal.agents, &roster);
 
     let mut agents = Vec::new();
@@ -192,7 +193,7 @@ pub(super) fn snapshot(parts: &Parts, page: &Page, runs: Vec<View>) -> Fleet {
         pauses,
         rollouts: rollouts.unwrap_or_default(),
         has_catalog: parts.components.get::<Catalog>().is_some(),
-        has_site: principal.site.is_some(),
+        has_site: principal.has_site,
         runs,
         problems: principal.agents.recent_errors.recent(),
         history: page.history.samples(),
