@@ -39,8 +39,6 @@ use crate::component::Component;
 use crate::registry::AgentRegistry;
 use crate::servers::Principal;
 
-/// The non-resource URL on which RBAC grants permissions for remote commands. `/COMMAND/AGENT` follows it.
-pub(crate) const RUN_URL: &str = "/tiphys/run";
 /// How many runners are asked at the same time when a request concerns many agents.
 const MAX_CONCURRENT_REQUESTS: usize = 256;
 /// How often the records of old runs are deleted.

@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::Secret;
 use serde::Deserialize;
 use tiphys_kube::cluster_secret::{Summary, selection};
 
-use super::{Parts, Refused};
+use crate::endpoint::{Parts, Refused};
 
 #[derive(Debug, Deserialize)]
 pub(super) struct Selection {

@@ -4,8 +4,8 @@ use axum::Json;
 use http::StatusCode;
 use tiphys_admin::catalog::ExportedService;
 
-use super::{Refused, Running};
 use crate::catalog::Catalog;
+use crate::endpoint::{Refused, Running};
 
 pub(super) async fn services(
     Running(catalog): Running<Catalog>,

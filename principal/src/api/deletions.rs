@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use tiphys_admin::held_deletion::{Confirmed, Listing};
 use tiphys_admin::held_deletions::{self, Error};
 
-use super::{Parts, Refused};
+use crate::endpoint::{Parts, Refused};
 
 impl From<Error> for Refused {
     fn from(error: Error) -> Self {

@@ -15,8 +15,8 @@ use tiphys_runs::runner::{Session, SessionState};
 use tiphys_runs::{AgentSessions, Name};
 use tokio::time::{Instant, sleep};
 
-use super::{Parts, Running, streamed};
 use crate::commands::Runs;
+use crate::endpoint::{Parts, Running, streamed};
 use crate::pause::PauseController;
 
 /// How often the agents are checked for a change of their state. It is also the shortest delay between two polls of the runners.

@@ -15,7 +15,7 @@ use tiphys_core::text::joined;
 use tiphys_kube::client::is_forbidden;
 use tiphys_kube::kinds;
 
-use super::{Parts, Refused, Running};
+use crate::endpoint::{Parts, Refused, Running};
 use crate::repo_server::RepoServer;
 use crate::rollouts::Rollouts;
 use crate::routing::clusters::Destination;

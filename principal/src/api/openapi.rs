@@ -5,8 +5,10 @@ use schemars::generate::{Contract, SchemaSettings};
 use schemars::{JsonSchema as _, Schema};
 use serde_json::{Map, Value, json};
 
-use super::FLEET;
-use super::table::{Content, Row, SchemaFn, rows};
+use super::table::rows;
+use crate::endpoint::FLEET;
+use crate::endpoint::content::{Content, SchemaFn};
+use crate::endpoint::row::Row;
 
 /// Returns the row that serves the OpenAPI document. The document is built anew for each request, because it is large and
 /// rarely asked for.

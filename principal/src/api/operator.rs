@@ -1,7 +1,5 @@
 //! Checks the permissions for remote commands. They depend on the command and the agents, so the handlers have to ask for them.
 
-use std::sync::Arc;
-
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use http::StatusCode;
 use tiphys_core::model::AgentName;
@@ -9,10 +7,9 @@ use tiphys_core::model::agent::some_of;
 use tiphys_runs::Name;
 use tiphys_runs::runner::Caller;
 
-use super::access::{self, Identity, Token};
-use super::{FLEET, Refused};
-use crate::commands::RUN_URL;
 use crate::commands::revocation::{self, Grant, Reviews};
+use crate::endpoint::access::{self, Identity, Operator, RUN_URL};
+use crate::endpoint::{FLEET, Refused};
 
 /// How many permissions are checked with the API server at the same time.
 const MAX_CONCURRENT_REVIEWS: usize = 16;
@@ -34,18 +31,7 @@ pub(super) const APPROVE: CommandPermission = CommandPermission { verb: "post", 
 /// A URL that no role would name. A user who may get it has a role for all URLs.
 const ANY_URL: &str = "/not-tiphys";
 
-/// A user whose token is valid, and whose permissions have not been checked yet.
-#[derive(Clone)]
-pub(super) struct Operator {
-    pub(super) identity: Identity,
-    pub(super) token: Arc<Token>,
-}
-
 impl Operator {
-    pub(super) fn name(&self) -> &str {
-        &self.identity.name
-    }
-
     pub(super) fn caller(&self) -> Caller {
         let Identity { name, groups } = self.identity.clone();
         Caller { user: name, groups, ..Caller::default() }

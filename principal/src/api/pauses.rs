@@ -21,10 +21,10 @@ use tiphys_sync::pause::{
     Command, Details, Invalid, ListedPause, Record, Request, check_version, in_force, relevant, undo,
 };
 
-use super::access::Credentials;
-use super::{Parts, Refused, Running};
 use crate::agents::other_principals::OtherPrincipal;
 use crate::agents::roster::AgentState;
+use crate::endpoint::access::Credentials;
+use crate::endpoint::{Parts, Refused, Running};
 use crate::pause::PauseController;
 use crate::pause::agent_pauses::{Pauses, details, state_of};
 use crate::routing::applications::AgentApplications;

@@ -7,7 +7,7 @@ use kube::api::ListParams;
 use tiphys_admin::principal_lease::{LABEL, Principal};
 use tiphys_core::process::clock;
 
-use super::{Parts, Refused};
+use crate::endpoint::{Parts, Refused};
 
 pub(super) async fn list(State(parts): State<Parts>) -> Result<Json<Vec<Principal>>, Refused> {
     // A principal that runs alone has no Lease, and no permission to list them.

@@ -8,7 +8,7 @@ use tiphys_net::http::audit::User;
 use tiphys_rollouts::command::{Command, Vote};
 use tiphys_rollouts::report::Report;
 
-use super::{Refused, Running};
+use crate::endpoint::{Refused, Running};
 use crate::rollouts::{Error, Rollouts};
 
 /// The author of a command is cut to this many characters, because it is stored in the rollout's record.

@@ -21,11 +21,12 @@ use tiphys_net::transport::tunnel::upgrade;
 use tiphys_runs::runner::{Caller, Entry, NewSession};
 use tiphys_runs::{self, Name, View};
 
-use super::operator::{Operator, READ, START};
+use super::operator::{READ, START};
 use super::runs::{bad_request, read, start};
-use super::{Refused, Running};
 use crate::commands::Runs;
 use crate::commands::runner::{Failure, Runner};
+use crate::endpoint::access::Operator;
+use crate::endpoint::{Refused, Running};
 
 /// The values of the placeholders in a request's path, by the placeholder's name.
 type Names = Result<Path<BTreeMap<String, String>>, PathRejection>;

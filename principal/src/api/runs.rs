@@ -19,11 +19,11 @@ use tiphys_net::body;
 use tiphys_runs::{self, Again, AgentSessions, Name, Offered, Outcome, Plan, Request, Run, Selection, View};
 use tokio::sync::mpsc;
 
-use super::access::Identity;
-use super::operator::{APPROVE, Operator, START};
-use super::{FLEET, Parts, Refused, Running, streamed};
+use super::operator::{APPROVE, START};
 use crate::commands::Runs;
 use crate::commands::store::{Error, Followed, RunRecord, WriteMode};
+use crate::endpoint::access::{Identity, Operator};
+use crate::endpoint::{FLEET, Parts, Refused, Running, streamed};
 
 /// Size limit of a request's body, in bytes. It is this large because the body can list the names of many agents.
 const MAX_BODY: usize = 512 << 10;

@@ -14,7 +14,7 @@ use tiphys_core::process::clock;
 use tiphys_core::process::options::Problem;
 use tiphys_net::http::audit::User;
 
-use super::{Parts, Refused};
+use crate::endpoint::{Parts, Refused};
 
 /// The state that the handlers for the site use. Unlike [`Parts`], a standby has it too.
 #[derive(Clone)]

@@ -1,67 +1,19 @@
 //! The table of the operator API, with a row for each request. A request that has no row is refused.
 
 mod commands;
-mod content;
 mod rollouts;
 
 use axum::extract::FromRef;
-use axum::handler::Handler;
-use axum::middleware::{from_fn, from_fn_with_state};
-use axum::routing::{MethodFilter, MethodRouter, on};
-use http::Method;
 use schemars::JsonSchema;
 use tiphys_admin::held_deletion::Confirmed;
 use tiphys_admin::site_requests::SiteRequest;
 use tiphys_core::model::Kind;
-use tiphys_net::http::audit;
 use tiphys_sync::pause::{Command, Depth};
 
-use self::content::Typed;
-pub(super) use self::content::{Content, SchemaFn};
-use super::access::{NameInPath, Permission, require_permission};
 use super::pauses::{self as fleet, command};
-use super::{FLEET, Parts, SiteParts, agents, catalog, deletions, explain, principals, site, topology, web};
-
-/// One request of the operator API, with its permission, its description and its handler, which uses the state `S`.
-pub(super) struct Row<S = Parts> {
-    /// The route of the request. If it has the placeholder `{agent}`, the permission on `URL/agents/NAME` suffices for that
-    /// agent. If it has `{approver}`, the permission on `URL/NAME` suffices.
-    pub(super) path: &'static str,
-    pub(super) method: Method,
-    /// The verb that RBAC has to allow users on the non-resource URL `url`.
-    pub(super) verb: &'static str,
-    pub(super) url: &'static str,
-    /// True if the permission is on `URL/COMMAND/AGENT`. The handler then gets the user, and checks the permission itself.
-    pub(super) is_by_command: bool,
-    /// The summary of the request in the OpenAPI document.
-    pub(super) about: &'static str,
-    /// The query parameters, for the OpenAPI document.
-    pub(super) takes: &'static [Parameter],
-    /// The type of the response body, for the OpenAPI document.
-    pub(super) gives: Option<Content>,
-    /// The type of the request body, for the OpenAPI document.
-    pub(super) reads: Option<Content>,
-    /// True if only the port of the web page serves the request. Other ports answer 404.
-    pub(super) is_web_only: bool,
-    /// True if the request goes into the audit log although it is a GET. Other methods always do.
-    pub(super) is_recorded: bool,
-    /// True if even clients on the same host need a login.
-    pub(super) needs_user: bool,
-    pub(super) handler: MethodRouter<S>,
-}
-
-/// The name, the schema and the description of a query parameter.
-type Parameter = (&'static str, SchemaFn, &'static str);
-
-const TEXT: SchemaFn = String::json_schema;
-const NUMBER: SchemaFn = u64::json_schema;
-const FLAG: SchemaFn = bool::json_schema;
-
-type HttpMethod = (Method, MethodFilter);
-
-const GET: HttpMethod = (Method::GET, MethodFilter::GET);
-const POST: HttpMethod = (Method::POST, MethodFilter::POST);
-const DELETE: HttpMethod = (Method::DELETE, MethodFilter::DELETE);
+use super::{SiteParts, agents, catalog, deletions, explain, principals, site, topology, web};
+use crate::endpoint::FLEET;
+use crate::endpoint::row::{FLAG, NUMBER, Parameter, Row, SELECTOR, TEXT};
 
 const REASON: Parameter = ("reason", TEXT, "Shown in the status and the history; at most 1,024 bytes");
 const UPDATED_BY: Parameter = ("updated_by", TEXT, "The author; the authenticated user if not given");
@@ -69,8 +21,6 @@ const IF_VERSION: Parameter =
     ("if_version", NUMBER, "Refuse the command if the log has a newer one than this");
 const NAME: Parameter =
     ("name", TEXT, "Name of the pause; global if not given. A command ends only pauses of its own name");
-const SELECTOR: Parameter =
-    ("selector", TEXT, "Select agents by the labels of their cluster Secrets, such as env=prod");
 const DEPTH: Parameter = (
     "depth",
     Depth::json_schema,
@@ -247,97 +197,4 @@ where
             SiteRequest::Resync,
         ),
     ]
-}
-
-impl<S: Clone + Send + Sync + 'static> Row<S> {
-    /// Returns a row without parameters, whose response type follows from the return type of `handler`.
-    fn new<T: 'static, E, H: Handler<T, S> + Typed<E>>(
-        (method, filter): HttpMethod,
-        path: &'static str,
-        (verb, url): (&'static str, &'static str),
-        about: &'static str,
-        handler: H,
-    ) -> Self {
-        Self {
-            path,
-            method,
-            verb,
-            url,
-            is_by_command: false,
-            about,
-            takes: &[],
-            gives: H::CONTENT,
-            reads: None,
-            is_web_only: false,
-            is_recorded: false,
-            needs_user: false,
-            handler: on(filter, handler),
-        }
-    }
-
-    /// Returns the row of a GET request, for users who may `get` the non-resource URL `url`.
-    pub(super) fn get<T: 'static, E>(
-        path: &'static str,
-        url: &'static str,
-        about: &'static str,
-        handler: impl Handler<T, S> + Typed<E>,
-    ) -> Self {
-        Self::new(GET, path, ("get", url), about, handler)
-    }
-
-    /// Returns the row of a POST request, for users who may `post` to the non-resource URL `url`.
-    fn post<T: 'static, E>(
-        path: &'static str,
-        url: &'static str,
-        about: &'static str,
-        handler: impl Handler<T, S> + Typed<E>,
-    ) -> Self {
-        Self::new(POST, path, ("post", url), about, handler)
-    }
-
-    /// Returns the row's handler behind the check of its permission and, if the request is audited, behind the audit log.
-    pub(super) fn guarded(self) -> MethodRouter<S> {
-        let name_at = self.path.split('/').enumerate().find_map(|(segment, part)| match part {
-            "{agent}" => Some(NameInPath { segment, separator: "/agents/" }),
-            "{approver}" => Some(NameInPath { segment, separator: "/" }),
-            _ => None,
-        });
-        let permission = Permission {
-            verb: self.verb,
-            url: self.url,
-            name_at,
-            needs_user: self.needs_user,
-            is_by_command: self.is_by_command,
-            is_web_only: self.is_web_only,
-        };
-        let checked = self.handler.route_layer(from_fn_with_state(permission, require_permission));
-        let is_audited = self.is_recorded || self.method != Method::GET;
-        if is_audited { checked.route_layer(from_fn(audit::log)) } else { checked }
-    }
-
-    fn takes(self, takes: &'static [Parameter]) -> Self {
-        Self { takes, ..self }
-    }
-
-    fn reads(self, schema: SchemaFn) -> Self {
-        Self { reads: Some(Content::Json(schema)), ..self }
-    }
-
-    fn recorded(self) -> Self {
-        Self { is_recorded: true, ..self }
-    }
-
-    /// Makes the request need a login even from clients on the same host, so that its author is known.
-    fn needs_user(self) -> Self {
-        Self { needs_user: true, ..self }
-    }
-
-    /// Sets the schema of the JSON response, for a handler whose return type does not tell it.
-    fn gives(self, schema: SchemaFn) -> Self {
-        Self { gives: Some(Content::Json(schema)), ..self }
-    }
-
-    fn gives_media(self, media_type: &'static str) -> Self {
-        Self { gives: Some(Content::Media(media_type)), ..self }
-    }
 }

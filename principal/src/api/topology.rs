@@ -6,8 +6,8 @@ use http::{StatusCode, Uri};
 use serde::Deserialize;
 use tiphys_admin::topology::Topology as Answer;
 
-use super::{Parts, Refused, Running};
 use crate::agents::other_principals::OtherPrincipal;
+use crate::endpoint::{Parts, Refused, Running};
 use crate::topology::Topology;
 
 #[derive(Debug, Deserialize)]

@@ -30,10 +30,10 @@ use tokio::net::TcpListener;
 use self::agent::AgentDetails;
 use self::fleet::Fleet;
 use self::history::History;
-use super::access::{self, Access};
-use super::{Parts, Running};
 use crate::agents::other_principals::OtherPrincipal;
 use crate::commands::Runs;
+use crate::endpoint::access::{self, Access};
+use crate::endpoint::{Parts, Running};
 use crate::pause::PauseController;
 use crate::servers::{OperatorApi, Port, Principal, Server};
 

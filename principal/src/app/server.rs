@@ -22,14 +22,15 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::agents::{AgentStatus, Agents};
-use crate::api::{self, Access, WithoutLogin};
 use crate::app::agent_port::AgentPort;
 use crate::app::components::assemble_serving;
 use crate::app::control_plane::{ControlPlane, ControlPlaneConfig};
+use crate::endpoint::Parts;
+use crate::endpoint::access::{Access, WithoutLogin};
 use crate::onboarding::cluster_certificates::ClusterCertificates;
 use crate::servers::{self, BoundServer, OperatorApi, Principal, Server};
 use crate::site::SharedSite;
-use crate::{Error, commands, redis_proxy, resource_proxy};
+use crate::{Error, api, commands, redis_proxy, resource_proxy};
 
 /// At shutdown, open streams get this long to end by themselves. Background tasks then get the same time again.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -303,7 +304,7 @@ impl Bound {
             &registry,
         )?;
         let components = control_plane.components.and(&serving);
-        let parts = api::Parts { principal: Arc::clone(&principal), components, client };
+        let parts = Parts { principal: Arc::clone(&principal), components, client };
         let _offered = operator_api.offer(api::router(parts));
         serving.run(&tasks, &stop);
 

@@ -17,11 +17,12 @@ use tiphys_runs::{GRACE, Outcome, Report, Run, State, Wait};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
+use super::Runs;
 use super::revocation::{self, Grant};
 use super::runner::{Failure, Runner};
 use super::store::{Error, Followed, RunRecord, WriteMode};
-use super::{RUN_URL, Runs};
 use crate::agents::Agent;
+use crate::endpoint::access::RUN_URL;
 
 /// The delays before a runner that failed, or could not start the command, is asked again.
 const BACKOFF: Schedule = Schedule::between(Duration::from_millis(100), Duration::from_secs(2));

@@ -27,7 +27,7 @@ use super::link::{AGENTS_HOST, WITH_DORMANT};
 use crate::agents::other_principals::{OPERATOR_HOST, OtherPrincipal};
 use crate::agents::remote_sessions::{DormantReport, Report, SessionReport, TunnelReport};
 use crate::agents::{Agent, Agents};
-use crate::api::Access;
+use crate::endpoint::access::Access;
 use crate::pause::agent_pauses;
 use crate::servers::Principal;
 

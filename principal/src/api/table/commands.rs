@@ -6,9 +6,11 @@ use serde_json::Value;
 use tiphys_runs::runner::{Command, Entry, NewSession, Service, Session, Taken};
 use tiphys_runs::{Again, Request, View};
 
-use super::{DELETE, FLAG, FLEET, GET, HttpMethod, NUMBER, POST, Parameter, Row, SchemaFn, Typed};
 use crate::api::operator::{APPROVE, CommandPermission, READ, START};
-use crate::api::{Parts, events, runners, runs};
+use crate::api::{events, runners, runs};
+use crate::endpoint::content::{SchemaFn, Typed};
+use crate::endpoint::row::{DELETE, FLAG, GET, HttpMethod, NUMBER, POST, Parameter, Row};
+use crate::endpoint::{FLEET, Parts};
 
 const SESSION: SchemaFn = Session::json_schema;
 const SERVICE: SchemaFn = Service::json_schema;

@@ -2,9 +2,9 @@
 
 use schemars::JsonSchema as _;
 
-use super::{FLAG, Parameter, Row, TEXT};
-use crate::api::FLEET;
 use crate::api::rollouts::{self, Ballot};
+use crate::endpoint::FLEET;
+use crate::endpoint::row::{FLAG, Parameter, Row, TEXT};
 
 const VOTE_URL: &str = "/tiphys/rollouts/vote";
 const AUTHOR: Parameter = ("updated_by", TEXT, "The author, if the request has no login");

@@ -13,7 +13,7 @@ use super::applications::{self, Application, ApplicationCounts};
 use super::fleet::{Agent, PrincipalInfo, Reported, ask_others};
 use crate::agents::Agents;
 use crate::agents::recent_errors::RecentError;
-use crate::api::Parts;
+use crate::endpoint::Parts;
 use crate::pause::PauseController;
 
 /// Limit on the Applications that are listed for an agent. Those with problems come first.

@@ -9,7 +9,7 @@ use serde::Serialize;
 use tiphys_core::model::argocd::SETTINGS;
 
 use super::OfPort;
-use crate::api::{Parts, Refused};
+use crate::endpoint::{Parts, Refused};
 
 #[derive(Debug, Serialize, schemars::JsonSchema)]
 pub(in crate::api) struct ArgoCd {

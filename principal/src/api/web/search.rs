@@ -17,7 +17,7 @@ use tiphys_core::model::selector::Selector;
 use tiphys_core::model::{AgentName, Object};
 
 use super::applications::{has_problem, health_status, message, revisions, sync_status};
-use crate::api::Refused;
+use crate::endpoint::Refused;
 use crate::servers::Principal;
 
 /// Limit on the groups of Applications that an answer summarises.

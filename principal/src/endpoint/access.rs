@@ -24,9 +24,10 @@ use tiphys_net::http::pages::TrustedClients;
 use tiphys_net::transport::Peer;
 
 use self::token::Cache;
-pub(super) use self::token::{Identity, Token};
-use super::operator::Operator;
+pub(crate) use self::token::{Identity, Token};
 
+/// The non-resource URL on which RBAC grants permissions for remote commands. `/COMMAND/AGENT` follows it.
+pub(crate) const RUN_URL: &str = "/tiphys/run";
 /// Successful logins are cached for this time, because the page sends a request every few seconds.
 const CACHE_TIME: Duration = Duration::from_secs(60);
 /// Limit on the number of successful checks in the cache.
@@ -38,7 +39,7 @@ const PAGE_HEADER: &str = "x-tiphys-page";
 
 /// A request extension that marks the requests which arrive at the port of the web page.
 #[derive(Clone, Copy)]
-pub(super) struct WebPort;
+pub(crate) struct WebPort;
 
 /// The access control of one port. Clones share the cache of successful logins.
 #[derive(Clone)]
@@ -72,27 +73,27 @@ pub enum WithoutLogin {
 
 /// The conditions under which a request, which is one row of the table, is allowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Permission {
+pub(crate) struct Permission {
     /// The verb that RBAC has to allow the user on the non-resource URL `url`.
-    pub(super) verb: &'static str,
-    pub(super) url: &'static str,
+    pub(crate) verb: &'static str,
+    pub(crate) url: &'static str,
     /// Where the path names an agent or approver, if a permission for that one alone suffices.
-    pub(super) name_at: Option<NameInPath>,
+    pub(crate) name_at: Option<NameInPath>,
     /// True if the request needs a login even from a trusted client.
-    pub(super) needs_user: bool,
+    pub(crate) needs_user: bool,
     /// True if the permission depends on a remote command, so that the handler checks it.
-    pub(super) is_by_command: bool,
+    pub(crate) is_by_command: bool,
     /// True if only the port of the web page serves the request.
-    pub(super) is_web_only: bool,
+    pub(crate) is_web_only: bool,
 }
 
 /// The place of an agent's or approver's name in the path of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct NameInPath {
+pub(crate) struct NameInPath {
     /// The index of the name among the path's segments.
-    pub(super) segment: usize,
+    pub(crate) segment: usize,
     /// The text between the URL and the name in a permission for that name alone, such as `/agents/`.
-    pub(super) separator: &'static str,
+    pub(crate) separator: &'static str,
 }
 
 impl Permission {
@@ -140,7 +141,7 @@ pub(crate) enum Refused {
 }
 
 impl Refused {
-    pub(super) fn status(&self) -> StatusCode {
+    pub(crate) fn status(&self) -> StatusCode {
         match self {
             Self::MissingCredentials | Self::AnonymousChange | Self::WrongCredentials => {
                 StatusCode::UNAUTHORIZED
@@ -276,9 +277,22 @@ impl Access {
     }
 }
 
+/// A user whose token is valid, and whose permissions have not been checked yet.
+#[derive(Clone)]
+pub(crate) struct Operator {
+    pub(crate) identity: Identity,
+    pub(crate) token: Arc<Token>,
+}
+
+impl Operator {
+    pub(crate) fn name(&self) -> &str {
+        &self.identity.name
+    }
+}
+
 /// The credentials of a request that was allowed, with which its handler can check a second permission.
 #[derive(Clone)]
-pub(super) struct Credentials {
+pub(crate) struct Credentials {
     access: Access,
     authorization: Option<HeaderValue>,
     is_trusted: bool,
@@ -287,7 +301,7 @@ pub(super) struct Credentials {
 
 impl Credentials {
     /// Checks that the user may also use the request's verb on another non-resource URL.
-    pub(super) async fn require(&self, url: &'static str) -> Result<User, Refused> {
+    pub(crate) async fn require(&self, url: &'static str) -> Result<User, Refused> {
         self.access
             .check(self.authorization.as_ref(), self.is_trusted, Permission { url, ..self.permission }, None)
             .await
@@ -300,7 +314,7 @@ fn name_of(user: &User) -> &str {
 
 /// Middleware that refuses requests without valid credentials or without the permission. It adds the [`User`] to the request
 /// for the handler, and to the response for the audit log.
-pub(super) async fn require_permission(
+pub(crate) async fn require_permission(
     State(permission): State<Permission>,
     Extension(access): Extension<Access>,
     mut request: Request,
@@ -402,7 +416,7 @@ fn address_of(name: &Authority) -> Option<IpAddr> {
 }
 
 /// Middleware that serves only clients with an address in the `allowed` networks. An empty list allows all clients.
-pub(super) async fn require_network(
+pub(crate) async fn require_network(
     State(allowed): State<Arc<[IpNet]>>,
     peer: Option<Extension<Peer>>,
     request: Request,
@@ -419,7 +433,7 @@ pub(super) async fn require_network(
 
 /// Middleware that requires a loopback host name if the port lets every client read without a login. This prevents DNS
 /// rebinding, with which a foreign web site could read the API through a user's browser.
-pub(super) async fn require_local_name(
+pub(crate) async fn require_local_name(
     State(access): State<Access>,
     request: Request,
     next: Next,
@@ -432,7 +446,7 @@ pub(super) async fn require_local_name(
 }
 
 /// Middleware that serves only requests whose host name is `localhost` or a loopback address.
-pub(super) async fn require_loopback_name(request: Request, next: Next) -> Response {
+pub(crate) async fn require_loopback_name(request: Request, next: Next) -> Response {
     if !host_of(&request).is_some_and(|name| is_local(&name)) {
         return super::Refused(StatusCode::MISDIRECTED_REQUEST, "use localhost as the host name".to_owned())
             .into_response();

@@ -14,8 +14,7 @@ use tiphys_kube::client::{is_forbidden, is_not_found};
 use tiphys_kube::{client, self_review};
 use tokio::time::Instant;
 
-use super::{CACHE_TIME, MAX_CACHED, Refused};
-use crate::commands::RUN_URL;
+use super::{CACHE_TIME, MAX_CACHED, RUN_URL, Refused};
 
 /// A permission for a remote command is cached only this long. Runs and their output last long, so they must not begin on a
 /// permission that has just been removed.

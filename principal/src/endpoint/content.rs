@@ -6,18 +6,18 @@ use schemars::{JsonSchema, Schema, SchemaGenerator};
 
 /// The function [`JsonSchema::json_schema`] of some type. Rows keep the function, so that schemas are built only when the
 /// OpenAPI document is requested.
-pub(in crate::api) type SchemaFn = fn(&mut SchemaGenerator) -> Schema;
+pub(crate) type SchemaFn = fn(&mut SchemaGenerator) -> Schema;
 
 /// The type of a request or response body.
 #[derive(Clone, Copy)]
-pub(in crate::api) enum Content {
+pub(crate) enum Content {
     Json(SchemaFn),
     /// A media type without a schema.
     Media(&'static str),
 }
 
 /// A type that handlers return, and the body that it stands for.
-pub(in crate::api) trait Answer {
+pub(crate) trait Answer {
     /// The type of the response body, or `None` if the Rust type does not tell it, so that the row has to.
     const CONTENT: Option<Content>;
 }
@@ -36,7 +36,7 @@ impl Answer for Response {
 
 /// A handler function that returns an [`Answer`], and so tells the type of its response body. `Extractors` is the tuple of its
 /// argument types.
-pub(in crate::api) trait Typed<Extractors> {
+pub(crate) trait Typed<Extractors> {
     const CONTENT: Option<Content>;
 }
 
