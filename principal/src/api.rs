@@ -1,23 +1,13 @@
 //! The operator API: the HTTP requests with which people and their tools inspect and control the fleet.
 //!
-//! Each request is a row of the [`table`], with a handler in one of the other files. Three ports serve the same requests,
-//! each with its own [`Access`](crate::Access): the port of the web page, the port of the metrics, and the read-only one for other principals.
+//! Each request is a row of the [`table`], with a handler here or in the `routes` of its feature. Three ports serve the
+//! same requests, each with its own [`Access`](crate::Access): the port of the web page, the port of the metrics, and
+//! the read-only one for other principals.
 
 mod agents;
-mod catalog;
-mod deletions;
-mod events;
 pub(crate) mod explain;
 pub(crate) mod openapi;
-mod operator;
-mod pauses;
-mod principals;
-mod rollouts;
-mod runners;
-mod runs;
-mod site;
 mod table;
-mod topology;
 pub(crate) mod web;
 
 use axum::Router;
@@ -28,12 +18,12 @@ use http::StatusCode;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use tiphys_sync::session::other_site::ON_STANDBY;
 
-pub(crate) use self::site::SiteParts;
 use crate::endpoint::row::Row;
 use crate::endpoint::{Parts, Refused};
+use crate::site::routes::SiteParts;
 
-/// Returns the router for all rows of the table. The port that serves it has to add an [`Access`](crate::Access) to each request as an
-/// extension.
+/// Returns the router for all rows of the table. The port that serves it has to add an [`Access`](crate::Access) to
+/// each request as an extension.
 pub(crate) fn router(parts: Parts) -> Router {
     serve(table::rows().into_iter().chain([openapi::row()]), parts)
 }
@@ -41,7 +31,7 @@ pub(crate) fn router(parts: Parts) -> Router {
 /// Returns the router of a standby. It has no agents, so it serves only the rows about its site, and answers others with 503.
 pub(crate) fn standby_router(site: SiteParts) -> Router {
     let refuse = async || Refused(StatusCode::SERVICE_UNAVAILABLE, ON_STANDBY.to_owned());
-    serve(table::site_rows(), site).route("/api/{*other}", any(refuse))
+    serve(crate::site::routes::rows(), site).route("/api/{*other}", any(refuse))
 }
 
 /// Builds a router from rows. Its responses are not cacheable, and its errors are JSON.

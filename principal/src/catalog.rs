@@ -11,6 +11,7 @@
 
 mod config_map;
 mod outages;
+pub(crate) mod routes;
 mod summary;
 
 use std::collections::BTreeMap;

@@ -10,6 +10,7 @@ mod audit;
 mod config_map;
 mod delivery;
 pub(crate) mod revocation;
+pub(crate) mod routes;
 pub(crate) mod runner;
 pub(crate) mod store;
 

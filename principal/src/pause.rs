@@ -9,6 +9,7 @@
 
 pub(crate) mod agent_pauses;
 mod roster;
+pub(crate) mod routes;
 pub(crate) mod service;
 pub(crate) mod topic;
 

@@ -13,6 +13,7 @@ pub(crate) mod alone;
 mod balance;
 mod discovery;
 mod link;
+pub(crate) mod routes;
 mod server;
 
 use std::net::SocketAddr;

@@ -16,6 +16,7 @@ mod holds;
 mod objects;
 mod planner;
 mod publishing;
+pub(crate) mod routes;
 mod watch;
 mod writer;
 

@@ -13,6 +13,7 @@ mod calls;
 mod copied_kind;
 mod link;
 mod replication;
+pub(crate) mod routes;
 pub(crate) mod service;
 mod takeover;
 

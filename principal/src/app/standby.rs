@@ -18,10 +18,10 @@ use tonic::service::Routes;
 use super::agent_port::WEBSOCKET_QUEUE;
 use super::site_login::SiteLogin;
 use crate::agents::authenticator::Authenticator;
-use crate::api::{self, SiteParts};
 use crate::onboarding::login::AuthService;
 use crate::site::SharedSite;
-use crate::{Config, ControlPlaneConfig, Error, servers};
+use crate::site::routes::SiteParts;
+use crate::{Config, ControlPlaneConfig, Error, api, servers};
 
 /// Returns a standby's operator API as a router for the metrics port, where `trusted` clients need no login.
 pub fn standby_operator_api(config: &Config, trusted: TrustedClients) -> Router {

@@ -13,6 +13,7 @@ mod conditions;
 mod config_maps;
 mod delivery;
 mod observations;
+pub(crate) mod routes;
 mod schedule;
 mod verdict;
 mod worker;

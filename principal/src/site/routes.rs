@@ -14,7 +14,8 @@ use tiphys_core::process::clock;
 use tiphys_core::process::options::Problem;
 use tiphys_net::http::audit::User;
 
-use crate::endpoint::{Parts, Refused};
+use crate::endpoint::row::{FLAG, Parameter, Row};
+use crate::endpoint::{FLEET, Parts, Refused};
 
 /// The state that the handlers for the site use. Unlike [`Parts`], a standby has it too.
 #[derive(Clone)]
@@ -54,16 +55,18 @@ impl From<Problem> for Refused {
     }
 }
 
-pub(super) async fn show(State(site): State<SiteParts>) -> Result<Json<SiteState>, Refused> {
+async fn show(State(site): State<SiteParts>) -> Result<Json<SiteState>, Refused> {
     site.read().await.map(Json)
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Options {
+struct Options {
     #[serde(default)]
     force: bool,
 }
+
+const FORCE: Parameter = ("force", FLAG, "Skip the checks of the other site");
 
 type Parameters = Result<Query<Options>, QueryRejection>;
 type Answering = BoxFuture<'static, Result<Json<Record>, Refused>>;
@@ -72,7 +75,7 @@ type Answering = BoxFuture<'static, Result<Json<Record>, Refused>>;
 ///
 /// Unless the request has `force`, a promotion first waits until this standby is in sync, and a demotion first checks that the
 /// other site can take over.
-pub(super) fn order(
+fn order(
     order: SiteRequest,
 ) -> impl Fn(State<SiteParts>, Extension<User>, Parameters) -> Answering + Clone + Send + Sync {
     move |State(site), Extension(User(user)), options| {
@@ -92,4 +95,31 @@ pub(super) fn order(
             Ok(Json(order.write(&site.maps(), &state.status, &user).await?))
         })
     }
+}
+
+/// Returns the rows about the role of this site, which a standby serves too. A change of the role decides which resources all
+/// clusters get, so a port-forward without a login does not suffice for it.
+pub(crate) fn rows<S: Clone + Send + Sync + 'static>() -> [Row<S>; 4]
+where
+    SiteParts: FromRef<S>,
+{
+    let post = |path, url, about, request| Row::post(path, url, about, order(request)).needs_user();
+    [
+        Row::get("/api/site", FLEET, "The role of this site, and its view of the other one", show),
+        post(
+            "/api/site/promote",
+            "/tiphys/site/promote",
+            "Make this site the active one; waits up to a minute for the other site",
+            SiteRequest::Promote,
+        )
+        .takes(&[FORCE]),
+        post("/api/site/demote", "/tiphys/site/demote", "Become the standby", SiteRequest::Demote)
+            .takes(&[FORCE]),
+        post(
+            "/api/site/resync",
+            "/tiphys/site/resync",
+            "Replicate the active site from scratch",
+            SiteRequest::Resync,
+        ),
+    ]
 }

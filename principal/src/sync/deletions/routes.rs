@@ -3,11 +3,13 @@
 use axum::Json;
 use axum::extract::{Query, State};
 use http::StatusCode;
+use schemars::JsonSchema as _;
 use serde::{Deserialize, Serialize};
 use tiphys_admin::held_deletion::{Confirmed, Listing};
 use tiphys_admin::held_deletions::{self, Error};
 
-use crate::endpoint::{Parts, Refused};
+use crate::endpoint::row::{FLAG, Row};
+use crate::endpoint::{FLEET, Parts, Refused};
 
 impl From<Error> for Refused {
     fn from(error: Error) -> Self {
@@ -19,27 +21,44 @@ impl From<Error> for Refused {
     }
 }
 
-pub(super) async fn list(State(parts): State<Parts>) -> Result<Json<Listing>, Refused> {
+async fn list(State(parts): State<Parts>) -> Result<Json<Listing>, Refused> {
     let (_, listing) = held_deletions::read(&parts.api()).await?;
     Ok(Json(listing))
 }
 
 #[derive(Debug, Deserialize)]
-pub(super) struct Options {
+struct Options {
     #[serde(default)]
     dry_run: bool,
 }
 
 #[derive(Serialize, schemars::JsonSchema)]
-pub(super) struct Confirmation {
+struct Confirmation {
     confirmed: usize,
 }
 
-pub(super) async fn confirm(
+async fn confirm(
     State(parts): State<Parts>,
     Query(Options { dry_run }): Query<Options>,
     Json(shown): Json<Confirmed>,
 ) -> Result<Json<Confirmation>, Refused> {
     held_deletions::confirm(&parts.api(), &shown, dry_run).await?;
     Ok(Json(Confirmation { confirmed: shown.len() }))
+}
+
+/// Returns the rows that list held deletions and confirm them.
+pub(crate) fn rows() -> Vec<Row> {
+    vec![
+        Row::get("/api/deletions", FLEET, "Deletions that wait for a confirmation", list),
+        // Deleting a copy can delete its workloads, so a port-forward without a login does not suffice.
+        Row::post(
+            "/api/deletions/confirm",
+            "/tiphys/deletions",
+            "Confirm deletions: the body has the UIDs, each with its listed reasons",
+            confirm,
+        )
+        .takes(&[("dry_run", FLAG, "Only check the confirmation")])
+        .reads(Confirmed::json_schema)
+        .needs_user(),
+    ]
 }

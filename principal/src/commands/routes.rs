@@ -1,13 +1,17 @@
 //! The rows about remote commands. Only the port of the web page serves them.
 
+mod events;
+mod operator;
+mod runners;
+mod runs;
+
 use axum::handler::Handler;
 use schemars::{JsonSchema as _, Schema, SchemaGenerator, json_schema};
 use serde_json::Value;
 use tiphys_runs::runner::{Command, Entry, NewSession, Service, Session, Taken};
 use tiphys_runs::{Again, Request, View};
 
-use crate::api::operator::{APPROVE, CommandPermission, READ, START};
-use crate::api::{events, runners, runs};
+use self::operator::{APPROVE, CommandPermission, READ, START};
 use crate::endpoint::content::{SchemaFn, Typed};
 use crate::endpoint::row::{DELETE, FLAG, GET, HttpMethod, NUMBER, POST, Parameter, Row};
 use crate::endpoint::{FLEET, Parts};
@@ -56,7 +60,7 @@ fn change(method: HttpMethod, path: &'static str, about: &'static str, gives: Sc
 }
 
 /// Returns all rows about remote commands, marked so that only the port of the web page serves them.
-pub(super) fn rows() -> impl Iterator<Item = Row> {
+pub(crate) fn rows() -> impl Iterator<Item = Row> {
     let rows = fleet_rows().into_iter().chain(runner_rows());
     rows.map(|row| Row { is_web_only: true, ..row })
 }

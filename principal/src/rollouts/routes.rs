@@ -1,8 +1,10 @@
 //! The rows of the operator API about gated rollouts.
 
+mod handlers;
+
 use schemars::JsonSchema as _;
 
-use crate::api::rollouts::{self, Ballot};
+use self::handlers::Ballot;
 use crate::endpoint::FLEET;
 use crate::endpoint::row::{FLAG, Parameter, Row, TEXT};
 
@@ -16,49 +18,49 @@ const VOTE: [Parameter; 4] = [
 ];
 
 /// Returns the rows that show rollouts, and those that vote on them, retry them, roll them back and release them.
-pub(super) fn rows() -> [Row; 8] {
+pub(crate) fn rows() -> [Row; 8] {
     [
-        Row::get("/api/rollouts", FLEET, "All rollouts with their waves and votes", rollouts::list),
-        Row::get("/api/rollouts/{name}", FLEET, "One rollout", rollouts::show),
+        Row::get("/api/rollouts", FLEET, "All rollouts with their waves and votes", handlers::list),
+        Row::get("/api/rollouts/{name}", FLEET, "One rollout", handlers::show),
         Row::post(
             "/api/rollouts/{name}/refresh",
             "/tiphys/rollouts/wait",
             "Refresh the scout's Applications, to detect new commits",
-            rollouts::refresh,
+            handlers::refresh,
         ),
         Row::post(
             "/api/rollouts/{name}/vote",
             VOTE_URL,
             "Pass or reject the open wave, whatever its votes",
-            rollouts::vote,
+            handlers::vote,
         )
         .takes(&VOTE),
         Row::post(
             "/api/rollouts/{name}/vote/{approver}",
             VOTE_URL,
             "Vote as an approver of the open wave; the permission may have /APPROVER at its end",
-            rollouts::vote_as,
+            handlers::vote_as,
         )
         .takes(&VOTE),
         Row::post(
             "/api/rollouts/{name}/propose",
             "/tiphys/rollouts/propose",
             "Retry a rejected change, or pin the clusters again after a release",
-            rollouts::propose,
+            handlers::propose,
         )
         .takes(&[AUTHOR]),
         Row::post(
             "/api/rollouts/{name}/rollback",
             "/tiphys/rollouts/rollback",
             "Reject the change, and return all clusters to the accepted one",
-            rollouts::roll_back,
+            handlers::roll_back,
         )
         .takes(&[AUTHOR]),
         Row::post(
             "/api/rollouts/{name}/release",
             "/tiphys/rollouts/release",
             "Stop gating: all clusters get their Applications' own specs at once",
-            rollouts::release,
+            handlers::release,
         )
         .takes(&[("unselected", FLAG, "Only the Applications that the rollout does not select"), AUTHOR]),
     ]

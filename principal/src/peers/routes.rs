@@ -7,13 +7,19 @@ use kube::api::ListParams;
 use tiphys_admin::principal_lease::{LABEL, Principal};
 use tiphys_core::process::clock;
 
-use crate::endpoint::{Parts, Refused};
+use crate::endpoint::row::Row;
+use crate::endpoint::{FLEET, Parts, Refused};
 
-pub(super) async fn list(State(parts): State<Parts>) -> Result<Json<Vec<Principal>>, Refused> {
+async fn list(State(parts): State<Parts>) -> Result<Json<Vec<Principal>>, Refused> {
     // A principal that runs alone has no Lease, and no permission to list them.
     if parts.principal.agents.own_address.get().is_none() {
         return Ok(Json(Vec::new()));
     }
     let leases = parts.api::<Lease>().list(&ListParams::default().labels(LABEL)).await?;
     Ok(Json(leases.iter().map(|lease| Principal::new(lease, clock::now())).collect()))
+}
+
+/// Returns the row that lists the principal's replicas.
+pub(crate) fn rows() -> Vec<Row> {
+    vec![Row::get("/api/principals", FLEET, "The principal replicas that have a peer address", list)]
 }

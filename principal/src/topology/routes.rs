@@ -7,18 +7,19 @@ use serde::Deserialize;
 use tiphys_admin::topology::Topology as Answer;
 
 use crate::agents::other_principals::OtherPrincipal;
-use crate::endpoint::{Parts, Refused, Running};
+use crate::endpoint::row::{FLAG, Row};
+use crate::endpoint::{FLEET, Parts, Refused, Running};
 use crate::topology::Topology;
 
 #[derive(Debug, Deserialize)]
-pub(super) struct Options {
+struct Options {
     #[serde(default)]
     all: bool,
 }
 
 /// Answers with the edges of the graph. Each principal knows those of its own agents, so the others are asked too, unless this
 /// request comes from one of them.
-pub(super) async fn show(
+async fn show(
     State(parts): State<Parts>,
     Running(topology): Running<Topology>,
     Query(Options { all }): Query<Options>,
@@ -38,4 +39,13 @@ pub(super) async fn show(
     });
     edges.dedup_by(|next, kept| (&next.from, &next.to) == (&kept.from, &kept.to));
     Ok(Json(Answer { edges }))
+}
+
+/// Returns the row that shows the graph.
+pub(crate) fn rows() -> Vec<Row> {
+    vec![Row::get("/api/topology", FLEET, "The graph of service lookups between clusters", show).takes(&[(
+        "all",
+        FLAG,
+        "Also the pruned edges that were used within a week",
+    )])]
 }
