@@ -9,10 +9,10 @@
 mod audit;
 mod config_map;
 mod delivery;
-pub(crate) mod revocation;
+mod revocation;
 pub(crate) mod routes;
 pub(crate) mod runner;
-pub(crate) mod store;
+mod store;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -60,10 +60,10 @@ pub(crate) enum SelectionError {
 
 /// The runs of remote commands. A run is one execution of a command on a set of agents.
 pub(crate) struct Runs {
-    pub(crate) store: Store,
-    pub(crate) agents: Arc<Agents>,
-    pub(crate) registry: Arc<AgentRegistry>,
-    pub(crate) reviews: Reviews,
+    store: Store,
+    agents: Arc<Agents>,
+    registry: Arc<AgentRegistry>,
+    reviews: Reviews,
     /// Whether the principal offers remote commands to agents. Otherwise it delivers no runs.
     is_offered: bool,
     /// A reference to this value, for the tasks that deliver runs.

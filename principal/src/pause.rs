@@ -72,15 +72,15 @@ struct Log {
 
 /// The component that watches the log of commands, and applies it to all agents.
 pub(crate) struct PauseController {
-    pub(crate) maps: Api<ConfigMap>,
+    maps: Api<ConfigMap>,
     log: RwLock<Log>,
-    pub(crate) status: ReadStatus,
+    status: ReadStatus,
     changed: watch::Sender<()>,
     /// Cancelled when this principal no longer serves.
     ended: CancellationToken,
-    pub(crate) agents: Arc<Agents>,
-    pub(crate) registry: Arc<AgentRegistry>,
-    pub(crate) clusters: Clusters,
+    agents: Arc<Agents>,
+    registry: Arc<AgentRegistry>,
+    clusters: Clusters,
     metrics: Arc<Metrics>,
     /// Sends an agent its AppProjects again.
     send_projects: Box<dyn Fn(&AgentName) + Send + Sync>,
