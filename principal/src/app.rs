@@ -1,6 +1,7 @@
 //! Runs the principal from checked settings: ports, gRPC services, agent sessions.
 
 pub(crate) mod agent_port;
+pub(crate) mod all_metrics;
 mod catch_up;
 mod components;
 pub(crate) mod control_plane;

@@ -9,6 +9,7 @@
 mod audit;
 mod config_map;
 mod delivery;
+pub(crate) mod metrics;
 mod revocation;
 pub(crate) mod routes;
 pub(crate) mod runner;

@@ -3,13 +3,8 @@
 mod argocd;
 mod fleet;
 mod resources;
-mod rollouts;
-mod runs;
-pub(crate) mod site;
-mod topology;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus::IntCounter;
@@ -17,20 +12,11 @@ use tiphys_admin::held_deletion::Reason;
 use tiphys_core::metrics_table;
 use tiphys_core::model::{AgentName, Kind, Target};
 use tiphys_core::process::metrics::build_info::register_build_info;
-use tiphys_core::process::metrics::{
-    Catalogue, Description, Error, LAG_BUCKETS, Register, register_certificate_expiry, remove_series,
-};
-use tiphys_kube::client::RequestMetrics;
-use tiphys_kube::{credentials, event_recorder};
+use tiphys_core::process::metrics::{Error, LAG_BUCKETS, Register, remove_series};
 
 pub(crate) use self::argocd::register_argocd;
 pub(crate) use self::fleet::register_roster;
 pub(crate) use self::resources::Verb;
-pub(crate) use self::rollouts::register_rollouts;
-pub(crate) use self::runs::register_runs;
-use self::site::SiteMetrics;
-pub(crate) use self::topology::register_topology;
-use crate::agents::blocklist;
 
 /// Buckets for the time until a cluster's API begins to answer, in seconds.
 const RESPONSE_TIME_BUCKETS: &[f64] =
@@ -38,27 +24,6 @@ const RESPONSE_TIME_BUCKETS: &[f64] =
 const AGENT: &str = "agent_name";
 /// Label for the kind of a resource.
 const KIND: &str = "resource_type";
-
-/// Describes every metric of a principal, for the reference page.
-///
-/// # Errors
-/// [`Error`] if a metric is invalid.
-pub fn describe() -> Result<Vec<Description>, Error> {
-    let catalogue = Catalogue::default();
-    Metrics::new(&catalogue)?;
-    register_roster(&catalogue, Vec::new)?;
-    register_argocd(&catalogue, None)?;
-    register_runs(&catalogue, Vec::new)?;
-    register_rollouts(&catalogue, Arc::default)?;
-    register_topology(&catalogue, Vec::new)?;
-    register_certificate_expiry(&catalogue, Vec::new())?;
-    RequestMetrics::new(&catalogue)?;
-    credentials::describe(&catalogue)?;
-    event_recorder::describe(&catalogue)?;
-    blocklist::describe(&catalogue)?;
-    SiteMetrics::new(&catalogue)?;
-    Ok(catalogue.into_descriptions())
-}
 
 metrics_table! {
     pub(crate) struct Metrics {

@@ -13,6 +13,7 @@ mod applications;
 mod conditions;
 mod events;
 mod holds;
+pub(crate) mod metrics;
 mod objects;
 mod planner;
 mod publishing;

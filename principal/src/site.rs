@@ -12,6 +12,7 @@
 mod calls;
 mod copied_kind;
 mod link;
+pub(crate) mod metrics;
 mod replication;
 pub(crate) mod routes;
 pub(crate) mod service;
@@ -29,7 +30,7 @@ use tiphys_admin::identity;
 use tiphys_admin::site_record::{self, OtherSite, Record, Role, Status};
 use tiphys_core::process::backoff::Schedule;
 use tiphys_core::process::clock;
-use tiphys_core::process::metrics::{self, Register};
+use tiphys_core::process::metrics::{Error as MetricsError, Register};
 use tiphys_core::process::options::HostPort;
 use tiphys_core::process::retry::{FOREVER, retry_with};
 use tiphys_core::security::tls::Policy;
@@ -45,8 +46,8 @@ use tonic::metadata::MetadataMap;
 pub(crate) use self::calls::Caller;
 use self::calls::{Calls, Roster};
 use self::link::Link;
+use self::metrics::SiteMetrics;
 pub(crate) use self::replication::replicate;
-use crate::metrics::site::SiteMetrics;
 use crate::registry::AgentRegistry;
 
 /// Each site asks the other one for its role this often.
@@ -146,7 +147,7 @@ impl Site {
     ///
     /// # Errors
     /// If the metrics are registered already.
-    pub fn new(config: SiteConfig, issuer: Issuer, registry: &impl Register) -> Result<Self, metrics::Error> {
+    pub fn new(config: SiteConfig, issuer: Issuer, registry: &impl Register) -> Result<Self, MetricsError> {
         let other_address = config.other.as_ref().map(|other| other.address.to_string()).unwrap_or_default();
         Ok(Self {
             maps: Api::namespaced(config.client.clone(), &config.namespace),

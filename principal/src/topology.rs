@@ -6,6 +6,7 @@
 //! principal.
 
 mod changes;
+pub(crate) mod metrics;
 pub(crate) mod routes;
 mod weights;
 

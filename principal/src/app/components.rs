@@ -15,6 +15,7 @@ use crate::catalog::Catalog;
 use crate::cluster_info::facts::ClusterSecrets;
 use crate::cluster_info::{ClusterReports, ClusterViewWriter};
 use crate::commands::Runs;
+use crate::commands::metrics::register_runs;
 use crate::component::{Component, Components, PlainTask, PlainTopic};
 use crate::feed::Feed;
 use crate::kafka::{FeedQueue, Kafka};
@@ -158,7 +159,7 @@ pub(super) fn assemble_serving(
     let runs = Runs::new(client.clone(), namespace, principal, control_plane.registry.clone());
     if principal.features.has(Feature::Runner) {
         let listed = runs.clone();
-        crate::metrics::register_runs(metrics_registry, move || listed.newest(usize::MAX))?;
+        register_runs(metrics_registry, move || listed.newest(usize::MAX))?;
     }
     list.push(runs);
 

@@ -36,8 +36,10 @@ use crate::options::SyncSettings;
 use crate::pause::{PauseController, agent_pauses};
 use crate::registry::AgentRegistry;
 use crate::repo_server::RepoServerConfig;
+use crate::rollouts::metrics::register_rollouts;
 use crate::sync::admission::{Admission, Mismatch};
 use crate::sync::inventory::Inventory;
+use crate::topology::metrics::register_topology;
 
 /// The number of messages that are buffered between a session's pump and its connection. It is small, because a newer
 /// message can replace an older one only while that is still in the outbox.
@@ -135,9 +137,9 @@ impl ControlPlane {
             assemble(&config, principal_uid, &agents, &metrics, &tasks);
         let listed = Arc::clone(&pauses);
         metrics::register_roster(&config.registry, move || listed.roster())?;
-        metrics::register_rollouts(&config.registry, move || rollouts.reports())?;
+        register_rollouts(&config.registry, move || rollouts.reports())?;
         if config.catalog {
-            metrics::register_topology(&config.registry, move || topology.edges(true))?;
+            register_topology(&config.registry, move || topology.edges(true))?;
         }
 
         if !components.start(&tasks, &cancel, &waiting_for).await {
