@@ -12,6 +12,7 @@ pub(crate) mod pending_requests;
 pub(crate) mod recent_errors;
 pub(crate) mod remote_sessions;
 pub(crate) mod roster;
+pub(crate) mod token_key;
 
 use std::any::{Any, TypeId};
 use std::collections::{BTreeMap, HashMap};

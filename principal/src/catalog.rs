@@ -10,6 +10,7 @@
 //! The ConfigMap of a disconnected agent keeps its exports, and gets an annotation that marks them as outdated.
 
 mod config_map;
+pub(crate) mod options;
 mod outages;
 pub(crate) mod routes;
 mod summary;

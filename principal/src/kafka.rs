@@ -10,6 +10,7 @@
 mod access;
 mod encoding;
 mod health;
+pub(crate) mod options;
 mod publisher;
 mod queue;
 mod reader;

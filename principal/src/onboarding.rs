@@ -13,6 +13,7 @@ pub(crate) mod cluster_certificates;
 mod join;
 mod join_tokens;
 pub(crate) mod login;
+pub(crate) mod options;
 mod refusal;
 pub(crate) mod registration;
 mod renewal;

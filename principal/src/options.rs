@@ -14,45 +14,23 @@ use tiphys_kube::client::Access;
 use tiphys_net::transport::bus::{Bus, BusOptions};
 
 mod authentication;
-mod catalog;
 mod compatibility;
 mod embedded;
-mod kafka;
 mod kubernetes;
-mod onboarding;
-mod peers;
 mod process;
-mod proxy;
 mod redis;
-mod redis_proxy;
-mod repo_server;
 mod server;
-mod site;
 mod tls;
 mod web;
 
 pub use crate::sync::settings::SyncSettings;
 use authentication::AuthenticationOptions;
-pub use authentication::TokenKey;
-use catalog::CatalogOptions;
 use embedded::EmbeddedOptions;
 pub use embedded::EmbeddedSettings;
-use kafka::KafkaOptions;
 use kubernetes::KubernetesOptions;
-use onboarding::OnboardingOptions;
-pub use onboarding::{DEFAULT_PROXY_ADDRESS, OnboardingSettings};
-use peers::PeerOptions;
 use process::ProcessOptions;
-use proxy::ProxyOptions;
-pub use proxy::ProxySettings;
 use redis::RedisOptions;
-pub use redis_proxy::RedisProxy;
-use redis_proxy::RedisProxyOptions;
-use repo_server::RepoServerOptions;
-pub use repo_server::RepoServerSettings;
 use server::ServerOptions;
-use site::SiteOptions;
-pub use site::SiteSettings;
 pub use tiphys_core::process::options::Roots;
 use tls::TlsOptions;
 pub use tls::{Identity, Transport};
@@ -60,7 +38,21 @@ use web::WebOptions;
 pub use web::{Viewers, WebSettings};
 
 use crate::WithoutLogin;
+pub use crate::agents::token_key::TokenKey;
+use crate::catalog::options::CatalogOptions;
 use crate::kafka::KafkaConfig;
+use crate::kafka::options::KafkaOptions;
+use crate::onboarding::options::OnboardingOptions;
+pub use crate::onboarding::options::{DEFAULT_PROXY_ADDRESS, OnboardingSettings};
+use crate::peers::options::PeerOptions;
+pub use crate::redis_proxy::options::RedisProxy;
+use crate::redis_proxy::options::RedisProxyOptions;
+use crate::repo_server::options::RepoServerOptions;
+pub use crate::repo_server::options::RepoServerSettings;
+use crate::resource_proxy::options::ProxyOptions;
+pub use crate::resource_proxy::options::ProxySettings;
+use crate::site::options::SiteOptions;
+pub use crate::site::options::SiteSettings;
 
 /// The principal's options as given on the command line.
 #[derive(Debug, Clone, Args)]

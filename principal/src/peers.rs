@@ -13,6 +13,7 @@ pub(crate) mod alone;
 mod balance;
 mod discovery;
 mod link;
+pub(crate) mod options;
 pub(crate) mod routes;
 mod server;
 

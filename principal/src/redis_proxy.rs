@@ -15,6 +15,7 @@
 //! plane's Redis.
 
 mod connection;
+pub(crate) mod options;
 pub(crate) mod other_principal;
 pub(crate) mod remote;
 mod route;

@@ -6,6 +6,7 @@
 
 mod client;
 mod credentials;
+pub(crate) mod options;
 mod rule;
 pub(crate) mod service;
 mod settings;

@@ -13,6 +13,7 @@
 pub(crate) mod argocd_agent;
 mod caller;
 mod forward;
+pub(crate) mod options;
 pub(crate) mod other_principal;
 mod tunnel;
 

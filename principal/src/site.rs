@@ -13,6 +13,7 @@ mod calls;
 mod copied_kind;
 mod link;
 pub(crate) mod metrics;
+pub(crate) mod options;
 mod replication;
 pub(crate) mod routes;
 pub(crate) mod service;

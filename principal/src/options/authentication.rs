@@ -7,6 +7,8 @@ use tiphys_core::process::options::{self, Problem};
 use tiphys_core::security::auth_rule::{AuthRule, Error};
 use tiphys_core::security::spire::Method;
 
+use crate::agents::token_key::TokenKey;
+
 const EXAMPLE: &str =
     "write --auth 'mtls:subject:CN=([^,]+)', --auth userpass:FILE or --auth 'header:NAME:REGEX'";
 
@@ -35,17 +37,6 @@ pub(super) struct AuthenticationOptions {
     /// INSECURE: generate a new JWT signing key at every start; agents log in again after each restart
     #[arg(long, env = "ARGOCD_PRINCIPAL_JWT_ALLOW_GENERATE", action = ArgAction::Set, default_value = "false")]
     insecure_jwt_generate: bool,
-}
-
-/// The source of the JWT signing key.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum TokenKey {
-    /// The key is in this PEM file.
-    File(PathBuf),
-    /// The key is in the Secret with this name.
-    Secret(String),
-    /// The key is generated at each start.
-    Generated,
 }
 
 impl AuthenticationOptions {

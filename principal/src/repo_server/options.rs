@@ -7,7 +7,7 @@ use tiphys_core::process::options::{HostPort, NamePattern, Problems};
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Clusters without Git access")]
-pub(super) struct RepoServerOptions {
+pub(crate) struct RepoServerOptions {
     /// Render the manifests of these managed agents at the control plane, and delete the repository Secrets on their clusters: names,
     /// globs or /regular expressions/, separated by commas
     #[arg(long, env = "TIPHYS_PRINCIPAL_REPO_SERVER_AGENTS", value_name = "PATTERNS", value_delimiter = ',')]
@@ -35,7 +35,7 @@ pub struct RepoServerSettings {
 
 impl RepoServerOptions {
     /// Checks the options for rendering manifests, and returns their settings, or `None` if they name no agent.
-    pub(super) fn check(self) -> Result<Option<RepoServerSettings>, Problems> {
+    pub(crate) fn check(self) -> Result<Option<RepoServerSettings>, Problems> {
         let mut problems = Problems::default();
         let mut agents = Vec::new();
         for text in self.repo_server_agents.iter().map(|text| text.trim()).filter(|text| !text.is_empty()) {

@@ -8,7 +8,7 @@ use tiphys_core::security::tls::{Alpn, ClientCertificate, Policy};
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Redis proxy, for Argo CD's view of Applications on clusters")]
-pub(super) struct RedisProxyOptions {
+pub(crate) struct RedisProxyOptions {
     /// Do not serve the Redis proxy
     #[arg(long, env = "ARGOCD_PRINCIPAL_DISABLE_REDIS_PROXY", action = ArgAction::Set, default_value = "false")]
     disable_redis_proxy: bool,
@@ -35,13 +35,13 @@ pub struct RedisProxy {
 }
 
 impl RedisProxyOptions {
-    pub(super) fn port(&self) -> Option<u16> {
+    pub(crate) fn port(&self) -> Option<u16> {
         (!self.disable_redis_proxy).then_some(self.redis_proxy_port)
     }
 
     /// Checks the options of the Redis proxy, and returns its settings, or `None` if it is turned off. If `tls` is
     /// true, the proxy uses `policy`, which is that of the principal's other ports.
-    pub(super) fn check(&self, tls: bool, policy: Policy) -> Result<Option<RedisProxy>, Problems> {
+    pub(crate) fn check(&self, tls: bool, policy: Policy) -> Result<Option<RedisProxy>, Problems> {
         let Some(port) = self.port() else { return Ok(None) };
         // argocd-agent's manifests name certificate files even if TLS is off, and the files may then be missing.
         let tls = if tls {

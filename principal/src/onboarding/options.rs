@@ -10,7 +10,7 @@ pub const DEFAULT_PROXY_ADDRESS: &str = "argocd-agent-resource-proxy:9090";
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "New agents, their certificates and their cluster Secrets")]
-pub(super) struct OnboardingOptions {
+pub(crate) struct OnboardingOptions {
     /// Let clusters join with a token, and agents renew their certificates; needs the CA's private key in its Secret
     #[arg(long, env = "TIPHYS_PRINCIPAL_ENABLE_JOIN", action = ArgAction::Set, default_value = "true")]
     enable_join: bool,
@@ -52,7 +52,7 @@ const MIN_LIFETIME: Duration = Duration::from_secs(60);
 impl OnboardingOptions {
     /// Uses `address` for the resource proxy, if one is given and the option still has its default. That default is a
     /// Service, which an embedded control plane does not have.
-    pub(super) fn or_proxy_at(mut self, address: Option<HostPort>) -> Self {
+    pub(crate) fn or_proxy_at(mut self, address: Option<HostPort>) -> Self {
         if let Some(address) = address
             && self.resource_proxy_address == DEFAULT_PROXY_ADDRESS
         {
@@ -63,7 +63,7 @@ impl OnboardingOptions {
 
     /// Checks the options for self-registration and joining, and returns their settings. `has_proxy` says whether the
     /// resource proxy is turned on.
-    pub(super) fn check(self, has_proxy: bool, ca_secret: &str) -> Result<OnboardingSettings, Problems> {
+    pub(crate) fn check(self, has_proxy: bool, ca_secret: &str) -> Result<OnboardingSettings, Problems> {
         let mut problems = Problems::default();
         if self.enable_self_cluster_registration {
             if self.self_registration_client_cert_secret.is_none() {

@@ -13,7 +13,7 @@ const MAX_PREFIX: usize = 249 - "applications".len();
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Kafka")]
-pub(super) struct KafkaOptions {
+pub(crate) struct KafkaOptions {
     /// Bootstrap servers of Kafka, which then gets the events of agents, Applications and rollouts
     #[arg(long, env = "TIPHYS_PRINCIPAL_KAFKA_BROKERS", value_name = "HOST:PORT", value_delimiter = ',')]
     kafka_brokers: Vec<String>,
@@ -66,7 +66,7 @@ fn file(path: Option<&PathBuf>) -> Option<PathBuf> {
 impl KafkaOptions {
     /// Checks the options for Kafka, and returns their settings, or `None` if they name no broker. Files with
     /// credentials are not read here, so that a principal starts and deploys even if they are missing.
-    pub(super) fn check(&self, notices: &mut Vec<String>) -> Result<Option<KafkaConfig>, Problems> {
+    pub(crate) fn check(&self, notices: &mut Vec<String>) -> Result<Option<KafkaConfig>, Problems> {
         let brokers: Vec<_> = filled(&self.kafka_brokers).collect();
         let voters: Vec<_> = filled(&self.kafka_voters).collect();
         if brokers.is_empty() {

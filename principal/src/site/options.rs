@@ -4,7 +4,7 @@ use clap::{ArgAction, Args, ValueEnum};
 use tiphys_admin::site_record::Role;
 use tiphys_core::process::options::{HostPort, Problems};
 
-use super::TokenKey;
+use crate::agents::token_key::TokenKey;
 
 /// argocd-agent's names for the roles.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -15,7 +15,7 @@ enum PreferredRole {
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Standby site")]
-pub(super) struct SiteOptions {
+pub(crate) struct SiteOptions {
     /// Run this control plane as one of two sites, for disaster recovery: one is active, and the standby replicates it
     #[arg(long, env = "ARGOCD_PRINCIPAL_HA_ENABLED", action = ArgAction::Set, default_value = "false")]
     ha_enabled: bool,
@@ -47,7 +47,7 @@ pub struct SiteSettings {
 impl SiteOptions {
     /// Checks the options for failover, and returns their settings, or `None` without `--ha-enabled`. `is_alone` is
     /// true if this principal is the only one of its control plane.
-    pub(super) fn check(
+    pub(crate) fn check(
         self,
         key: Option<&TokenKey>,
         is_embedded: bool,

@@ -10,7 +10,7 @@ use crate::resource_proxy::Operator;
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Resource proxy: the clusters' API, for Argo CD and kubectl")]
-pub(super) struct ProxyOptions {
+pub(crate) struct ProxyOptions {
     /// Serve the API of the agents' clusters
     #[arg(long, env = "ARGOCD_PRINCIPAL_ENABLE_RESOURCE_PROXY", action = ArgAction::Set, default_value = "true")]
     enable_resource_proxy: bool,
@@ -64,13 +64,13 @@ pub struct ProxySettings {
 }
 
 impl ProxyOptions {
-    pub(super) fn port(&self) -> Option<u16> {
+    pub(crate) fn port(&self) -> Option<u16> {
         self.enable_resource_proxy.then_some(self.resource_proxy_listen_port)
     }
 
     /// Checks the options of the resource proxy, and returns its settings, or `None` if it is turned off. The proxy
     /// shares the `host` and the TLS `policy` of the agents' port.
-    pub(super) fn check(
+    pub(crate) fn check(
         self,
         host: Option<String>,
         policy: Option<Policy>,

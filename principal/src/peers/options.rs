@@ -5,26 +5,26 @@ use std::net::IpAddr;
 use clap::Args;
 use tiphys_core::process::options::{ListenAddress, Problems};
 
-use super::TokenKey;
+use crate::agents::token_key::TokenKey;
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Replicas")]
-pub(super) struct PeerOptions {
+pub(crate) struct PeerOptions {
     /// Address at which other replicas reach this principal, such as the pod's; required to run several
     #[arg(long, env = "TIPHYS_PRINCIPAL_PEER_HOST", value_name = "ADDRESS")]
-    pub(super) peer_host: Option<String>,
+    pub(crate) peer_host: Option<String>,
     /// Port for the other principals
     #[arg(long, env = "TIPHYS_PRINCIPAL_PEER_PORT", value_name = "PORT", default_value_t = 8005)]
-    pub(super) peer_port: u16,
+    pub(crate) peer_port: u16,
 }
 
 impl PeerOptions {
-    pub(super) fn listen(&self) -> Option<ListenAddress> {
+    pub(crate) fn listen(&self) -> Option<ListenAddress> {
         self.peer_host.clone().map(|host| ListenAddress { host: Some(host), port: self.peer_port })
     }
 
     /// Checks that other principals can reach `--peer-host`, and can have the same JWT signing key as this one.
-    pub(super) fn check(&self, key: Option<&TokenKey>) -> Problems {
+    pub(crate) fn check(&self, key: Option<&TokenKey>) -> Problems {
         let mut problems = Problems::default();
         let Some(host) = self.listen().and_then(|listen| listen.host) else { return problems };
         if host.trim_matches(['[', ']']).parse().is_ok_and(|address: IpAddr| address.is_unspecified()) {
