@@ -18,6 +18,7 @@ mod connection;
 pub(crate) mod options;
 pub(crate) mod other_principal;
 pub(crate) mod remote;
+pub mod resp;
 mod route;
 mod subscriptions;
 mod trees;

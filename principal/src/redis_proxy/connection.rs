@@ -15,11 +15,11 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 
 use super::ProxyState;
+use super::resp::command::{CommandParser, Malformed, Step};
+use super::resp::reply_markers::{Found, ReplyMarkers};
 use super::route::agent_of;
 use super::subscriptions::Follower;
 use crate::agents::pending_requests::NoAnswer;
-use crate::resp::command::{CommandParser, Malformed, Step};
-use crate::resp::reply_markers::{Found, ReplyMarkers};
 
 /// How many bytes are read from a socket at once.
 const CHUNK: usize = 32 * 1024;
