@@ -16,6 +16,7 @@ mod catalog;
 mod cluster_info;
 mod commands;
 mod component;
+mod earlier_releases;
 mod endpoint;
 mod error;
 mod feed;

@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::authority::Authority;
 use super::refusal::Refusal;
+use crate::earlier_releases;
 
 /// The renewal times are checked at least this often, because the system clock may change.
 const MAX_SLEEP: Duration = Duration::from_secs(3600);
@@ -220,14 +221,9 @@ fn read(secret: &Secret, lifetime: Option<Duration>) -> Option<CertificateTimes>
 /// Returns true if a principal issued this certificate when the agent joined, or has renewed it since.
 ///
 /// The mark for that is in the certificate itself, because Argo CD's users replace the labels and annotations of a Secret.
-/// Certificates from earlier releases have no mark, and are recognised by their name and their exact lifetime.
 fn is_from_joining(certificate: &Certificate, agent: &AgentName, lifetime: Duration) -> bool {
-    if certificate.is_renewed_by_principal() {
-        return true;
-    }
-    certificate.lifetime() == lifetime
-        && certificate.common_name.as_deref() == Some(agent.as_str())
-        && !certificate.has_purpose()
+    certificate.is_renewed_by_principal()
+        || earlier_releases::is_unmarked_join_certificate(certificate, agent, lifetime)
 }
 
 #[cfg(test)]

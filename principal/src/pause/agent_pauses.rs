@@ -12,6 +12,7 @@ use tiphys_sync::session::features::Feature;
 use crate::agents::Agent;
 use crate::agents::remote_sessions::PauseReport;
 use crate::agents::roster::AgentState;
+use crate::earlier_releases;
 
 /// The number of an agent's own pauses that the principal keeps. Any further ones that the agent reports are ignored.
 const MAX_LOCAL: usize = 16;
@@ -29,7 +30,10 @@ pub(crate) fn state_of(agent: &Agent) -> AgentState {
         // The report is outdated if the other principal has not seen one of the pauses yet, or hangs.
         let is_outdated = match remote.pauses {
             Some(reported) => pauses.state.lock().logged().any(|pause| !reported.contains(&pause.version)),
-            None => remote.state == AgentState::Running && is_paused,
+            None => earlier_releases::is_report_without_pauses_outdated(
+                remote.state == AgentState::Running,
+                is_paused,
+            ),
         };
         return if is_outdated { AgentState::Pausing } else { remote.state };
     }
@@ -254,9 +258,8 @@ impl Pauses {
 
         let mut state = self.state.lock();
         let versions = answer.versions.unwrap_or_else(|| {
-            // An agent of an earlier release names only its newest pause, which confirms all older ones.
             let in_force = state.of_fleet(&state.in_force).map(|pause| pause.version);
-            in_force.filter(|version| *version <= answer.version).collect()
+            earlier_releases::pauses_confirmed_by_newest(answer.version, in_force)
         });
         state.confirmed = Some(versions);
         state.has_selector = answer.has_selector;

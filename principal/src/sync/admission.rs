@@ -13,6 +13,7 @@ use tiphys_core::model::{AgentName, Kind, Mode, Object, SourceUid};
 use tiphys_core::process::clock;
 use tiphys_core::security::token::Subject;
 
+use crate::earlier_releases;
 use crate::registry::AgentRegistry;
 use crate::routing::mapping::is_copy_of_agents;
 use crate::sync::inventory::Inventory;
@@ -229,9 +230,7 @@ impl Admission {
     /// Returns the names of the agents for which the copies on a cluster were made.
     fn owners_of_copies(&self, claims: &ClusterClaims) -> Vec<String> {
         if claims.copies_of.is_empty() && !self.inventory.mapping().by_destination {
-            // Copies made by older releases do not name their agent. The namespace of their originals does.
-            let originals = self.originals_among(&claims.copies);
-            return originals.iter().map(|original| original.namespace().to_owned()).collect();
+            return earlier_releases::owners_of_unnamed_copies(&self.originals_among(&claims.copies));
         }
         claims.copies_of.iter().cloned().collect()
     }

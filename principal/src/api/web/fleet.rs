@@ -20,6 +20,7 @@ use crate::agents::Agents;
 use crate::agents::recent_errors::RecentError;
 use crate::agents::roster::{AgentState, Entry};
 use crate::catalog::Catalog;
+use crate::earlier_releases;
 use crate::endpoint::Parts;
 use crate::pause::PauseController;
 use crate::pause::agent_pauses::details;
@@ -123,7 +124,8 @@ pub(super) struct Reported {
 impl Reported {
     /// Returns the agent's name and session, or `None` unless the agent is connected to the principal that has answered.
     pub(super) fn into_session(self) -> Option<(AgentName, Session)> {
-        let is_connected_there = self.connected_since.is_some() && self.is_elsewhere != Some(true);
+        let is_connected_there =
+            self.connected_since.is_some() && !earlier_releases::is_reported_elsewhere(self.is_elsewhere);
         is_connected_there.then_some((self.name, self.session))
     }
 }

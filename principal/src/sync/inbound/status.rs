@@ -14,6 +14,8 @@ use tiphys_sync::protocol::operations::{self, Requested};
 use tiphys_sync::protocol::ownership::Decision;
 use tiphys_sync::protocol::{annotations, finalizers};
 
+use crate::earlier_releases;
+
 /// The type of the condition of an Application whose cluster cannot be reached.
 pub(crate) const UNREACHABLE: &str = "ClusterUnreachableError";
 /// The type of the condition that says that the cluster still owes a refresh. Until it has done that, its statuses may
@@ -43,11 +45,7 @@ pub(crate) fn take_status(existing: Option<&Object>, incoming: &Object, may_be_o
     }
     end_requested(&mut next, incoming, may_be_older);
     finalizers::show_hooks(&mut next, incoming);
-    // Earlier releases wrote this annotation. Where the ApplicationSet controller owns the Application, it removes the
-    // annotation and reconciles the whole set.
-    if let Some(annotations) = &mut next.metadata.annotations {
-        annotations.remove(annotation::LAST_UPDATED);
-    }
+    earlier_releases::remove_last_updated(&mut next);
     replace_if_changed(existing, next)
 }
 

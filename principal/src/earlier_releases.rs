@@ -1,0 +1,73 @@
+//! The principal's accommodations of earlier releases of Tiphys: of their agents, of their principals during a rolling
+//! update, and of the data that they have stored. All of them must keep working.
+//!
+//! Each names the newest released commit that needs it. The releases are, oldest first, 70f95f1, c12f8e6, 40fe948 and
+//! c79e909e. Code for argocd-agent is not listed, because that is a current peer.
+//!
+//! These accommodations are no functions of their own, and stay where they are used:
+//!
+//! | needed by | accommodation | place |
+//! |---|---|---|
+//! | 40fe948 | The ConfigMap `tiphys-clusters` names each agent's cluster. It is watched, overrules the registry, is updated with it, and is copied to a standby. | the items with `legacy` in their names in `registry.rs` and `registry/state.rs`; `LegacyClusters` in `site/copied_kind.rs` |
+//! | c12f8e6 | Other principals report sessions without `pauses`, `instance` and `delivery`. | the serde defaults of `SessionReport` in `agents/remote_sessions.rs` |
+//! | c12f8e6 | Other principals close the connection at an unknown line, so dormant agents are reported only on request. | `WITH_DORMANT` in `peers/link.rs` |
+//! | c12f8e6 | Agents know no schedules, so they are also told the pauses in force as plain ones. | `PauseMessage::pauses` in `pause/agent_pauses.rs` |
+//! | c12f8e6 | Principals write only the entry `uids` of the record of deletions, and drop its decisions and the names of clusters. | `ORIGINALS` in `sync/removals/rules/record.rs`; `learn` in `sync/removals/rules.rs` and `sync/removals/cluster_names.rs` |
+//! | c12f8e6 | Copies of autonomous agents' Applications all show the agent's own cluster, and are corrected from their status. | `has_current_destination` in `sync/mirror_location.rs` |
+//! | c12f8e6 | Agents do not say whose copies they have in another namespace, so these count as this control plane's. | `other_namespace` in `sync/admission.rs` |
+//! | 70f95f1 | Agents send no claims about their cluster, and are admitted like argocd-agent. | `mismatch` in `sync/admission.rs` |
+//! | 70f95f1 | Agents lack the feature `OriginalFinalizers`, and their copies are deleted like those of argocd-agent. | `sync/deletions/verdict.rs`; `former_agents` in `sync/destinations.rs` |
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{AgentName, Object};
+use tiphys_core::security::pki::Certificate;
+
+/// Removes the annotation with the time of the last status, which principals of 70f95f1 wrote into Applications.
+///
+/// If it stayed, the ApplicationSet controller would remove it from the Applications that it owns, and reconcile the
+/// whole set.
+pub(crate) fn remove_last_updated(application: &mut Object) {
+    if let Some(annotations) = &mut application.metadata.annotations {
+        annotations.remove(annotation::LAST_UPDATED);
+    }
+}
+
+/// Returns true if a client certificate of Argo CD looks like one that a principal of c12f8e6 issued when the agent
+/// joined. Such certificates have no mark, and are recognised by their name and their exact `lifetime`.
+pub(crate) fn is_unmarked_join_certificate(
+    certificate: &Certificate,
+    agent: &AgentName,
+    lifetime: Duration,
+) -> bool {
+    certificate.lifetime() == lifetime
+        && certificate.common_name.as_deref() == Some(agent.as_str())
+        && !certificate.has_purpose()
+}
+
+/// Returns the names of the agents for which copies of these Applications were made. Copies made by agents of 70f95f1
+/// do not name their agent, but with namespace-based mapping, the namespace of their originals does.
+pub(crate) fn owners_of_unnamed_copies(originals: &[Arc<Object>]) -> Vec<String> {
+    originals.iter().map(|original| original.namespace().to_owned()).collect()
+}
+
+/// Returns true if another principal's report about an agent is outdated, for a principal of c12f8e6, which does not
+/// say which pauses it has seen. That can be told only if it reports the agent as running although it is paused here.
+pub(crate) fn is_report_without_pauses_outdated(is_running_there: bool, is_paused_here: bool) -> bool {
+    is_running_there && is_paused_here
+}
+
+/// Returns true if another principal says that an agent is connected to a third one. Principals of c12f8e6 do not send
+/// `is_elsewhere`, and their agents count as connected to them.
+pub(crate) fn is_reported_elsewhere(is_elsewhere: Option<bool>) -> bool {
+    is_elsewhere.unwrap_or(false)
+}
+
+/// Returns the versions of the pauses that an agent confirms by naming only its `newest` one: that and all older ones
+/// `in_force`. Only agents built before c12f8e6 answer like that; 70f95f1 has no pauses yet.
+pub(crate) fn pauses_confirmed_by_newest(newest: u64, in_force: impl Iterator<Item = u64>) -> Vec<u64> {
+    in_force.filter(|version| *version <= newest).collect()
+}
