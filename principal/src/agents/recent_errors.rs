@@ -16,10 +16,10 @@ const MAX_TEXT_LENGTH: usize = 800;
 /// An error, and how often it has occurred.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, schemars::JsonSchema)]
 pub(crate) struct RecentError {
-    /// Time of the last occurrence.
+    /// When the error last occurred.
     pub(crate) last: Timestamp,
     pub(crate) times: u64,
-    /// `None` if no agent was authenticated.
+    /// The agent that the error is about. It is null if no agent was authenticated.
     pub(crate) agent: Option<AgentName>,
     pub(crate) what: String,
 }

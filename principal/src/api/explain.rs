@@ -54,19 +54,19 @@ pub struct Answer {
     pub kind: Kind,
     pub namespace: String,
     pub name: String,
-    /// All rules hold, so the agent should have the resource.
+    /// True if all rules hold, so that the agent should have the resource.
     pub belongs: bool,
     pub rules: Vec<Verdict>,
-    /// The resource exists on the agent's cluster; `None` if that was not checked.
+    /// Whether the resource exists on the agent's cluster. It is unset if that was not checked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub is_there: Option<bool>,
-    /// Its copy has the same namespace on the cluster.
+    /// True if the resource's copy on the cluster has the same namespace as the original.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub keeps_namespace: bool,
-    /// UID of the resource, if only Events tell whether the agent refuses it: see [`last_refusal`].
+    /// The resource's UID. It is set if only Kubernetes Events can tell whether the agent refuses the resource.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub events_of: Option<String>,
-    /// The agent refuses it.
+    /// True if the agent refuses the resource.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub is_refused: bool,
     pub notes: Vec<String>,

@@ -27,9 +27,9 @@ pub(in crate::api) struct AgentDetails {
     principal: PrincipalInfo,
     agent: Agent,
     applications: Vec<Application>,
-    /// Oldest first.
+    /// The changes that the agent has not acknowledged yet, oldest first.
     waiting: Vec<Waiting>,
-    /// Newest first.
+    /// The agent's recent errors, newest first.
     problems: Vec<RecentError>,
     has_runner: bool,
 }
@@ -54,7 +54,7 @@ impl AgentDetails {
     }
 }
 
-/// An unacknowledged change.
+/// A change that the agent has not acknowledged yet.
 #[derive(Debug, Serialize, Deserialize, schemars::JsonSchema)]
 struct Waiting {
     what: String,

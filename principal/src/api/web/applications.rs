@@ -14,14 +14,14 @@ use crate::servers::Principal;
 /// The error of an Application is cut to this many characters.
 const MAX_ERROR_LENGTH: usize = 300;
 
-/// Number of an agent's Applications by status.
+/// The numbers of an agent's Applications, by their status.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, schemars::JsonSchema)]
 pub(super) struct ApplicationCounts {
     total: usize,
     synced: usize,
     out_of_sync: usize,
     degraded: usize,
-    /// Degraded, Missing, OutOfSync or with an error.
+    /// The number of Applications that are Degraded, Missing or OutOfSync, or have an error.
     problems: usize,
 }
 
@@ -30,11 +30,11 @@ pub(super) struct Application {
     namespace: String,
     name: String,
     project: String,
-    /// `Synced`, `OutOfSync` or `Unknown`.
+    /// The sync status: `Synced`, `OutOfSync` or `Unknown`.
     sync: String,
-    /// `Healthy`, `Progressing`, `Degraded`, `Suspended`, `Missing` or `Unknown`.
+    /// The health: `Healthy`, `Progressing`, `Degraded`, `Suspended`, `Missing` or `Unknown`.
     health: String,
-    /// One for each source, separated by commas.
+    /// The revision of each of the Application's sources, separated by commas.
     revision: String,
     /// Argo CD's message about a failed comparison or sync, or about a degraded resource.
     error: Option<String>,

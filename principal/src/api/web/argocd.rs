@@ -13,7 +13,8 @@ use crate::endpoint::{Parts, Refused};
 
 #[derive(Debug, Serialize, schemars::JsonSchema)]
 pub(in crate::api) struct ArgoCd {
-    /// Without a slash at its end: `--web-argocd-url` on the port of the page, otherwise `url` of argocd-cm.
+    /// The address of Argo CD's user interface, without a trailing slash. On the port of the web page, it is
+    /// `--web-argocd-url` if that is set. Otherwise it is `url` of argocd-cm.
     url: Option<String>,
 }
 

@@ -36,16 +36,16 @@ pub(in crate::api) struct Fleet {
     principal: PrincipalInfo,
     agents: Vec<Agent>,
     certificates: Vec<Certificate>,
-    /// Pauses that are in force for any agent.
+    /// The pauses that are in force for at least one agent.
     pauses: Vec<Record>,
     rollouts: Vec<Report>,
-    /// The principal runs with `--catalog`, so `/api/topology` can have used edges.
+    /// True if the principal runs with `--catalog`. Only then can `/api/topology` have edges that were used.
     has_catalog: bool,
-    /// This site has a standby, so `/api/site` answers.
+    /// True if this control plane is one of two sites. Only then does `/api/site` answer.
     has_site: bool,
-    /// The newest runs of remote commands, on the port of the page.
+    /// The newest runs of remote commands. The list is empty except on the port of the web page.
     runs: Vec<View>,
-    /// Newest first.
+    /// The recent errors of the principal and its agents, newest first.
     problems: Vec<RecentError>,
     history: Samples,
 }
@@ -70,41 +70,43 @@ impl PrincipalInfo {
 #[derive(Debug, Serialize, schemars::JsonSchema)]
 pub(super) struct Agent {
     name: AgentName,
-    /// See [`Entry::state`].
+    /// The agent's state: `connected`, `slow`, `stuck`, `away`, `refused` or `unreachable`. During a pause, it is the
+    /// agent's part in the pause instead of `slow` or `stuck`.
     state: &'static str,
-    /// The reason for the state `unreachable`.
+    /// Why the agent cannot use its cluster's API server, if its state is `unreachable`.
     cluster_problem: Option<String>,
-    /// The reason for the state `refused`, with the remedy.
+    /// Why the principal refuses the agent and how to mend that, if its state is `refused`.
     refusal: Option<String>,
-    /// Empty if it has not connected since this process started.
+    /// The agent's mode, `managed` or `autonomous`. It is empty if the agent has not connected since this principal
+    /// started.
     mode: &'static str,
-    /// At most one of this and `disconnected_since` is set.
+    /// When the agent's present session began. At most one of this and `disconnected_since` is set.
     connected_since: Option<Timestamp>,
     disconnected_since: Option<Timestamp>,
-    /// Empty if it has not logged in since this process started.
+    /// The version of the agent's software. It is empty if the agent has not logged in since this principal started.
     version: String,
-    /// It is connected to another principal.
+    /// True if the agent is connected to another principal.
     pub(super) is_elsewhere: bool,
     #[serde(flatten)]
     pub(super) session: Session,
-    /// Its part in a pause of the fleet.
+    /// How far the agent has carried out the pauses of the fleet.
     pause: AgentState,
-    /// The strictest command that is in force for it.
+    /// The strictest command to the fleet that is in force for the agent.
     command: Command,
     applications: ApplicationCounts,
-    /// Labels of its cluster Secret.
+    /// The labels of the agent's cluster Secret.
     labels: BTreeMap<String, String>,
 }
 
 /// The facts that only the principal with an agent's session has.
 #[derive(Debug, Serialize, Deserialize, schemars::JsonSchema)]
 pub(super) struct Session {
-    /// Time between the last acknowledged change and its acknowledgement.
+    /// The time from the last change that the agent has acknowledged to that acknowledgement.
     lag_seconds: Option<f64>,
-    /// Number of unacknowledged changes, and the age of the oldest.
+    /// The number of changes that the agent has not acknowledged yet. `behind_seconds` is the age of the oldest.
     outbox: usize,
     behind_seconds: f64,
-    /// Resources that differed in comparisons and were sent again.
+    /// The number of resources that resyncs have found to differ at the agent, and that were sent again.
     repaired: u64,
     certificate_expiry: Option<Timestamp>,
     certificate_due: Option<Timestamp>,
@@ -169,7 +171,7 @@ impl Fleet {
 struct Certificate {
     name: String,
     expiry: Timestamp,
-    /// From then on it is a problem that it has not been replaced.
+    /// The time by which the certificate should have been replaced. After it, that is reported as a problem.
     due: Timestamp,
 }
 

@@ -24,12 +24,13 @@ struct Sample {
     lag: Duration,
 }
 
-/// One value for each sample, oldest first.
+/// The recent history of the fleet. Each list has one value for each interval, oldest first.
 #[derive(Debug, Serialize, schemars::JsonSchema)]
 pub(super) struct Samples {
     interval_seconds: u64,
     connected: Vec<usize>,
-    /// The slowest change of any agent at this principal in the interval; 0 if there was no change.
+    /// For each interval, the longest time that an agent of this principal took to acknowledge a change. It is 0 if
+    /// there was no change.
     lag_seconds: Vec<f64>,
 }
 

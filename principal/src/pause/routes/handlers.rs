@@ -379,16 +379,16 @@ pub(super) async fn stats(Running(fleet): Running<PauseController>) -> Json<Stat
 pub(super) struct AgentRow {
     name: String,
     state: AgentState,
-    /// Versions of its pauses.
+    /// The versions of the agent's pauses.
     pauses: Vec<u64>,
-    /// Versions of the pauses that select it although it takes no part.
+    /// The versions of the pauses that select the agent, but that it ignores because it has opted out of pauses.
     ignored_pauses: Vec<u64>,
     #[serde(flatten)]
     details: Details,
     disconnected_since: Option<Timestamp>,
-    /// Address of the principal that it is connected to, if there are several.
+    /// The address of the principal that the agent is connected to, if there are several principals.
     principal: Option<Arc<str>>,
-    /// Why the principal refuses it, with the remedy.
+    /// Why the principal refuses the agent and how to mend that, if it does.
     refusal: Option<String>,
 }
 
@@ -481,7 +481,7 @@ pub(super) async fn history(
     Json(fleet.log().into_iter().rev().take(page.limit.unwrap_or(10)).collect())
 }
 
-/// Numbers of messages that a resume would send.
+/// The held messages that a resume would send, counted by their kind.
 #[derive(Debug, Default, Serialize, Deserialize, schemars::JsonSchema)]
 pub(super) struct Preview {
     agents: usize,
