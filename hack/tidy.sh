@@ -55,20 +55,52 @@ done
 circles=$(awk -f hack/circles.awk "${production[@]}")
 complain 'the folders of a crate do not import each other in a circle' "$circles"
 
-# `app` knows all features. If they knew each other, nobody could change one alone.
-common='agents|api|app|argocd_settings|component|connection|error|feed|lib|metrics|options|pause|registry|resp|routing|servers'
-mapfile -t features < <(basename -s .rs {principal,agent}/src/*.rs | sort -u | grep -vxE "$common")
-for crate in principal agent; do
+# If features knew each other, nobody could change one alone. Each module of these two crates is a feature, unless it
+# is listed here with its reason.
+principal_common=(
+  agents           # the sessions of agents, through which every feature reaches them
+  api              # lists the routes of all features, and serves the pages that combine them
+  app              # creates, connects and starts all features
+  component        # the interface by which features are started and told of changes
+  earlier_releases # the accommodations of earlier releases, as plain functions without state
+  endpoint         # the rows, permissions and errors from which features build their routes
+  error            # the errors that end the process
+  feed             # the records that features publish, and the interface that takes them
+  lib              # the public names of the crate
+  metrics          # the counters that every principal exports, whichever features are on
+  options          # lists the options of all features, and checks them against each other
+  pause            # which agents are paused; every feature that changes a cluster has to obey that
+  registry         # which agents exist, and which cluster owns each name
+  routing          # which agent gets which resource, and the interface by which rollouts hold a spec
+  servers          # the interface of a feature with a port, and the principal as such a feature sees it
+)
+agent_common=(
+  app              # creates, connects and starts all features
+  argocd_settings  # the settings of the cluster's Argo CD, which several features read
+  component        # the interface by which features are started and told of changes
+  connection       # the principal, as features see it
+  earlier_releases # the accommodations of earlier releases
+  error            # the errors that end the process
+  lib              # the public names of the crate
+  metrics          # the counters that every agent exports, whichever features are on
+  options          # lists the options of all features, and checks them against each other
+)
+check_features() { # CRATE COMMON_MODULE...
+  local crate=$1 features feature files file others
+  mapfile -t features < <(basename -s .rs "$crate"/src/*.rs | grep -vxF "$(printf '%s\n' "${@:2}")")
   for feature in "${features[@]}"; do
     files=()
     for file in "${production[@]}"; do
       [[ $file =~ ^$crate/src/$feature(\.rs|/) ]] && files+=("$file")
     done
     [ ${#files[@]} -eq 0 ] && continue
-    others=$(printf '%s\n' "${features[@]}" | grep -vx "$feature" | paste -sd '|')
-    complain "$crate: $feature imports no other feature" "$(found "\\bcrate::($others|options)\\b" "${files[@]}")"
+    # `api`, `app` and `options` know all features, so importing one of them imports all.
+    others=$(printf '%s\n' "${features[@]}" api app options | grep -vx "$feature" | paste -sd '|')
+    complain "$crate: $feature imports no other feature" "$(found "\\bcrate::(\\{(.*, )?)?($others)\\b" "${files[@]}")"
   done
-done
+}
+check_features principal "${principal_common[@]}"
+check_features agent "${agent_common[@]}"
 
 # Code that two commands need belongs in `operator` or `daemon`. `reference` is a test of all commands.
 commands=$(basename -s .rs cli/src/command/*.rs)
