@@ -2,7 +2,7 @@
 # Checks the shape of the source tree, its words and commit subjects, which neither compiler nor linter does.
 #
 #   hack/tidy.sh             prints each violation with its rule
-#   hack/tidy.sh --figures   also prints the figures of docs/src/architecture.md
+#   hack/tidy.sh --figures   also prints figures about the shape of the code
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -116,7 +116,7 @@ complain 'cli: a command imports no other command' "$(
 inner=() outer=()
 for file in "${sources[@]}"; do
   case $file in
-    shared/core/src/model* | shared/sync/src/protocol* | shared/sync/src/pause* | shared/runs/* | shared/rollouts/* | principal/src/sync/removals/rules*) inner+=("$file") ;;
+    shared/core/src/model* | shared/sync/src/protocol* | shared/sync/src/pause* | shared/runs/* | shared/rollouts/* | principal/src/sync/removals/rules* | principal/src/sync/deletions/verdict*) inner+=("$file") ;;
   esac
   case $file in
     shared/sync/src/session/codec* | shared/sync/tests/* | test/*) ;;
@@ -140,6 +140,21 @@ complain 'docs/src/protocol.md lists every feature' "$(
   sed -n '/let released =/,/;/p' shared/sync/src/session/features.rs | cut -d= -f2 | grep -oE '[a-z-]+' |
     unlisted docs/src/protocol.md
 )"
+
+# The lines of product code, as FILE:NUMBER:TEXT. A file's own module of tests is its last item.
+product_lines() {
+  printf '%s\n' "${production[@]}" | grep -E '^(agent|principal|shared|cli)/(.*/)?src/' | grep -v '^cli/src/command/reference' |
+    xargs awk 'FNR == 1 { in_tests = 0 } /^mod tests \{/ { in_tests = 1 } !in_tests { print FILENAME ":" FNR ":" $0 }'
+}
+in_product() { product_lines | grep -E "$1" || [ $? -eq 1 ]; }
+
+complain "Argo CD's status is read through the views of shared/core/src/model/argocd" \
+  "$(in_product '"(operationState|Healthy|Synced)"' | grep -vE '^(shared/core/src/model|cli/src/demo)' || true)"
+complain 'unrelated values get a let each' "$(in_product ': *let \([^()=]*,[^()=]*\) = \(')"
+complain 'a condition is an if, not a filter that ignores its argument' "$(in_product '\.filter\(\|_\| ')"
+complain 'an assignment is a statement of its own' "$(in_product '(return [a-z_.*]+|=> _|\| _) = ')"
+complain "404 and 409 are recognised by tiphys_kube::client, since kube's methods ignore the code" \
+  "$(in_product '\.code == (403|404|409)|\.is_(forbidden|not_found|conflict)\(\)')"
 
 # Plain words: a comment names its subject.
 complain 'a comment does not begin with What, Whoever, Nobody or There is' \
