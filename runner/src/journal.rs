@@ -1,5 +1,8 @@
 //! The journal: a directory for each id that the runner has answered. An id whose directory exists never starts again.
 //!
+//! That directory is `runs/ID/` below `--data`. It has the request, the outcome and the output, and only the runner's
+//! account can read it.
+//!
 //! Only the runs that have a supervisor are in memory. A restart finds them by their FIFO [`EVENTS`].
 
 use std::collections::BTreeMap;

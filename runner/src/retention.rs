@@ -47,6 +47,9 @@ pub(crate) fn shortage(journal: &Path) -> io::Result<u64> {
     Ok(WANTED_FREE.saturating_sub(tiphys_keeper::free_bytes(&fs::File::open(journal)?)?))
 }
 
+/// Deletes expired records and output, and the oldest output while there is too much of it or the disk is short of space.
+/// The output of a running command always stays, and that of the last one to finish stays until it expires.
+///
 /// Returns the bytes of output that stay, without those of running commands.
 pub(crate) fn sweep(journal: &Path, max_output: u64) -> io::Result<u64> {
     let mut ended = Vec::new();

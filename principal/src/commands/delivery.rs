@@ -1,4 +1,13 @@
 //! Delivers one run to the agents that are connected to this principal, and records their answers in batches.
+//!
+//! Each agent takes three steps, so that a lost or repeated request starts nothing twice:
+//!
+//! 1. The principal asks the runner whether it would start the command. The answer has the random ID of the runner's
+//!    directory.
+//! 2. It records `running` with that ID. The record refuses this after a cancellation or a deadline, and above
+//!    `--max-parallel`.
+//! 3. It repeats one request until the answer is final, and records that. The runner writes its first answer to disk
+//!    before anything starts, and answers `unknown` for the ID of another directory.
 
 use std::collections::BTreeMap;
 use std::pin::pin;

@@ -18,6 +18,7 @@ use super::{Instance, Labels, POLL, Sink, Stdin, directory};
 
 const DEFAULT_MEMORY: Size = Size(512 << 20);
 const BOOT_TIMEOUT: Duration = Duration::from_mins(5);
+/// A virtual machine that has not shut down within this time is powered off.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 const AGENT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Bytes of output that one request reads.

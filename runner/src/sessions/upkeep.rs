@@ -92,7 +92,8 @@ impl Sessions {
         }
     }
 
-    /// Asks the providers that are named or have sessions, all at once, and returns the state of each.
+    /// Asks the providers that are named or have sessions, all at once, and returns the state of each. A provider
+    /// that does not answer changes the state of no session.
     pub(crate) async fn compare_all(
         self: &Arc<Self>,
         mut providers: BTreeSet<Provider>,
