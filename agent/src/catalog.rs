@@ -1,4 +1,5 @@
-//! Reports the edge catalog's exports to the principal, and tells the catalog whether the agent is connected.
+//! Sends the principal this cluster's exports, which are the services and keys that its edge catalog offers to other clusters,
+//! and tells the catalog whether the agent is connected.
 //!
 //! The agent meets the catalog only at the API server. Fleet-wide keys are synchronised like any other kind, in `sync`.
 
@@ -21,8 +22,11 @@ use crate::component::{Component, Context};
 /// The component that links this cluster's catalog to the principal.
 pub(crate) struct Catalog {
     client: kube::Client,
+    /// Renews the Lease that tells the catalog that the agent is connected.
     link: Arc<LinkTopic>,
+    /// Reports the services and keys that this cluster offers to others.
     exports: ConfigMapReporter,
+    /// Reports this cluster's look-ups of other clusters.
     uses: ConfigMapReporter,
 }
 

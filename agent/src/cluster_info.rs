@@ -1,4 +1,5 @@
-//! Reports this cluster's facts and health to the control plane, and the statistics that its Argo CD keeps in Redis.
+//! Reports about this cluster to the control plane: its health, the statistics that its Argo CD keeps in Redis, and its "facts",
+//! which are the version of Kubernetes and the entries of the ConfigMap `tiphys-cluster-facts`.
 
 mod facts;
 mod health;
@@ -48,7 +49,8 @@ enum HealthSource {
     Machine { problem: watch::Receiver<Option<String>>, interval: Duration },
 }
 
-/// Reports facts, health and statistics of this cluster.
+/// The component that reports this cluster's health, statistics and facts (Kubernetes version and ConfigMap
+/// `tiphys-cluster-facts`).
 pub(crate) struct ClusterReports {
     client: kube::Client,
     principal: Arc<Principal>,
@@ -97,6 +99,8 @@ impl ClusterReports {
 
 #[tonic::async_trait]
 impl Component for ClusterReports {
+    /// Keeps the reports up to date until `cancel`. A machine without Kubernetes reports no facts, and only a managed agent with
+    /// Redis reports statistics.
     async fn run(&self, cancel: CancellationToken) {
         let health_and_facts = async {
             match &self.source {

@@ -1,4 +1,4 @@
-//! Passes requests from the tunnel to the runner. The agent itself starts no command, and reads none of these requests.
+//! Passes requests from the tunnel to the runner. The agent itself starts no command, and reads none of these requests' bodies.
 
 pub(crate) mod options;
 
@@ -94,8 +94,8 @@ impl RunnerLink {
         Self { address, client, pause: Box::new(pause), connection: Mutex::default() }
     }
 
-    /// Forwards a request to the runner, and answers with status 503 if the runner does not answer. A terminal is closed when `scope`
-    /// is cancelled.
+    /// Forwards a request to the runner, and answers with status 503 if the runner does not answer. If the agent is paused, a
+    /// header tells the runner so. A terminal is closed when `scope` is cancelled.
     pub(crate) async fn serve(&self, request: Request<Incoming>, scope: CancellationToken) -> Response<Body> {
         let mut request = request.map(|incoming| body::boxed(StrictBody::from(incoming)));
         // The runner must hear of a pause. If the principal has named none, the agent adds any that it knows itself.
@@ -142,8 +142,8 @@ impl RunnerLink {
     }
 }
 
-/// Returns the name of the oldest running pod with `labels`, so that all requests reach the same journal. A pod that is being deleted
-/// still counts, because it has the outcomes of its commands.
+/// Returns the name of the oldest running pod with `labels`, so that all requests reach the same runner and its records on disk.
+/// A pod that is being deleted counts until its grace period is over, because it has the outcomes of its commands.
 ///
 /// If no pod runs, this fails with the reason why one of them does not, or returns `None` if it finds no such reason.
 async fn running_pod(pods: &Api<Pod>, labels: &str) -> Result<Option<String>, BoxError> {

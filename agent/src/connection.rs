@@ -75,7 +75,7 @@ pub(crate) const BACKOFF: Schedule = Schedule {
 const TIMEOUT_AFTER_HANG: Duration = Duration::from_millis(500);
 /// The number of these short attempts to connect after a principal has hung.
 const ATTEMPTS_AFTER_HANG: usize = 10;
-/// The default keepalive interval of the connections beside the event stream, so that dead ones are replaced.
+/// The default keepalive interval of the connections for the tunnel, pauses and manifests, so that dead ones are replaced.
 const TUNNEL_KEEPALIVE: Duration = Duration::from_secs(30);
 /// The HTTP/2 window for manifests, in bytes. It is small, because on a slow link events wait behind the manifests in flight.
 const MANIFEST_WINDOW: u32 = 256 << 10;
@@ -87,14 +87,17 @@ pub enum Error {
     Dial(#[from] transport::Error),
     #[error("credentials cannot be read: {0}")]
     Credentials(#[from] CredentialsError),
+    /// A gRPC request has ended with this status. That includes `Unavailable`, and not only refusals of the agent's identity.
     #[error("the principal refused this agent: {} ({:?}){}", .0.message(), .0.code(), remedy(.0))]
     Refused(Box<Status>),
+    /// One of the control plane's two sites is on standby. This has the error of the attempt at the other one.
     #[error("{0}; the other site is on standby: `tiphys ha promote` lets it take over")]
     Standby(Box<Self>),
     #[error("the principal did not answer in time")]
     TimedOut,
     #[error("the stream ended: {0}")]
     Ended(#[from] pump::End),
+    /// The first ping on a new connection got no answer in time.
     #[error(
         "the principal accepted the connection, and then no call got through: the path probably loses large packets (check its \
          MTU), or is very slow"
@@ -102,6 +105,7 @@ pub enum Error {
     Stalled,
     #[error("the client certificate was replaced, and the old one is about to expire")]
     Renewed,
+    /// The control plane has failed over from the site of this session to its other site.
     #[error("the other site has taken over")]
     TakenOver,
     #[error("argocd has given this cluster another name")]
@@ -226,7 +230,7 @@ pub struct Tunnel {
     pub ping: Option<Ping>,
 }
 
-/// Opens connections to the principal. It is a trait, so that simulations need no network.
+/// Opens connections to the principal. It is a trait, so that simulations need no network. The default methods never complete.
 pub trait Link: Send + Sync + 'static {
     /// Opens the event stream. `offer` are this agent's features, `claims` describe its cluster.
     fn open(
@@ -268,16 +272,19 @@ pub trait Link: Send + Sync + 'static {
 /// Connects to the principal over gRPC.
 #[derive(Clone, Debug)]
 pub struct Grpc {
+    /// How to reach the principal at the address in the agent's options.
     pub dial: DialOptions,
     pub credentials: Credentials,
     /// The namespace of Argo CD and the agent.
     pub namespace: String,
     /// The version that the agent announces. An argocd-agent principal accepts only its own.
     pub version: String,
+    /// The role and capabilities that the agent announces for its cluster.
     pub profile: Profile,
     pub compression: bool,
     /// The largest message that the event stream sends or accepts, in bytes.
     pub max_message_size: usize,
+    /// Tells which site serves this agent, if the control plane has a standby.
     pub sites: Sites,
     pub last_login: LastLogin,
     /// True while a ping on the event stream's connection has no answer. If it is still true after the session, the principal hangs.
@@ -299,7 +306,8 @@ impl Link for Grpc {
         .await
     }
 
-    /// Opens a tunnel on a new connection. It tries the token of the last login first, and logs in again if that is refused.
+    /// Opens a tunnel on a new connection. With a client certificate as credentials, it tries the token of the last login first,
+    /// and logs in again if that is refused.
     async fn tunnel(&self, mode: Mode) -> Result<Tunnel, Error> {
         let mut dial = self.dial_in_use();
         dial.stream_window = Some(tunnel::LINK_WINDOW);
@@ -347,6 +355,8 @@ impl Link for Grpc {
         ManifestClient::new(channel, &answer.access_token)
     }
 
+    /// Waits until the control plane's other site has taken over, or until a newer client certificate should replace an expiring
+    /// one.
     async fn needs_reconnect(&self) -> Error {
         let renewed = async {
             match &self.dial.tls {
@@ -414,8 +424,10 @@ impl Grpc {
         }
     }
 
-    /// Connects to one site, logs in, and opens the event stream. It tries the token of the last login first, and logs in again if
-    /// that is refused. Most other refusals are delivered as the stream's first item.
+    /// Connects to the site at `dial`, logs in, and opens the event stream. With a client certificate as credentials, it tries
+    /// the token of the last login first, and logs in again if that is refused.
+    ///
+    /// A failed login and a site on standby are errors. Any other refusal of the stream is delivered as its first item.
     async fn open_stream(
         &self,
         dial: &DialOptions,

@@ -1,5 +1,5 @@
-//! The agent, which runs in each workload cluster: applies the control plane's resources, reverts local changes to
-//! them, and reports their status.
+//! The agent, which runs in each workload cluster. A managed agent applies the control plane's resources, reverts local changes
+//! to them, and reports their status. An autonomous agent sends its cluster's own resources to the control plane.
 //!
 //! ```text
 //! informer ─▶ outbound ─▶ outbox ══▶ stream

@@ -92,10 +92,13 @@ pub struct Settings {
     pub bus: Option<Bus>,
     pub credentials: Credentials,
     pub mode: Mode,
-    /// The interval of keepalive pings. With `None`, only WebSockets and connections beside the event stream get them.
+    /// The interval of keepalive pings. With `None`, only WebSockets and the connections for the tunnel, pauses and manifests get
+    /// them.
     pub keepalive_interval: Option<Duration>,
+    /// The interval of heartbeat events on the stream. With `None`, none are sent.
     pub heartbeat_interval: Option<Duration>,
     pub announced_version: String,
+    /// The role and capabilities that the agent announces for its cluster.
     pub profile: Profile,
     pub compression: bool,
     /// The largest gRPC message that is sent or accepted, in bytes.
@@ -105,9 +108,11 @@ pub struct Settings {
     pub kubernetes: Access,
     /// The agent writes Kubernetes Events.
     pub events: bool,
+    /// How this agent takes part in pauses and shutdowns of the fleet.
     pub fleet: PauseSettings,
     pub runner: Option<RunnerAddress>,
-    /// The agent exchanges keys and exports of the edge catalog with the principal.
+    /// The agent receives the edge catalog's fleet-wide keys, and exchanges the services and keys that clusters export to each
+    /// other.
     pub catalog: bool,
     /// The most bytes of other clusters' catalog exports that this cluster stores.
     pub import_limit: u64,
@@ -122,6 +127,7 @@ pub struct Settings {
     pub cache_refresh_interval: Duration,
     /// The address at which the agent serves manifests in place of a repo-server.
     pub repo_server: Option<ListenAddress>,
+    /// The address at which the agent serves profiles for `go tool pprof`. With `None`, it serves none.
     pub profiles: Option<ListenAddress>,
     pub collector: Option<TraceCollector>,
     pub logging: Logging,

@@ -1,4 +1,6 @@
-//! Fleet control: stops writing while the fleet is paused, and ends when it is shut down.
+//! Fleet control. During a pause, the agent reverts local changes only in AppProjects. A pause of depth `syncs`, the default,
+//! also blocks the syncs of the cluster's Argo CD with `deny` sync windows, on an autonomous cluster only if its agent has opted
+//! in. At a shutdown, the agent ends.
 //!
 //! The principal sends the pauses on the event stream, or the agent asks for them. Pauses that are set at this agent are
 //! told to the principal, which treats them like those of the fleet.
@@ -41,7 +43,7 @@ pub struct PauseSettings {
     pub polling: Option<Duration>,
     /// The agent is not ready during a pause.
     pub fails_readiness: bool,
-    /// An autonomous agent stops its cluster's Argo CD during a pause, as managed ones do.
+    /// An autonomous agent blocks the syncs of its cluster's Argo CD with sync windows during a pause, as managed ones do.
     pub freezes: bool,
 }
 
@@ -56,7 +58,8 @@ impl Default for PauseSettings {
 pub(crate) enum Shutdown {
     /// The shutdown began while this agent was running, so the process should end.
     Now,
-    /// The shutdown had begun before this agent started, so the agent waits for its end.
+    /// The shutdown's pauses were already in the first state that this process got from a principal, so the agent waits for its
+    /// end.
     Before,
 }
 
@@ -65,11 +68,14 @@ pub(crate) enum Shutdown {
 struct KnownPauses {
     /// The pauses of the fleet, including those whose schedule has not begun.
     fleet: Vec<Record>,
-    /// True if `fleet` comes from a principal or from the agent's ConfigMap. Otherwise it was read from the sync windows.
+    /// True if `fleet` can be taken as complete, as when it comes from a principal or from the agent's ConfigMap. Otherwise it
+    /// was read from the sync windows, or is still empty.
     is_known: bool,
-    /// The sync windows of ended pauses stay closed until this time, unless the principal has sent the held changes earlier.
+    /// The sync windows of ended pauses stay closed until this time, so that Argo CD does not sync before the changes arrive that
+    /// the principal has held back. The principal ends this wait earlier when it has sent them.
     releasing_until: Option<Instant>,
-    /// The present pauses have stopped everything on the cluster that they should stop.
+    /// The active pauses have taken full effect: no AppProject lacks their sync windows, and no sync can still change the
+    /// cluster. For an agent that does not block Argo CD's syncs, this holds as soon as it has applied the pauses.
     is_drained: bool,
     /// When the cluster was last checked, it had AppProjects without the pauses' sync windows, or may have had some.
     may_deploy: bool,
@@ -91,7 +97,8 @@ impl KnownPauses {
         from_windows.iter().filter(|pause| answer.iter().all(|sent| sent.version != pause.version))
     }
 
-    /// Returns the newest pauses of the fleet, which the agent reports in case the principal's log has lost them.
+    /// Returns the newest pauses of the fleet, which the agent reports in case the principal's log has lost them. Pauses that
+    /// were only read from sync windows are not reported.
     fn witnessed(&self) -> &[Record] {
         if !self.is_known {
             return &[];
@@ -111,7 +118,7 @@ impl KnownPauses {
 #[derive(Debug, Serialize)]
 struct StateDescription {
     command: Command,
-    /// The agent is paused or shut down, and everything has stopped that should stop.
+    /// The agent waits for the end of a shutdown, or it is paused and Argo CD has no sync left that the pause should stop.
     drained: bool,
     /// The reason of the newest active pause.
     reason: Option<String>,
@@ -136,7 +143,7 @@ pub struct PauseState {
     changed: Arc<Notify>,
     readiness: Readiness,
     condition: Arc<Condition>,
-    /// Ends the wait of an agent that has shut down.
+    /// Is cancelled when an operator overrides a shutdown at this agent, which ends the agent's wait for the fleet's resume.
     awake: CancellationToken,
     /// Cancelled when the pauses from before the start are in force again.
     applied: CancellationToken,
@@ -149,9 +156,10 @@ struct FleetState {
     pauses: Vec<Record>,
     /// The active pauses and the schedules that are not active. Principals of earlier releases do not send this field.
     standing: Option<Vec<Record>>,
+    /// The fleet is shut down, and not only paused.
     #[serde(default)]
     shutdown: bool,
-    /// A pause has ended, and its held changes are on their way.
+    /// A pause has ended, and the changes that the principal has held back during it are on their way.
     #[serde(default)]
     is_releasing: bool,
 }
@@ -176,13 +184,13 @@ impl PauseState {
         }
     }
 
-    /// Returns the readiness check that fails while the agent is paused.
+    /// Returns the readiness check that fails while the agent is paused, unless its options or the pause keep it ready.
     pub(crate) fn readiness(&self) -> &Readiness {
         &self.readiness
     }
 
-    /// Changes the pauses, and wakes all tasks that wait for a change. If a local pause ends, the sync windows stay closed for
-    /// [`ANSWER_TIME`].
+    /// Changes the pauses, clears `is_drained` until the cluster has been checked again, and wakes all tasks that wait for a
+    /// change. If a local pause ends and the principal supports pauses, the sync windows stay closed for [`ANSWER_TIME`].
     fn change<T>(&self, change: impl FnOnce(&mut KnownPauses) -> T) -> T {
         let mut state = self.state.lock();
         state.is_drained = false;
@@ -232,7 +240,8 @@ impl PauseState {
         });
     }
 
-    /// Carries out a command for this agent alone. It can add a local pause, and can end only local pauses.
+    /// Carries out a command for this agent alone: adds a local pause, ends one, or shuts the agent down. It cannot end a pause
+    /// of the fleet.
     fn command(&self, command: Command, request: Request) -> Result<(), Invalid> {
         let now = clock::now();
         self.change(|state| {

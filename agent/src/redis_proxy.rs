@@ -97,7 +97,8 @@ impl RedisProxy {
         Self { keys, metrics, workers }
     }
 
-    /// Counts and executes a request, and queues its response or refusal as an event. A `GET` is answered later, by a reader.
+    /// Executes a request, and queues its response or refusal as an event. A `GET` is answered later, by a background task. The
+    /// metric counts all requests except pings.
     fn answer(&self, request: RedisRequest) {
         let RedisRequest { uuid, connection, body } = request;
         let label = body.label();

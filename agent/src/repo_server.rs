@@ -59,7 +59,7 @@ pub(crate) struct RepoServer<L> {
     service: Arc<ManifestService<L>>,
 }
 
-/// The state that the gRPC calls of the controller share with the background tasks.
+/// The state that the application controller's gRPC requests for manifests ("calls") share with the background tasks.
 struct ManifestService<L> {
     store: Store,
     renderer: Renderer<L>,
@@ -68,10 +68,11 @@ struct ManifestService<L> {
     metrics: Metrics,
     /// The calls that the principal has not answered, by the name of their Application. They are repeated in the background.
     retries: WorkQueue<String, Retry>,
+    /// Limits the number of responses that are decompressed at the same time.
     unpackers: Semaphore,
 }
 
-/// A call of the controller that is repeated in the background.
+/// A request of the application controller for manifests that the agent repeats at the principal in the background.
 #[derive(Clone)]
 struct Retry {
     wanted: Arc<Wanted>,
@@ -79,7 +80,7 @@ struct Retry {
     has_failed: bool,
 }
 
-/// The place from which the manifests for a call have come.
+/// The source of the manifests with which a request of the application controller is answered.
 #[derive(Clone, Copy)]
 enum Origin {
     Principal,
@@ -171,7 +172,8 @@ impl<L: Link> ManifestService<L> {
         self.reconciler.stores.applications().get(&self.key(name))
     }
 
-    /// Answers a call of the controller with manifests, and counts it. `time_limit` is the longest wait for the principal.
+    /// Answers a request of the application controller with manifests, and counts it in the metric. `time_limit` is the longest
+    /// wait for the principal.
     async fn generate(&self, wanted: Wanted, time_limit: Duration) -> Result<ManifestResponse, Failure> {
         let wanted = Arc::new(wanted);
         let count = |label: &str| self.metrics.manifest_requests.with_label_values(&[label]).inc();
@@ -181,8 +183,11 @@ impl<L: Link> ManifestService<L> {
         Ok(response)
     }
 
-    /// Chooses the manifests for a call: stored ones if they are current, and otherwise those of the principal. If the principal
-    /// gives none within `time_limit`, older stored ones may answer, depending on the failure.
+    /// Chooses the manifests for a request of the application controller: stored ones if they are current, and otherwise those of
+    /// the principal. A stored answer that the Application's status shows to be outdated is deleted first.
+    ///
+    /// If the principal gives none within `time_limit`, older stored ones may answer, depending on the failure. A request for the
+    /// spec's target revision is then repeated in the background, unless the Application's own sources have failed to render.
     async fn select(
         &self,
         wanted: &Arc<Wanted>,
@@ -226,13 +231,13 @@ impl<L: Link> ManifestService<L> {
         Ok((found, Origin::Fallback))
     }
 
-    /// Returns the stored manifests that match a call. While another replica of this agent is connected, only those of an exact
-    /// commit count, because that replica may have stored a newer answer that the watch has yet to report.
+    /// Returns the stored manifests that match a request. While another replica of this agent is connected, only those of an
+    /// exact commit count, because that replica may have stored a newer answer that the watch has yet to report.
     fn find_stored(&self, answers: &ApplicationAnswers, wanted: &Wanted) -> Option<Found> {
         answers.slots.lock().find(wanted).filter(|found| found.is_commit || !self.principal.is_replaced())
     }
 
-    /// Queues a call to be repeated in the background. Each Application has at most one in the queue.
+    /// Queues a request of the application controller to be repeated in the background. Each Application has at most one queued.
     fn queue_retry(&self, retry: Retry) {
         let name = retry.wanted.query.application.clone();
         if retry.wanted.is_explicit() || retry.has_failed {
@@ -278,7 +283,8 @@ impl<L: Link> ManifestService<L> {
         unpacked.map_err(|error| Failure::Store(format!("the manifests are damaged: {error}")))
     }
 
-    /// Repeats a call without the controller's time limit, and requests a refresh if the controller would then get another result.
+    /// Asks the principal again for manifests that it has not delivered, once the agent is connected and without a time limit.
+    /// Requests a refresh of the Application if the application controller would now get another result.
     ///
     /// Otherwise a new commit would wait for the controller's next poll, and manifests that take longer than its time limit would
     /// never arrive.

@@ -100,6 +100,7 @@ impl Component for ResourceProxy {
 /// Checks requests against the policy, and forwards them to the API server.
 pub(crate) struct Proxy {
     config: ProxyConfig,
+    /// Checks whether an object belongs to an Application, for the policy `managed`.
     managed: ApplicationObjects,
     /// The namespace of the runner's pod. Port-forwards into it are refused, even if the policy allows them.
     runner_namespace: Option<String>,

@@ -56,7 +56,7 @@ pub(crate) struct Synchronisation {
     other_namespaces: Arc<OtherNamespaces>,
 }
 
-/// The facts about this cluster from which the claims of one session were built.
+/// The results of looking at this cluster before a session, from which the agent has built its description for the principal.
 pub(crate) struct Findings {
     cluster_names: OwnNames,
     copies_elsewhere: Vec<OtherCopy>,
@@ -66,7 +66,7 @@ impl Synchronisation {
     /// Creates the stores, the reconciler and the components, and starts nothing.
     ///
     /// `argocd_settings` becomes one of the components, because copies cannot be translated before it is ready. With `has_catalog`,
-    /// fleet-wide keys are synchronised too, and the exports of other clusters up to `import_limit` bytes.
+    /// the edge catalog's fleet-wide keys are synchronised too, and the exports of other clusters up to `import_limit` bytes.
     pub(crate) fn new(
         context: &Context,
         metrics: Metrics,
@@ -142,8 +142,8 @@ impl Synchronisation {
         &self.reconciler
     }
 
-    /// Describes this cluster for a new session. Copies in other namespaces are looked for only if no principal has accepted this
-    /// process yet (`is_first`).
+    /// Describes this cluster for a new session, so that the principal can check the agent's name, mode and mapping. Copies in
+    /// other namespaces are looked for only if no principal has accepted this process yet (`is_first`).
     pub(crate) async fn describe_cluster(&self, is_first: bool) -> (ClusterClaims, Findings) {
         let copies_elsewhere =
             if is_first { self.other_namespaces.copies_elsewhere().await } else { Vec::new() };
@@ -152,7 +152,8 @@ impl Synchronisation {
         (claims, Findings { cluster_names, copies_elsewhere })
     }
 
-    /// Begins to remove this agent's copies from other namespaces, because a principal has accepted the claims that name them.
+    /// Begins to remove this agent's copies from other namespaces, because a principal has accepted the agent's description of
+    /// its cluster.
     pub(crate) fn on_accepted(&self, findings: &Findings) {
         self.other_namespaces.queue_copies_elsewhere(&findings.copies_elsewhere);
     }
@@ -167,7 +168,8 @@ impl Synchronisation {
         self.copies.take_over();
     }
 
-    /// Lets Argo CD look at the affected Applications again, when a pause stops it (`is_stopped`) or lets it go on.
+    /// Queues refreshes of the affected Applications when a pause begins to block the syncs of this cluster's Argo CD
+    /// (`is_stopped`), or ends. Argo CD would otherwise notice the changed sync windows only at its next comparison.
     pub(crate) fn on_pause(&self, is_stopped: bool) {
         self.late.check_applications(is_stopped);
     }

@@ -30,13 +30,14 @@ pub(super) struct Assembly {
     pub(super) hosts: Hosts,
 }
 
-/// The parts of an agent that exist before it runs.
+/// The values that `Agent::run` has before it creates the components, and hands to them.
 pub(super) struct Base<L> {
     pub(super) link: Arc<L>,
     pub(super) metrics: FeatureMetrics,
     pub(super) pauses: PauseState,
     /// The readiness check that passes while the API server can be used.
     pub(super) cluster: Arc<Condition>,
+    /// The port at which the agent serves manifests in place of a repo-server. It is `None` on a cluster with Git access.
     pub(super) repo_server: Option<Port>,
 }
 
@@ -80,7 +81,7 @@ pub(super) fn assemble<L: Link>(config: &Config, context: &Context, base: Base<L
     let redis_proxy =
         RedisProxy::start(context, metrics.redis_proxy, config.redis.clone(), applications.clone());
 
-    // These features follow pauses, and report about this cluster.
+    // These features follow pauses, and report about this cluster. `is_stopped` is true while a pause blocks Argo CD's syncs.
     let has_selector = config.sync.label_selector.is_some();
     let paused = sync.clone();
     let on_stop = move |is_stopped| paused.on_pause(is_stopped);

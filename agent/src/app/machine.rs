@@ -30,9 +30,13 @@ pub const NAMESPACE: &str = "default";
 /// The settings of an agent on a machine without Kubernetes.
 #[derive(Clone, Debug)]
 pub struct Settings {
+    /// The principal's address.
     pub server: HostPort,
+    /// The NATS server through which the agent reaches the principal, if it does not connect directly.
     pub bus: Option<Bus>,
+    /// The CAs with which the principal's certificate is verified.
     pub roots: Roots,
+    /// The agent's client certificate and key.
     pub identity: KeyPair,
     /// The path of the runner's Unix socket.
     pub runner: PathBuf,
@@ -42,8 +46,8 @@ pub struct Settings {
     pub heartbeat: Duration,
 }
 
-/// Prepares the configuration of a machine's agent, and the connection to its principal. Certificates are reloaded and renewed in
-/// the background until `cancel`.
+/// Prepares the configuration of an agent on a machine without Kubernetes, and the connection to its principal. Until `cancel`,
+/// certificates are reloaded in the background, and a client certificate from a Secret is renewed.
 ///
 /// `client` leads to the API server that stores the agent's state. `problem` has the reason while the machine cannot run commands.
 ///

@@ -55,10 +55,12 @@ pub struct Config {
     pub repo_server: Option<repo_server::Port>,
     /// The interval of heartbeat events on the stream. With `None`, none are sent.
     pub heartbeat: Option<Duration>,
+    /// How this agent takes part in pauses and shutdowns of the fleet.
     pub fleet: PauseSettings,
     /// The address of the runner for remote commands. With `None`, the agent accepts no commands.
     pub runner: Option<RunnerAddress>,
-    /// The agent exchanges keys and exports of the edge catalog with the principal.
+    /// The agent receives the edge catalog's fleet-wide keys, and exchanges the services and keys that clusters export to each
+    /// other.
     pub catalog: bool,
     /// The most bytes of other clusters' catalog exports that this cluster stores.
     pub import_limit: u64,
@@ -103,7 +105,9 @@ impl Config {
 pub struct Agent<L> {
     config: Config,
     link: L,
+    /// Publishes whether the agent has a session with a principal.
     connected: watch::Sender<bool>,
+    /// Becomes true when all components are ready, which includes the informers' first lists.
     synced: watch::Sender<bool>,
     /// The readiness check that passes while the API server can be used.
     cluster: Condition,
@@ -116,7 +120,8 @@ pub struct Agent<L> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
     Cancelled,
-    /// The fleet was shut down. An agent that is started again waits for the end of the shutdown.
+    /// The fleet, or this agent alone, was shut down. An agent that is started again during the fleet's shutdown waits for its
+    /// end.
     ShutDown,
     /// The agent has started during a shutdown, which is now over. The caller should start a new agent.
     Resumed,
@@ -128,7 +133,9 @@ pub struct Handle {
     connected: watch::Receiver<bool>,
     synced: watch::Receiver<bool>,
     outbox: Arc<SharedOutbox>,
+    /// Passes while the agent is connected to a principal.
     health: Readiness,
+    /// Passes while this cluster's API server can be used.
     cluster: Readiness,
     fleet: PauseState,
 }
@@ -144,7 +151,8 @@ impl Handle {
         self.health.clone()
     }
 
-    /// Returns the readiness check, which passes while the agent can use its API server, is connected, and is not paused.
+    /// Returns the readiness check, which passes while the agent can use its API server, is connected, and is not paused. A pause
+    /// does not count if it keeps agents ready, or with `--unready-when-paused false`.
     pub fn readiness(&self) -> Readiness {
         self.cluster.clone().and(&self.health).and(self.fleet.readiness())
     }
@@ -159,7 +167,7 @@ impl Handle {
         pages::pages(self.fleet.clone(), self.connected.clone())
     }
 
-    /// Waits until the informers have listed this cluster's resources. Also returns when the agent stops.
+    /// Waits until all components are ready, which includes the informers' first lists. Also returns when the agent stops.
     pub async fn ready(&self) {
         // An error means that the agent has stopped, which ends the wait, too.
         let _ = self.synced.clone().wait_for(|synced| *synced).await;

@@ -71,11 +71,14 @@ pub(crate) struct Session<L> {
     pub(crate) metrics: Arc<SessionMetrics>,
     pub(super) parts: Assembly,
     pub(crate) topics: Arc<Topics>,
+    /// The interval of heartbeat events on the stream. With `None`, none are sent.
     pub(crate) heartbeat: Option<Duration>,
     /// The delays between attempts to connect.
     pub(crate) pauses: Schedule,
     pub(crate) fleet: PauseSettings,
+    /// The agent offers to synchronise the edge catalog's data.
     pub(crate) catalog: bool,
+    /// The agent stands in for its cluster's repo-server, and so asks the principal for manifests.
     pub(crate) serves_manifests: bool,
     pub(crate) status: ConnectionStatus,
 }
@@ -272,7 +275,8 @@ impl<L: Link> Session<L> {
     }
 }
 
-/// Tells a principal's refusal of the agent from other ends of the event stream.
+/// Converts the end of the event stream into the session's error. It tells two cases from all other ends: the principal has
+/// refused this agent, or another replica of the agent is connected.
 fn reason_of(end: pump::End) -> Error {
     let pump::End::Broken(status) = end else { return Error::Ended(end) };
     match status.code() {

@@ -37,8 +37,9 @@ pub(super) enum ClientCertificate {
     Optional,
 }
 
-/// Prepares the agent's configuration and the connection to its principal. Certificates are reloaded in the background
-/// until `cancel`.
+/// Prepares the agent's configuration and the connection to its principal, and binds the repo-server's port, if any. It also
+/// starts the tasks that reload certificates and the proxy's rules, renew the client certificate, and write Events, until
+/// `cancel`.
 ///
 /// # Errors
 /// Returns the problem that prevents the start, with its remedy.
@@ -156,7 +157,7 @@ fn link(settings: &Settings, client: &kube::Client, tls: Option<ClientTls>) -> G
     dial.proxy = settings.http_proxy.clone();
     dial.bus = settings.bus.clone();
     log_route(&dial);
-    // HTTP/2 needs no keepalive by default, because calls on the stream's connection show whether the principal hangs.
+    // HTTP/2 needs no keepalive by default, because the agent's gRPC pings show whether the principal hangs.
     let by_default = dial.websocket.then_some(WEBSOCKET_KEEPALIVE);
     dial.keepalive_interval = settings.keepalive_interval.or(by_default);
     Grpc {
@@ -229,7 +230,7 @@ async fn spire_tls(spire: &Spire, policy: Policy, cancel: &CancellationToken) ->
 }
 
 /// Builds the TLS configuration from files or Secrets, and reloads it when they change, until `cancel`. Without `roots`, the
-/// principal's certificate is not verified.
+/// principal's certificate is not verified. If `certificate` is optional and `identity` cannot be read, the agent presents none.
 pub(super) async fn client_tls(
     reader: &Reader,
     roots: Option<&Roots>,

@@ -32,6 +32,7 @@ const PING_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) struct Hosts {
     /// The resource proxy, or `None` if the control plane has no access to this cluster's API.
     pub(crate) cluster: Option<Arc<Proxy>>,
+    /// The link to the runner of remote commands, or `None` if the agent has no runner.
     pub(crate) runner: Option<Arc<RunnerLink>>,
 }
 
@@ -51,7 +52,8 @@ impl Hosts {
         self.features().iter().any(|(feature, is_served)| *is_served && principal.has(*feature))
     }
 
-    /// Passes a request to the runner if it names the runner's host, and otherwise to the resource proxy.
+    /// Passes a request to the runner if it names the runner's host, and otherwise to the resource proxy. Answers with status 403
+    /// if that feature is turned off. An upgraded connection is closed when `scope` is cancelled.
     async fn serve(&self, request: Request<Incoming>, scope: CancellationToken) -> Response<Body> {
         let refuse = |why| Refusal::new(StatusCode::FORBIDDEN, "policy", why).into_response();
         if request.uri().host() == Some(runner::HOST) {
@@ -68,8 +70,8 @@ impl Hosts {
     }
 }
 
-/// Opens a tunnel if the principal supports it, and reopens it with backoff when it breaks. Dropping the future closes the tunnel
-/// with all its requests.
+/// Opens a tunnel if both sides have the resource proxy or both have remote commands, and reopens it with backoff when it breaks.
+/// `features` are the principal's. Dropping the future closes the tunnel with all its requests.
 pub(crate) async fn keep_tunnel_open(
     link: &impl Link,
     mode: Mode,

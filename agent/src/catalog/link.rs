@@ -78,6 +78,7 @@ impl Topic for LinkTopic {
         &[]
     }
 
+    /// Notes the present time for the Lease, and asks to be called again. Does neither if the principal sends no fleet-wide keys.
     fn compare(&self, peer: &Features) -> Option<Duration> {
         if !peer.has(Feature::Keys) {
             return None;

@@ -23,6 +23,7 @@ pub(super) struct ReportSource {
     parse: fn(String) -> Result<Value, BoxError>,
     target: &'static [Target; 1],
     kind: EventKind,
+    /// The report is sent only to a principal that has this feature.
     feature: Feature,
     /// The warning that is logged if the entry cannot be read.
     warning: &'static str,

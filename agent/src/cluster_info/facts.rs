@@ -1,4 +1,5 @@
-//! Reports the version of Kubernetes and the cluster's ConfigMap of facts to the control plane.
+//! Reports the cluster's facts to the control plane: the version of Kubernetes, and the entries of the ConfigMap
+//! `tiphys-cluster-facts`, which templates there can use.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Notices that this cluster's API server does not answer, and tells the readiness check and the principal.
+//! Notices that this cluster's API server does not answer, and tells the readiness check and the principal. On a machine without
+//! Kubernetes, it reports why the machine cannot run commands instead.
 
 use std::time::Duration;
 
@@ -31,7 +32,8 @@ pub(super) const REPORT: Report<Health> = Report {
     document: |health| Some(json!(health)),
 };
 
-/// Reports the beginning and the end of each outage of the API server, to the principal and to `readiness`. Never returns.
+/// Reports the beginning and the end of each outage of the API server that lasts at least `TIMEOUT`, to the principal and to
+/// `readiness`. Never returns.
 ///
 /// The API server is probed only while the watch that fills `store` is interrupted. The probe tells an outage from a long list,
 /// and notices its end earlier than the watch's next attempt would.
@@ -69,8 +71,8 @@ pub(super) async fn follow_api_server(
     }
 }
 
-/// Reports the problem that another task finds on a machine, after each change and at each `interval`. Returns when that task
-/// has ended.
+/// Reports the health of a machine without Kubernetes, after each change and at each `interval`. `problem` has the reason while
+/// the machine cannot run commands. Returns when its sender is dropped.
 pub(super) async fn follow_machine(
     topic: &ReportTopic<Health>,
     mut problem: watch::Receiver<Option<String>>,

@@ -37,7 +37,8 @@ impl ManifestClient {
         self.read_answer(query).await.map_err(|status| Error::Refused(Box::new(status)))
     }
 
-    /// Sends the query, joins the chunks of the response, and decodes them. An answer without sources or a failure is an error.
+    /// Sends the query, joins the chunks of the response, and decodes them. An answer that is too large, or has neither sources
+    /// nor a failure, is an error.
     async fn read_answer(&self, query: Query) -> Result<Answer, Status> {
         let mut client = ManifestsClient::new(self.0.channel.clone());
         let mut chunks = client.render(self.0.request(query)).await?.into_inner();

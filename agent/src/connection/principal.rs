@@ -23,8 +23,9 @@ pub(crate) struct Principal {
     outbox: Arc<SharedOutbox>,
     namespaces: Namespaces,
     agent_name: GivenName,
+    /// The principal has refused this process, because another replica of the agent is connected.
     is_replaced: AtomicBool,
-    /// The principal's features, or `None` until it has announced them.
+    /// The features of the last principal that has announced any, or `None` before that. They stay when the session ends.
     features: Mutex<Option<Features>>,
 }
 
@@ -63,7 +64,8 @@ impl Principal {
         self.agent_name.set(name);
     }
 
-    /// Returns true while another process is connected as this agent. This one then writes nothing to the cluster.
+    /// Returns true while another process is connected as this agent. This one then reverts no local changes and recreates no
+    /// copies.
     pub(crate) fn is_replaced(&self) -> bool {
         self.is_replaced.load(Ordering::Relaxed)
     }
@@ -82,10 +84,12 @@ impl Principal {
         *self.features.lock() = Some(peer.clone());
     }
 
+    /// Returns true if the principal has announced `feature`, and false while its features are unknown.
     pub(crate) fn has(&self, feature: Feature) -> bool {
         self.features.lock().as_ref().is_some_and(|features| features.has(feature))
     }
 
+    /// Returns false for an argocd-agent principal, and also while the principal's features are unknown.
     pub(crate) fn is_tiphys_principal(&self) -> bool {
         self.has(Feature::Resync)
     }

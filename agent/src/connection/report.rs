@@ -1,4 +1,4 @@
-//! A topic that keeps the principal informed of one value, such as the cluster's health, facts or exports.
+//! A topic that keeps the principal informed of one value, such as the cluster's health or the exports of its edge catalog.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -98,6 +98,7 @@ impl<T: Send + 'static> Topic for ReportTopic<T> {
         self.is_supported.store(false, Ordering::Relaxed);
     }
 
+    /// Notes whether the new session's principal supports the report, and queues the report if it is due.
     fn compare(&self, peer: &Features) -> Option<Duration> {
         let is_supported = peer.has(self.report.feature);
         self.is_supported.store(is_supported, Ordering::Relaxed);

@@ -1,5 +1,5 @@
 //! Failover between the two sites of a control plane, if it has a standby. The agent connects to the site that serves it, and
-//! "visits" the other one with a periodic call.
+//! "visits" the other one: it sends a periodic gRPC request there, which carries the newest term and returns that site's.
 //!
 //! Each takeover begins a new term, which the active site signs. A ConfigMap keeps the second site's address and the newest term.
 //! With them, a restarted agent finds the second site while the first one is lost, and is not served by a site that was replaced.
@@ -65,7 +65,8 @@ struct KnownSites {
 }
 
 impl KnownSites {
-    /// Returns the data that the ConfigMap should have, which is empty without a second site. `first` leads to the first site.
+    /// Returns the data that the ConfigMap should have. It is empty without a second site, and if the first one serves the agent
+    /// without a term. `first` leads to the first site.
     fn entries(&self, first: &DialOptions) -> BTreeMap<String, String> {
         let Some(second) = &self.second else { return BTreeMap::new() };
         // Without a term, only one site is left. The second one's address is then needed only if it is that site.
@@ -113,7 +114,7 @@ impl Sites {
         Self { maps: Some(Api::namespaced(client, namespace)), ..Self::default() }
     }
 
-    /// Restores the state from the ConfigMap. Only the first call does anything.
+    /// Restores the state from the ConfigMap, and waits while the API server is unavailable. Only the first call does anything.
     async fn load(&self, first: &DialOptions) {
         let Some(maps) = &self.maps else { return };
         let reading = || async {
@@ -139,7 +140,7 @@ impl Sites {
         Ok(())
     }
 
-    /// Returns the options for dialling the site in use. `first` has those of the first site.
+    /// Returns the options for dialling the site in use. `first` has those of the first site, which over NATS are always used.
     pub(super) fn in_use(&self, first: &DialOptions) -> DialOptions {
         let state = self.state.lock();
         match &state.second {
@@ -176,8 +177,10 @@ impl Sites {
         state.term = term.map(str::to_owned);
     }
 
-    /// Reads the second site's address from the `metadata` of a response, if the first site has sent it. The second site knows the
-    /// first one only by an address for principals, which may not work for this agent.
+    /// Takes the second site's address from the `metadata` of a response of the first site, and forgets it if that has none.
+    ///
+    /// Responses of the second site are ignored. It knows the first one only by an address for principals, which may not work for
+    /// this agent.
     fn learn_address(&self, metadata: &MetadataMap, sender: Site) {
         if sender == Site::First {
             let address = metadata.get(ADDRESS_KEY).and_then(|address| address.to_str().ok());
@@ -205,8 +208,8 @@ impl Sites {
 }
 
 impl Grpc {
-    /// Makes an attempt at the site in use, and at the other site if that one is unavailable. A success there makes it the site in
-    /// use. If both fail and one of them is on standby, the error says that it can be promoted.
+    /// Runs `attempt` with the address of the site in use, and if that site is unavailable, with that of the other one, which on
+    /// success becomes the site in use. If both fail and one of them is on standby, the error says that it can be promoted.
     pub(super) async fn at_serving_site<T, F: Future<Output = Result<T, Error>>>(
         &self,
         attempt: impl Fn(DialOptions) -> F,
@@ -244,7 +247,8 @@ impl Grpc {
         }
     }
 
-    /// Visits the other site during a session, and returns when it has taken over. Meanwhile it saves the sites in the ConfigMap.
+    /// Sends periodic requests ("visits") to the site that does not serve this session, and returns when that site has taken
+    /// over. Without a second site or a term, it never returns. Meanwhile it saves the sites in the ConfigMap.
     ///
     /// The visits tell a standby that this agent can reach it, and tell a site that was replaced the newer term.
     pub(super) async fn visit_other_site(&self) {

@@ -216,7 +216,9 @@ pub(super) async fn with_timeout<T>(
 pub struct SecretStore {
     secrets: Api<KubeSecret>,
     namespace: String,
+    /// An existing certificate is overwritten. Otherwise it makes the write fail.
     replace: bool,
+    /// The ID of the join token, which is written into an annotation of the certificate's Secret.
     token_id: Option<String>,
 }
 
@@ -243,7 +245,7 @@ impl SecretStore {
         }
     }
 
-    /// Records in the certificate's Secret that it is from this token.
+    /// Returns a store that annotates the certificate's Secret with the ID of `token` when it writes that Secret.
     #[must_use]
     pub fn for_token(self, token: &JoinToken) -> Self {
         Self { token_id: Some(token.id.clone()), ..self }
@@ -283,7 +285,8 @@ impl SecretStore {
         self.write(material, &PostParams::default()).await
     }
 
-    /// Writes both Secrets. `params` can make it a dry run.
+    /// Writes the Secrets with the agent's certificate and with the CAs. Without `replace`, an existing certificate makes it fail
+    /// before anything is written. `params` can make it a dry run.
     async fn write(&self, material: &TlsCredentials, params: &PostParams) -> Result<(), Error> {
         let own = [("tls.crt", material.chain.as_slice()), ("tls.key", material.key.expose())];
         let mut certificate = new_secret(CERTIFICATE_SECRET, &own);

@@ -114,7 +114,8 @@ impl Renewal {
         }
     }
 
-    /// Generates a new key, has the principal sign it, and writes both into the Secret, if that is labelled for renewal.
+    /// Generates a new key, has the principal issue a certificate for it, and writes both into the agent's Secret. Does nothing
+    /// if that Secret is not labelled for renewal.
     async fn renew(&self, current: &Certificate) -> Result<RenewalOutcome, Error> {
         let mut secret = self.secrets.get(&self.name).await?;
         if secret.labels().get(label::RENEW).is_none_or(|value| value != "true") {

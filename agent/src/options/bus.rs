@@ -15,6 +15,7 @@ pub(super) struct AgentBusOptions {
 }
 
 impl AgentBusOptions {
+    /// Returns the NATS server through which the agent reaches the principal, or `None` without `--bus`.
     pub(super) fn check(&self, is_plaintext: bool, is_websocket: bool) -> Result<Option<Bus>, Problem> {
         match (self.broker.check(is_plaintext)?, &self.bus_name) {
             (Some(_), _) if is_websocket => Err(Problem::new(

@@ -78,7 +78,7 @@ impl Cluster {
         stores.of(Kind::Application).is_current() && stores.of(Kind::AppProject).is_current()
     }
 
-    /// Returns the syncs and AppProjects that `pauses` have not stopped yet.
+    /// Returns the AppProjects that still lack the sync windows of `pauses`, and the syncs that can still change the cluster.
     fn unfinished(&self, pauses: &[Record]) -> Unfinished {
         if pauses.is_empty() {
             return Unfinished::default();
@@ -107,7 +107,8 @@ fn reset_halted_sync(existing: Option<&Object>) -> Decision {
 impl PauseState {
     /// Applies each change of the pauses to the cluster and the readiness, and then confirms it to the principal. Never returns.
     ///
-    /// `on_stop` is called with true when Argo CD has to stop, and with false when it may go on.
+    /// `on_stop` is called with true when a pause begins to block the syncs of this cluster's Argo CD, and with false when
+    /// Argo CD may sync again. The agent itself keeps running.
     pub(super) async fn apply(&self, cluster: &Cluster, on_stop: impl Fn(bool)) {
         let settings = self.settings;
         let stops_argocd =
@@ -117,7 +118,7 @@ impl PauseState {
 
         let mut has_changed = false;
         loop {
-            // Subscribes before the snapshot is taken, so that a change during the pass begins another one.
+            // Subscribes before the snapshot is taken, so that a change during `run_pass` leads to another run at once.
             let changed = self.changed.notified();
             let now = clock::now();
             let known = self.state.lock().clone();
@@ -127,8 +128,9 @@ impl PauseState {
         }
     }
 
-    /// Reads the pauses from before the start: from the agent's ConfigMap, or else from the sync windows. Returns when the
-    /// ConfigMap with local commands has been read, too.
+    /// Reads the pauses from before the start into the shared state: from the ConfigMap in which the agent stores them, or else
+    /// from the sync windows. An agent that does not block Argo CD's syncs restores none. Returns when the ConfigMap with local
+    /// commands has been read, too.
     async fn restore(&self, cluster: &Cluster, setup: Setup) -> Restored {
         let StoredPauses { pauses: stored, is_recent } = if setup.stops_argocd {
             stored::read(&cluster.maps).await
@@ -154,8 +156,8 @@ impl PauseState {
         Restored { stored, read_at, is_from_windows: in_windows.is_some(), was_stopped }
     }
 
-    /// Carries out the machine's steps, and reports the result of each stage back to it, until it sleeps. Returns the length of
-    /// that sleep.
+    /// Applies the pauses to the cluster once: does the I/O of each stage that the state machine asks for, and reports the result
+    /// back to it, until it sleeps. Returns the length of that sleep. `on_stop` hears whether Argo CD's syncs are blocked.
     async fn run_pass(
         &self,
         machine: &mut PauseMachine,
@@ -191,7 +193,8 @@ impl PauseState {
         }
     }
 
-    /// Carries out one effect that the machine has decided on.
+    /// Carries out one effect that the pause state machine has decided on. `on_stop` is called with true when a pause begins to
+    /// block the syncs of this cluster's Argo CD, and with false when Argo CD may sync again. The agent itself keeps running.
     fn perform(&self, effect: Effect, cluster: &Cluster, on_stop: &impl Fn(bool)) {
         match effect {
             Effect::SetPauses(pauses) => cluster.reconciler.set_pauses(pauses),

@@ -89,7 +89,8 @@ impl PauseState {
         }
     }
 
-    /// Waits for the end of a shutdown. Returns false if cancelled.
+    /// Fails the readiness check, and waits until the principal says that the fleet's shutdown is over, or an operator overrides
+    /// it at this agent. Returns true then, and false if cancelled.
     pub(crate) async fn sleep<L: Link>(&self, link: &L, mode: Mode, cancel: &CancellationToken) -> bool {
         tracing::info!("the fleet is shut down; waiting for `tiphys fleet resume`");
         self.condition.not_ready("the fleet is shut down: tiphys fleet resume");

@@ -17,13 +17,14 @@ pub(crate) struct PauseFollower<L> {
     state: PauseState,
     cluster: Cluster,
     link: Arc<L>,
-    /// Called with true when Argo CD has to stop, and with false when it may go on.
+    /// Called with true when a pause begins to block the syncs of this cluster's Argo CD, and with false when it may sync again.
     on_stop: Box<dyn Fn(bool) + Send + Sync>,
 }
 
 impl<L> PauseFollower<L> {
     /// Creates the component. `has_selector` says that the agent has a label selector, which may hide AppProjects from it. `on_stop`
-    /// is called with true when Argo CD has to stop, and with false when it may go on.
+    /// is called with true when a pause begins to block the syncs of this cluster's Argo CD, and with false when it may sync
+    /// again.
     pub(crate) fn new(
         context: &Context,
         state: PauseState,

@@ -1,5 +1,7 @@
 //! Decides how this cluster follows the pauses. This module does no I/O and reads no clock.
 //!
+//! Argo CD is "stopped" while a pause blocks its syncs with `deny` sync windows, which are then "closed". Its pods keep running.
+//!
 //! The work is done in passes. A pass begins when the pauses change or a timer ends, and goes through these stages. It
 //! skips those that it does not need.
 //!
@@ -26,19 +28,20 @@ use tokio::time::Instant;
 use super::stored::{CHECK_INTERVAL, WriteOutcome};
 use super::{KnownPauses, PauseSettings};
 
-/// The first delay between two passes while Argo CD is stopped or a write is outstanding. It doubles with each pass.
+/// The first delay between two checks of the cluster while Argo CD's syncs are blocked, or a write of the ConfigMap with the
+/// pauses is outstanding. It doubles with each check.
 const FIRST_POLL_DELAY: Duration = Duration::from_millis(10);
 /// The limit up to which [`FIRST_POLL_DELAY`] doubles.
 const MAX_POLL_DELAY: Duration = Duration::from_secs(1);
-/// The delay between two passes on a cluster that has no pauses.
+/// The delay between two checks of a cluster that has no pauses.
 const IDLE_DELAY: Duration = Duration::from_secs(3600);
 
 /// The facts about this agent that stay the same as long as it runs.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Setup {
     pub(super) settings: PauseSettings,
-    /// A pause stops this cluster's Argo CD with sync windows. This holds for managed agents, and for autonomous ones that
-    /// have opted in.
+    /// A pause blocks the syncs of this cluster's Argo CD with sync windows. This holds for managed agents, and for autonomous
+    /// ones that have opted in, unless fleet control is turned off.
     pub(super) stops_argocd: bool,
     /// The agent has a label selector, which may hide AppProjects from it.
     pub(super) has_selector: bool,
@@ -53,11 +56,13 @@ pub(super) struct Restored {
     pub(super) read_at: Instant,
     /// The ConfigMap was missing, and the pauses were read from the sync windows of the AppProjects instead.
     pub(super) is_from_windows: bool,
-    /// A pause has ended shortly before the start, so Argo CD may still have to be told that it can go on.
+    /// The stored pauses have changed shortly before the start, and none is active. So a pause may just have ended, and Argo CD
+    /// may still need refreshes to go on with its syncs.
     pub(super) was_stopped: bool,
 }
 
-/// The states of a pass. Each names the I/O that the machine waits for, and the [`Observation`] that ends it.
+/// The states of a pass, which is one run of applying the pauses to the cluster. Each names the I/O that the state machine waits
+/// for, and the [`Observation`] that ends it. "The ConfigMap" is the one in which the agent stores the fleet's pauses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
     /// Looks for copies of AppProjects. They show that a managed cluster's agent was started in the wrong mode, and must not
@@ -90,11 +95,11 @@ pub(super) enum Observation {
     Pauses { known: KnownPauses, now: Timestamp, has_changed: bool },
     /// Tells whether any AppProject on the cluster is a copy of one at the control plane.
     Copies { exist: bool },
-    /// Has the pauses in the ConfigMap, or `None` if the API server did not answer.
+    /// Has the pauses in the ConfigMap, or `None` if the read has failed or timed out.
     StoredPauses(Option<Vec<Record>>),
     /// The ConfigMap was not read, because another replica of this agent is connected and maintains it.
     Replaced,
-    /// Tells whether the pauses had stopped everything on the cluster before the write.
+    /// Tells whether, before the write, the AppProjects had the pauses' sync windows and no sync could still change the cluster.
     ProgressBeforeWrite { is_drained: bool },
     /// Tells how the write of the ConfigMap has ended.
     Written(WriteOutcome),
@@ -106,14 +111,15 @@ pub(super) enum Observation {
     Progress(Unfinished),
 }
 
-/// An action that neither waits nor fails, so the machine needs no result of it.
+/// An action that neither waits nor fails, so the pause state machine needs no result of it.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Effect {
-    /// Tells the reconciler the pauses, during which it reverts no local changes.
+    /// Gives the reconciler the unexpired pauses and schedules. While one is active, it reverts local changes only in
+    /// AppProjects.
     SetPauses(Vec<Record>),
     /// Gives all AppProjects the sync windows of these pauses, and removes those of other pauses.
     SetWindows(Vec<Record>),
-    /// Tells the rest of the agent that Argo CD has to stop, or that it may go on.
+    /// Tells the rest of the agent that a pause now blocks the syncs of this cluster's Argo CD (true), or no longer does (false).
     AnnounceStop { is_stopped: bool },
     /// Lets the readiness check pass.
     SetReady,
@@ -121,7 +127,8 @@ pub(super) enum Effect {
     SetNotReady(String),
     /// Lets the agent's start go on, because the pauses from before the start are in force again.
     MarkApplied,
-    /// Stores the fields of the same names in [`KnownPauses`], for the agent's state page and for polling requests.
+    /// Stores whether the pauses have stopped all syncs of Argo CD, and whether an AppProject may lack their sync windows. The
+    /// agent's state page and its polling requests read both from [`KnownPauses`].
     RecordProgress { is_drained: bool, may_deploy: bool },
     /// Sends this message to the principal.
     Acknowledge(Acknowledgement),
@@ -134,7 +141,7 @@ pub(super) struct Step {
     pub(super) next: Stage,
 }
 
-/// The message that tells the principal which pauses this cluster follows, and how far they have stopped it.
+/// The message that tells the principal which pauses this cluster follows, and how far they have stopped its Argo CD.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Acknowledgement {
     /// The highest of `versions`, or 0 if that list is empty.
@@ -157,12 +164,12 @@ pub(super) struct Acknowledgement {
 #[derive(Debug, PartialEq, Eq)]
 struct WriteAttempt {
     pauses: Vec<Record>,
-    /// The pauses had stopped everything. If that becomes true after a refusal, the API server has accepted the sync windows,
-    /// so it admits the agent again.
+    /// The AppProjects had the pauses' sync windows, and no sync was left. If that becomes true after a refusal, the API server
+    /// has accepted the sync windows, so it admits the agent again.
     is_drained: bool,
 }
 
-/// The values that belong to the current pass.
+/// The values that belong to the current pass, which is one run of applying the pauses to the cluster.
 #[derive(Debug, Default)]
 struct Pass {
     known: KnownPauses,
@@ -184,9 +191,10 @@ pub(super) struct PauseMachine {
     setup: Setup,
     /// The pauses at the start were read from sync windows, so they can be applied before a principal has confirmed them.
     is_from_windows: bool,
-    /// The pauses whose sync windows are closed. An ended pause stays here until its held changes have arrived.
+    /// The pauses whose sync windows, if they have any, block syncs now. An ended pause stays here until the changes have arrived
+    /// that the principal has held back during it.
     closed: Vec<Record>,
-    /// The value of the last [`Effect::AnnounceStop`].
+    /// A pause blocks the syncs of this cluster's Argo CD, according to the last [`Effect::AnnounceStop`].
     is_stopped: bool,
     /// Argo CD's messages that a sync is halted may be from before the pause, and have not been overwritten yet.
     has_stale_messages: bool,
@@ -276,7 +284,9 @@ impl PauseMachine {
         Step { effects: std::mem::take(&mut self.effects), next }
     }
 
-    /// Works out which pauses are active at `now` and which sync windows are closed, and applies both.
+    /// Works out which pauses are active at `now` and which sync windows are closed, and applies both. An agent that may have
+    /// been started in the wrong mode looks for copies before it touches the windows. `at` is the same moment on the monotonic
+    /// clock.
     fn begin_pass(&mut self, known: KnownPauses, now: Timestamp, at: Instant) -> Stage {
         let mut standing = [known.fleet.as_slice(), &known.local].concat();
         standing.retain(|pause| pause.is_standing(now));
@@ -315,7 +325,9 @@ impl PauseMachine {
         self.effects.push(Effect::SetWindows(windows));
     }
 
-    /// Tells the rest of the agent whether Argo CD is stopped and whether the agent is ready, and goes on to the ConfigMap.
+    /// Tells the rest of the agent whether Argo CD's syncs are blocked, if that has changed, sets the readiness, and lets the
+    /// agent's start go on. The next stage reads the ConfigMap with the stored pauses if that is due, or else writes it if it is
+    /// outdated.
     fn announce(&mut self, at: Instant) -> Stage {
         let is_stopped = self.closed.iter().any(|pause| pause.depth == Depth::Syncs);
         if is_stopped != self.is_stopped {
@@ -368,7 +380,8 @@ impl PauseMachine {
         Stage::Writing
     }
 
-    /// Records how the write of the ConfigMap has ended. The next pass repeats a failed write, but not a refused one.
+    /// Records how the write of the ConfigMap has ended. The next pass repeats a failed write. A refused one is repeated only
+    /// when its circumstances change, or after the next periodic read of the ConfigMap.
     fn on_written(&mut self, outcome: WriteOutcome) -> Stage {
         match outcome {
             WriteOutcome::Done => {
@@ -398,8 +411,8 @@ impl PauseMachine {
         if self.setup.stops_argocd { Stage::MeasuringProgress } else { self.end_pass(None) }
     }
 
-    /// Records how far the cluster has stopped, tells the principal if that is news, and chooses the time of the next pass.
-    /// `unfinished` is `None` if this agent does not stop Argo CD.
+    /// Records how far Argo CD's syncs have stopped, tells the principal if that is news, and chooses when the pauses are next
+    /// applied. `unfinished` is `None` if this agent does not block Argo CD's syncs.
     fn end_pass(&mut self, unfinished: Option<Unfinished>) -> Stage {
         let is_drained = unfinished.as_ref().is_none_or(Unfinished::is_empty);
         let has_open_projects = unfinished.as_ref().is_none_or(|found| !found.open_projects.is_empty());

@@ -30,6 +30,7 @@ pub(crate) fn pages(fleet: PauseState, connected: watch::Receiver<bool>) -> Rout
 struct Parameters {
     reason: String,
     updated_by: String,
+    /// How long a pause lasts. With `None`, it does not expire.
     #[serde(rename = "for")]
     length: Option<String>,
     /// Asks to end the fleet's pauses or its shutdown for this agent, while it has no principal that could end them.
@@ -51,8 +52,8 @@ fn command(command: Command) -> MethodRouter<PauseState> {
     )
 }
 
-/// Carries out a command, and answers with the agent's new state or with an error. An override of the fleet's pauses is refused
-/// while the principal is connected.
+/// Carries out a command, and answers with the agent's new state or with an error. An override is refused while the principal is
+/// connected and a pause of the fleet is active.
 fn run(fleet: &PauseState, command: Command, parameters: Parameters, is_connected: bool) -> Response {
     let Parameters { reason, updated_by, length, is_override } = parameters;
     tracing::info!(command = command.as_str(), reason, updated_by, is_override, "command to this agent");

@@ -21,14 +21,14 @@ const CHANGED: &str = "changed";
 const RECENT: SignedDuration = SignedDuration::from_mins(10);
 /// The delays between attempts to read the ConfigMap at the start.
 const BACKOFF: Schedule = Schedule::between(Duration::from_millis(500), Duration::from_secs(2));
-/// The timeout of requests to the API server during a pass, so that a slow request does not hold up the next pause.
+/// The timeout of requests to the API server while pauses are applied, so that a slow request does not hold up the next pause.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 /// The ConfigMap is read this often while it has pauses, or should have. Agents have no permission to watch it.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The content of the ConfigMap at the agent's start.
 pub(super) struct StoredPauses {
-    /// The stored pauses, or `None` if the agent has never been paused, or the ConfigMap is lost or may not be read.
+    /// The stored pauses, or `None` if the agent has never been paused, or the ConfigMap is lost, damaged or may not be read.
     pub(super) pauses: Option<Vec<Record>>,
     /// The pauses have changed within the last ten minutes.
     pub(super) is_recent: bool,
@@ -50,7 +50,8 @@ fn parse(map: ConfigMap) -> Option<Vec<Record>> {
     serde_json::from_str(&map.data?.remove(KEY)?).inspect_err(explain).ok()
 }
 
-/// Reads the stored pauses with a single attempt. Returns `None` if it fails, and an empty list if the ConfigMap is missing.
+/// Reads the stored pauses with a single attempt. Returns `None` if it fails, and an empty list if the ConfigMap is missing or
+/// damaged.
 pub(super) async fn check(maps: &Api<ConfigMap>) -> Option<Vec<Record>> {
     let found = tokio::time::timeout(TIMEOUT, maps.get_opt(STORED_PAUSES)).await.ok()?.ok()?;
     Some(found.and_then(parse).unwrap_or_default())

@@ -10,6 +10,7 @@ use tiphys_sync::session::topic::{Outcome, Topic};
 
 use super::PauseState;
 
+/// The topic that takes the fleet's pauses from the event stream. An agent that polls for them ignores these events.
 pub(super) struct PauseTopic(pub(super) PauseState);
 
 impl Topic for PauseTopic {
@@ -17,6 +18,7 @@ impl Topic for PauseTopic {
         &[Target::FleetControl]
     }
 
+    /// Records whether the new session's principal supports pauses, and logs how they arrive.
     fn compare(&self, peer: &Features) -> Option<Duration> {
         let is_supported = peer.has(Feature::Control);
         let settings = &self.0.settings;

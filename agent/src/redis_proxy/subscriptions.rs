@@ -24,6 +24,7 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 /// The most subscriptions that the principal may have, which bounds the agent's memory.
 const MAX_SUBSCRIPTIONS: usize = 16 * 1024;
 
+/// The principal's subscriptions to channels of this cluster's Redis, and the one connection that serves them.
 #[derive(Debug)]
 pub(super) struct Subscriptions {
     redis: Config,
@@ -47,6 +48,7 @@ struct Subscription {
     local: LocalKey,
     /// The channel's name at the principal.
     channel: String,
+    /// The principal's ID of the Redis client connection that has subscribed.
     connection: String,
 }
 
@@ -154,7 +156,8 @@ impl Subscriptions {
         self.metrics.redis_proxy_subscriptions.set(number);
     }
 
-    /// Notifies the principal of a change in a channel. Notifications that wait in the outbox are merged.
+    /// Notifies the principal of a change in a local channel, once for each subscription, unless the channel's Application is not
+    /// shared with the control plane. Notifications that wait in the outbox are merged.
     fn notify_principal(&self, channel: &str) {
         let subscribers: Vec<(String, Subscription)> = {
             let listeners = self.listeners.lock();

@@ -1,4 +1,4 @@
-//! The reasons for which the controller gets no new manifests, and whether stored ones may answer instead.
+//! The reasons for which Argo CD's application controller gets no new manifests, and whether stored ones may answer instead.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use tonic::{Code, Status};
 
 use super::wanted::Wanted;
 
-/// A reason for which a call gets no new manifests. Argo CD shows its text as a condition of the Application.
+/// A reason for which the application controller gets no new manifests. Argo CD shows its text as a condition of the Application.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Failure {
     #[error("the agent has not stored these manifests, and cannot ask the principal: {0}")]
@@ -38,7 +38,7 @@ pub(super) enum Failure {
 }
 
 impl Failure {
-    /// Returns true if stored manifests may answer the call despite this failure. `is_commit` says that they are of the exact
+    /// Returns true if stored manifests may answer the request despite this failure. `is_commit` says that they are of the exact
     /// commit that is wanted, and not of a branch that may have moved.
     pub(super) fn allows(&self, is_commit: bool, wanted: &Wanted) -> bool {
         match self {

@@ -65,7 +65,8 @@ impl<L: Link> Renderer<L> {
         Ok(answer)
     }
 
-    /// Sends a query to the principal, and repeats it once on a new connection if the call fails.
+    /// Sends a query to the principal, and repeats it once on a new connection if it ends with a gRPC error. Sends nothing, and
+    /// fails, if the principal cannot render manifests.
     async fn ask(&self, query: Query) -> Result<Answer, Failure> {
         if !self.principal.has(Feature::Manifests) {
             return Err(Failure::Refused(

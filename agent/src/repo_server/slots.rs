@@ -1,5 +1,6 @@
-//! The stored answers of the principal for one Application: which of them serves a call, and which is replaced by a new one.
-//! This module does no I/O.
+//! The principal's answers that the agent stores for one Application: which of them serves a request ("call") of the application
+//! controller, and which is replaced by a new one. Each answer is in a numbered slot with its own Secret. This module does no
+//! I/O.
 //!
 //! Only the newest answer for the spec knows which commit a branch is at. With an older one, automated sync would roll the cluster
 //! back. So that answer has a slot of its own, and no other takes its place when it is lost.
@@ -40,6 +41,7 @@ pub(super) struct Slot {
     pub(super) is_persisted: bool,
     /// When the principal was last asked for a newer answer, even if that has failed.
     checked: Option<Instant>,
+    /// The series of requests, one for each source, that this answer is serving, or `None` if none has begun.
     round: Option<Round>,
 }
 
@@ -49,8 +51,8 @@ impl Slot {
     }
 }
 
-/// A series of calls in which the controller asks for the sources of an Application in their order. The principal is asked only
-/// once in a round, because its answer has all sources.
+/// A series of requests in which the application controller asks for the sources of an Application in their order. The principal
+/// is asked only once in a round, because its answer has all sources.
 #[derive(Clone, Copy, Debug)]
 struct Round {
     /// When the principal was asked.
@@ -59,7 +61,7 @@ struct Round {
     last_source: usize,
 }
 
-/// The stored manifests of one source that match a call of the controller.
+/// The stored manifests of one source that match a request ("call") of the application controller.
 #[derive(Clone, Debug)]
 pub(super) struct Found {
     /// The number of the slot that has the manifests.
@@ -80,8 +82,12 @@ pub(super) struct Found {
 }
 
 impl Found {
-    /// Returns true if these manifests can be served without asking the principal: they are of the wanted commit, or the principal
-    /// has just been asked for an earlier source of the same Application.
+    /// Returns true if these manifests can be served without asking the principal. They must have been rendered for the cluster's
+    /// present version and APIs. In addition, they must be of the wanted commit, or the principal must just have been asked for
+    /// an earlier source of the same Application.
+    ///
+    /// A matching commit is not enough for a hard refresh. If the spec itself names that commit, it is enough only for
+    /// `PINNED_FOR` after the principal was last asked.
     pub(super) fn is_current(&self, wanted: &Wanted, now: Instant) -> bool {
         let is_recently_checked =
             self.checked.is_some_and(|checked| now.duration_since(checked) < PINNED_FOR);
@@ -128,8 +134,8 @@ impl Slots {
         self.0.iter().enumerate().filter_map(|(number, slot)| Some((number, slot.as_ref()?)))
     }
 
-    /// Returns the best stored manifests for a call. It prefers those for the cluster's present version, then the newest answer for
-    /// the spec, and then the one that was written last.
+    /// Returns the best stored manifests for a request of the application controller. It prefers those for the cluster's present
+    /// version, then the newest answer for the spec, and then the one that was written last.
     pub(super) fn find(&self, wanted: &Wanted) -> Option<Found> {
         let matching = self.filled().filter_map(|(number, _)| {
             let lookup = if number == NEWEST { Lookup::CommitOrName } else { Lookup::CommitOnly };
@@ -163,8 +169,10 @@ impl Slots {
         }
     }
 
-    /// Records that the controller gets `found`. `asked` is the time at which the principal was asked for this very call, which
-    /// begins a new round. Without it, the call continues the slot's round or ends it.
+    /// Records that the application controller gets `found`, so that its requests for later sources can use the same answer.
+    ///
+    /// `asked` is the time at which the principal was asked for this very request, which begins a new round. Without it, the
+    /// request continues the slot's round or ends it.
     pub(super) fn set_served(&mut self, found: &Found, asked: Option<Instant>) {
         let asked = asked.or_else(|| found.round.map(|round| round.asked));
         if let Some(slot) = &mut self.0[found.slot] {
@@ -203,8 +211,9 @@ impl Slots {
         (NEWEST + 1..SLOTS).min_by_key(eviction).unwrap_or(SLOTS - 1)
     }
 
-    /// Returns true if the Application's status shows the wanted branch at another commit, and is newer than the newest answer.
-    /// That happens if the controller has used another repo-server in between, or if the Secret was restored from a backup.
+    /// Returns true if the newest stored answer is outdated for the wanted branch: since it was written, Argo CD has compared
+    /// other commits, or deployed some that no stored answer has. That happens if the controller has used another repo-server in
+    /// between, or if the Secret was restored from a backup.
     pub(super) fn is_overtaken(&self, wanted: &Wanted, application: &Object) -> bool {
         let Some(Slot { stored: newest, .. }) = self.get(NEWEST) else { return false };
         if wanted.find_stored(newest, Lookup::CommitOrName).is_none_or(|found| found.is_commit) {

@@ -1,4 +1,5 @@
-//! Keeps the principal's answers in memory, and each of them in a Secret, so that they survive a restart.
+//! Keeps the principal's answers in memory, and each of them in a Secret, so that they survive a restart. An Application has a
+//! few numbered slots for answers, and each slot has one Secret.
 //!
 //! The Secrets have no owner reference, because Kubernetes would delete them before the Application's last hooks have run.
 

@@ -1,4 +1,5 @@
-//! A call of the controller for manifests, and the search for them in an answer of the principal. This module does no I/O.
+//! A request ("call") of Argo CD's application controller for manifests, and the search for them in an answer of the principal.
+//! This module does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -19,6 +20,7 @@ pub(super) struct Wanted {
     pub(super) cluster: Bytes,
     /// The installation ID of this cluster's Argo CD.
     pub(super) installation: String,
+    /// The Application's destination namespace.
     namespace: String,
     source: Source,
     revision: String,
@@ -26,7 +28,7 @@ pub(super) struct Wanted {
     refs: BTreeMap<String, String>,
 }
 
-/// The place of a wanted source in an answer.
+/// The position of a wanted source among the sources of an answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Match {
     pub(super) index: usize,

@@ -29,7 +29,7 @@ use super::policy::OPENED_BY;
 use super::template::TemplateKind;
 use crate::argocd_settings::ArgoCdSettings;
 
-/// The number of levels of owners that are searched for an Application. A CronJob's pod needs three.
+/// The number of levels of owners above an object that are searched for an Application. A CronJob's pod needs two.
 const GENERATIONS: usize = 5;
 /// The most owners that are checked for each object and on each level, which bounds the requests for one check.
 const OWNERS: usize = 10;
@@ -175,7 +175,8 @@ impl ApplicationObjects {
         self.applications.all().iter().any(|application| lists_crd(application, &object.group, name))
     }
 
-    /// Returns true if the object belongs to an Application, or if an owner does, up to [`GENERATIONS`] levels above it.
+    /// Returns true if the object belongs to an Application, or if an owner does, up to [`GENERATIONS`] levels above it. Parents
+    /// that Argo CD's tree shows without an owner reference count as owners.
     async fn belongs(&self, tracking: &Tracking, object: Candidate) -> Result<bool, Refusal> {
         let is_managed = |object: &Candidate| {
             tracking.application(&object.metadata).is_some_and(|name| self.is_application(name))

@@ -62,7 +62,9 @@ pub(super) struct EventRequests {
     metrics: Arc<Metrics>,
     tasks: Tasks,
     stop: CancellationToken,
+    /// Limits the requests that wait or are in progress.
     pending_permits: Arc<Semaphore>,
+    /// Limits the requests that are in progress.
     request_permits: Arc<Semaphore>,
     /// The IDs of recent writes, so that a repeated event is not executed twice.
     recent_writes: Arc<Mutex<RecentIds>>,
@@ -144,7 +146,8 @@ impl EventRequests {
         drop(self.send(request, refusal.code, refusal.status().to_string(), until));
     }
 
-    /// Queues the response to a request at once. The returned future tells whether it was sent before `until`.
+    /// Queues the response to a request at once, with any successful status as 200. `resource` is its body. The returned future
+    /// tells whether it was sent before `until`.
     fn send(
         &self,
         request: &ResourceRequest,
@@ -237,7 +240,7 @@ impl Proxy {
         Ok(())
     }
 
-    /// Sends a call to the API server if the policy allows it, and reads the whole response as text. Watches and other endless
+    /// Sends a request to the API server if the policy allows it, and reads the whole response as text. Watches and other endless
     /// responses are refused, because an event cannot carry them.
     async fn fetch(&self, call: ApiCall, record: &mut AuditRecord) -> Result<(StatusCode, String), Refusal> {
         let ApiCall { method, path, query, content_type, body } = call;

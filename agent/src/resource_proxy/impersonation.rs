@@ -19,8 +19,8 @@ const AUTHENTICATION: &str = "authentication.k8s.io";
 
 /// Replaces the caller's identity headers with impersonation headers for the API server.
 ///
-/// With `impersonate_caller`, the request runs as the user that the principal names. Otherwise the request's own `Impersonate-*`
-/// headers are kept, if the policy allows each of them.
+/// With `impersonate_caller`, the request runs as the user that the principal names, and is refused if it has `Impersonate-*`
+/// headers of its own. Otherwise these headers are kept if the policy allows each of them, and without any it runs as the agent.
 ///
 /// # Errors
 /// Returns a [`Refusal`] if the request may not have this identity.

@@ -43,6 +43,7 @@ pub struct ProxySettings {
 pub enum PolicySource {
     /// Allows requests about objects that belong to an Application, and those that match a rule in the file.
     Managed(Option<PathBuf>),
+    /// Allows only the requests that match a rule in the file.
     AllowList(PathBuf),
     All,
 }

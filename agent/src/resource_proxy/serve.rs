@@ -108,7 +108,8 @@ impl Proxy {
     }
 
     /// Forwards a request that the policy allows, provided that its `condition` holds: the object belongs to an Application, or
-    /// the new object is made from one that does.
+    /// the new object is made from one that does. A write to an Application's object is refused if it could also create that
+    /// object, as a server-side apply can.
     pub(super) async fn forward(
         &self,
         asked: &ApiRequest,
@@ -149,7 +150,7 @@ impl Proxy {
         }
     }
 
-    /// Counts and logs a refusal.
+    /// Counts a refusal in the metric, writes the request's audit record, and returns the refusal.
     pub(super) fn refuse(&self, record: AuditRecord, refusal: Refusal) -> Refusal {
         self.metrics.proxy_errors.inc();
         record.finish_refused(&refusal);
@@ -168,7 +169,7 @@ impl Proxy {
     }
 }
 
-/// Removes the headers that an API server could accept as the caller's credentials, and Tiphys' own headers.
+/// Removes the headers that an API server could accept as the caller's credentials, `Host`, and Tiphys' own headers.
 fn strip_credentials(request_headers: &mut HeaderMap) {
     for name in [AUTHORIZATION, COOKIE, HOST] {
         request_headers.remove(name);
@@ -179,7 +180,7 @@ fn strip_credentials(request_headers: &mut HeaderMap) {
 }
 
 /// Returns true if the API server would create the object when it is missing, as for a server-side apply or the update of an RBAC
-/// object. That matters, because the object can be deleted between the agent's check and the request.
+/// object. That matters, because the object can be deleted between the agent's check and the request. A dry run creates nothing.
 fn may_create(asked: &ApiRequest, path: &ResourcePath, headers: &HeaderMap) -> bool {
     let kind = headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
     let kind = kind.split(';').next().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Describes this cluster to the principal.
+//! Describes this cluster to the principal. The description is called the agent's claims, and is sent each time that it connects.
 //!
 //! An autonomous agent also reports the names and URLs of the cluster in its own Argo CD, so that the control plane can tell
 //! Applications on this cluster from those that Argo CD deploys to other clusters.
@@ -99,7 +99,8 @@ impl ClusterDescriber {
         }
     }
 
-    /// Records the number of the newest change of this kind at the control plane, for the claims of the next session.
+    /// Records the resource version of the control plane's newest change of this kind. The agent reports it when it next
+    /// connects.
     pub(super) fn set_newest_change(&self, kind: Kind, number: u64) {
         self.newest_changes.lock().insert(kind, number);
     }
@@ -113,7 +114,8 @@ impl ClusterDescriber {
 
     /// Describes this cluster, so that the principal can detect a wrong agent name, mode or mapping.
     ///
-    /// `elsewhere` are the copies in other namespaces. They are reported only if the agent's own namespace has no copies.
+    /// `elsewhere` are the copies in other namespaces. They are reported only if the agent's own namespace has no copies. `own`
+    /// has this cluster's names in its Argo CD. Each call takes a new session number.
     pub(super) fn claims(&self, elsewhere: &[OtherCopy], own: OwnNames) -> ClusterClaims {
         let principal = &self.outbound.principal;
         let stores = &self.outbound.reconciler.stores;

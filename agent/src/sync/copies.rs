@@ -41,6 +41,8 @@ impl Component for Copies {
         outbound.reconciler.run(cancel, is_ours, on_written, on_refusal).await;
     }
 
+    /// Handles a change of a kind that the control plane owns. In both modes, it also queues the repair of an AppProject whose
+    /// sync windows do not match the pauses.
     fn on_resource(&self, &ResourceChange { kind, change, mode, is_listed }: &ResourceChange<'_>) {
         if mode == Mode::Managed {
             self.copy_changed(kind, change, is_listed);
@@ -75,7 +77,8 @@ impl Copies {
         principal.clear_replaced();
     }
 
-    /// Counts and logs a write of the reconciler, and queues the written resource for the principal.
+    /// Follows up on a write of the reconciler. If it has reverted a local change, that is counted, logged and recorded as a
+    /// Kubernetes Event. A written Application, and on an autonomous cluster any updated original, is queued for the principal.
     fn report_write(&self, key: &ResourceKey, cause: &Cause, done: &WriteResult) {
         let outbound = &self.outbound;
         if cause.is_local_change() {
@@ -99,6 +102,8 @@ impl Copies {
 
     /// Reacts to a change of a resource that the control plane owns: reverts it if it differs from the desired state, and reports
     /// an Application's new status. A change from the first list (`is_listed`) is not reported, because the resync covers it.
+    ///
+    /// A copy that appears without a desired state, as after a restart, becomes the desired state itself.
     fn copy_changed(&self, kind: Kind, change: &Change, is_listed: bool) {
         let reconciler = &self.outbound.reconciler;
         let key = change.object().key(kind);
@@ -122,7 +127,7 @@ impl Copies {
     }
 
     /// Reacts to the deletion of a copy. If the control plane has asked for it, an Application is queued to be reported as gone.
-    /// Otherwise the copy is recreated.
+    /// Otherwise the copy is recreated, unless it has no desired state or another replica of this agent is connected.
     fn copy_deleted(&self, key: ResourceKey, last: &Arc<Object>) {
         let Outbound { principal, reconciler, .. } = &*self.outbound;
         self.outbound.discard_pending(&key);

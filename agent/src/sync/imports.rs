@@ -1,4 +1,4 @@
-//! Limits the exports of other clusters that this one stores.
+//! Limits the size of the catalog exports that this cluster stores: the services and keys that other clusters offer to it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,6 +45,7 @@ impl Imports {
         fits
     }
 
+    /// Forgets the decision about the ConfigMap `name`, because the control plane has deleted it.
     pub(super) fn forget(&self, name: &str) {
         self.decided.lock().remove(name);
     }

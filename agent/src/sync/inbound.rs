@@ -84,6 +84,7 @@ impl SyncTopic {
     }
 
     /// Handles an event about a kind that the control plane owns: writes or deletes the copy, or answers a request for a resync.
+    /// An event about a ConfigMap with the catalog's keys must pass `check_keys` first.
     async fn handle_managed(&self, event: &Event) -> Outcome {
         if let (Some(kind), Payload::Object(object)) = (Kind::from_target(&event.target), &event.payload)
             && kind.info().counted == Counted::Keys
@@ -134,7 +135,10 @@ impl SyncTopic {
     }
 
     /// Handles a new or changed original: checks that this cluster may have it, and writes its copy. An Application that is being
-    /// deleted starts the deletion of its copy instead.
+    /// deleted starts the deletion of its copy instead. For an argocd-agent principal, it also starts the Application's
+    /// operation.
+    ///
+    /// `principal_uid` identifies the control plane that has sent the event, if it says so.
     async fn accept_resource(&self, kind: Kind, incoming: &Object, principal_uid: Option<&str>) -> Outcome {
         if let Some(reason) = self.mapping_mismatch(kind, incoming) {
             return Outcome::Refused(reason);
@@ -189,7 +193,7 @@ impl SyncTopic {
         outcome
     }
 
-    /// Builds the copy that this cluster should have of the original `incoming`.
+    /// Builds the copy that this cluster should have of the original `incoming`. `agent` is this agent's name, if it is known.
     fn desired_copy(
         &self,
         key: &ResourceKey,
@@ -319,7 +323,8 @@ impl SyncTopic {
         outcome
     }
 
-    /// Converts the result of writing a copy into the answer to the principal.
+    /// Converts the result of writing a copy into the answer to the principal. An AppProject that was written, but allows less
+    /// here than its original, is answered with a refusal, too.
     fn outcome_of_write(&self, key: &ResourceKey, written: Result<(), Error>) -> Outcome {
         match written {
             Ok(()) => match self.outbound.reconciler.mirror.lock().alteration(key) {
@@ -349,8 +354,8 @@ impl SyncTopic {
         if is_deleted { None } else { Some(reason) }
     }
 
-    /// Returns when the deletion of the Application `incoming` began. Returns `None` if the deletion must not adopt the object
-    /// here, because it belongs to another agent, or follows an original that has replaced `incoming`.
+    /// Returns when the deletion of the Application `incoming` began, which extends it to any copy of this name from before that
+    /// time. Returns `None` if the copy here belongs to another agent, or follows an original that has replaced `incoming`.
     fn deletion_start(&self, key: &ResourceKey, incoming: &Object) -> Option<Timestamp> {
         let reconciler = &self.outbound.reconciler;
         let own_name = self.outbound.principal.agent_name();
@@ -367,8 +372,8 @@ impl SyncTopic {
         incoming.metadata.deletion_timestamp.as_ref().map(|time| time.0)
     }
 
-    /// Gives a `closed` AppProject the spec of its present copy, without source repositories and sync windows. It then allows no syncs, but
-    /// Argo CD can delete exactly the resources that it could delete before.
+    /// Gives a `closed` AppProject, which allows no source repositories, the rest of its present copy's spec without sync
+    /// windows. It then allows no syncs, but Argo CD can delete exactly the resources that it could delete before.
     fn keep_permissions(&self, key: &ResourceKey, closed: &mut Object) {
         let mirror = self.outbound.reconciler.mirror.lock();
         if let Some(Desired::Present(copy)) = mirror.get(key)
@@ -382,8 +387,9 @@ impl SyncTopic {
         }
     }
 
-    /// Deletes a copy, and reports it as absent if it is gone. `accept` records the deletion in the mirror. Any failure asks the
-    /// principal to retry, because only a deletion that was written may be acknowledged.
+    /// Deletes a copy, and reports it as absent if it is gone. `accept` records the deletion in the mirror. A namespace that is
+    /// not allowed is refused. Any other failure asks the principal to retry, because only a written deletion may be
+    /// acknowledged.
     async fn accept_deletion(
         &self,
         kind: Kind,
@@ -415,8 +421,8 @@ impl SyncTopic {
         Ok(())
     }
 
-    /// Handles the deletion of an Application that this agent refuses. If the cluster has no copy, it reports that, so that the
-    /// deletion can finish at the control plane. Otherwise it returns `refused`.
+    /// Handles the deletion of an Application in a namespace that this agent may not write to. If the cluster has no copy, it
+    /// reports that, so that the deletion can finish at the control plane. Otherwise, or if it cannot tell, it returns `refused`.
     async fn confirm_absence(&self, incoming: &Object, refused: Outcome) -> Outcome {
         let key = incoming.key(Kind::Application);
         if key.name.is_empty() {
@@ -502,7 +508,8 @@ impl Topic for SyncTopic {
         &SYNC_TARGETS
     }
 
-    /// Starts a resync that suits the principal's features, and returns the time until the next one, if the session needs one.
+    /// Stores the principal's features, starts a resync that suits them, and returns the time until the next one, if the session
+    /// needs one. An autonomous agent also begins to restore resources that were overwritten while it ran in managed mode.
     fn compare(&self, peer: &Features) -> Option<Duration> {
         self.outbound.principal.set_peer_features(peer);
         if self.outbound.principal.mode() == Mode::Autonomous {
@@ -532,7 +539,7 @@ impl Topic for SyncTopic {
     }
 
     /// Notes how far the principal's changes have arrived, and handles the event. A refusal is also recorded as a Kubernetes Event
-    /// on the local object.
+    /// on the local object, unless it only asks the principal to allow a removal of fleet-wide keys.
     fn handle(&self, event: Event) -> BoxFuture<'_, Outcome> {
         Box::pin(async move {
             if let Some(kind) = Kind::from_target(&event.target)

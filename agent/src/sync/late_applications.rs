@@ -62,7 +62,8 @@ impl LateApplications {
         Self { outbound, opened: WorkQueue::default() }
     }
 
-    /// Queues the AppProjects with late Applications when a pause stops Argo CD, or lets it go on.
+    /// Queues the AppProjects whose Applications need a refresh because of a pause. With `is_stopped`, the pause has begun to
+    /// block Argo CD's syncs, and running ones must halt. Otherwise it has ended, and waiting ones may go on.
     pub(super) fn check_applications(&self, is_stopped: bool) {
         let late = if is_stopped { Late::Syncing } else { Late::Waiting };
         for project in self.outbound.reconciler.stores.of(Kind::AppProject).all() {
@@ -73,7 +74,8 @@ impl LateApplications {
         }
     }
 
-    /// Queues an AppProject if its desired state has fewer sync windows than `old`, or if it was closed or reopened.
+    /// Queues refreshes for an AppProject if its desired state has fewer sync windows than `old`, or if it was closed or
+    /// reopened. A closed AppProject allows no source repositories.
     pub(super) fn check_project(&self, key: &ResourceKey, old: &Object) {
         let windows = |project: &Object| ProjectSpec::of(project).sync_windows().len();
         let is_late = match self.outbound.reconciler.mirror.lock().get(key) {
@@ -103,8 +105,8 @@ impl LateApplications {
     }
 }
 
-/// Returns true if a refresh would change the state of an Application. In a closed AppProject, Argo CD has to mark it as
-/// invalid. In an open one, Argo CD has to remove that mark, start a sync, or go on with one.
+/// Returns true if a refresh would change the state of an Application. In a closed AppProject, which allows no sources, Argo CD
+/// has to set the condition `InvalidSpecError`. In an open one, it has to remove that condition, start a sync, or go on with one.
 fn is_waiting(application: Application<'_>, is_project_closed: bool) -> bool {
     let is_invalid = application.condition("InvalidSpecError").is_some();
     if is_project_closed {

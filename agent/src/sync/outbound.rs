@@ -66,6 +66,7 @@ impl Component for Outbound {
         }
     }
 
+    /// Drops a cached digest that the change has made invalid, and queues the change if this cluster owns the resource.
     fn on_resource(&self, &ResourceChange { kind, change, mode, is_listed }: &ResourceChange<'_>) {
         if let Some(last) = change.with_void_versions() {
             self.digests.remove(&last.key(kind));
@@ -131,7 +132,8 @@ impl Outbound {
                 != self.digests.digest_of(kind, Scope::Whole, new)
     }
 
-    /// Queues a resource like [`Self::put`], but delays the update of an Application that was sent a moment ago.
+    /// Queues a resource like [`Self::put`], but delays the update of an Application that was sent a moment ago. A new one
+    /// (`created`) is never delayed.
     pub(super) fn put_debounced(&self, kind: Kind, object: &Arc<Object>, created: bool) {
         if kind == Kind::Application
             && !created

@@ -37,8 +37,11 @@ impl ResourceWatch {
         Self { outbound, resync, recorder, informers: Mutex::new(informers) }
     }
 
-    /// Runs one informer, and tells `all` components of each change. An optional kind is watched only if the control plane owns
-    /// it. `began` is the start from which the duration of the first list is measured.
+    /// Runs one informer, and tells `all` components of each change. `began` is the start from which the duration of the first
+    /// list is measured.
+    ///
+    /// An optional kind, which needs a feature on both sides, is watched only if the control plane owns it, and its first list
+    /// may start another resync.
     async fn run_informer(&self, mut informer: Informer, all: &Components, began: Instant) {
         let principal = &self.outbound.principal;
         informer.recorder = self.recorder.clone();

@@ -29,7 +29,8 @@ impl Resync {
         Self { outbound, absent, trees: TreeCache::default() }
     }
 
-    /// Returns the name that a local resource has in the hash trees, which use the control plane's namespaces.
+    /// Returns the name that a local resource has in the hash trees. Only Applications under destination-based mapping have a
+    /// namespace in it, which is that at the control plane.
     fn leaf_name(&self, key: &ResourceKey) -> LeafName {
         let namespace = match key.kind {
             Kind::Application if self.outbound.principal.namespaces().are_kept() => {
@@ -162,7 +163,8 @@ impl Resync {
     }
 
     /// Sends the current state of a resource that differs in `report`. If an autonomous cluster lacks the resource, and the
-    /// principal has it with `uid_at_principal`, a check of its deletion is queued instead.
+    /// principal has it with `uid_at_principal`, a check of its deletion is queued instead. A managed cluster without the copy
+    /// sends nothing. A resource that is in the outbox already is skipped, unless the principal has requested it.
     fn repair(&self, report: &Report, name: &LeafName, uid_at_principal: Option<SourceUid>) {
         let principal = &self.outbound.principal;
         let Some(key) = self.key_of(name) else { return };

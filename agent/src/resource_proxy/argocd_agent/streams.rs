@@ -66,7 +66,7 @@ impl Default for StreamRequests {
 }
 
 impl StreamRequests {
-    /// Queues a request, unless it is a repeated one.
+    /// Queues a request. One that is repeated, or finds the queue full, is dropped without an answer.
     pub(super) fn add(&self, request: StreamRequest) {
         let uuid = request.uuid();
         if !self.recent.lock().is_new(&uuid) {

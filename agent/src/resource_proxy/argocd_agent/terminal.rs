@@ -39,7 +39,8 @@ type Socket = WebSocketStream<TokioIo<Upgraded>>;
 type Incoming = Peekable<BoxStream<'static, Result<TerminalStreamData, Status>>>;
 type Outgoing = mpsc::Sender<TerminalStreamData>;
 
-/// Serves a terminal: runs the command until it or the principal ends, and then sends a last message with the command's result.
+/// Serves a terminal: runs the command until it ends or the principal closes the stream. Unless the principal has closed it, a
+/// last message has the command's result, or the reason why it could not start.
 pub(super) async fn answer(
     proxy: Option<Arc<Proxy>>,
     answers: &LogAndTerminalStreams,

@@ -73,7 +73,8 @@ pub(super) fn query<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Resu
 }
 
 /// Builds the API path of a resource from its group, version, namespace, resource, name and subresource. Refuses parts that could
-/// change the path's meaning, and combinations with a gap, such as a name without a resource.
+/// change the path's meaning, and combinations with a gap, such as a name without a resource. If all parts are empty, the path is
+/// that of the list of API groups.
 pub(super) fn path(parts: [&str; 6]) -> Result<String, Refusal> {
     let [group, version, namespace, resource, name, subresource] = parts;
     if parts.iter().all(|part| part.is_empty()) {

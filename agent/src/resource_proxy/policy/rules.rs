@@ -14,8 +14,8 @@ pub struct AllowList {
     rules: Vec<Rule>,
 }
 
-/// One rule of the allow-list. Each text is a glob, in which `*` matches any text. An omitted field matches everything, except
-/// `resources` and `nonResourceURLs`, of which exactly one is required.
+/// One rule of the allow-list. Each text is a glob, in which `*` matches any text. `verbs` is required, and so is exactly one of
+/// `resources` and `nonResourceURLs`. Any other field matches everything if it is omitted.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 struct Rule {

@@ -14,11 +14,13 @@ use tiphys_sync::session::topic::Outcome;
 use crate::sync::SyncTopic;
 
 impl SyncTopic {
-    /// Checks that an event about a fleet map may be applied: its name is free, an export has room, and it removes no more keys
-    /// than the principal has allowed.
+    /// Checks that an event about a fleet map, a ConfigMap with the catalog's keys, may be applied: its name is free, another
+    /// cluster's exports fit within the size limit, and it removes no more keys than the principal has allowed. If exports do not
+    /// fit, their earlier copy is deleted.
     ///
     /// # Errors
-    /// Returns the answer to the principal if the event must not be applied.
+    /// Returns the answer to the principal if the event must not be applied. That is `Done` if this cluster has the original
+    /// itself.
     pub(super) async fn check_keys(
         &self,
         kind: Kind,
@@ -93,7 +95,8 @@ impl SyncTopic {
     }
 }
 
-/// Returns the removal of keys that an event would cause in `copy`, or `None` if the event needs no permission.
+/// Counts the catalog keys that an event would remove from `copy`. Returns `None` if the event needs no permission from the
+/// principal: it removes no key, or is a deletion that releases the copy or is about another original.
 fn removed_keys(copy: &Object, event: &EventKind, incoming: &Object) -> Option<KeyRemoval> {
     if *event != EventKind::Delete {
         return KeyRemoval::of(copy, Some(incoming));
