@@ -71,12 +71,12 @@ pub(crate) struct Agent {
     pub(crate) name: AgentName,
     pub(crate) mode: Mode,
     pub(crate) outbox: Arc<SharedOutbox>,
-    /// The features that the agent offered when it last connected, or `None` if it is an argocd-agent.
+    /// The protocol features of the agent's last session, or `None` if it is an argocd-agent: see `features()`.
     features: Mutex<Option<Features>>,
     /// Notified when a tunnel opens.
     tunnel_opened: Notify,
     lag: Mutex<Lag>,
-    /// The facts that the agent last reported about its cluster, such as the version of Kubernetes.
+    /// The properties that the agent last reported of its cluster, such as the version of Kubernetes.
     pub(crate) facts: Mutex<ClusterFacts>,
     /// The role and capabilities that the agent declared in its last session with this principal.
     pub(crate) profile: Mutex<Profile>,
@@ -124,6 +124,7 @@ impl Agent {
         self.connected_since().or_else(|| Some(self.remote_session()?.since))
     }
 
+    /// Returns when a session of the agent last ended, even if it has connected again since, or `None` if none has ended.
     pub(crate) fn disconnected_since(&self) -> Option<Timestamp> {
         self.session.lock().ended
     }
@@ -208,7 +209,7 @@ impl Agent {
         self.session.lock().remote_unless_active().cloned()
     }
 
-    /// Records the features that the agent offers. Pass `None` for an argocd-agent, which negotiates none.
+    /// Records the protocol features of the agent's new session. Pass `None` for an argocd-agent, which negotiates none.
     pub(crate) fn set_features(&self, features: Option<Features>) {
         *self.features.lock() = features;
     }
@@ -221,7 +222,8 @@ impl Agent {
         Arc::clone(entry).downcast().unwrap_or_default()
     }
 
-    /// Returns the features that the agent offered when it last connected. An argocd-agent has none.
+    /// Returns the protocol features of the agent's last session: those that both it and the principal offered, without
+    /// `Settings` if the principal does not send Argo CD's settings. An argocd-agent has none.
     pub(crate) fn features(&self) -> Features {
         self.features.lock().clone().unwrap_or_default()
     }
@@ -341,6 +343,7 @@ impl Session {
         self.remote.as_ref()
     }
 
+    /// Returns the tunnel that the agent has opened to this principal, or why there is none.
     fn own_tunnel(&self) -> Result<Requester, Unavailable> {
         let is_open = |tunnel: &&Tunnel| !tunnel.requester.is_closed() && !tunnel.cancel.is_cancelled();
         match self.tunnel.as_ref().filter(is_open) {
@@ -577,7 +580,8 @@ impl Agents {
         agents.iter().map(status).collect()
     }
 
-    /// Returns the agent of this name. Creates it if it is unknown, or was known in another mode.
+    /// Returns the agent of this name. Creates it if it is unknown, or was known in another mode. In the second case its
+    /// session here is cancelled, and its outbox and all other state about it are dropped.
     fn get_or_create(&self, name: &AgentName, mode: Mode) -> Arc<Agent> {
         let mut agents = self.agents.lock();
         let known = agents.get(name);

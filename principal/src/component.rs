@@ -66,17 +66,19 @@ pub(crate) trait Component: Any + Send + Sync {
     /// `cancel`.
     async fn run(&self, _cancel: CancellationToken) {}
 
+    /// Is called with each change of a synchronised resource that an informer reports, also before all components are ready.
     fn on_resource(&self, _change: &ResourceChange<'_>) {}
 
     /// Is called with each new state of an agent's cluster Secret. `metadata` is `None` if the Secret is gone, or now
     /// belongs to another agent.
     fn on_cluster_secret(&self, _agent: &AgentName, _name: &str, _metadata: Option<&ObjectMeta>) {}
 
-    /// Is called when the names under which Argo CD knows the agent's cluster have changed, or the last one is gone.
+    /// Is called when a cluster Secret of the agent was added or deleted, or has another name, URL, AppProject or list of
+    /// namespaces. If the last one was deleted during a session, it is called again some time after the agent has left.
     fn on_cluster(&self, _agent: &AgentName) {}
 
-    /// Is called when a rollout gives the agent another spec of an Application. `was_withheld` is true if the messages
-    /// about this Application were dropped until now.
+    /// Is called when a rollout gives the agent another spec of an Application, or no longer makes it wait. `was_withheld` is
+    /// true if the messages about this Application were dropped until now, because the rollout had no spec for it yet.
     fn on_hold(&self, _agent: &AgentName, _application: &ResourceKey, _was_withheld: bool) {}
 
     /// Is called when an agent has been accepted, before its event stream starts.

@@ -53,7 +53,8 @@ const RAMP_INTERVAL: Duration = Duration::from_secs(1);
 const COMPARISON_TIME: SignedDuration = SignedDuration::from_secs(3);
 /// How often outboxes are checked while a shutdown or the end of a pause waits for agents to acknowledge changes.
 const SENDING_INTERVAL: Duration = Duration::from_millis(200);
-/// How long changes for a newly connected agent are held while it has not said whether it has pauses of its own.
+/// How long changes for a newly connected agent are held while it has not said whether it has pauses of its own. After that,
+/// they are released when the log is next applied.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of agents whose AppProjects are queued before the task yields. In a burst of changes, each yield can take
 /// a millisecond, so one for each agent would be slow.
@@ -76,7 +77,7 @@ pub(crate) struct PauseController {
     log: RwLock<Log>,
     status: ReadStatus,
     changed: watch::Sender<()>,
-    /// Cancelled when this principal no longer serves.
+    /// Cancelled when this principal shuts down or goes on standby, which ends the agents' long polls.
     ended: CancellationToken,
     agents: Arc<Agents>,
     registry: Arc<AgentRegistry>,
@@ -273,8 +274,8 @@ impl PauseController {
         }
     }
 
-    /// Applies the log to an agent: computes its pauses, holds or releases its outbox, and tells it of a change.
-    /// Returns true if the caller must send the agent its AppProjects again.
+    /// Applies the log to an agent: computes its pauses and the Applications that are exempt from them, holds or releases its
+    /// outbox, and tells it of a change. Returns true if the caller must send the agent its AppProjects again.
     fn apply(&self, agent: &Agent, now: Timestamp) -> bool {
         let pauses = agent.state::<Pauses>();
         let was_heard = pauses.is_heard();
@@ -345,7 +346,7 @@ impl PauseController {
     /// Holds the agent's outbox while the agent is paused, and releases it otherwise.
     ///
     /// An agent that has just connected may have a pause of its own. So its outbox is also held until it has
-    /// acknowledged its pauses, for at most [`ANSWER_TIMEOUT`].
+    /// acknowledged its pauses, or until this is called after [`ANSWER_TIMEOUT`].
     fn hold_or_release(agent: &Agent) {
         let pauses = agent.state::<Pauses>();
         let has_just_connected = agent.connected_since().is_some_and(|since| {
@@ -371,8 +372,8 @@ impl PauseController {
         });
     }
 
-    /// Tells each agent that has to shut down to do so, once the sync windows on its cluster are closed. Returns true
-    /// if some agents are not that far yet.
+    /// Tells each connected agent that has to shut down to do so, once the sync windows on its cluster are closed. One that
+    /// closes them itself is waited for only during `CLOSING_TIME`. Returns true if some agents are not that far yet.
     fn tell_shutdowns(&self, now: Timestamp) -> bool {
         let mut others_wait = false;
         for agent in self.agents.all() {
@@ -436,8 +437,8 @@ impl PauseController {
         }
     }
 
-    /// Returns each listed agent's part in a pause, including agents that have not connected since this process
-    /// started.
+    /// Returns how far each listed agent has carried out its pauses, including agents that have not connected since this
+    /// process started, and those that have shut down.
     pub(crate) fn states(&self) -> BTreeMap<AgentName, AgentState> {
         let listed = self.registry.listed().into_iter();
         let mut states: BTreeMap<AgentName, AgentState> =
@@ -453,7 +454,8 @@ impl PauseController {
         states
     }
 
-    /// Previews a resume: returns the held messages that it would release, for each agent that has any.
+    /// Previews a resume: returns the held messages that it would release, for each agent that has any here. Agents that
+    /// another pause of the log would still hold are left out.
     pub(crate) fn held(&self, resume: &Record, now: Timestamp) -> BTreeMap<AgentName, Held> {
         let is_deletion =
             |value: &Outgoing| matches!(value, Outgoing::Object(object) if object.is_deleting());

@@ -44,6 +44,7 @@ const MAX_SEARCH_AGE: Duration = Duration::from_secs(10);
 const UNAVAILABLE: &str =
     "the registry of agents is outdated, so another cluster that uses an agent's name may not be noticed";
 
+/// The component that knows which agents exist, which cluster owns each name, and why an agent is refused.
 pub(crate) struct AgentRegistry {
     agents: Arc<Agents>,
     clusters: Clusters,
@@ -113,6 +114,8 @@ impl Component for AgentRegistry {
         }
     }
 
+    /// Records that the agent was accepted, and which cluster has its name. If that is another cluster than before, admission
+    /// has already checked that an operator approved the replacement.
     fn on_connect(&self, session: &SessionHandle, claims: &ClusterClaims) {
         let agent = &session.agent.name;
         if let Some(cluster) = claims.cluster.clone()
@@ -230,7 +233,8 @@ impl AgentRegistry {
     /// Records that an agent was refused. `other` is the UID of the cluster or control plane that caused the refusal.
     ///
     /// Nothing is recorded while the agent is connected. The refused caller is then an impostor or a second cluster
-    /// with the same name, and an operator might approve it by mistake.
+    /// with the same name, and an operator might approve it by mistake. A repeated refusal is recorded only once in a
+    /// `REFUSAL_INTERVAL`.
     pub(crate) fn refuse(&self, agent: &AgentName, reason: RefusalReason, other: Option<String>) {
         let at = Timestamp::from_second(clock::now().as_second()).unwrap_or_default();
         let is_stored = self.entry(agent).refused.is_some_and(|known| {
@@ -274,6 +278,7 @@ impl AgentRegistry {
         }
     }
 
+    /// Keeps the clusters in memory up to date with the ConfigMap in which earlier releases record them. Never returns.
     async fn follow_legacy(&self) {
         let mut states = Reflector::one(self.maps.clone(), LEGACY_CLUSTERS)
             .warning(UNAVAILABLE)

@@ -48,6 +48,7 @@ use crate::pause::PauseController;
 use crate::routing::applications::AgentApplications;
 use crate::routing::holds::{Hold, Holds as _};
 
+/// The component that watches gated rollouts, plans their steps, and takes users' commands for them.
 pub(crate) struct Rollouts {
     client: Client,
     rollouts: Api<ProgressiveRollout>,
@@ -167,8 +168,8 @@ impl Rollouts {
         self.holds.stored.read().records.states.clone()
     }
 
-    /// Wakes the planner, and returns the reports of a pass that begins after this call. If the planner is busy for too
-    /// long, the reports of its last pass are returned instead.
+    /// Wakes the planner, and returns the reports of a planning round that begins after this call. If the planner is busy for
+    /// too long, its last reports are returned instead. Fails if the CRDs are missing, or the rollouts have not been read.
     pub(crate) async fn fresh_reports(&self) -> Result<Arc<[Report]>, Error> {
         if *self.crds.borrow() != Crds::Served {
             return Err(Error::NoCrds);

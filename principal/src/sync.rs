@@ -82,7 +82,8 @@ struct SyncTopic {
     sync: Arc<Synchronizer>,
     /// The protocol features of this session. argocd-agent has none.
     features: Features,
-    /// Whether this is the agent's first session with this process, which does not know the agent's resources yet.
+    /// Whether this is the agent's first session with this process, or its first since it was connected to another
+    /// principal. In both cases this process does not know the agent's resources yet.
     is_first: bool,
 }
 
@@ -93,20 +94,22 @@ pub(crate) struct SyncState {
     trees: TreeCache,
     /// Whether a managed argocd-agent has acknowledged the request to resync, so that it need not be asked again.
     resync_acknowledged: AtomicBool,
-    /// How many comparisons of its copies the agent has begun with this process.
+    /// How many resyncs of its copies the agent has begun with this process.
     comparisons: AtomicU64,
     /// Names and URLs that an autonomous agent's cluster has in its own Argo CD, besides those of `in-cluster`.
     pub(crate) cluster_names: Mutex<ClusterNames>,
     /// The deleted Applications with the destination `in-cluster` whose copies the agent still has, each with the name of
     /// its AppProject. The project's sync windows for `in-cluster` have to stay while such a copy exists.
     gone_in_cluster: Mutex<BTreeMap<ResourceKey, String>>,
-    /// The permissions to remove keys from fleet maps that the agent has not used yet. After a restart it asks again.
+    /// The agent's unused permissions to remove entries from fleet maps, the ConfigMaps with the edge catalog's fleet-wide
+    /// keys. After a restart of the principal, the agent asks for them again.
     removable_keys: Mutex<BTreeMap<ResourceKey, KeyPermission>>,
-    /// The catalog exports for which the agent has had no room in this session, by name, with the time of its refusal.
+    /// The catalog exports (ConfigMaps with keys that clusters publish) for which the agent has had no room in this
+    /// session, by name, with the time of its refusal.
     declined_exports: Mutex<BTreeMap<String, tokio::time::Instant>>,
 }
 
-/// The permission for an agent to remove keys from its copy of a fleet map.
+/// The permission for an agent to remove keys from its copy of a fleet map, a ConfigMap with fleet-wide keys.
 #[derive(Clone, Debug)]
 struct KeyPermission {
     /// Identifies the deletion or the edit of the map that is permitted.
@@ -115,11 +118,13 @@ struct KeyPermission {
     keys: u32,
 }
 
-/// How long exports are not sent to an agent that had no room for them. Otherwise each resync would send them again.
+/// How long a ConfigMap of catalog exports is not sent to an agent that had no room for it. Otherwise each resync would
+/// send it again.
 const DECLINED_FOR: Duration = Duration::from_hours(1);
 
 impl SyncState {
-    /// Returns true if the agent has recently had no room for the exports with this name.
+    /// Returns true if the agent has refused the ConfigMap of catalog exports with this name for lack of room, within the
+    /// last `DECLINED_FOR`.
     fn has_declined(&self, exports: &str) -> bool {
         self.declined_exports.lock().get(exports).is_some_and(|refused| refused.elapsed() < DECLINED_FOR)
     }

@@ -22,8 +22,8 @@ impl Authenticator {
         self.refusals.with_label_values(&[cause]).inc();
     }
 
-    /// Authenticates a request: verifies its access token, and checks that the connection's client certificate names
-    /// the same agent. Returns the agent and its mode.
+    /// Authenticates a request: verifies its access token, and checks that the connection's client certificate names the
+    /// same agent if mTLS or `match_subject` demands that. Returns the agent and its mode.
     #[allow(clippy::result_large_err, reason = "tonic's own error type")]
     pub(crate) fn identify<T>(&self, request: &Request<T>) -> Result<Subject, Status> {
         let token = request
@@ -43,7 +43,7 @@ impl Authenticator {
         Ok(verified.subject)
     }
 
-    /// Refuses a client certificate that names another agent.
+    /// Refuses a client certificate that names another agent, if mTLS or `match_subject` demands that, and counts the refusal.
     #[allow(clippy::result_large_err, reason = "tonic's own error type")]
     pub(crate) fn check_certificate<T>(&self, request: &Request<T>, agent: &AgentName) -> Result<(), Status> {
         self.compare_certificate(request, agent).inspect_err(|_| self.count_refusal("certificate"))

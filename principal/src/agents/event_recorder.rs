@@ -54,6 +54,7 @@ impl AgentEventRecorder {
         self.record_about_agent(agent, Event::warning("AgentRefused", "Connect", &note));
     }
 
+    /// Records that the principal has refused a message which the agent sent on its event stream.
     pub(crate) fn event_refused(&self, agent: &AgentName, why: &str) {
         let note = format!("an event from agent {agent} was refused: {why}");
         self.record_about_agent(agent, Event::warning("AgentEventRefused", "Receive", &note));
@@ -119,11 +120,12 @@ impl AgentEventRecorder {
         self.0.record(about, Event::warning("InvalidDestination", "Synchronize", &note));
     }
 
-    /// Records that the agent keeps copies although their originals are missing at the control plane.
+    /// Records on the agent's cluster Secret that deletions of its copies are held. `note` has their number and the reason.
     pub(crate) fn deletions_held(&self, agent: &AgentName, note: &str) {
         self.record_about_agent(agent, Event::warning("DeletionsHeld", "Delete", note));
     }
 
+    /// Records on an Application that its deletion is held until a person confirms it.
     pub(crate) fn deletion_held(&self, application: &Object, note: &str) {
         self.0.record(
             Regarding::object(Kind::Application, application),

@@ -31,6 +31,7 @@ pub(crate) struct OtherPrincipal;
 #[derive(Debug)]
 struct Connection {
     address: Arc<str>,
+    /// Sends requests to that principal's operator API, or is `None` if it is never asked questions.
     requester: Option<Requester>,
     /// The agents that wait at that principal for the end of a shutdown.
     dormant: BTreeMap<AgentName, DormantReport>,

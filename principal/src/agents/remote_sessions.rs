@@ -32,7 +32,7 @@ pub(crate) enum Report {
 pub(crate) struct DormantReport {
     pub(crate) agent: AgentName,
     pub(crate) is_dormant: bool,
-    /// The agent could not stop all of its Argo CD, so the cluster may still deploy during the shutdown.
+    /// The agent could not keep all Applications of its cluster from syncing, so they may still deploy during the shutdown.
     pub(crate) may_deploy: bool,
 }
 
@@ -50,7 +50,7 @@ pub(crate) struct TunnelReport {
 pub(crate) struct SessionReport {
     pub(crate) agent: AgentName,
     pub(crate) mode: Mode,
-    /// The features that the agent offers, or `None` if it is an argocd-agent.
+    /// The protocol features of the session, or `None` if the agent is an argocd-agent.
     pub(crate) features: Option<String>,
     /// The [number of the session](tiphys_core::model::cluster_claims::ClusterClaims::session), or `None` if the
     /// session has ended.
@@ -58,6 +58,7 @@ pub(crate) struct SessionReport {
     pub(crate) since: Timestamp,
     /// The version of the agent's software.
     pub(crate) version: String,
+    /// How far the agent has carried out its pauses.
     pub(crate) state: AgentState,
     /// The versions of the pauses that `state` refers to. Principals of earlier releases do not send them.
     #[serde(default)]
@@ -142,7 +143,7 @@ impl Agent {
     }
 }
 
-/// An agent's part in its pauses, as it goes into a [`SessionReport`].
+/// How far an agent has carried out its pauses, as that goes into a [`SessionReport`].
 pub(crate) struct PauseReport {
     /// The versions of the pauses that are in force for the agent.
     pub(crate) versions: Vec<u64>,
@@ -168,8 +169,8 @@ impl Agents {
         Load { own, all: own + remote, others: self.principals.len() }
     }
 
-    /// Ends the sessions of up to `number` agents that are connected here, and returns their names. The agents connect
-    /// again.
+    /// Ends the sessions of up to `number` agents that are connected here and for which `may_end` returns true, and returns
+    /// their names. The agents connect again.
     pub(crate) fn end_sessions(&self, number: usize, may_end: impl Fn(&AgentName) -> bool) -> Vec<AgentName> {
         let end = |agent: Arc<Agent>| {
             agent.session.lock().active.as_ref()?.cancel.cancel();
@@ -274,8 +275,11 @@ impl Agents {
         }
     }
 
-    /// Applies another principal's report that a session has begun, changed or ended. The report is ignored if the
-    /// agent has a session with at least the same number here or with a third principal.
+    /// Applies another principal's report that a session has begun, changed or ended.
+    ///
+    /// An ended session is forgotten if it is the one that this connection to `principal` has reported. The report of an open
+    /// session is ignored if the agent has one with at least the same number here or with a third principal. Otherwise it
+    /// cancels the agent's older session.
     fn set_remote(&self, report: &SessionReport, principal: &Arc<str>, requester: &Requester) {
         let known = self.get(&report.agent);
         let Some(number) = report.number else {

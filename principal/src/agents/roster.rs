@@ -24,6 +24,7 @@ pub(crate) enum Delivery {
 }
 
 impl Delivery {
+    /// Classifies the age of the oldest change that the agent has not acknowledged.
     pub(super) fn of(behind: Duration) -> Self {
         match behind.as_secs() {
             0..10 => Self::Prompt,
@@ -79,7 +80,7 @@ impl AgentState {
 pub(crate) struct Dormant {
     /// The number of the agent's long-polling requests that are open at this principal.
     pub(crate) requests: usize,
-    /// The agent could not stop all of its Argo CD, so the cluster may still deploy during the shutdown.
+    /// The agent could not keep all Applications of its cluster from syncing, so they may still deploy during the shutdown.
     pub(crate) may_deploy: bool,
 }
 
@@ -98,11 +99,12 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    /// Returns the word for the agent's state: `connected`, `slow`, `stuck`, `away`, `refused` or `unreachable`.
+    /// Returns the word for the agent's state.
     ///
-    /// During a pause, the word is the agent's part in the pause instead of `slow` or `stuck`, because changes then
-    /// wait on purpose. `unreachable` takes precedence: if the agent cannot reach its API server, its other reports are
-    /// outdated.
+    /// A disconnected agent is `refused`, else `dormant` if it has shut down, else `away`. A connected one is `unreachable`
+    /// if it cannot use its API server, because its other reports are then outdated. Otherwise, during a pause, it is
+    /// `pausing`, `paused`, `held`, `advisory` or `dormant`, however long its changes have waited. Without a pause, or if it
+    /// has opted out, it is `connected`, `slow` or `stuck`.
     pub(crate) fn state(&self) -> &'static str {
         let connected = self.status.as_ref().filter(|status| status.connected_since.is_some());
         let Some(status) = connected else {

@@ -202,6 +202,7 @@ fn cluster_info(
     [Arc::new(secrets), Arc::new(reports)]
 }
 
+/// Creates the component that renders manifests for clusters without Git access. It exists even if no agent gets any.
 fn repo_server(
     config: &ControlPlaneConfig,
     inventory: &Arc<Inventory>,

@@ -54,7 +54,7 @@ pub struct ControlPlaneConfig {
     /// Namespace of the principal and of Argo CD.
     pub namespace: String,
     pub sync: SyncSettings,
-    /// Whether keys and exports of the edge catalog are exchanged with agents.
+    /// Whether the edge catalog's fleet-wide keys, and the keys that clusters export, are exchanged with agents.
     pub catalog: bool,
     /// The Redis with Argo CD's cluster view, or `None` if that view is not updated.
     pub cluster_view: Option<ClusterViewConfig>,
@@ -94,7 +94,9 @@ pub struct ControlPlane {
     pub(super) registry: Arc<AgentRegistry>,
     admission: Admission,
     pub(super) application_versions: ApplicationVersions,
+    /// Whether clusters get the application controller's part of `argocd-cm`.
     syncs_settings: bool,
+    /// Counts the resources whose events are slow to write, in the inboxes of all sessions together.
     slow_lanes: SlowLanes,
     pub(crate) max_message_size: usize,
     shutdown: CancellationToken,
@@ -198,9 +200,9 @@ impl ControlPlane {
         self.agents.status()
     }
 
-    /// Opens a session with an authenticated agent and ends its previous one. `offered` are the agent's features,
-    /// `None` for an argocd-agent; `claims` describes its cluster; `incoming` are its events. Returns the events to
-    /// send to it.
+    /// Opens a session with an authenticated agent and ends its previous one. `offered` are the features that both sides
+    /// have, `None` for an argocd-agent; `Settings` is dropped from them unless Argo CD's settings are sent to clusters.
+    /// `claims` describes the agent's cluster, and `incoming` are its events. Returns the events to send to it.
     ///
     /// # Errors
     /// [`Mismatch`] if the two sides would overwrite or delete each other's resources. The agent's previous session
@@ -274,6 +276,7 @@ impl ControlPlane {
         outgoing
     }
 
+    /// Collects the handlers that the components have for the events of this session.
     fn topics(&self, session: &SessionHandle) -> Arc<Topics> {
         let monitor = AgentMonitor {
             agent: session.agent.name.clone(),

@@ -23,15 +23,17 @@ use crate::site::SharedSite;
 pub(crate) struct EventStreamService {
     pub(crate) authenticator: Authenticator,
     pub(crate) control_plane: Arc<ControlPlane>,
+    /// The protocol features that this principal offers.
     pub(crate) features: Features,
+    /// This control plane's role in failover, or `None` if it has no second site.
     pub(crate) site: Option<SharedSite>,
     /// Creates a cluster Secret for each agent that logs in. It is `None` if that is turned off.
     pub(crate) registration: Option<Arc<Registration>>,
 }
 
 impl EventStreamService {
-    /// Reads the agent's claims about its cluster from the request, or returns `None` if it sends none that can be
-    /// parsed.
+    /// Reads the agent's description of its cluster from the request, or returns `None` if it sends none that can be parsed.
+    /// If the cluster has copies from either of two failover sites, the result names no control plane.
     fn read_claims(&self, metadata: &MetadataMap) -> Option<ClusterClaims> {
         let text = metadata.get(cluster_claims::METADATA_KEY)?.to_str().ok()?;
         let mut claims = ClusterClaims::parse(text)?;

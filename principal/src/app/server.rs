@@ -104,6 +104,7 @@ pub struct Bound {
     certificates: Vec<(&'static str, ServerTls)>,
     cluster_certificates: ClusterCertificates,
     ready: watch::Sender<bool>,
+    /// Keeps the principal from being ready until the control plane has been read.
     control_plane: Guard,
     handle: Handle,
 }
@@ -237,7 +238,7 @@ impl Bound {
     /// incomplete.
     ///
     /// # Errors
-    /// [`Error`] if the control plane cannot be read or the gRPC server fails.
+    /// [`Error`] if the control plane's UID can be neither read nor created, or a metric is registered already.
     pub async fn run(self, cancel: CancellationToken) -> Result<(), Error> {
         let Self { config, handle: Handle { agents, readiness, operator_api, .. }, .. } = self;
         let tasks = Tasks::default();

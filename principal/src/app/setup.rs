@@ -117,7 +117,8 @@ fn address(listen: &ListenAddress, remedy: &str) -> Result<SocketAddr, Problem> 
 /// prepares the optional servers. The credentials are reloaded in the background until `cancel`.
 ///
 /// # Errors
-/// Returns all problems that it finds, each with its remedy, so that a user can mend them at once.
+/// Returns all problems that it finds, each with its remedy, so that a user can mend them at once. If the blocklist cannot
+/// be read, that is the only one.
 pub async fn prepare(
     settings: &Settings,
     api_server: ApiServerAccess,
@@ -279,6 +280,7 @@ fn second_site(settings: &Settings, site: &SiteSettings, reader: &Reader, client
     }
 }
 
+/// Prepares the server on which other replicas of the principal reach this one.
 fn peers(listen: &ListenAddress, client: Client) -> Result<Box<dyn Server>, Problem> {
     let address = address(listen, LISTEN_PEERS)?;
     let unusable = |error: peers::Error| Problem::new(error.to_string(), "leave out --peer-host");
@@ -355,6 +357,7 @@ fn onboarding(settings: &Settings, reader: &Reader) -> (Option<RegistrationConfi
     (registration, enrolment)
 }
 
+/// Prepares the server of the resource proxy, and loads its certificate.
 async fn resource_proxy(
     listeners: &ServerTlsLoader<'_>,
     settings: &ProxySettings,

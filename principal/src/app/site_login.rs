@@ -24,6 +24,7 @@ use crate::site::{Caller, SharedSite};
 /// The size limit of a request with credentials, in bytes. It is small, because the sender is not authenticated yet.
 pub(super) const MAX_LOGIN: usize = 64 * 1024;
 
+/// The login service of a control plane that is one of two failover sites.
 pub(super) struct SiteLogin {
     pub(super) login: AuthService,
     pub(super) site: SharedSite,
@@ -54,6 +55,8 @@ impl SiteLogin {
             .add_service(AuthenticationServer::from_arc(login).max_decoding_message_size(MAX_LOGIN));
     }
 
+    /// Returns true if this site is active, and was so when the port was opened. If the request's metadata proves a newer
+    /// term, the site steps down first.
     async fn serves(&self, metadata: &MetadataMap) -> bool {
         self.site.serves(metadata).await && self.role == Role::Active
     }
@@ -61,6 +64,8 @@ impl SiteLogin {
 
 #[tonic::async_trait]
 impl Authentication for SiteLogin {
+    /// Logs an agent in if this site is active. A standby checks the credentials, counts the agent as one that has lost the
+    /// active site, and refuses it.
     async fn authenticate(&self, request: Request<AuthRequest>) -> Result<Response<AuthResponse>, Status> {
         if self.serves(request.metadata()).await {
             return self.login.authenticate(request).await;
@@ -86,6 +91,8 @@ impl Authentication for SiteLogin {
 
 #[tonic::async_trait]
 impl Visits for SiteLogin {
+    /// Answers an agent that has a session at the other site, and checks on this one. If this site is active, the answer has
+    /// its signed term. A standby only notes that the agent is served.
     async fn visit(&self, request: Request<VisitRequest>) -> Result<Response<VisitResponse>, Status> {
         let body = request.get_ref();
         let agent = self.login.check_credentials(&request, &body.method, &body.credentials).await?;

@@ -11,6 +11,8 @@ impl Steering for Rollouts {
         self.read_states().await
     }
 
+    /// Gives a command from Kafka to a rollout. The outcome is `Refused` if the rollout is missing or rejects the command for
+    /// good, and `Failed` if a later attempt may work.
     async fn steer(&self, rollout: &str, command: &Command, user: &str) -> SteeringOutcome {
         match self.command(rollout, command, user).await {
             Ok(_) => SteeringOutcome::Taken,

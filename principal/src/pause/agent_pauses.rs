@@ -57,7 +57,7 @@ pub(crate) fn state_of(agent: &Agent) -> AgentState {
     if acknowledges_pauses { AgentState::Paused } else { AgentState::Held }
 }
 
-/// Returns an agent's part in its pauses, to be reported to other principals.
+/// Returns how far an agent has carried out its pauses, and which those are, to be reported to other principals.
 pub(crate) fn report(agent: &Agent) -> PauseReport {
     // The versions are read first, so that the state is never older than the pauses that it claims to be about.
     let versions = agent.state::<Pauses>().get().iter().map(|pause| pause.version).collect();
@@ -121,11 +121,12 @@ struct AgentPauseState {
     unlogged: Vec<Record>,
     /// `standing` has been computed since the agent's first answer on its present stream.
     is_heard: bool,
-    /// The open AppProjects and running syncs that the agent reports. It is `None` unless the agent stops its Argo CD
-    /// itself.
+    /// The AppProjects that can still sync and the running syncs, as the agent reports them. It is `None` unless the agent
+    /// itself keeps its cluster's Argo CD from syncing.
     reported: Option<Unfinished>,
-    /// The AppProjects that the agent's Applications use, but that the principal does not send it, and so cannot close.
-    /// This stands in for `reported` with other agents. It is `None` until it has been computed for the present pauses.
+    /// The AppProjects that the agent's Applications use, but that the principal does not send it, so that they get no deny
+    /// window. This stands in for `reported` with other agents. It is `None` until it has been computed for the present
+    /// pauses.
     unsent: Option<Unfinished>,
     /// The agent asks for its pauses at an interval.
     is_polling: bool,
@@ -182,8 +183,8 @@ pub(crate) struct Confirmation {
     /// The newest pauses of the fleet that the agent follows, in full, so that they survive a loss of the log.
     #[serde(default)]
     witnessed: Vec<Record>,
-    /// The AppProjects that are still open and the syncs that still run. It is absent unless the agent stops its Argo
-    /// CD itself.
+    /// The AppProjects that can still sync and the syncs that still run. It is absent unless the agent itself keeps its
+    /// cluster's Argo CD from syncing.
     unfinished: Option<Unfinished>,
     /// The agent asks for its pauses at an interval.
     #[serde(default)]
@@ -201,6 +202,8 @@ impl Pauses {
 
     /// Recomputes the agent's pauses, and returns true if they have changed. `select` is given the pauses that the
     /// agent says it follows, and returns the fleet's pauses for it. The agent's own pauses are added to these.
+    ///
+    /// When the last pause ends for an agent that adds its sync windows itself, `releasing` begins.
     pub(crate) fn set(&self, select: impl FnOnce(&[Record]) -> FleetPauses, now: Timestamp) -> bool {
         let mut state = self.state.lock();
         let FleetPauses { logged, unlogged } = select(&state.witnessed);
@@ -298,6 +301,7 @@ impl Pauses {
         self.state.lock().releasing
     }
 
+    /// Lets the agent open its sync windows with the next message, after a pause has ended.
     pub(crate) fn end_release(&self) {
         self.state.lock().releasing = None;
     }
@@ -308,8 +312,8 @@ impl Pauses {
         state.is_shutdown() && !state.may_shut_down
     }
 
-    /// Allows the agent to shut down. Call this only when the sync windows on its cluster are closed, because nothing
-    /// can close them afterwards.
+    /// Allows the agent to shut down. Call this only when the sync windows on its cluster are closed, or its time for that is
+    /// over, because nothing can close them afterwards.
     pub(crate) fn allow_shutdown(&self) {
         self.state.lock().may_shut_down = true;
     }

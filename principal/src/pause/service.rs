@@ -32,7 +32,7 @@ impl ControlService {
     }
 }
 
-/// A guard that counts an agent as dormant while its long poll is open.
+/// A guard that counts an agent as dormant, that is, shut down and waiting for a resume, while its long poll is open.
 struct DormantGuard<'a> {
     fleet: &'a PauseController,
     agent: AgentName,
@@ -53,9 +53,12 @@ impl Drop for DormantGuard<'_> {
 
 /// The fleet's pauses for one agent at one moment, as the service answers them.
 struct Answer {
+    /// All pauses for the agent, including those whose schedule has not begun.
     standing: Vec<Record>,
     in_force: Vec<Record>,
+    /// False while a connected agent still has to close its sync windows before it shuts down.
     may_shut_down: bool,
+    /// Whether the agent has to keep its sync windows closed, because the changes that a pause held are still being sent.
     is_releasing: bool,
 }
 

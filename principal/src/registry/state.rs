@@ -24,6 +24,7 @@ pub(super) enum Edit {
     Restore(Entry),
     /// Changes nothing, but has the entry written with the cluster that the legacy ConfigMap names for it.
     Import,
+    /// Removes the entry, so that another cluster may use the agent's name.
     Forget,
 }
 
@@ -140,6 +141,7 @@ impl RegistryState {
         self.set(agent, entry);
     }
 
+    /// Takes new data of the ConfigMap of earlier releases, and applies each new or changed cluster to its agent's entry.
     pub(super) fn set_legacy(&mut self, legacy: BTreeMap<String, String>) {
         let old = std::mem::replace(&mut self.legacy, legacy.clone());
         let changed = legacy.iter().filter(|(name, cluster)| old.get(*name) != Some(*cluster));

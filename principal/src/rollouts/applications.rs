@@ -114,7 +114,7 @@ impl Rollouts {
         self.report(name).await
     }
 
-    /// Returns the Applications that are the scouts of this rollout.
+    /// Returns the Applications that are the scouts of this rollout: those that follow Git directly, to find new commits.
     fn scouts_of(&self, rollout: &str) -> Vec<ResourceKey> {
         let records = self.holds.stored.read().records.clone();
         let mut scouts = Vec::new();

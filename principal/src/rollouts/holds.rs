@@ -66,8 +66,8 @@ impl HoldState {
         !(rollouts.is_empty() && states.is_empty() && entries.is_empty())
     }
 
-    /// Checks that the control plane's repo-server finds the same revisions as a scout without Git access reports. Once
-    /// they are pinned, they are rendered for that scout, so its report alone is not trusted.
+    /// Checks that the control plane's repo-server finds the same revisions as `scout` reports. That is an agent without Git
+    /// access, and the rollout pins its revisions. They are then rendered for it, so its report alone is not trusted.
     ///
     /// # Errors
     /// With a message for users, if the revisions are not confirmed yet. The repo-server is then asked, at most once in

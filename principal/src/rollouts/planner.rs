@@ -1,5 +1,5 @@
-//! The planner's loop. Each pass takes a snapshot, plans all rollouts, publishes their reports, and has the steps
-//! written.
+//! The planner's loop. Each round, called a *pass*, takes a snapshot, plans all rollouts, publishes their reports, and has
+//! the steps written.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,7 +35,8 @@ pub(super) const MAX_WAIT: Duration = Duration::from_millis(700);
 type Applications = BTreeMap<String, (Option<AgentName>, Arc<Application>)>;
 
 impl Rollouts {
-    /// Plans all rollouts whenever something changes, and at an interval while any exist. Never returns.
+    /// Plans all rollouts whenever something changes, and at an interval while any exist. Only the principal with the lowest
+    /// address writes the plans. Never returns.
     pub(super) async fn keep_planning(&self) {
         let agents = &self.agents;
         let mut memory = Memory::default();
@@ -109,8 +110,8 @@ impl Rollouts {
         plan::plan(&Snapshot { records, applications, agent, confirm, doubt, now }, memory)
     }
 
-    /// Returns a reason why this principal's view of the fleet may be incomplete, or `None` if there is none. While it
-    /// has a doubt, the planner captures no change and decides no wave.
+    /// Returns a reason why this principal's view of the fleet may be incomplete, or `None` if there is none. While there
+    /// is one, the planner pins no new change, and neither passes nor rejects a wave.
     fn doubt(&self) -> Option<&'static str> {
         let store = &self.applications.store;
         if store.is_listing() || !store.is_current() {

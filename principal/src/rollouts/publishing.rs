@@ -31,7 +31,8 @@ impl Rollouts {
         }
     }
 
-    /// Publishes an approver's vote on the open proposal. `before` is the rollout's state in which the vote was cast.
+    /// Publishes an approver's vote on the open proposal. `before` is the rollout's state in which the vote was cast. A vote
+    /// that names no approver, and so overrides the wave, is not published here.
     pub(super) fn publish_vote(&self, rollout: &str, before: &State, vote: &command::Vote) {
         if let (Some(feed), Some(approver), Some(change)) = (&self.feed, &vote.approver, &before.change)
             && let Some(proposal) = change.proposal()

@@ -160,7 +160,8 @@ impl Rollouts {
         self.holds.changed.notify_one();
     }
 
-    /// Waits until the watch has reported these records, so that the next plan does not repeat their writes.
+    /// Waits until the watch has reported these records, so that the next plan does not repeat their writes. It gives up
+    /// silently after `WATCH_TIMEOUT`.
     pub(super) async fn until_seen<'a>(&self, written: impl Iterator<Item = &'a ObjectMeta>) {
         let deadline = Instant::now() + WATCH_TIMEOUT;
         let version = |metadata: &ObjectMeta| metadata.resource_version.as_deref().map_or(0, number);

@@ -35,7 +35,8 @@ pub(super) struct Writer<'a> {
     failures: BTreeMap<String, WriteFailure>,
     /// When each recent request to Argo CD was made, by the Application and the start of its last operation.
     pub(super) requested: BTreeMap<String, Instant>,
-    /// The last pass has recovered entries, so the next one must write its plans instead.
+    /// Whether the last planning round has restored entries from the clusters' copies, so that the next one must write its
+    /// plans instead.
     has_recovered: bool,
 }
 

@@ -16,7 +16,8 @@ use tokio::sync::Notify;
 
 use crate::routing::cluster_references::ClusterNames;
 
-/// Type of the Secret that a machine without Kubernetes has instead of a cluster Secret. Argo CD does not read it.
+/// Type of the Secret that a machine without Kubernetes, such as a host with only a runner, has instead of a cluster Secret.
+/// Argo CD does not read it.
 pub const MACHINE: &str = "machine";
 
 /// Names and server URLs from the cluster Secrets. Clones share them.
@@ -274,6 +275,7 @@ impl Clusters {
         self.0.write().former.insert(agent.clone(), former);
     }
 
+    /// Returns true if the agent has reported, since this process started, that it runs in this namespace of its cluster.
     pub(crate) fn runs_in(&self, agent: &AgentName, namespace: &str) -> bool {
         self.0.read().namespaces.get(agent).is_some_and(|own| own == namespace)
     }
@@ -315,7 +317,8 @@ impl Clusters {
         secrets.into_iter().map(|cluster| names(cluster.name, cluster.server, cluster.project)).collect()
     }
 
-    /// Returns the labels of the agent's cluster Secrets. The oldest Secret decides about a label that several have.
+    /// Returns the labels of the agent's cluster Secrets. The oldest Secret decides about a label that several have. The label
+    /// with the agent's name is always there, even without a Secret.
     pub(crate) fn labels(&self, agent: &AgentName) -> BTreeMap<String, String> {
         let secrets = self.secrets_of(agent).into_iter().rev();
         // `--agent` selects by the name, also agents without a cluster Secret.

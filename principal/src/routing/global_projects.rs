@@ -365,7 +365,7 @@ async fn has_any(projects: &Api<Object>) -> bool {
     }
 }
 
-/// Writes the text of a valid setting to [`LAST_VALID`], unless it is there already.
+/// Writes the text of a valid setting to [`LAST_VALID`], unless it is there already. No ConfigMap is created for an empty one.
 async fn remember(maps: &Api<ConfigMap>, setting: &str) -> Result<(), kube::Error> {
     let data = Some([(KEY.to_owned(), setting.to_owned())].into());
     let change = |map: Option<ConfigMap>| {

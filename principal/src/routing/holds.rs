@@ -46,8 +46,8 @@ pub(crate) trait Holds: Debug + Send + Sync {
     fn urls(&self, agent: &AgentName) -> BTreeSet<String>;
 }
 
-/// A function that asks the control plane's repo-server for the revisions of a scout's Application. Its error is a
-/// message for users.
+/// A function that asks the control plane's repo-server for the revisions of an Application on a rollout's scout, the
+/// cluster that follows Git directly. Its error is a message for users.
 pub(crate) type Resolve<'a> =
     &'a (dyn Fn(AgentName, ResourceKey) -> BoxFuture<'a, Result<Revisions, String>> + Sync);
 

@@ -57,9 +57,10 @@ pub enum Rule {
     ProjectOfRepository,
     /// The resource is an original, and not a copy from an autonomous agent.
     Original,
-    /// The fleet map is not empty.
+    /// The fleet map, a ConfigMap with the edge catalog's fleet-wide keys, is not empty.
     HasKeys,
-    /// The fleet map has no list of readers, as the exports of a cluster can, or the agent is in that list.
+    /// The fleet map has no annotation that limits its readers, or a glob in it matches the agent. Only the maps that clusters
+    /// export can have one.
     Reader,
 }
 
@@ -156,7 +157,8 @@ impl Mapping {
         })
     }
 
-    /// Returns true if this repository goes to the agents whose Applications use its URL, and it is known which those are.
+    /// Returns true if this repository goes to the agents whose Applications use its URL, because it has no AppProject. It is
+    /// false until the cluster Secrets have been read, since those agents are unknown before.
     pub(crate) fn is_sent_by_url(&self, repository: &Object) -> bool {
         self.used_urls.is_some()
             && project_of_repository(repository).is_none()
@@ -270,7 +272,8 @@ impl Mapping {
         found
     }
 
-    /// Returns the agent of an Application's namespace, unless its destination contradicts that.
+    /// Returns the agent of an Application's namespace, unless its destination contradicts that. The destination is not
+    /// checked with `--ignore-destinations`, or while the Application is being deleted.
     fn route_by_namespace(&self, application: &Object) -> Destination {
         let Ok(own) = AgentName::new(application.namespace()) else {
             return Destination::no_such_name(application.namespace());

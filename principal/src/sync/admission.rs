@@ -122,7 +122,8 @@ impl Admission {
     /// Checks an authenticated agent against the `claims` that it makes about its cluster.
     ///
     /// # Errors
-    /// If the agent does not fit this control plane. The refusal is reported to users.
+    /// If the agent does not fit this control plane. The refusal is logged, recorded as an Event and stored in the registry.
+    /// Copies that have caused it may be put on the list of held deletions.
     pub(crate) fn admit(&self, subject: &Subject, claims: Option<&ClusterClaims>) -> Result<(), Mismatch> {
         let Subject { agent, mode, .. } = subject;
         let Some(mismatch) = self.mismatch(agent, *mode, claims) else { return Ok(()) };
@@ -192,7 +193,8 @@ impl Admission {
         would_lose_them.then_some(Mismatch::UnknownGlobalProjects)
     }
 
-    /// Refuses an agent whose copies are in another namespace of its cluster than the one that it runs in.
+    /// Refuses an agent whose copies from this control plane are in another namespace of its cluster than the one that it
+    /// runs in.
     fn other_namespace(&self, agent: &AgentName, claims: &ClusterClaims) -> Option<Mismatch> {
         let other = claims.namespaces_of.get(agent.as_str())?;
         // The copies there may belong to another control plane's agent with the same name. Earlier releases do not tell.
@@ -203,6 +205,9 @@ impl Admission {
     }
 
     /// Refuses an agent whose cluster has only copies that were made for another agent, as with a wrong certificate.
+    ///
+    /// It is accepted if its cluster comes from one of the `approved` control planes, if a person has confirmed the deletion
+    /// of one of the copies, or if all their originals were deleted.
     fn copies_of_other_agent(
         &self,
         agent: &AgentName,
@@ -276,7 +281,8 @@ impl Admission {
         (!has_originals).then_some(Mismatch::ShownAsAutonomous)
     }
 
-    /// Lists the copies that caused a refusal, so that a person can confirm their deletion.
+    /// Puts the copies that caused a refusal on the list of held deletions, so that a person can confirm their deletion.
+    /// Only a wrong mode and copies of another agent can be resolved like that; other refusals list nothing.
     fn list_mismatch(&self, agent: &AgentName, mismatch: &Mismatch, claims: Option<&ClusterClaims>) {
         match mismatch {
             Mismatch::ShownAsAutonomous => {

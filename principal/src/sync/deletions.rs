@@ -39,7 +39,8 @@ use crate::sync::inventory::Inventory;
 use crate::sync::outbound::Outbound;
 use crate::sync::removals::Removals;
 
-/// The component that answers the questions in [`Removals`], and deletes or holds copies.
+/// The component that decides about each copy whose original is missing, excluded or being deleted, and deletes or holds it.
+/// Other components queue such a copy as a `Question` in [`Removals`].
 pub(crate) struct Deletions {
     inventory: Arc<Inventory>,
     removals: Arc<Removals>,
@@ -114,9 +115,9 @@ impl Component for Deletions {
 impl Deletions {
     /// Handles an original that was deleted or is being deleted.
     ///
-    /// If its agent has not connected since this process started, no other part asks about the copy. This function
-    /// does, so that a cluster which is switched off does not escape the limit. For an AppProject, it only remembers
-    /// the project's own limit.
+    /// If its agent has not connected since this process started, no other component queues the question whether the copy
+    /// is to be deleted. This function does, so that a cluster which is switched off does not escape the deletion limit.
+    /// For an AppProject, it only remembers the project's own limit.
     fn on_deletion(&self, kind: Kind, original: &Object) {
         let agent = match kind {
             // A namespace that is served may also be one for the control plane's own Argo CD.

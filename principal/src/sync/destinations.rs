@@ -95,7 +95,8 @@ impl Component for Destinations {
         }
     }
 
-    /// Reports the Applications whose destinations lead nowhere after a change of this agent's cluster Secrets.
+    /// Updates the former names of the agent's cluster. With destination-based mapping, also resets the status of the
+    /// Applications whose destinations lead nowhere after this change of its cluster Secrets.
     fn on_cluster(&self, agent: &AgentName) {
         self.update_former_names(agent);
         if !self.inventory.mapping().by_destination {
@@ -181,7 +182,8 @@ impl Destinations {
         })
     }
 
-    /// Shows in an Application's status that this agent keeps its copy, although the destination does not lead there.
+    /// Resets an Application's status to unknown, with a condition that says why its destination does not lead to the agent
+    /// that keeps its copy. If it leads to another cluster, this is done only when the copy is first held.
     pub(crate) fn report_kept(&self, agent: &Agent, key: &ResourceKey, original: &Arc<Object>) {
         let cluster = match self.destination(original) {
             Destination::Unread => return,
@@ -354,7 +356,8 @@ impl Destinations {
         );
     }
 
-    /// Resets the status of one Application without an agent. Returns false if the write has to be repeated.
+    /// Resets the status of one Application without an agent, or ends its deletion or its waiting sync. Writes nothing if
+    /// its destination or status has changed since it was queued. Returns false if the write has to be repeated.
     async fn write_status(&self, key: ResourceKey, Unrouted { seen, why }: Unrouted) -> bool {
         let decide = |existing: Option<&Object>| match existing {
             Some(existing) if named(existing) == named(&seen) && existing.status == seen.status => {

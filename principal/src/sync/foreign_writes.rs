@@ -92,8 +92,8 @@ impl ForeignWrites {
         Self { inventory, queue: WorkQueue::default(), limiter: RateLimiter::default() }
     }
 
-    /// Asks the agent for the present state of a resource. A disconnected agent is not asked, because its next connection
-    /// starts with a comparison.
+    /// Queues a request to the agent for the present state of a resource. A managed agent is asked only if another process
+    /// has written this state. An agent that is not connected here is not asked: its next connection starts with a resync.
     pub(crate) fn check(&self, agent: Arc<Agent>, kind: Kind, object: &Arc<Object>) {
         if agent.connected_since().is_some() {
             self.queue.enqueue(object.key(kind), (agent, Arc::clone(object)));

@@ -95,7 +95,7 @@ impl SyncTopic {
     }
 
     /// Returns an Application from a cluster with the conditions that only the control plane knows: a shared hydrator
-    /// branch, a held deletion, and the mark of an outage.
+    /// branch, a held deletion, and an outage of the cluster that this status does not end.
     fn with_conditions<'a>(&self, key: &ResourceKey, event: &Event, incoming: &'a Object) -> Cow<'a, Object> {
         let mut incoming = Cow::Borrowed(incoming);
         self.sync.shared_branches.add_condition(&self.agent.name, &mut incoming);
@@ -135,6 +135,8 @@ impl Topic for SyncTopic {
         &SYNC_TARGETS
     }
 
+    /// Queues the first messages of the stream. In the agent's first session here, it also sorts out the control plane's
+    /// copies from this agent: they are deleted if it is managed now, and taken as correct if it is autonomous.
     fn on_open(&self) {
         if self.is_first {
             self.sync.removals.forget_agent(&self.agent);
@@ -147,6 +149,7 @@ impl Topic for SyncTopic {
         self.sync.outbound.on_open(&self.agent, self.is_first, &self.features);
     }
 
+    /// Starts a resync. Returns the time until the next one, or `None` if there are no periodic ones with this agent.
     fn compare(&self, peer: &Features) -> Option<Duration> {
         self.sync.requests.forget_deleted(&self.agent);
         let is_periodic = self.sync.resync.compare(&self.agent, peer);
@@ -157,6 +160,7 @@ impl Topic for SyncTopic {
         Some(self)
     }
 
+    /// Returns the name of the inbox's queue for an event. Those about one resource share a queue, so they stay in order.
     fn lane(&self, event: &Event) -> String {
         match &event.payload {
             Payload::Object(object) => format!("{}/{}", event.target, object.name()),

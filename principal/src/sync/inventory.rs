@@ -37,7 +37,8 @@ use crate::routing::mapping::{Mapping, Rule, project_of_repository};
 /// agent has a session with another principal, which may have deleted the copy on purpose.
 const MISSING_DELAY: Duration = Duration::from_secs(10);
 
-/// Returns false for an agent that must never be sent the Secrets of repositories: one that has the repo-server port.
+/// Returns false for an agent that must never be sent the Secrets of repositories: one that stands in for its cluster's
+/// repo-server, and gets rendered manifests from the principal.
 ///
 /// Normally `--repo-server-agents` excludes such an agent. This rule protects the credentials if a principal has lost
 /// that option. It is no rule of the mapping, so it deletes none of the agent's copies.
@@ -53,6 +54,7 @@ pub(crate) struct Inventory {
     global_projects: GlobalProjects,
     /// How the control plane's Argo CD tracks the resources of its Applications.
     tracking: RwLock<Tracking>,
+    /// The gated rollouts, which may give an agent another spec of an Application than the original's.
     holds: Arc<dyn Holds>,
     agents: Arc<Agents>,
     /// Writes resources to the API server, and remembers the desired state of the copies from autonomous agents.
@@ -156,6 +158,9 @@ impl Inventory {
 
     /// Returns true if a managed agent must have a copy of an original. Pass an AppProject with the restrictions of its
     /// global projects, as [`Self::as_restricted`] returns it.
+    ///
+    /// Besides the mapping's rules, this excludes repositories for an agent that gets rendered manifests, and catalog
+    /// exports for which the agent has recently had no room.
     pub(crate) fn concerns(&self, kind: Kind, object: &Object, agent: &AgentName) -> bool {
         if !self.mapping.concerns(kind, object, agent, |name| self.project(name)) {
             return false;
@@ -234,7 +239,8 @@ impl Inventory {
         }
     }
 
-    /// Returns an original in the form in which this agent must have it now.
+    /// Returns an original in the form in which this agent must have it now: without the parts that belong to the control
+    /// plane, with the sync windows of pauses unless the agent adds them itself, and with the spec that a rollout pins.
     pub(crate) fn seen_by(&self, agent: &Agent, kind: Kind, object: &Object) -> Object {
         self.seen_with(&self.hold(agent, kind, object), agent, kind, object)
     }

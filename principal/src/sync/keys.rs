@@ -1,4 +1,5 @@
-//! The principal's part in the [removal of keys](tiphys_sync::protocol::key_removal).
+//! The principal's part in the [removal of keys](tiphys_sync::protocol::key_removal) from fleet maps, the ConfigMaps with the
+//! edge catalog's fleet-wide keys.
 
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::resource::Counted;
@@ -13,7 +14,8 @@ use crate::sync::removals::Removals;
 use crate::sync::removals::rules::{Cause, Removal};
 use crate::sync::{KeyPermission, SyncState};
 
-/// Returns the ID of the decision about the keys that an outbox item removes, or `None` if its kind has no keys.
+/// Returns the ID under which the removal of keys by this outbox item is decided: the map's UID for a deletion, and an ID of
+/// this version for an edit. Returns `None` if the item is not about a fleet map.
 fn decision_id(key: &ResourceKey, item: &Item<Outgoing>) -> Option<SourceUid> {
     let (Counted::Keys, Outgoing::Object(object)) = (key.kind.info().counted, item.value()) else {
         return None;
@@ -25,7 +27,8 @@ fn decision_id(key: &ResourceKey, item: &Item<Outgoing>) -> Option<SourceUid> {
     }
 }
 
-/// Handles an agent's acknowledgement of an event about a fleet map, and ignores all others.
+/// Handles an agent's acknowledgement of an event about a fleet map, and ignores all others. If the agent asks for the
+/// permission to remove keys, that is requested like a deletion. If it has no room for the map, that is remembered.
 ///
 /// `refused` is the agent's reason if it has not applied the event. Returns true if that reason is a request for the
 /// permission to remove keys, which is no error.

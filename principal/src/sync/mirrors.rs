@@ -73,7 +73,8 @@ impl Mirrors {
         Self { inventory: Arc::clone(&outbound.inventory), outbound, foreign_writes }
     }
 
-    /// Updates the ownership of a changed resource. Returns true if it is a copy from an autonomous agent.
+    /// Returns true if a changed resource is a copy from an autonomous agent. Before that, it forgets a copy that users have
+    /// replaced with an original, and deletes one whose agent is managed by now.
     pub(crate) fn claim(&self, kind: Kind, change: &Change) -> bool {
         if let Change::Applied { old, new } = change {
             self.release_recreated(kind, old.as_deref(), new);
@@ -148,7 +149,8 @@ impl Mirrors {
         }
     }
 
-    /// Returns false if the copy's agent is connected to another principal, which then restores and deletes the copy.
+    /// Returns false if the last session of the copy's agent was with another principal, which then restores and deletes the
+    /// copy.
     fn is_responsible_for(&self, key: &ResourceKey) -> bool {
         let agent = match self.inventory.reconciler().mirror.lock().get(key) {
             Some(Desired::Present(object)) => agent_of_copy(key.kind, object),
@@ -176,7 +178,8 @@ impl Mirrors {
         true
     }
 
-    /// Sends the refresh or the approval that a user has put on a copy to its cluster.
+    /// Sends the refresh or the approval that a user has put on a copy to its cluster. If the agent is an argocd-agent and
+    /// the original has no annotations, it only logs a warning.
     fn send_refresh(&self, agent: &Agent, application: &Arc<Object>) {
         // argocd-agent can add a refresh only to existing annotations. Otherwise it would never acknowledge the
         // request, and all later ones would wait.
@@ -277,6 +280,7 @@ impl Mirrors {
         }
     }
 
+    /// Has the reconciler delete a copy from a time when its agent was autonomous.
     fn remove_shown_copy(&self, kind: Kind, object: &Object) {
         let key = object.key(kind);
         tracing::info!(%key, "deleting a copy from a time when its agent was autonomous");

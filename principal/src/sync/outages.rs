@@ -1,6 +1,7 @@
 //! Shows the Applications of an unreachable cluster as `Unknown`, as Argo CD's application controller would.
 //!
-//! All principals do this, and the first write wins. The mark is stored in the Application, and the cluster's next status replaces it.
+//! All principals do this, and the first write wins. The *mark* of an outage is a condition in the Application's status, and the
+//! cluster's next status replaces it.
 
 mod detector;
 mod mark;
@@ -46,7 +47,8 @@ const PACE: Duration = Duration::from_millis(20);
 /// How many Applications with a requested refresh are written at the same time.
 const WORKERS: usize = 8;
 
-/// The component that marks the Applications of unreachable clusters, and ends those marks.
+/// The component that marks the Applications of unreachable clusters with the status `Unknown` and a condition, and has
+/// those marks replaced when the cluster is back.
 #[derive(Debug)]
 pub(crate) struct Outages {
     inventory: Arc<Inventory>,
@@ -63,6 +65,7 @@ pub(crate) struct Outages {
 
 #[tonic::async_trait]
 impl Component for Outages {
+    /// Queues an Application that has a requested refresh, or that is new or has a new spec while its cluster is unreachable.
     fn on_resource(&self, change: &ResourceChange<'_>) {
         let ResourceChange { kind: Kind::Application, change: Change::Applied { old, new }, .. } = change
         else {
@@ -298,6 +301,7 @@ impl Outages {
         if still_waits && self.grace_period.is_some() { Progress::Early } else { Progress::Done }
     }
 
+    /// Updates an Application that no user waits for, and then waits for `PACE` unless it needed no write.
     async fn update_paced(&self, key: &ResourceKey) -> Progress {
         let written = self.update(key).await;
         if written != Some(WriteResult::Unchanged) {

@@ -43,7 +43,7 @@ pub(crate) struct Outbound {
     pub(crate) destinations: Arc<Destinations>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) operation_ids: OperationIds,
-    /// Notified at each deletion of an AppProject, which prolongs the force of deleted global projects.
+    /// Notified at each deletion of an AppProject, which makes deleted global projects stay in force for longer.
     project_deleted: Notify,
 }
 
@@ -127,7 +127,8 @@ impl Outbound {
         }
     }
 
-    /// Sends a new or changed Secret or ConfigMap to its agents, and asks about the copies of those that it has left.
+    /// Sends a new or changed Secret or ConfigMap to its agents. For agents that it no longer belongs to, it queues the
+    /// question whether their copies are to be deleted.
     fn secret_or_map_applied(&self, kind: Kind, old: Option<&Arc<Object>>, new: &Arc<Object>) {
         if kind == Kind::Repository && self.inventory.mapping().lacks_project(new) {
             self.inventory.agents().event_recorder.repository_without_project(new);
@@ -140,6 +141,7 @@ impl Outbound {
         self.metrics.count(kind, if old.is_some() { Verb::Updated } else { Verb::Created });
     }
 
+    /// Queues the question whether to delete its copy, for each agent that may have one of a deleted original.
     fn original_deleted(&self, kind: Kind, last: &Object) {
         // Agents may still have copies of an original that was labelled `ignore-sync`. They are found only without the
         // label.
@@ -237,8 +239,9 @@ impl Outbound {
         self.inventory.agents().all().into_iter().filter(move |agent| agent.gets(kind))
     }
 
-    /// Sends a new or changed Application to its agent, with its requested operation. If it had another agent before,
-    /// asks about the copy there.
+    /// Sends a new or changed Application to its managed agent, with its requested operation. If it had another agent before,
+    /// queues the question whether the copy there is to be deleted. An autonomous agent is sent nothing: an Application
+    /// that is new for it gets a warning Event.
     fn application_applied(&self, old: Option<&Arc<Object>>, new: &Arc<Object>) {
         let former_owner = old.and_then(|old| self.inventory.mapping().owner_of_original(old));
         let owner = self.inventory.mapping().owner_of_original(new);
@@ -274,7 +277,7 @@ impl Outbound {
     }
 
     /// Sends one agent the change of an original. `before` or `after` is `None` if the original did not or does not
-    /// belong to the agent. A copy is never deleted here: the deletions are asked about it.
+    /// belong to the agent. A copy is never deleted here: it is queued for `Deletions`, which decides about that.
     fn send_change(
         &self,
         agent: &Agent,
@@ -298,7 +301,7 @@ impl Outbound {
     /// Queues an object for an agent: an original for a managed one, or a copy with a user's request for an autonomous one.
     ///
     /// An original Application with a deletion timestamp makes the agent delete its copy. So it is sent only if its deletion
-    /// is released, and otherwise the deletions are asked about it.
+    /// is released, and otherwise the copy is queued for `Deletions`, which decides about that.
     pub(crate) fn send(&self, agent: &Agent, kind: Kind, original: &Arc<Object>, send_as: SendAs) {
         if agent.mode == Mode::Managed
             && kind == Kind::Application

@@ -47,7 +47,7 @@ pub(super) struct RemovalState {
     /// The copies of Applications whose destination led to the agent until users changed it. After a restart, only the
     /// copy itself can show this.
     moved: BTreeSet<CopyId>,
-    /// The term of this site, if there are two sites.
+    /// The failover term that this control plane had stored when the record was loaded, or `None` without a second site.
     pub(super) term: Option<String>,
     pub(super) crds: Crds,
     pub(super) cluster_names: KnownNames,
@@ -114,6 +114,7 @@ impl Removals {
         uids.iter().any(|uid| state.rules.knows(uid))
     }
 
+    /// Returns true if a person has confirmed the deletion of one of these copies of the agent, while it was held for `reason`.
     pub(crate) fn is_any_confirmed(&self, agent: &AgentName, uids: &[SourceUid], reason: Reason) -> bool {
         let state = self.state.lock();
         uids.iter().any(|uid| state.rules.is_confirmed(agent, uid, reason))
@@ -124,7 +125,8 @@ impl Removals {
         self.change(|state| state.rules.held.add((agent.clone(), key), uid, None, reason, clock::now()));
     }
 
-    /// Takes the copies off the list that were there because this agent was refused. Call it when the agent is accepted.
+    /// Takes the copies off the list of held deletions that were there because of a refusal. Call it when the agent is
+    /// accepted. The entries of other refused agents go too, unless those are connected.
     pub(crate) fn accepted(
         &self,
         agent: &AgentName,
@@ -140,8 +142,9 @@ impl Removals {
         self.change(|state| state.rules.reconsider());
     }
 
-    /// Forgets which states an agent was sent, because another principal may have sent it others since. Call it in the
-    /// agent's first session with this process.
+    /// Forgets which originals an agent was sent without finalizers, because another principal may have sent it other states
+    /// since. For an autonomous agent, also forgets the held copies that it cannot have. Call it in the agent's first
+    /// session with this process.
     pub(crate) fn forget_agent(&self, agent: &Agent) {
         self.change(|state| {
             state.stripped.retain(|(name, _)| *name != agent.name);
@@ -168,7 +171,8 @@ impl Removals {
         self.ask_about_excluded(agent);
     }
 
-    /// Returns the names in each Secret that the agent's cluster has had, unless another cluster has them now.
+    /// Returns the names in each Secret that the agent's cluster has had, unless another cluster has them now. The result
+    /// includes its present Secrets.
     pub(crate) fn known_names(&self, agent: &AgentName, present: &Mapping) -> Vec<ClusterNames> {
         let mappings = self.state.lock().cluster_names.mappings(agent, present);
         mappings.iter().map(|mapping| mapping.clusters.names(agent)).collect()
@@ -257,6 +261,7 @@ impl Removals {
         self.request(removal);
     }
 
+    /// Requests a deletion, which is then released or held, and wakes the worker.
     pub(crate) fn request(&self, removal: Removal) {
         self.change(|state| state.rules.request(removal, clock::now()));
     }
@@ -286,7 +291,8 @@ impl Removals {
         Some(json!({ "type": DELETION_HELD, "message": message }))
     }
 
-    /// Ends the deletion of an original, and releases it for all other copies. Call it when the agent has deleted its copy.
+    /// Releases the deletion of an original for all its other copies, and forgets the hold and the confirmation of this one.
+    /// Call it when the agent has deleted its copy.
     pub(crate) fn finish(&self, agent: &AgentName, key: &ResourceKey, uid: &SourceUid) {
         self.change(|state| state.rules.release(uid));
         self.acknowledged(agent, uid);

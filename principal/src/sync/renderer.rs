@@ -19,7 +19,8 @@ use super::{SyncState, SyncTopic, keys};
 use crate::routing::holds::Hold;
 
 impl Renderer for SyncTopic {
-    /// Builds the event for an outbox item about a resource, or returns `None` if it must not be sent now.
+    /// Builds the event for an outbox item about a resource. Returns `None` if the agent does not know the kind, or the
+    /// Application has to wait for its rollout.
     fn render(&self, key: &Key, item: &Item<Outgoing>) -> Option<Event> {
         let (Key::Resource(key), Outgoing::Object(object)) = (key, item.value()) else { return None };
         let kind = key.kind;
@@ -165,7 +166,8 @@ impl SyncTopic {
         extensions
     }
 
-    /// Handles the acknowledgement of an event about a resource: ends the hold on its copy, and reports lag and refusal.
+    /// Handles the acknowledgement of an event about a resource, and reports lag and refusal. If the agent has applied the
+    /// state of an original that it must have, a held deletion of its copy ends.
     fn on_resource_acked(
         &self,
         key: &ResourceKey,

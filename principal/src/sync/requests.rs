@@ -142,6 +142,7 @@ impl Requests {
         self.crossed.enqueue_failed(key.clone(), Arc::clone(agent));
     }
 
+    /// Forgets the agent's unanswered requests on Applications that no longer exist.
     pub(super) fn forget_deleted(&self, agent: &Agent) {
         let applications = self.inventory.application_store();
         agent.state::<Unanswered>().deliveries.lock().retain(|key, _| applications.get(key).is_some());

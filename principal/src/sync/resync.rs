@@ -24,6 +24,7 @@ use crate::sync::mirror_location::MirrorLocation;
 use crate::sync::removals::Removals;
 use crate::sync::resync_messages::{request_update, send_document, send_report, send_request};
 
+/// Compares an agent's resources with the control plane's, and queues the messages that repair the differences.
 #[derive(Debug)]
 pub(crate) struct Resync {
     inventory: Arc<Inventory>,
@@ -156,7 +157,7 @@ impl Resync {
             .collect()
     }
 
-    /// Sends the parts of the hash tree that the agent asks for, unless its outbox is crowded.
+    /// Sends the parts of the hash tree that the agent asks for. The query is ignored if the agent's outbox is nearly full.
     pub(crate) fn answer_query(&self, agent: &Agent, query: &Query) {
         if agent.outbox.read(Outbox::is_crowded) {
             return;
@@ -166,7 +167,8 @@ impl Resync {
         }
     }
 
-    /// Compares an agent's report about its copies with the originals, and repairs the differences.
+    /// Compares an agent's report about its copies with the originals, asks for details where that is needed, and repairs
+    /// the differences. The report is ignored if the agent's outbox is nearly full.
     pub(crate) fn handle_report(&self, agent: &Agent, report: &Report) {
         if agent.outbox.read(Outbox::is_crowded) {
             return;
@@ -193,7 +195,8 @@ impl Resync {
         }
     }
 
-    /// Repairs one difference that a comparison has found. Returns true if the resource was sent, or its copy questioned.
+    /// Repairs one difference that a resync has found. Returns true if the original was sent, or the copy was queued for a
+    /// decision about its deletion. A resource with an unacknowledged message is left alone.
     ///
     /// `unknown_copy` is the agent's copy if the control plane's tree does not have it.
     fn repair(&self, agent: &Agent, name: &LeafName, unknown_copy: Option<Leaf>) -> bool {
@@ -244,8 +247,8 @@ impl Resync {
         }
     }
 
-    /// Compares one resource of argocd-agent, at its request. If the original is missing, the deletions decide
-    /// whether the copy is deleted.
+    /// Compares one resource of argocd-agent, at its request, and sends the original if they differ. If that is missing,
+    /// `Deletions` decides whether the copy is deleted.
     pub(crate) fn compare_resource(&self, agent: &Agent, request: &RequestUpdate) {
         let Some(kind) = Kind::parse(&request.kind).filter(|kind| !kind.is_optional()) else {
             tracing::debug!(agent = %agent.name, kind = request.kind, "agent asks about a kind that is not synchronised");

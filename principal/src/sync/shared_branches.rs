@@ -25,6 +25,7 @@ const MAX_AGE: Duration = Duration::from_secs(10);
 /// The agents whose clusters write to each branch.
 type Writers = BTreeMap<HydratedBranch, BTreeSet<AgentName>>;
 
+/// Finds the Git branches to which the source hydrators of several clusters write.
 #[derive(Debug)]
 pub(crate) struct SharedBranches {
     inventory: Arc<Inventory>,

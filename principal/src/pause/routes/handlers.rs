@@ -204,7 +204,7 @@ pub(super) async fn undo_last(
 }
 
 /// Appends a command to the log under the user's name, and returns the answer for the client. An exemption from a pause also
-/// starts a sync of its Application.
+/// starts a sync of its Application; if that fails, the answer is an error although the exemption is stored.
 async fn issue(
     fleet: &PauseController,
     mut record: Record,
@@ -296,7 +296,7 @@ fn obeys_pause(fleet: &PauseController, name: &AgentName, state: AgentState, ver
     agent.state::<Pauses>().get().iter().any(|pause| pause.version == version)
 }
 
-/// The facts about the newest command in the log.
+/// Version, time, reason and author of the newest command in the log.
 struct NewestCommand {
     version: u64,
     timestamp: Timestamp,
@@ -417,7 +417,7 @@ pub(super) async fn agents(Running(fleet): Running<PauseController>) -> Json<Vec
 }
 
 impl AgentRow {
-    /// Returns the row of an agent, without the facts about its connection.
+    /// Returns the row of an agent, without the fields about its connection.
     ///
     /// A pause that the log has for the agent, but that is not applied yet, makes a connected agent `Pausing`. If the agent
     /// has opted out, that pause is listed as ignored instead.

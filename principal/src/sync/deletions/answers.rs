@@ -34,7 +34,8 @@ struct ListedUids {
 }
 
 impl Deletions {
-    /// Answers a batch of questions about copies.
+    /// Decides for a batch of copies whether each is deleted, held or sent again, and acts on that. If the informers lack
+    /// an original, the record of deletions and the API server are consulted first.
     ///
     /// # Errors
     /// If the API server fails. The caller then repeats all questions: answering twice does no harm.
@@ -61,7 +62,8 @@ impl Deletions {
         Ok(())
     }
 
-    /// Answers one question. `original` is the object with the UID that the copy names, if the informer has it.
+    /// Decides about one copy, and acts on that. `original` is the object with the UID that the copy names, if the informer
+    /// has it. If the agent has not connected since this process started, at most a deletion is requested.
     fn answer_question(
         &self,
         copy: &CopyId,
@@ -97,7 +99,8 @@ impl Deletions {
         }
     }
 
-    /// Lists those of the kinds whose informers may lack originals that exist.
+    /// Lists the UIDs of those `kinds` whose informers may lack originals that exist: the required kinds if
+    /// `--label-selector` is set, and the optional ones. An optional kind that cannot be listed is left out with a warning.
     async fn list_from_api_server(
         &self,
         kinds: &BTreeSet<Kind>,
@@ -213,7 +216,7 @@ impl QuestionedCopy<'_> {
         (self.agent.name.clone(), self.key.clone())
     }
 
-    /// Lists the copy as held. Comparisons count it as correct while it matches `leaf`.
+    /// Lists the copy as held. Resyncs count it as correct while it matches `leaf`, its entry in the agent's hash tree.
     fn hold(&self, reason: Reason, leaf: Option<Leaf>) {
         let uid = self.question.uid.clone();
         self.deletions
@@ -221,7 +224,8 @@ impl QuestionedCopy<'_> {
             .with(|state| state.rules.held.add(self.id(), uid, leaf, reason, clock::now()));
     }
 
-    /// Holds the copy of an AppProject, and sends this closed form of it unless the agent has reported that already.
+    /// Holds the copy of an AppProject, and sends `project`, a form of it with which Argo CD deploys nothing, unless the
+    /// agent has reported that form already.
     fn hold_closed(&self, project: Object) {
         let inventory = &self.deletions.inventory;
         let kind = self.key.kind;
@@ -232,6 +236,7 @@ impl QuestionedCopy<'_> {
         self.hold(Reason::InUse, Some(closed));
     }
 
+    /// Puts the question aside until an agent acknowledges an event or an Application changes.
     fn defer(&self) {
         self.deletions.removals.with(|state| state.rules.defer(self.id(), self.question.clone()));
     }
@@ -242,6 +247,7 @@ impl QuestionedCopy<'_> {
         self.deletions.removals.with(|state| state.rules.request(removal, clock::now()));
     }
 
+    /// Returns the request to delete this copy, without a limit that it counts towards.
     fn uncounted_removal(&self, cause: Cause) -> Removal {
         let Question { uid, leaf, .. } = self.question;
         Removal { copy: self.id(), uid: uid.clone(), cause, budget: None, leaf: leaf.clone() }

@@ -73,7 +73,8 @@ impl Deletions {
     }
 }
 
-/// Parses the deletion limit in an AppProject's annotation. If it is absent or no number, the principal's limit applies.
+/// Parses the deletion limit in an AppProject's annotation. Returns `None` without the annotation, and an error if it is no
+/// number. In both cases the principal's limit applies.
 pub(super) fn own_limit(project: &Object) -> Option<Result<usize, ParseIntError>> {
     project.annotation(annotation::DELETION_LIMIT).map(|text| text.trim().parse())
 }

@@ -84,7 +84,7 @@ pub(super) struct DeletionStore {
 /// Decisions that are made, but not yet written.
 struct Draft {
     decided: Decided,
-    /// How many cluster names were known when the decisions were made.
+    /// How many cluster names were known when the decisions were made. After the write, that many count as stored.
     cluster_names: usize,
     /// The text entries to store beside the record, or `None` if the ConfigMap needs no write.
     data: Option<TextEntries>,
@@ -100,7 +100,8 @@ impl DeletionStore {
         next_read.min(Instant::now() + remaining)
     }
 
-    /// Reads Argo CD's CRDs, and returns the kinds whose resources may be vanishing with a deleted one.
+    /// Reads Argo CD's CRDs, and returns the kinds whose resources may be vanishing with a deleted one. If a CRD was deleted
+    /// or replaced since the last read, this also holds the deletions of the originals that have vanished.
     ///
     /// Before [`Self::next_decision`] the answer does not matter, so it is empty and no request is made.
     async fn kinds_without_crd(&self) -> Result<Vec<Kind>, kube::Error> {
@@ -246,7 +247,9 @@ impl DeletionStore {
         Ok(is_written)
     }
 
-    /// Merges the record in `map` into memory, and decides about the deletions that wait.
+    /// Merges the record in `map` into memory, and decides about the deletions that wait. The decisions take effect only
+    /// when they are committed. `map` is `None` if the record cannot be read, and `without_crd` are the kinds whose
+    /// deletions are held because their CRD is gone.
     fn decide(&self, map: Option<&ConfigMap>, without_crd: &[Kind], now: Timestamp) -> Draft {
         let fleet_maps = Remaining::of(self.inventory.store(Kind::FleetKeys).all().iter().map(Arc::as_ref));
         self.removals.with(|state| {
@@ -361,7 +364,8 @@ fn created_at(metadata: &ObjectMeta) -> Option<Timestamp> {
     metadata.creation_timestamp.as_ref().map(|time| time.0)
 }
 
-/// Returns the term of this site, or `None` if there is no second site or the term cannot be read.
+/// Returns the failover term that this control plane has stored, or `None` if there is no second site or the term cannot be
+/// read.
 async fn read_term(maps: &Api<ConfigMap>) -> Option<String> {
     let params = ListParams::default().fields(&format!("metadata.name={}", site_record::NAME));
     let sites = maps.list(&params).await.ok()?;
@@ -408,6 +412,7 @@ pub(super) fn read_listing(map: &ConfigMap) -> Listing {
     text.and_then(|text| Listing::parse(text).ok()).unwrap_or_default()
 }
 
+/// Returns the deletions that people have confirmed in the ConfigMap of held deletions.
 pub(super) fn read_confirmed(map: &ConfigMap) -> Confirmed {
     let text = map.data.as_ref().and_then(|data| data.get(CONFIRMED));
     text.map(|text| parse_confirmed(text)).unwrap_or_default()

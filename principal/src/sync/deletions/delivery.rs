@@ -48,6 +48,9 @@ impl Deletions {
     }
 
     /// Sends a deletion to its agent, or deletes the control plane's copy of an autonomous agent's resource.
+    ///
+    /// An agent that has not connected since this process started is sent nothing. For a fleet map, the agent gets the
+    /// permission to remove keys, and is sent the map instead of a deletion if that still exists.
     pub(super) fn carry_out(&self, removal: Removal) {
         let Removal { copy: (agent_name, key), uid, cause, .. } = removal;
         if cause == Cause::AtControlPlane {
@@ -85,7 +88,8 @@ impl Deletions {
         }
     }
 
-    /// Queues the event that deletes the agent's copy, unless the agent needs a resource with this key.
+    /// Queues the event that deletes the agent's copy, unless the agent needs a resource with this key. For a deleted
+    /// AppProject that the agent's Applications still name, a new question is queued instead.
     fn send_delete_event(&self, agent: &Agent, key: ResourceKey, uid: SourceUid, cause: Cause) {
         let mut last = stand_in(&key, uid);
         // The deletion is released by now, so the next verdict closes or keeps the AppProject.
@@ -111,7 +115,8 @@ impl Deletions {
         self.inventory.store(key.kind).get(key).filter(|original| original.origin_uid() == *uid)
     }
 
-    /// Returns true if the Application with this key belongs to another cluster than that of `agent`.
+    /// Returns true if the Application with this key now belongs to another known agent, unless the registry shows that both
+    /// agents have the same cluster.
     fn belongs_to_other_cluster(&self, agent: &AgentName, key: &ResourceKey) -> bool {
         let Some(original) = self.inventory.store(key.kind).get(key) else { return false };
         let Some(owner) = self.inventory.mapping().owner_of_original(&original) else { return false };

@@ -14,7 +14,7 @@ use crate::routing::mapping::{Rule, project_of_repository};
 use crate::routing::used_urls;
 use crate::sync::removals::rules::{Place, Question};
 
-/// Returns where an agent is connected.
+/// Returns which principal is responsible for an agent: the one that has, or last had, its session.
 pub(super) fn place(agents: &Agents, agent: &AgentName) -> Place {
     match agents.get(agent) {
         None => Place::Unknown,
@@ -104,8 +104,8 @@ impl Deletions {
     /// Returns true if `key` is a deleted AppProject that Applications of the agent still name. Argo CD on the cluster
     /// cannot finish deleting them without it.
     ///
-    /// The result is false if a new project has the same name, even one for other agents. It is also false if the agent
-    /// is connected to another principal, because that one prepares the copy.
+    /// The result is false if a new project has the same name, even one for other agents. It is also false if the agent's
+    /// last session was with another principal, because that one prepares the copy.
     pub(super) fn is_deleted_project_needed(&self, agent: &Agent, key: &ResourceKey) -> bool {
         key.kind == Kind::AppProject
             && !agent.is_elsewhere()

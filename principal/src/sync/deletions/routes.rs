@@ -37,6 +37,7 @@ struct Confirmation {
     confirmed: usize,
 }
 
+/// Stores a user's confirmation of the held deletions in the body. With `dry_run`, it is only checked.
 async fn confirm(
     State(parts): State<Parts>,
     Query(Options { dry_run }): Query<Options>,

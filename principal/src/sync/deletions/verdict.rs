@@ -70,7 +70,7 @@ impl OriginalState {
 pub(super) enum Fact {
     /// The agent's mode and options let it have resources of this kind.
     AgentGetsKind,
-    /// The agent is connected to another principal.
+    /// The agent's present or last session is with another principal.
     AgentIsElsewhere,
     /// The agent can delete a copy without its workload. Older agents obey the finalizers that they were sent last.
     AgentCanKeepWorkload,
@@ -152,16 +152,17 @@ pub(super) enum CopyVerdict {
     Delete(Cause),
     /// Request the deletion of a copy whose older agent has acknowledged the removal of its finalizers.
     DeleteStripped(Cause),
-    /// Send the deletion of a fleet map at once. The agent refuses it with the number of keys that it would lose, and
-    /// the limit is applied to that number.
+    /// Send the deletion of a fleet map (a ConfigMap with fleet-wide keys) at once, unless it is held already. The agent
+    /// refuses it with the number of keys that it would lose, and the limit is applied to that number.
     CountKeys(Cause),
     /// Send the original without finalizers, and ask again when the agent has acknowledged that.
     StripFinalizers,
-    /// Ask again after the agent's next acknowledgement.
+    /// Decide again when an agent has acknowledged an event, or an Application has changed.
     Defer,
 }
 
-/// Returns the cause of the deletion to request for an agent that has not connected since this process started.
+/// Returns the cause of the deletion to request for an agent that has not connected since this process started, or `None`
+/// if none is requested. A recorded original that the label selector now hides counts as deleted here.
 ///
 /// Such a deletion is decided now, with the others. Otherwise a cluster that is switched off would escape the limit.
 pub(super) fn judge_without_agent(kind: Kind, original: OriginalState) -> Option<Cause> {
@@ -274,7 +275,8 @@ fn judge_excluded(kind: Kind, observed: &impl Observations) -> CopyVerdict {
     }
 }
 
-/// Decides about a copy whose original users have withdrawn from the agent. It is deleted unless it is in use.
+/// Decides about a copy whose original users have withdrawn from the agent, by editing it so that it no longer belongs there.
+/// The copy is deleted unless it is in use.
 fn judge_withdrawn(kind: Kind, observed: &impl Observations) -> CopyVerdict {
     // Argo CD can neither sync nor delete an Application whose project is missing.
     if kind == Kind::AppProject && observed.is_true(Fact::UsedByApplications) {

@@ -54,7 +54,8 @@ impl Deletions {
         }
     }
 
-    /// Answers questions about missing originals, and deletes or holds copies, until cancelled.
+    /// Answers questions about missing originals, and deletes or holds copies, until cancelled. Then it tries once more to
+    /// write the record of deletions.
     pub(super) async fn work(&self, cancel: CancellationToken) {
         let mut confirmations = Reflector::one(self.store.maps(), CONFIG_MAP);
         let mut warned = LoggedProblems::default();
@@ -162,7 +163,8 @@ impl Deletions {
         Outcome::Published
     }
 
-    /// Logs each copy that was held since the last call, and shows that in Argo CD.
+    /// Logs each copy that was held since the last call, and shows that in Argo CD. If the agent must have the original
+    /// again by now, the copy is queued for a new decision.
     fn announce_newly_held(&self) {
         let newly_held = self.removals.with(|state| std::mem::take(&mut state.rules.held.news));
         for ((agent, key), reason) in newly_held {

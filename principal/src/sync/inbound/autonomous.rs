@@ -25,6 +25,7 @@ struct NameTaken {
 }
 
 impl SyncTopic {
+    /// Handles an event from an autonomous agent, and refuses those that such an agent may not send.
     pub(super) async fn autonomous(&self, event: &Event) -> Outcome {
         let kind = Kind::from_target(&event.target);
         match (kind.filter(|kind| kind.info().published != Published::No), &event.kind, &event.payload) {
@@ -52,7 +53,10 @@ impl SyncTopic {
         Outcome::Done
     }
 
-    /// Creates or updates the control plane's copy of a resource that the agent has reported.
+    /// Creates or updates the control plane's copy of a resource that the agent has reported, and ends a held deletion of it.
+    ///
+    /// The event is refused if another owner has the copy's name. An original that users have created at the control plane
+    /// is replaced only if its annotation allows that.
     async fn update_copy(&self, kind: Kind, event: &Event, incoming: &Object) -> Outcome {
         let location = self.sync.inventory.mirror_location(&self.agent.name);
         let with_conditions = match location.key(kind, incoming.name()) {
@@ -120,6 +124,7 @@ impl SyncTopic {
         .await
     }
 
+    /// Warns that the agent's resource has replaced an original which users had created at the control plane.
     fn report_takeover(&self, kind: Kind, replaced: &Object) {
         let agent = &self.agent.name;
         let agents = self.sync.inventory.agents();

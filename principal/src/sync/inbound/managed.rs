@@ -93,7 +93,8 @@ impl SyncTopic {
         outcome
     }
 
-    /// Handles the agent's report that it has deleted its copy. If the original is being deleted, it loses its finalizers.
+    /// Handles the agent's report that it has deleted its copy. If the original is being deleted, it loses Argo CD's
+    /// finalizers. Unless the original lives on, its deletion is also released for all other copies.
     async fn finish_deletion(&self, incoming: &Object) -> Outcome {
         let key = match self.application_key(incoming) {
             Ok(key) => key,

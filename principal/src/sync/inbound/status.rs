@@ -27,7 +27,8 @@ pub(crate) fn is_mark(condition: Condition<'_>) -> bool {
     matches!(condition.kind(), UNREACHABLE | REFRESH_PENDING)
 }
 
-/// Returns the write that replaces an Application's status with that of its copy on the cluster.
+/// Returns the write that replaces an Application's status with that of its copy on the cluster. Nothing is written if the
+/// Application is gone, or `incoming` is the copy of another UID.
 ///
 /// `may_be_older` tells that the copy may not have seen a requested operation or refresh yet. Such a request then stays,
 /// even if the copy does not show it.

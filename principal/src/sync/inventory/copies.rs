@@ -13,6 +13,7 @@ use crate::sync::SyncState;
 use crate::sync::mirror_location::{MirrorLocation, NamesOnBothSides};
 
 impl Inventory {
+    /// Returns the rules by which this autonomous agent's resources are named and built at the control plane.
     pub(crate) fn mirror_location<'a>(&'a self, agent: &'a AgentName) -> MirrorLocation<'a> {
         MirrorLocation {
             agent,
@@ -36,8 +37,8 @@ impl Inventory {
 
     /// Returns true if `object` is the control plane's copy of an autonomous agent's resource.
     ///
-    /// Such a copy has the UID of its original. If its agent has not connected since this process started, it must also
-    /// have a checksum annotation.
+    /// An object is one if the reconciler has a desired state for its key. Otherwise it must have the UID of its original,
+    /// and also a checksum annotation if its agent has not connected since this process started.
     pub(crate) fn is_mirror(&self, kind: Kind, object: &Object) -> bool {
         if !kind.is_published() {
             return false;

@@ -16,6 +16,7 @@ use crate::routing::mapping::{Rule, named, scoped_repository};
 use crate::sync::SyncState;
 
 impl Inventory {
+    /// Returns the AppProject with this name as users wrote it, without the restrictions of its global projects.
     pub(crate) fn stored_project(&self, name: &str) -> Option<Arc<Object>> {
         let namespace = self.mapping.namespace.as_str();
         self.stores.of(Kind::AppProject).get(&ResourceKey::new(Kind::AppProject, namespace, name))

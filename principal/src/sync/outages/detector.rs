@@ -50,6 +50,7 @@ impl Outage {
     }
 }
 
+/// The outages of all unreachable clusters, as of the last check of the agents.
 #[derive(Debug, Default)]
 pub(super) struct Detector {
     outages: BTreeMap<AgentName, Outage>,

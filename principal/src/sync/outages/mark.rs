@@ -40,9 +40,11 @@ impl Mark {
     }
 }
 
-/// Returns an Application with the mark of an outage. One that is marked already keeps its cause and last known state.
+/// Returns an Application with the mark of an outage: health and sync status `Unknown`, and a condition that names the
+/// `cause`. One that is marked already keeps its cause and last known state.
 ///
-/// A requested refresh is answered: its annotation is replaced with a condition that says that the cluster owes it.
+/// A requested refresh is answered: its annotation is replaced with a condition that says that the cluster owes it. An
+/// Application that may be a step of a progressive sync gets that condition even without a request.
 pub(super) fn mark(existing: &Object, cause: &str, now: Timestamp) -> Object {
     let known = Mark::of(existing);
     let mut next = existing.clone();

@@ -38,8 +38,9 @@ impl Outbound {
         }
     }
 
-    /// Sends a managed agent the requests that users made before it connected to this process. An agent that cannot
-    /// resync by hash trees also gets all its resources.
+    /// Sends a managed agent the requests that users made before it connected to this process, and has the AppProjects
+    /// checked that its Applications name but that exclude its cluster. An agent that cannot resync by hash trees also gets
+    /// all its resources.
     fn open_first_session(&self, agent: &Agent, peer: &Features) {
         let originals = self.inventory.originals_for(&agent.name);
         let applications = originals.iter().filter(|(kind, _)| *kind == Kind::Application);

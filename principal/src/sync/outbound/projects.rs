@@ -166,6 +166,7 @@ impl Outbound {
     }
 
     /// Sends a managed agent all its AppProjects again. Call it when Argo CD's name for its cluster or its pauses change.
+    /// During a pause, this also records which projects its Applications use but it is not sent.
     ///
     /// The next resync corrects the copies from autonomous agents, and the projects that the agent no longer needs.
     pub(crate) fn send_projects(&self, name: &AgentName) {
@@ -186,7 +187,7 @@ impl Outbound {
         }
     }
 
-    /// Asks the deletions to send the agent a closed form of an AppProject that excludes its cluster, if one of its
+    /// Has `Deletions` send the agent an AppProject that excludes its cluster, without destinations, if one of its
     /// Applications names that project.
     ///
     /// With it, Argo CD on the cluster reports the same error as it would at the control plane. The project `default` is

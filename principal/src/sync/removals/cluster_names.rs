@@ -65,11 +65,13 @@ impl KnownNames {
         self.entries.len() > self.stored
     }
 
+    /// Notes how many entries have just been written to the ConfigMap.
     pub(crate) fn set_stored(&mut self, stored: usize) {
         self.stored = stored;
     }
 
-    /// Returns the text to store. Names of present clusters come first, because the end is cut off if the ConfigMap is full.
+    /// Returns the text to store. Names that this process has read from a Secret come first, because the end is cut off if
+    /// the ConfigMap is full.
     pub(crate) fn text(&self) -> String {
         let (present, former): (Vec<_>, Vec<_>) =
             self.entries.iter().partition(|(_, is_present)| **is_present);

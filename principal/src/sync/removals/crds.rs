@@ -62,6 +62,7 @@ impl Crds {
     }
 
     /// Stores the present state of a CRD. Returns true if it was deleted, installed again or replaced since the last call.
+    /// If no earlier state is known, a missing CRD counts as deleted, except that of ApplicationSets.
     pub(crate) fn update(&mut self, name: &'static str, present: &str) -> bool {
         let known = self.known.insert(name, present.to_owned());
         self.is_unwritten |= known.as_deref() != Some(present);
@@ -78,7 +79,8 @@ impl Crds {
         is_changed
     }
 
-    /// Returns true if resources that vanish now may do so because of this CRD: it is missing, or has just changed.
+    /// Returns true if resources that vanish now may do so because of this CRD: it has just changed, or is missing. The CRD
+    /// of ApplicationSets is optional, so only its change counts.
     pub(crate) fn may_vanish(&self, name: &str) -> bool {
         let is_recent = self.changed.get(name).is_some_and(|changed| changed.elapsed() < CLEANUP_TIME);
         is_recent || (name != APPLICATION_SETS && self.is_gone(name))

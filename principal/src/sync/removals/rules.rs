@@ -66,7 +66,8 @@ pub(crate) enum Cause {
     Moved,
     /// The copy is at the control plane, and an autonomous agent has deleted the original on its cluster.
     AtControlPlane,
-    /// The original is a fleet map that is gone, and the agent has counted the keys of its copy.
+    /// The original is a fleet map (a ConfigMap with fleet-wide keys) that is gone, and the agent has counted the keys of its
+    /// copy.
     MapDeleted(KeyRemoval),
     /// An edit of a fleet map removes keys, and the agent has counted them. The UID of such a deletion is a
     /// [`key_removal::id_of_change`].
@@ -262,7 +263,8 @@ impl Removals {
         self.record.originals.contains(&UidHash::of(uid))
     }
 
-    /// Updates the record after a change of an original.
+    /// Updates the record after a change of an original. If the original is being deleted because its owner has vanished with
+    /// a CRD, that deletion is held.
     ///
     /// `is_listing` tells that the change comes from a list and not from the watch. An original that `is_gone` from a
     /// list was not seen to be deleted: the API server may have been restored from a backup.
@@ -328,7 +330,7 @@ impl Removals {
         self.change(&holds);
     }
 
-    /// Queues the question whether an agent has to delete its copy.
+    /// Queues the question whether an agent has to delete its copy. It is dropped if it has no UID, or the queue is full.
     pub(crate) fn ask(&mut self, copy: CopyId, question: Question) {
         // argocd-agent sends an empty UID when it asks for an original that it lacks.
         if !question.uid.0.is_empty() && self.questions.len() < MAX_COPIES {
@@ -400,7 +402,8 @@ impl Removals {
         }
     }
 
-    /// Requests a deletion. It follows an earlier decision about its original, or else waits for [`Self::decide`].
+    /// Requests a deletion. It follows an earlier decision about its original, or else waits for [`Self::decide`]. One with
+    /// `Cause::Moved` is released at once.
     pub(crate) fn request(&mut self, removal: Removal, now: Timestamp) {
         if removal.cause == Cause::Moved {
             self.released.push(removal);
@@ -419,6 +422,7 @@ impl Removals {
         }
     }
 
+    /// Adds a deletion to the waiting ones, unless too many wait, and counts it towards the burst if it shares that limit.
     fn wait_for_decision(&mut self, removal: Removal, now: Timestamp) {
         if removal.budget.is_some_and(|budget| is_shared(budget.project)) {
             // While deletions wait, their burst goes on, however long the break was.
@@ -594,7 +598,7 @@ impl Removals {
     }
 
     /// Forgets a waiting or held deletion, because the agent has the original again, or has deleted its copy. Returns
-    /// true if the copy was held.
+    /// true if the copy was held. The record's hold on the original then ends too, except for a fleet map.
     pub(crate) fn release_copy(&mut self, copy: &CopyId) -> bool {
         self.waiting.remove(copy);
         let Some(held) = self.held.remove(copy) else { return false };

@@ -27,7 +27,7 @@ pub(crate) struct HeldCopy {
     status: Option<Digest>,
 }
 
-/// Where an agent is connected.
+/// Which principal is responsible for an agent: the one that has, or last had, its session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Place {
     /// The agent has not connected to any principal since this process started.
@@ -48,6 +48,7 @@ impl Place {
 /// Number of held copies by agent and reason.
 pub(crate) type Counts = BTreeMap<(AgentName, Reason), usize>;
 
+/// The held copies of all agents, as this process knows them.
 #[derive(Debug, Default)]
 pub(crate) struct HeldCopies {
     copies: BTreeMap<CopyId, HeldCopy>,
@@ -59,6 +60,7 @@ pub(crate) struct HeldCopies {
 
 impl HeldCopies {
     /// Holds a copy. If it is held already for the same original, it keeps its time and the state that its agent reported.
+    /// A new one is dropped if `MAX_COPIES` are held.
     pub(crate) fn add(
         &mut self,
         copy: CopyId,
@@ -115,7 +117,8 @@ impl HeldCopies {
         self.is_changed |= self.copies.len() < before;
     }
 
-    /// Forgets the copies that were held on the assumption that the agent has them. Its comparisons find those that exist.
+    /// Forgets the copies whose deletions were held on the assumption that the agent has them, without its report. Its
+    /// resyncs find those that exist.
     pub(crate) fn forget_unreported(&mut self, agent: &AgentName) {
         self.copies
             .retain(|(name, _), held| name != agent || held.leaf.is_some() || !held.reason.is_decision());

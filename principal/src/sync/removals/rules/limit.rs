@@ -101,6 +101,7 @@ pub(super) struct Totals {
     by_project: BTreeMap<u32, usize>,
     /// The number of originals that would be destroyed in all projects that share the limit.
     destroyed: usize,
+    /// Whether more keys would be removed from fleet maps than the limit allows.
     has_too_many_keys: bool,
 }
 

@@ -21,7 +21,8 @@ const RELEASED: &str = "released";
 const COUNTED: &str = "counted";
 /// The entry with [`DeletionRecord::since`].
 const SINCE: &str = "since";
-/// The entry with [`Verdict::keys`] of the newest decisions. An older release of keys has to be decided again.
+/// The entry with [`Verdict::keys`] of the newest decisions. If an older one has lost its number, a further removal of keys
+/// has to be decided again.
 const KEYS: &str = "keys";
 /// The entry with [`Verdict::project`] of the newest decisions.
 const PROJECTS: &str = "projects";
@@ -97,7 +98,8 @@ impl Verdict {
         Self::new(Timestamp::UNIX_EPOCH, state)
     }
 
-    /// Returns true if this release lets a copy lose this many keys. A confirmed one is timeless, and covers any number.
+    /// Returns true if this released deletion lets a copy of a fleet map lose this many keys. One that a person has confirmed
+    /// has no time, and covers any number.
     pub(super) fn covers(&self, keys: u32) -> bool {
         keys <= self.keys || self.at == 0
     }
