@@ -1,4 +1,6 @@
-//! Keeps the exports of each connected agent in a ConfigMap at the control plane, which clusters get like fleet-wide keys.
+//! Keeps the exports of each connected agent in a ConfigMap at the control plane. Exports are the services that the edge catalog
+//! of a cluster offers to other clusters. Those get the ConfigMap in the same way as the fleet-wide keys, which are
+//! the catalog's key-value data.
 //!
 //! ```text
 //! agent ══ exports-set ══▶ topic ─▶ writer of the session ─▶ ConfigMap exports.AGENT
@@ -7,7 +9,7 @@
 //! ```
 //!
 //! The principal has an agent's exports in memory only during its session, so only one principal writes each ConfigMap.
-//! The ConfigMap of a disconnected agent keeps its exports, and gets an annotation that marks them as outdated.
+//! The ConfigMap of an agent that stays disconnected keeps its exports, and gets an annotation that marks them as outdated.
 
 mod config_map;
 pub(crate) mod options;
@@ -55,10 +57,10 @@ const BACKOFF: Schedule = Schedule::between(Duration::from_millis(500), Duration
 const MAX_CONCURRENT_WRITES: usize = 16;
 /// How often the principal checks for agents that have been disconnected for too long.
 const OUTAGE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// The delay after the exports of a disconnected agent could not be marked.
+/// The delay after the annotation for a disconnected agent could not be written to its ConfigMap.
 const MARK_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// The component that stores the exports of agents' catalogs at the control plane.
+/// The component that stores each cluster's exports, the services that it offers to other clusters, at the control plane.
 pub(crate) struct Catalog {
     maps: Api<ConfigMap>,
     agents: Arc<Agents>,
@@ -66,6 +68,7 @@ pub(crate) struct Catalog {
     tasks: Tasks,
     metrics: Arc<Metrics>,
     stored: Mutex<BTreeMap<AgentName, StoredExports>>,
+    /// Tells whether the watch has read the ConfigMaps.
     status: ReadStatus,
 }
 
@@ -183,9 +186,11 @@ impl Catalog {
         self.status.is_read().then_some(all)
     }
 
-    /// Marks the exports of agents that stay disconnected, so that other clusters treat their services as critical.
-    /// Never returns. Only the principal with the lowest address writes marks, and the agent's next session removes the
-    /// mark.
+    /// Annotates the ConfigMaps of agents that stay disconnected, so that other clusters treat their exported services as
+    /// critical. Never returns. Only the principal with the lowest address writes this mark, and the agent's next session
+    /// removes it.
+    ///
+    /// Nothing is marked while the control plane itself may be cut off, nor for an agent that waits out a shutdown of the fleet.
     async fn mark_lost_agents(&self) {
         let mut outages = Outages::new(Instant::now());
         loop {
@@ -231,7 +236,8 @@ impl Catalog {
         has_lost_all || !self.agents.sees_all_principals()
     }
 
-    /// Returns the agents whose stored exports are not marked, each with whether it is present or was a moment ago.
+    /// Returns the agents whose ConfigMap with exports lacks the annotation for a disconnected agent. The value is true if
+    /// `is_present` holds for the agent, or if it has disconnected only a moment ago.
     fn unmarked_exporters(&self, is_present: impl Fn(&AgentName) -> bool) -> BTreeMap<AgentName, bool> {
         // A whole session can begin and end between two checks, and must count, too.
         let has_just_left = |name: &AgentName| {
@@ -290,8 +296,8 @@ impl Catalog {
         }
     }
 
-    /// Creates or updates the agent's ConfigMap so that it has these exports. Fails if a ConfigMap of that name exists
-    /// and was not written for this agent.
+    /// Creates or updates the agent's ConfigMap so that it has these exports. Empty exports create none. Fails if a ConfigMap
+    /// of that name exists and was not written for this agent.
     async fn write(&self, agent: &AgentName, exports: &Exports) -> Result<(), WriteError> {
         let _timer = self.metrics.catalog_sync_duration.start_timer();
         let name = config_map::name(agent);

@@ -1,6 +1,6 @@
 //! Argo CD's cluster view: connection state and resource counts of each agent's cluster.
 //!
-//! Argo CD keeps this view in its Redis, where entries expire after ten minutes. An event only marks its agent; one
+//! Argo CD keeps this view in its Redis, where entries expire after ten minutes. An event only marks its agent as changed; one
 //! task then writes the agent's current state. So a late event of an old stream cannot overwrite newer state, and Redis
 //! may be unavailable for any time.
 
@@ -168,7 +168,7 @@ impl Component for ClusterReports {
     }
 }
 
-/// Writes the entries of marked agents to Redis.
+/// Writes Argo CD's entries about clusters to Redis, for the agents that the view has marked as changed.
 pub(crate) struct ClusterViewWriter {
     pub(crate) view: Arc<ClusterView>,
     pub(crate) agents: Arc<Agents>,
@@ -203,8 +203,8 @@ impl ClusterViewWriter {
         }
     }
 
-    /// Writes the entries of all marked agents. If `is_refresh` is true, every agent with a cluster Secret is marked
-    /// first.
+    /// Writes the entries of all agents that are marked as changed. If `is_refresh` is true, every agent with a cluster Secret
+    /// is marked first. After an error, the agents that are not written yet stay marked.
     async fn write_marked(&self, is_refresh: bool) -> Result<(), redis::Error> {
         if is_refresh {
             self.view.marked.lock().extend(self.clusters.agents());
@@ -220,7 +220,8 @@ impl ClusterViewWriter {
     }
 
     /// Updates the entry of one agent's cluster in Redis with its connection state, resource counts and version of
-    /// Kubernetes. Does nothing for an agent that has no cluster Secret, or is connected to another principal.
+    /// Kubernetes. Does nothing for an agent that has no cluster Secret, or is connected to another principal. No entry is
+    /// created for an agent that has not connected since this process started.
     async fn write(&self, agent: &AgentName) -> Result<(), redis::Error> {
         let Some(server) = self.clusters.names(agent).server else {
             tracing::debug!(%agent, "there is no cluster secret for the agent, so argocd does not show it");
@@ -271,6 +272,7 @@ impl ClusterViewWriter {
 enum Connection {
     /// The agent has not connected since this process started.
     NeverSeen,
+    /// The agent was connected earlier, and is not now.
     Ended,
     OpenSince(Timestamp),
 }

@@ -46,7 +46,7 @@ const MAX_CONCURRENT_REQUESTS: usize = 256;
 /// How often the records of old runs are deleted.
 const CLEAN_UP_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The reason why the agents that a request names or selects cannot get a run.
+/// The reason why no run can be started on the agents that a request names or selects.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SelectionError {
     #[error("no agent is named {0}; `tiphys status` lists them")]
@@ -64,6 +64,7 @@ pub(crate) struct Runs {
     store: Store,
     agents: Arc<Agents>,
     registry: Arc<AgentRegistry>,
+    /// Checks again and again that users still have the permission for their waiting runs and followed output.
     reviews: Reviews,
     /// Whether the principal offers remote commands to agents. Otherwise it delivers no runs.
     is_offered: bool,
@@ -227,7 +228,8 @@ impl Runs {
         reports.into_iter().flatten().collect()
     }
 
-    /// Records the cancellation of a run, after which the deliveries stop its running commands.
+    /// Records the cancellation of a run, after which the deliveries stop its running commands. If the record's signature is
+    /// invalid, nothing is recorded, and only the returned view shows the runners' answers.
     ///
     /// Agents whose outcome is unknown have no delivery, but may still run the command, so their runners are asked
     /// directly. If one of them cannot be reached, the cancellation stays recorded, and an error names the agent.
@@ -292,8 +294,8 @@ impl Runs {
         cancellations
     }
 
-    /// Asks the runners of all agents for their sessions. An agent that cannot be asked is listed with the reason. Agents
-    /// without sessions or without a runner are left out.
+    /// Asks the runners of all agents for their sessions, the named workspaces in which commands can run. An agent that cannot
+    /// be asked is listed with the reason. Agents without sessions or without a runner are left out.
     pub(crate) async fn sessions(&self) -> Vec<AgentSessions> {
         let ask = async |agent: AgentName| match self.get_from_runner(&agent, "/sessions").await {
             Ok(sessions) => AgentSessions { agent, sessions, problem: None },

@@ -29,7 +29,7 @@ use crate::servers::Principal;
 /// because Kubernetes lets every user get the paths below `/api`.
 pub(crate) const FLEET: &str = "/tiphys/fleet";
 
-/// The parts of the principal that the handlers use.
+/// The state that the handlers of the operator API share: the running principal, its components and its Kubernetes client.
 #[derive(Clone)]
 pub(crate) struct Parts {
     pub(crate) principal: Arc<Principal>,

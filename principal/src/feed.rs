@@ -14,15 +14,17 @@ use tiphys_rollouts::spec::Revisions;
 /// Texts that come from a cluster are cut off after this many characters.
 const MAX_TEXT: usize = 1024;
 
-/// The place where features publish records.
+/// The queue to which features hand their records for Kafka.
 pub(crate) trait Feed: Send + Sync {
     /// Queues a record. This never waits: if too many records are queued, an old one is dropped.
     fn push(&self, record: &Record<'_>);
 }
 
+/// An event in the fleet, which becomes the JSON value of a Kafka record.
 #[derive(Debug, Serialize)]
 #[serde(untagged, rename_all_fields = "PascalCase")]
 pub(crate) enum Record<'a> {
+    /// An agent has connected or disconnected.
     Agent {
         r#type: Presence,
         #[serde(rename = "AgentID")]
@@ -30,6 +32,7 @@ pub(crate) enum Record<'a> {
         role: &'a str,
         capabilities: &'a BTreeSet<String>,
     },
+    /// The revision, sync status or health of an Application has changed, or the Application was deleted.
     Application {
         #[serde(rename = "AgentID")]
         agent: &'a AgentName,
@@ -40,6 +43,7 @@ pub(crate) enum Record<'a> {
         #[serde(skip_serializing_if = "std::ops::Not::not")]
         deleted: bool,
     },
+    /// One cluster has looked up services of another one in its edge catalog.
     Uses {
         #[serde(rename = "FromAgentID")]
         from: &'a AgentName,
@@ -49,12 +53,15 @@ pub(crate) enum Record<'a> {
         /// nothing twice.
         count: u64,
     },
+    /// A wave of a rollout has opened, and awaits votes.
     Proposal {
         #[serde(flatten)]
         of: ProposalId<'a>,
         revisions: &'a Revisions,
+        /// The percentage of all clusters that vote yes. It decides nothing.
         strength: usize,
     },
+    /// A cluster or an approver has voted on a wave of a rollout.
     Vote {
         #[serde(flatten)]
         of: ProposalId<'a>,
@@ -64,6 +71,7 @@ pub(crate) enum Record<'a> {
         vote: &'static str,
         reason: String,
     },
+    /// A wave of a rollout has passed, or was rejected.
     Result {
         #[serde(flatten)]
         of: ProposalId<'a>,
@@ -85,6 +93,7 @@ pub(crate) enum Verdict {
     Rejected,
 }
 
+/// Identifies a proposal: one wave of one change of a rollout, on which clusters and approvers vote.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct ProposalId<'a> {

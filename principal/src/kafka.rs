@@ -69,6 +69,7 @@ pub(crate) trait Steering: Send + Sync {
 
 /// The result of giving a rollout a command.
 pub(crate) enum SteeringOutcome {
+    /// The rollout has accepted the command.
     Taken,
     /// The rollout does not exist or refuses the command, so another try would not help.
     Refused,
@@ -76,6 +77,7 @@ pub(crate) enum SteeringOutcome {
     Failed(String),
 }
 
+/// The component that publishes the queued records to Kafka, and passes votes and retries from there to rollouts.
 pub(crate) struct Kafka {
     config: KafkaConfig,
     feed: Arc<FeedQueue>,

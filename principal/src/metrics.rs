@@ -139,6 +139,7 @@ impl Metrics {
         self.gpg_keys.set(i64::try_from(number).unwrap_or(i64::MAX));
     }
 
+    /// Records how long handling an agent's event took. The `status` `failure` also counts as an error.
     pub(crate) fn record_processed(&self, status: &str, agent: &AgentName, target: &Target, took: Duration) {
         self.processing_time
             .with_label_values(&[status, agent.as_str(), target.label()])

@@ -77,7 +77,7 @@ pub(crate) struct Onboarding {
     tasks: Tasks,
 }
 
-/// The parts of onboarding that the port for agents uses. Each is `None` if it is turned off.
+/// The services of onboarding that the port for agents uses. Each is `None` if it is turned off.
 #[derive(Default)]
 pub(crate) struct OnboardingServices {
     /// Creates the cluster Secret of an agent that logs in.
@@ -111,6 +111,8 @@ impl Onboarding {
 
 #[tonic::async_trait]
 impl Component for Onboarding {
+    /// Starts the tasks that renew self-registered cluster Secrets and serve joining agents, where those are turned on. Then
+    /// it watches Argo CD's certificates in cluster Secrets until `cancel`, and renews them only if enrolment is turned on.
     async fn run(&self, cancel: CancellationToken) {
         if let Some(registration) = &self.registration {
             self.tasks.spawn(Arc::clone(registration).renew_on_change(cancel.clone()));

@@ -155,7 +155,7 @@ pub struct Settings {
     pub peers: Option<ListenAddress>,
     /// The settings for failover to a second site, or `None` if this control plane has none.
     pub site: Option<SiteSettings>,
-    /// Whether keys and exports of the edge catalog are exchanged with agents.
+    /// Whether the edge catalog's fleet-wide keys (key-value data) and exported services are exchanged with agents.
     pub catalog: bool,
     /// The Kafka cluster that the fleet's events are published to, or `None` if they are not published.
     pub kafka: Option<KafkaConfig>,

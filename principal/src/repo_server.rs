@@ -71,15 +71,19 @@ pub(crate) enum Error {
     /// The Application's AppProject does not permit its source, destination or namespace.
     #[error("{0}")]
     Refused(String),
+    /// The query is for the revisions of a sync, but the Application has no operation that a user has written.
     #[error("no user has requested a sync at the control plane")]
     NoOperation,
+    /// The Application or the query has something that cannot be rendered this way, or the manifests are too large.
     #[error("{0}")]
     Unsupported(String),
+    /// The principal cannot build the request, because a repository Secret or the revision of a rollback is invalid.
     #[error("{0}")]
     Failed(String),
     /// The repo-server has answered with an error, such as one of Git or of a template.
     #[error("{1}")]
     OfRepoServer(tonic::Code, String),
+    /// The repo-server does not answer, or the principal has not read its settings or credentials yet.
     #[error("{0}")]
     Unavailable(String),
 }
@@ -114,7 +118,8 @@ impl Error {
 /// A function that finds an AppProject by name, and adds the restrictions of its global projects.
 pub(crate) type Projects = Box<dyn Fn(&str) -> Option<Arc<Object>> + Send + Sync>;
 
-/// The control plane's Applications, AppProjects and rollout holds, shared with the component that syncs them to agents.
+/// The control plane's Applications and AppProjects, and the specs at which rollouts hold Applications for each cluster. They are
+/// shared with the component that syncs them to agents.
 pub(crate) struct Originals {
     pub(crate) applications: Arc<AgentApplications>,
     pub(crate) projects: Projects,
@@ -147,8 +152,8 @@ impl Component for RepoServer {
         }
     }
 
-    /// Resolves the branches of the Applications whose revisions a rollout's scout has reported. The principal does not
-    /// take the cluster's word, because a cluster could otherwise have a commit of another branch pinned.
+    /// Resolves the branches of the Applications whose revisions a rollout's first cluster (its scout) has reported. The
+    /// principal does not take the cluster's word, because a cluster could otherwise have a commit of another branch pinned.
     async fn run(&self, cancel: CancellationToken) {
         let resolve = |agent: AgentName, key: ResourceKey| {
             async move { self.resolve(&agent, &key).await.map_err(|error| error.to_string()) }.boxed()
@@ -276,6 +281,7 @@ impl RepoServer {
     }
 
     /// Builds the repo-server requests that answer an agent's query, for the spec that a rollout, if any, gives the cluster.
+    /// Fails if that spec is known only from a cluster's report.
     fn plan(&self, agent: &AgentName, original: &Object, query: &Query) -> Result<Plan, Error> {
         let hold = self.originals.holds.without_hearsay(agent, original).ok_or(Error::Held(
             "a rollout holds this Application at a spec that only a cluster has reported; stored manifests serve it until the \

@@ -41,6 +41,7 @@ pub struct Port {
     pub feature: Option<Feature>,
 }
 
+/// A feature's server, with the port that the principal opens for it.
 #[tonic::async_trait]
 pub trait Server: Send + Sync {
     fn port(&self) -> Port;
@@ -119,8 +120,9 @@ pub struct Principal {
     pub(crate) operator_api: OperatorApi,
     /// The handlers of requests that other principals forward, by the host name in the request.
     pub(crate) forwarded: BTreeMap<&'static str, ForwardedHandler>,
-    /// Whether this control plane is one of two sites.
+    /// Whether this control plane is one of two sites, an active one and a standby for disaster recovery.
     pub(crate) has_site: bool,
+    /// Cancelled when the principal shuts down.
     pub(crate) stop: CancellationToken,
 }
 

@@ -6,8 +6,10 @@
 //!    └─▶ replication ─▶ own API server
 //! ```
 //!
-//! The role of a site is recorded in a ConfigMap, with a term: a number that each promotion increases. Agents call both sites
-//! and pass on the newest term, so a site that was replaced steps down even if the two sites cannot reach each other.
+//! The role of a site is recorded in a ConfigMap, with a term: a number that each promotion increases. Agents connect to both
+//! sites and pass on the newest term, so a site that was replaced steps down even if the two sites cannot reach each other.
+//!
+//! "This site" is the control plane at which this process runs, whether it is active or the standby.
 
 mod calls;
 mod copied_kind;
@@ -97,18 +99,18 @@ pub struct SiteConfig {
     pub keeps_role: bool,
     /// How to reach the other site. If this is `None`, the other site can copy this one, but not the other way round.
     pub other: Option<OtherSiteAddress>,
-    /// This standby promotes itself when this percentage of the agents has lost the other site. If it is `None`, only people
-    /// can promote it.
+    /// As a standby, this site promotes itself when this percentage of the agents, and more than half of them, have lost the
+    /// other site. If it is `None`, only people can promote it.
     pub auto_promote: Option<u16>,
     /// The other site counts as lost after this time without an answer. The other delays of a failover are derived from it.
     pub time_limit: Duration,
     /// True if this site has further replicas of the principal.
     pub has_peers: bool,
-    /// True if the principal has `--catalog`, so that a standby copies fleet-wide keys, too.
+    /// True if the principal has `--catalog`, so that a standby copies the edge catalog's fleet-wide keys, too.
     pub catalog: bool,
 }
 
-/// The role of this site, and its knowledge about the other one.
+/// The role, active or standby, of the control plane at which this process runs, and its knowledge about the other site.
 pub struct Site {
     config: SiteConfig,
     issuer: Issuer,
@@ -121,6 +123,7 @@ pub struct Site {
     served: OnceLock<Arc<AgentRegistry>>,
     /// The agents that the other site had when it was last seen active.
     others_roster: Mutex<Option<KnownRoster>>,
+    /// The agents' recent attempts to connect to this site while it is the standby.
     calls: Mutex<Calls>,
     /// The UID that identifies this site's control plane.
     control_plane: OnceLock<String>,
@@ -248,7 +251,7 @@ impl Site {
     }
 
     /// Watches the ConfigMap with this site's role, and applies each change, until the future is dropped. A ConfigMap that
-    /// is deleted or outdated is written again.
+    /// is deleted, or has a lower term than this site, is not applied. With `--ha-enabled`, it is written again.
     pub(crate) async fn follow(&self) {
         let mut states = Reflector::one(self.maps.clone(), site_record::NAME)
             .warning("a change of this site's role is not noticed");
@@ -271,7 +274,7 @@ impl Site {
     }
 
     /// Writes the role from memory again after its ConfigMap was deleted or replaced by an older one. Otherwise this site
-    /// could lose its role at the next start, and the agents would have no site.
+    /// could lose its role at the next start, and the agents would have no site. Does nothing without `--ha-enabled`.
     async fn restore_record(&self) {
         if !self.config.keeps_role {
             return;
@@ -293,7 +296,9 @@ impl Site {
     }
 
     /// Makes this site active again if it has lost that role by mistake, while the other site is a standby that still copies
-    /// it. `before_request` is this site's record from before it asked for `other`.
+    /// it. The mistake is that it stepped down for a term which the other site never had, or that its ConfigMap was lost.
+    ///
+    /// `other` is the other site's answer, and `before_request` is this site's record from before it asked for that.
     async fn take_back_role(&self, other: &OtherSite, before_request: &Record) -> Result<(), kube::Error> {
         let copies_this_site =
             other.copies_of.is_some() && other.copies_of.as_ref() == self.control_plane.get();
@@ -390,8 +395,9 @@ impl Site {
         self.stop_serving(term, |record| record.demoted(by)).await;
     }
 
-    /// Replaces the record of this active site with `demoted` of it, unless it has been promoted beyond `term` meanwhile. If
-    /// the API server does not record that in time, the role changes in memory all the same, so that two sites never serve.
+    /// Makes this active site stop serving agents: replaces its record with `demoted` of it, unless the stored record shows that
+    /// it has been promoted beyond `term` meanwhile. If the API server does not answer in time, or the write fails, the role
+    /// changes in memory without that check, so that two sites never serve.
     async fn stop_serving(&self, term: u64, demoted: impl Fn(Record) -> Record) {
         let writing = async {
             // The next promotion here needs the term of the other site.
@@ -471,6 +477,7 @@ impl Site {
         Ok(answer)
     }
 
+    /// Notes the other site's answer in the status. It shows that the other site is not lost, and may raise the newest term.
     fn record_answer(&self, answer: &OtherSite) {
         let mut status = self.status.lock();
         status.other = Some(answer.clone());

@@ -47,6 +47,7 @@ const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of requests to Redis that may run at the same time. Each needs a connection of its own.
 const MAX_REDIS_REQUESTS: usize = 4;
 
+/// The component that keeps the graph of which clusters look up the services of which other clusters.
 pub(crate) struct Topology {
     registry: Arc<AgentRegistry>,
     redis: Option<Redis>,
@@ -98,8 +99,9 @@ impl Topology {
         }
     }
 
-    /// Adds each of an agent's reports to its edges, and stores a snapshot in Redis if that has changed them. Before
-    /// the session's first report, the snapshot that another principal may have left is merged in.
+    /// Adds each of an agent's reports of look-ups to its edges, publishes changed counts to Kafka, and stores a snapshot in
+    /// Redis if the edges have changed. Before the session's first report, the snapshot that another principal may have left
+    /// is merged in.
     async fn follow_reports(self: Arc<Self>, agent: Arc<Agent>, mut reports: watch::Receiver<Uses>) {
         let state = agent.state::<EdgesFrom>();
         let EdgesFrom(edges) = &*state;

@@ -8,6 +8,7 @@ use tiphys_kube::cluster_secret::{Summary, selection};
 
 use crate::endpoint::{Parts, Refused};
 
+/// The query parameters of the request. `selector` is a label selector for the cluster Secrets, and is empty for all.
 #[derive(Debug, Deserialize)]
 pub(super) struct Selection {
     #[serde(default)]

@@ -179,7 +179,8 @@ fn namespace_and_name<'a>(question: &'a Question, mapping: &'a Mapping) -> Resul
     Ok((namespace, name))
 }
 
-/// Returns the remarks about a resource that the rules do not cover, beginning with the result of [`held_copy`].
+/// Returns the remarks about a resource that the rules do not cover. `held_deletion` is the result of [`held_copy`]: the
+/// reason why the cluster keeps a copy whose deletion is not confirmed, if there is one.
 fn notes(
     kind: Kind,
     object: &Object,
@@ -234,7 +235,8 @@ fn managed_mode_verdict(agent: &AgentName, mode: &str) -> Verdict {
     Verdict { rule: "agent is managed".to_owned(), holds, because }
 }
 
-/// Returns a description of why the agent's copy of a resource is kept, or `None` if its deletion is not being held.
+/// Returns a description of why the agent's cluster keeps its copy of a resource although the copy has no original, or `None`
+/// if the control plane's list of such held deletions lacks the resource.
 async fn held_copy(
     client: &Client,
     mapping: &Mapping,
@@ -264,6 +266,7 @@ fn is_name(text: &str) -> bool {
     text.len() <= 253 && text.split('.').all(is_part)
 }
 
+/// Returns a function that turns an error of the API server into one which names the thing that could not be read.
 fn unread(what: String) -> impl FnOnce(kube::Error) -> Error {
     move |source| Error::Kube { what, source: Box::new(source) }
 }

@@ -53,7 +53,8 @@ pub struct WebConfig {
     pub access: Access,
     /// The networks from which clients may connect. An empty list allows all.
     pub allowed: Vec<IpNet>,
-    /// The URL of Argo CD's user interface for the page's links, without a slash at its end.
+    /// The URL of Argo CD's user interface for the page's links, without a slash at its end. If it is `None`, the API
+    /// reports the `url` of `argocd-cm` instead.
     pub argocd_url: Option<String>,
 }
 

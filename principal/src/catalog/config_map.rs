@@ -39,6 +39,7 @@ pub(super) fn marked(agent: &AgentName, present: Option<ConfigMap>, since: Times
     Some(map)
 }
 
+/// The write that makes an agent's ConfigMap hold its exports.
 #[derive(Debug, PartialEq)]
 pub(super) enum Decision {
     Nothing,
@@ -64,8 +65,8 @@ pub(super) fn decide(agent: &AgentName, exports: &Exports, present: Option<Confi
     if next == present { Decision::Nothing } else { Decision::Replace(next) }
 }
 
-/// Returns `map` with these exports as its only data, and without the mark of a disconnected agent. Labels and
-/// annotations that others have added stay.
+/// Returns `map` with these exports as its only data, with an annotation for the agents that may read them, and without the
+/// one for a disconnected agent. Labels and annotations that others have added stay.
 fn with_exports(mut map: ConfigMap, agent: &AgentName, exports: &Exports) -> ConfigMap {
     map.metadata.name = Some(name(agent));
     map.labels_mut().insert(FLEET_KEYS.to_owned(), "true".to_owned());

@@ -17,6 +17,7 @@ const GRACE: Duration = Duration::from_secs(20);
 /// it.
 const GRACE_AFTER_OWN_OUTAGE: Duration = Duration::from_secs(90);
 
+/// Tracks for how long each agent that exports services has been disconnected.
 pub(super) struct Outages {
     /// The last time at which the principal had just started, or may have been cut off from its agents.
     own_outage: Instant,

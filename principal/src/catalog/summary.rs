@@ -1,4 +1,4 @@
-//! Reads the few facts that a principal needs from an agent's exports, which it otherwise passes on as text.
+//! Reads the services and their readers from an agent's exports, which a principal otherwise passes on as text.
 //!
 //! The format belongs to the catalog (`catalog/src/index/exports.rs`), a crate that the principal may not depend on.
 //! The private types here are a partial view of that format, and their field names must match the catalog's.
@@ -13,7 +13,8 @@ use tiphys_core::model::catalog::are_readers;
 pub(super) struct Summary {
     /// The numbers of instances of each service, by the service's name in lower case.
     pub(super) services: BTreeMap<String, InstanceCounts>,
-    /// The globs for the agents that may read the exports, separated by commas, or `None` if all agents may.
+    /// The globs for the agents that may read the exports, separated by commas, or `None` if all agents may. The text is
+    /// empty if the list is invalid, and then no agent may.
     pub(super) readers: Option<String>,
 }
 

@@ -1,5 +1,6 @@
-//! Keeps the metadata of cluster Secrets that ApplicationSets select and read: the agent's name, the version of Kubernetes, and
-//! the cluster's facts.
+//! Keeps the metadata of cluster Secrets that ApplicationSets select and read: the agent's name, the version of Kubernetes, the
+//! agent's profile (its role and capabilities), and the cluster's facts. Facts are the key-value pairs of a ConfigMap on the
+//! cluster, which its agent reports, and which become annotations.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,7 +35,8 @@ const KUBERNETES_VERSION: &str = "argocd.argoproj.io/kubernetes-version";
 const DELAY: Duration = Duration::from_secs(1);
 const WORKERS: usize = 4;
 
-/// The topic that receives the facts that an agent reports about its cluster.
+/// The topic that receives an agent's report about its cluster: the version of Kubernetes, and the key-value pairs (facts) that
+/// become annotations of its cluster Secret.
 pub(crate) struct FactsTopic {
     pub(crate) agent: Arc<Agent>,
     pub(crate) secrets: Arc<ClusterSecrets>,
@@ -170,8 +172,8 @@ impl ClusterSecrets {
         Self { api, agents, view, known: Mutex::default(), queue: WorkQueue::default() }
     }
 
-    /// Returns the agent's facts and profile if it is connected here. Otherwise the result is empty, because only the
-    /// principal with the agent's session knows its present facts.
+    /// Returns the agent's reported facts, role and capabilities if it is connected to this principal. Otherwise the result is
+    /// empty, which leaves them in the Secret as they are, because only the principal with the session knows the present ones.
     fn reported_by(&self, agent: &AgentName) -> Reported {
         let Some(agent) = self.agents.get(agent).filter(|agent| agent.connected_since().is_some()) else {
             return Reported::default();

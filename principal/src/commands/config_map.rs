@@ -20,6 +20,7 @@ pub(super) const LABEL: &str = "tiphys.io/run";
 pub(super) const PREFIX: &str = "tiphys-run-";
 const RUN: &str = "run.json.gz";
 const SIGNATURE: &str = "signature";
+/// The key with the time of the last write, which tells whether an unknown signing key may just be too new.
 const WRITTEN: &str = "written";
 /// After a rotation of the JWT signing key, another principal may get the new key this much earlier than this one.
 const KEY_DELAY: SignedDuration = SignedDuration::from_mins(10);
@@ -30,8 +31,8 @@ const MAX_JSON_BYTES: u64 = 8 << 20;
 #[derive(Debug)]
 pub(crate) struct RunRecord {
     pub(crate) run: Run,
-    /// True if the ConfigMap has gone back to an older state than one that this process has seen. The waiting agents in
-    /// `run` have then been given up, and that change still has to be written.
+    /// True if the ConfigMap has gone back to an older state than one that this process has seen. The agents that were waiting
+    /// in `run` then start nothing any more, and that change still has to be written to the ConfigMap.
     pub(super) is_outdated: bool,
     pub(super) metadata: ObjectMeta,
 }

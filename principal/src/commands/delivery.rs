@@ -67,7 +67,7 @@ struct Postponement {
     backoff: Backoff,
 }
 
-/// The limits that apply during one pass over the agents of a run.
+/// The limits that apply during one iteration over the agents of a run.
 struct Round {
     now: Instant,
     /// How many more agents may run the command, according to `--max-parallel`.
@@ -303,7 +303,8 @@ impl Delivery {
     }
 
     /// Sends the next request to an agent's runner, if the agent is connected to this principal and has no pending or
-    /// postponed request. A running agent is asked for its outcome, and a waiting one whether it can start.
+    /// postponed request. A running agent is asked for its outcome, and a waiting one whether it can start, as far as `round`
+    /// admits that. An agent that the record has as disconnected is first only reported as back.
     fn advance_agent(
         &mut self,
         record: &Arc<RunRecord>,
@@ -384,7 +385,8 @@ impl Round {
 }
 
 /// Asks an agent's runner whether the run can start there. Even if it can, a queued run has to wait for earlier queued runs
-/// on that agent. Returns `None` if the runner or the list of runs is not available.
+/// on that agent, and the outcome becomes unknown if the command may have started before a restore of the control plane.
+/// Returns `None` if the agent is not reached, or the list of runs is not available.
 async fn check(runs: &Runs, runner: &Runner, run: &Run, agent: &AgentName) -> Option<Report> {
     let answer = runner.check(run).await.ok()?;
     // After a restore from a backup, this withholds a start that could be the second one.

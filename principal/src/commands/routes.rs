@@ -1,4 +1,6 @@
-//! The rows about remote commands. Only the port of the web page serves them.
+//! The rows of the operator API about remote commands. Only the port of the web page serves them.
+//!
+//! A session here is not an agent's connection, but a named workspace of a runner, in which commands and services run.
 
 mod events;
 mod operator;

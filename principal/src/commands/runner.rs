@@ -22,7 +22,8 @@ use crate::agents::{Agent, Agents, Unavailable};
 use crate::pause::agent_pauses::Pauses;
 use crate::servers::ForwardedHandler;
 
-/// Time limit for a runner's answer, except for the one that waits until a command has ended.
+/// Time limit for a runner's JSON answer. It applies neither to the request that waits until a command has ended, nor to the
+/// requests of users that are only forwarded.
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// Size limit of a runner's JSON answer, or of one line of a streamed answer, in bytes.
 const MAX_ANSWER: usize = 1 << 20;
@@ -139,8 +140,8 @@ impl Runner {
         Err(Failure::NoRunner(remedy))
     }
 
-    /// Sends a request through `tunnel`, which is the result of waiting for the agent's tunnel. The request occupies one of
-    /// the tunnel's slots until its response body is dropped.
+    /// Sends a request through `tunnel`, which is the result of waiting for the agent's tunnel. The request counts against the
+    /// tunnel's limit of concurrent requests until its response body is dropped, and fails with 429 if that is reached.
     async fn send_through(
         &self,
         tunnel: Result<Requester, Unavailable>,

@@ -32,7 +32,8 @@ const KEPT: usize = 1000;
 /// If the principal may not list the ConfigMaps, it tries again after this time, or when a request needs them. The delay is
 /// long because many principals are deliberately installed without remote commands.
 const FORBIDDEN_DELAY: Duration = Duration::from_mins(10);
-/// Time limit for the first list of the runs, and for each other request to the API server.
+/// Time limit for the first list of the runs, and for each request to the API server that reads or writes a run. Deletions
+/// have none.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A channel with the newest record of a run. It is closed when the run has ended or is deleted.
@@ -42,10 +43,13 @@ pub(crate) type Followed = watch::Receiver<Arc<RunRecord>>;
 pub(crate) enum Error {
     #[error("there is no run {0}; `tiphys runs list` shows those of the last 30 days")]
     NoSuchRun(Name),
+    /// The state of the run does not allow the request. The text tells the user why.
     #[error("{0}")]
     Conflict(String),
+    /// The limit of unfinished runs is reached.
     #[error("{KEPT} runs have not ended; cancel some")]
     TooMany,
+    /// The principal itself, not the user, lacks the permission for the ConfigMaps.
     #[error(
         "runs cannot be kept in namespace {namespace}: {cause}; the principal's chart needs runs.enabled"
     )]
@@ -64,7 +68,7 @@ pub(crate) enum WriteMode {
     Always,
 }
 
-/// The memory about one run.
+/// The entry of one run in the index in memory.
 struct IndexedRun {
     summary: View,
     /// The resource version of its ConfigMap. It is 0 from the start of a relist until that has shown the run again.
@@ -73,7 +77,7 @@ struct IndexedRun {
     open: Option<watch::Sender<Arc<RunRecord>>>,
 }
 
-/// The memory about all runs.
+/// The index of all runs in memory.
 #[derive(Default)]
 struct RunIndex {
     runs: BTreeMap<Name, IndexedRun>,
@@ -375,8 +379,10 @@ impl Store {
         }
     }
 
-    /// Records a new run. If a run with the same ID, request and author exists, returns that one, so that clients can
-    /// safely repeat their request.
+    /// Records a new run, and creates the namespace for runs if that is missing. If a run with the same ID, request and author
+    /// exists, returns that one, so that clients can safely repeat their request.
+    ///
+    /// Fails if another run has the ID. While too many runs are unfinished, it fails even for a repeated request.
     pub(crate) async fn create(&self, run: &Run) -> Result<Arc<RunRecord>, Error> {
         self.until_listed().await?;
         let unfinished = self.known.lock().runs.values().filter(|entry| entry.open.is_some()).count();
@@ -424,7 +430,8 @@ impl Store {
 
     /// Applies `change` to a run and writes it. After a conflict, the run is read again and `change` is called again.
     ///
-    /// `change` can refuse with a message for the user. A run with an invalid signature is never written. This is not
+    /// `change` can refuse with a message for the user, and otherwise says whether the run is written even if it is unchanged.
+    /// Each write goes into the audit log. A run with an invalid signature is never written. This is not
     /// `compare_and_swap::update`, because each read has to pass through the index, which detects restored records.
     pub(crate) async fn update(
         &self,

@@ -28,7 +28,7 @@ pub(crate) use self::token::{Identity, Token};
 
 /// The non-resource URL on which RBAC grants permissions for remote commands. `/COMMAND/AGENT` follows it.
 pub(crate) const RUN_URL: &str = "/tiphys/run";
-/// Successful logins are cached for this time, because the page sends a request every few seconds.
+/// Successful logins and permission checks are cached for this time, because the page sends a request every few seconds.
 const CACHE_TIME: Duration = Duration::from_secs(60);
 /// Limit on the number of successful checks in the cache.
 const MAX_CACHED: usize = 1024;
@@ -47,6 +47,7 @@ pub struct Access {
     /// How users log in, or `None` if the port has no login.
     login: Option<Login>,
     without_login: WithoutLogin,
+    /// The cache of successful logins and permission checks.
     allowed: Cache,
 }
 
@@ -115,6 +116,7 @@ pub(crate) enum Refused {
     /// The credentials are missing, or of another scheme.
     #[error("login required")]
     MissingCredentials,
+    /// A trusted client, which may read without a login, has asked for a change without one.
     #[error(
         "login required: send a token of the API server; the principal's --metrics-login remote allows changes without one"
     )]
@@ -125,15 +127,18 @@ pub(crate) enum Refused {
     /// The user is authenticated, but not authorised.
     #[error("{} may not {verb} {url}: a ClusterRole has to allow it under nonResourceURLs", name_of(user))]
     NotAllowed { user: User, verb: &'static str, url: String },
+    /// The request is a change, and the port has no login with which changes are allowed.
     #[error("changes need --web-auth kubernetes, or a token on the port of the metrics")]
     ReadOnly(User),
     /// The API server could not check the credentials.
     #[error("the API server cannot check the token: {0}")]
     ApiServerFailed(String),
+    /// A remote command needs the user's name, which the port's login or the API server cannot tell.
     #[error(
         "remote commands need a principal with --web-auth kubernetes, and an API server that names its users (1.28)"
     )]
     Anonymous,
+    /// The request is served only at the port of the web page, and has arrived at another one.
     #[error(
         "remote commands are served only on the port of the web page: start the principal with --web-port"
     )]
@@ -314,6 +319,8 @@ fn name_of(user: &User) -> &str {
 
 /// Middleware that refuses requests without valid credentials or without the permission. It adds the [`User`] to the request
 /// for the handler, and to the response for the audit log.
+///
+/// If the permission depends on a remote command, this only authenticates the user, and the handler has to check the permission.
 pub(crate) async fn require_permission(
     State(permission): State<Permission>,
     Extension(access): Extension<Access>,

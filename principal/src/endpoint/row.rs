@@ -129,6 +129,7 @@ impl<S: Clone + Send + Sync + 'static> Row<S> {
         Self { reads: Some(Content::Json(schema)), ..self }
     }
 
+    /// Makes the request go into the audit log although it is a GET.
     pub(crate) fn recorded(self) -> Self {
         Self { is_recorded: true, ..self }
     }

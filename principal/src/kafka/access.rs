@@ -59,6 +59,7 @@ pub(super) enum Error {
     File(Problem),
     #[error(transparent)]
     Kafka(#[from] KrafkaError),
+    /// A partition has unread records, and polls return none of them, as happens without the ACL to read.
     #[error("the broker has records, and does not hand them out")]
     Stalled,
 }

@@ -47,6 +47,7 @@ const USER: &str = "Kafka";
 /// An offset for each partition of a topic.
 type Offsets = BTreeMap<i32, i64>;
 
+/// Reads the topic of votes, or that of proposals for retries, and keeps the requests that cannot be carried out yet.
 struct Reader<'a> {
     kafka: &'a Kafka,
     topic: Topic,
@@ -332,6 +333,7 @@ impl Reader<'_> {
         tracing::debug!(topic = self.name, partition, offset, %why, "ignored a record of Kafka");
     }
 
+    /// Counts a record of this topic in the metrics, under this outcome.
     fn count(&self, outcome: &str) {
         self.kafka.metrics.kafka_records.with_label_values(&[self.topic.as_str(), outcome]).inc();
     }

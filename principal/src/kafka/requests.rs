@@ -120,6 +120,7 @@ pub(super) fn relevant_since(topic: Topic, states: &States, now: Timestamp) -> T
 }
 
 impl Request {
+    /// Parses a record's value as a vote. Fails unless its author is one of `voters`.
     pub(super) fn vote(value: &[u8], voters: &BTreeSet<String>) -> Result<Self, Ignored> {
         let VoteRecord { proposal, voter, vote, reason } =
             parse(value, r#"{"ProposalID": "…", "AgentID": "qa", "Vote": "yes"}"#)?;
@@ -152,7 +153,8 @@ impl Request {
 }
 
 /// Finds the rollout that has the proposal with this ID, and returns its name and the command for the vote. Returns
-/// `None` if the vote is counted already, and an error if the proposal is unknown or no longer open.
+/// `None` if this voter's yes is counted already, or for a no if the change is rejected already, by anybody. Returns an error
+/// if the proposal is unknown or no longer open.
 fn vote_command<'a>(
     states: &'a States,
     proposal_id: &str,
@@ -186,6 +188,8 @@ fn vote_command<'a>(
 
 /// Returns the rollout's name and the command that proposes its rejected change `number` again. Returns `None` if that
 /// retry has been requested or begun already, and an error if the change is not the rollout's current, rejected one.
+///
+/// `sent` is the time of a record that may have been read before. If it is older than the rejection, that is an error, too.
 fn retry_command<'a>(
     states: &'a States,
     rollout: &str,

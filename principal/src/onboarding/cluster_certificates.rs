@@ -1,4 +1,5 @@
-//! Watches Argo CD's client certificates in the cluster Secrets of agents, and renews those that were issued at a join.
+//! Watches Argo CD's client certificates in the cluster Secrets of agents, and renews those that were issued at a join. A label
+//! on a Secret turns the renewal on or off regardless of the certificate's origin.
 //!
 //! Every principal does this. Each reads a Secret again before it renews the certificate, and only the first of several
 //! simultaneous writes succeeds.
@@ -152,7 +153,8 @@ impl ClusterCertificates {
     }
 
     /// Reads a cluster Secret again, and replaces its certificate if that is still due. Returns true if it did, and false
-    /// if there was nothing to do, for example because another principal was faster.
+    /// if there was nothing to do: another principal was faster, for example, or the CA expires no later than the certificate.
+    /// Fails unless the present certificate already gives access to the agent's cluster.
     async fn renew(&self, name: &str, signer: &Signer, authority: &Authority) -> Result<bool, Refusal> {
         let Some(mut secret) = self.secrets.get_opt(name).await? else { return Ok(false) };
         let Some(times) = read(&secret, Some(authority.config.lifetime)) else { return Ok(false) };
@@ -206,7 +208,8 @@ fn gives_access(cluster: &Cluster, agent: &AgentName, trusted: &str, now: Timest
 
 /// Returns the times of the client certificate in a cluster Secret, or `None` if it has none or belongs to no agent.
 ///
-/// `lifetime` is that of the certificates which this principal issues. If it is `None`, the principal renews none.
+/// `lifetime` is that of the certificates which this principal issues. If it is `None`, the principal renews none. Otherwise
+/// the Secret's label for renewal decides, and without that label only certificates from a join are renewed.
 fn read(secret: &Secret, lifetime: Option<Duration>) -> Option<CertificateTimes> {
     let agent = cluster_secret::agent(secret)?;
     let certificate = Cluster::read(secret).ok()?.certificate()?;

@@ -98,6 +98,7 @@ impl Enrolment {
 
 #[tonic::async_trait]
 impl Join for Enrolment {
+    /// Sends the CA certificates that verify the principal to an agent that is about to join. This needs no token.
     async fn authorities(
         &self,
         _: Request<AuthoritiesRequest>,

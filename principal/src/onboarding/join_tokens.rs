@@ -33,6 +33,7 @@ impl JoinTokens {
     }
 
     /// Finds the token with this ID, and checks that the secret matches, that it has not expired, and that it is for this agent.
+    /// An expired token is deleted. A valid one stays until `consume` is called.
     pub(super) async fn find_valid(
         &self,
         id: &str,

@@ -23,7 +23,7 @@ use crate::onboarding::registration::Registration;
 /// Each refused login is delayed by this time, to slow down the guessing of credentials.
 const REFUSAL_DELAY: Duration = Duration::from_millis(200);
 
-/// The gRPC service at which agents log in, and get the JWTs for their other calls.
+/// The gRPC service at which agents log in, and get the JWTs for their other gRPC requests.
 pub(crate) struct AuthService {
     pub(crate) authenticator: Authenticator,
     /// Users and passwords for the authentication method `userpass`.
@@ -208,6 +208,7 @@ impl Authentication for AuthService {
         Ok(self.response(pair, String::new(), body.version.clone()))
     }
 
+    /// Issues a new access token for a refresh token. The client certificate is checked again, but not the login's credentials.
     async fn refresh_token(
         &self,
         request: Request<RefreshTokenRequest>,

@@ -17,6 +17,7 @@ pub(super) enum Refusal {
     WrongSecret,
     #[error("the token has expired; make another one")]
     Expired,
+    /// The token is for another agent, or the new certificate would log in under another agent's name.
     #[error("the token was made for another agent")]
     OtherAgent,
     /// Another request used the same token at the same time.
@@ -24,6 +25,7 @@ pub(super) enum Refusal {
         "another request has just used this token; if it was not yours, revoke the certificate that it got"
     )]
     UsedConcurrently,
+    /// Signing has failed, usually because the certificate signing request is invalid.
     #[error("{0}")]
     Request(pki::Error),
     #[error("there is no client certificate to renew: join with a token")]
@@ -43,6 +45,7 @@ pub(super) enum Refusal {
     /// The agent could not log in with the new certificate.
     #[error("this principal's --auth does not accept the new certificate: {0}")]
     NotAccepted(auth_rule::Error),
+    /// The CA or its certificates cannot be read or used.
     #[error("this principal cannot sign: {}; {}", .0.message, .0.remedy)]
     Authority(#[from] Problem),
     #[error("this principal cannot read or write its Secrets: {0}; try again")]

@@ -56,8 +56,10 @@ pub struct WebSettings {
     pub viewers: Viewers,
     /// The networks from which clients may connect. An empty list allows all.
     pub allowed: Vec<IpNet>,
-    /// The URL of Argo CD's user interface, without a trailing slash, or `None` if the page has no links to Argo CD.
+    /// The URL of Argo CD's user interface, without a trailing slash. If it is `None`, the API reports the `url` of
+    /// `argocd-cm` instead.
     pub argocd_url: Option<String>,
+    /// The namespace for the runs of remote commands, or `None` for that of the principal followed by `-runs`.
     pub runs_namespace: Option<String>,
 }
 
@@ -70,6 +72,7 @@ pub enum Viewers {
     Passwords(PathBuf),
     /// Everybody who reaches the loopback port may see the page, but changes need a Kubernetes token.
     Local,
+    /// Everybody who reaches the loopback port may see the page, and the port has no login at all.
     Everybody,
 }
 
@@ -129,6 +132,8 @@ impl WebOptions {
         }
     }
 
+    /// Returns the TLS policy of the agents' port, adapted to browsers: HTTP/1 without client certificates. Fails if that port
+    /// has no TLS.
     fn policy(&self, transport: &Transport) -> Result<Policy, Problem> {
         match transport {
             Transport::Tls { policy, .. } => Ok(Policy {

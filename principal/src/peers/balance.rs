@@ -18,8 +18,9 @@ const SHARE: usize = 100;
 /// A principal may have this many agents beyond a fifth above the average, so that small fleets are left alone.
 const TOLERATED: usize = 2;
 
-/// Checks every second whether this principal has too many agents, and ends a few of their sessions if so. Never
-/// returns.
+/// Checks every second whether this principal has too many agents, and ends a few of their sessions if so. Their next
+/// connection is refused, so that they reach another principal. Nothing moves while the number of principals has changed
+/// recently. Never returns.
 pub(super) async fn run(agents: &Agents, moved_total: &IntCounter) {
     let mut others = 0;
     let mut others_since = Instant::now();

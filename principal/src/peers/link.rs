@@ -22,7 +22,8 @@ use crate::servers::Principal;
 
 /// The host name of the request for another principal's stream of reports about its agents.
 pub(super) const AGENTS_HOST: &str = "agents";
-/// The query parameter with which a principal asks that the reports about agents include the dormant ones.
+/// The query parameter with which a principal asks that the reports about agents include the dormant ones, which wait without
+/// a session for the end of a shutdown of the fleet.
 pub(super) const WITH_DORMANT: &str = "dormant";
 /// A principal that does not answer a ping within this time counts as gone.
 const PING_INTERVAL: Duration = Duration::from_secs(5);

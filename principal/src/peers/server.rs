@@ -36,7 +36,7 @@ use crate::servers::Principal;
 const REPORT_DELAY: Duration = Duration::from_millis(50);
 /// A connection from another principal has room for the requests of this many agents that all use their limit at once.
 const BUSY_AGENTS: u32 = 64;
-/// How often the agents are compared without a notification, to find changes such as their part in a pause.
+/// How often the agents are compared without a notification, to find changes such as their progress in carrying out a pause.
 const STATE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Accepts connections from other principals, and serves each in a task of its own. Never returns.
@@ -108,6 +108,7 @@ impl PeerServer {
         self.principal.operator_api.clone().answer(request).await.map(body::boxed)
     }
 
+    /// Verifies another principal's token, after which all requests on this connection are served.
     fn admit(&self, authorization: Option<&HeaderValue>) -> Result<(), Refusal> {
         let token = authorization.and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
         let token = token.ok_or_else(|| refuse(StatusCode::UNAUTHORIZED, "there is no token"))?;
@@ -127,7 +128,7 @@ impl PeerServer {
     }
 
     /// Returns a streaming body with a line of JSON for each agent's session and tunnel here, followed by a line for
-    /// each later change. Dormant agents are included if `with_dormant` is true.
+    /// each later change. If `with_dormant` is true, it includes the agents that wait here for the end of a shutdown.
     fn list_agents(&self, with_dormant: bool) -> Body {
         let (sender, lines) = mpsc::channel(1);
         let agents = Arc::clone(&self.principal.agents);

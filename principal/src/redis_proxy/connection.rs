@@ -23,12 +23,13 @@ use crate::agents::pending_requests::NoAnswer;
 
 /// How many bytes are read from a socket at once.
 const CHUNK: usize = 32 * 1024;
-/// Limit on the markers that one connection awaits in the replies of Redis. At the limit, no more commands are read from
-/// the client until a marker arrives.
+/// Limit on the markers that one connection awaits: byte strings by which the reply to an intercepted command is found among
+/// the replies of Redis. At the limit, no more commands are read from the client until a marker arrives.
 const MAX_MARKERS: usize = 128;
 /// A connection that stays at [`MAX_MARKERS`] for this long is closed.
 const MARKER_LIMIT: Duration = Duration::from_secs(60);
-/// Limit on the channels of clusters that one connection may subscribe to.
+/// Limit on the channels of clusters that one connection may subscribe to. Further subscriptions succeed at the control plane's
+/// Redis, but get no messages from a cluster.
 const MAX_CHANNELS: usize = 1024;
 /// Time limit for telling the client why its connection is closed.
 const CLOSE_LIMIT: Duration = Duration::from_secs(2);
@@ -61,7 +62,7 @@ impl ConnectionError {
     }
 }
 
-/// The action that is due when a marker appears in the replies of Redis.
+/// The action that is due when a marker, an awaited byte string, appears in the replies of Redis.
 enum MarkerAction {
     /// The agent is asked for the key, and its answer replaces the marker.
     Ask { agent: AgentName, key: String },
@@ -87,8 +88,9 @@ struct ClientConnection<'a> {
     activity: AtomicU64,
 }
 
-/// Connects a client to the control plane's Redis until either side closes. The client gets an error instead if `slot` is
-/// `None`, which means that the proxy has too many connections, or if Redis is unreachable.
+/// Connects a client to the control plane's Redis until either side closes, or the connection is idle for too long. `slot` is
+/// the connection's permit under the proxy's limit of connections. If it is `None`, or if Redis is unreachable, the client gets
+/// an error instead.
 pub(super) async fn serve(mut client: Connection, shared: &ProxyState, slot: Option<OwnedSemaphorePermit>) {
     let address = client.peer().address.map(tracing::field::display);
     let refused = &shared.principal.metrics.redis_proxy_refused;

@@ -158,9 +158,9 @@ impl Subscription {
         }
     }
 
-    /// Pings the agent periodically, so that it keeps the subscription. Returns the reason when the subscription has ended.
+    /// Waits until the subscription has ended, and returns the reason. Meanwhile it pings the agent periodically, so that the
+    /// agent keeps the subscription. If the agent is connected to another principal, this only waits: that one sends the pings.
     pub(crate) async fn keep_alive(&self) -> Failure {
-        // If another principal has subscribed for this one, that principal sends the pings.
         if self.reader.is_some() {
             self.session.cancelled().await;
             return NoAnswer::Ended.into();

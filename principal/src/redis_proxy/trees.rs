@@ -66,6 +66,7 @@ struct TreeRequest {
 
 /// The result of looking for a tree in the cache.
 enum Lookup {
+    /// The cached tree is still the one that the cluster has.
     Current(Option<Bytes>),
     /// The tree is being requested from the cluster. `older` is the outdated one in the cache, if any.
     Requested {
@@ -178,8 +179,9 @@ impl Trees {
         Ok(value.map(Bytes::from))
     }
 
-    /// Caches the answer to a request for a tree. Readers that got an outdated tree are notified if the new one differs, or
-    /// if the cluster has reported yet another change. `message` was the latest one when the request was sent.
+    /// Caches the answer to a request for a tree, unless the request has failed. Readers that got an outdated tree are notified
+    /// if the new one differs, or if the cluster has reported yet another change. `message` was the latest one when the request
+    /// was sent. Other trees are dropped if the cache has become too large.
     fn store(&self, key: &str, answer: &Answer, message: Option<MessageNumber>) {
         let mut entries = self.entries.lock();
         let Some(entry) = entries.get_mut(key) else { return };

@@ -289,7 +289,8 @@ impl Credentials {
     }
 
     /// Returns the Secrets from which charts may fetch their dependencies: those with one of `types` and a permitted URL.
-    /// Invalid Secrets are skipped, so that they stop only the Applications that need them.
+    /// Helm repositories without a name are left out. Invalid Secrets are skipped, too, so that only the Applications that
+    /// need them fail.
     pub(super) fn for_charts(&self, types: &[&str], is_permitted: impl Fn(&str) -> bool) -> ChartCredentials {
         let is_usable = |secret: &Repository| {
             types.iter().any(|kind| secret.text("type").eq_ignore_ascii_case(kind))

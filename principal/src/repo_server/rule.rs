@@ -74,7 +74,9 @@ pub(super) struct Rule<'a> {
 #[derive(Clone)]
 pub(super) struct Plan {
     pub(super) sources: Vec<Planned>,
+    /// The Application's destination namespace.
     pub(super) namespace: String,
+    /// The installation ID in the requests, which keeps the agents' entries in the repo-server's cache apart.
     pub(super) installation: String,
     credentials: Credentials,
 }
@@ -115,7 +117,8 @@ pub(super) enum Resolver {
 }
 
 impl Rule<'_> {
-    /// Checks that the AppProject permits the Application and each of its sources, and builds their requests.
+    /// Checks that the AppProject permits the Application and each of its sources, and builds their requests. `hold` says
+    /// which spec a rollout gives the cluster. The revisions are those of that spec, or of a user's sync if the query asks so.
     pub(super) fn plan(&self, hold: &Hold, query: &Query) -> Result<Plan, Error> {
         let spec = self.spec(hold)?;
         let spec = ApplicationSpec::new(&spec);
@@ -259,8 +262,9 @@ impl Rule<'_> {
         Ok(project)
     }
 
-    /// Returns the revision of each source for the sync that a user has requested at the control plane. A source for which
-    /// the sync names no revision gets its `targetRevision`.
+    /// Returns the revision of each source for the sync that a user has requested at the control plane, as far as a rollout's
+    /// `hold` allows it. A source for which the sync names no revision gets its `targetRevision`. Fails if no user has
+    /// requested a sync.
     ///
     /// For a rollback, Argo CD's server copies sources and revisions from the history, which the cluster writes. So the
     /// sources of a sync are never used, and a rollback must name an exact revision instead of another branch.
@@ -326,8 +330,8 @@ fn is_rollback(sync: SyncOperation<'_>) -> bool {
     (sync.sources().single().is_some() || has_list_of_sources) && sync.skips_hooks()
 }
 
-/// Returns a request with only the fields that the cluster decides. They are validated first, because they become
-/// arguments of Helm and environment variables of plugins.
+/// Returns a request with only the fields that the cluster decides. The versions and the tracking settings are validated first,
+/// because they become arguments of Helm and environment variables of plugins. `source_integrity` is passed on unchecked.
 fn of_cluster(query: &Query) -> Result<ManifestRequest, Error> {
     let cluster = query.cluster.clone().unwrap_or_default();
     let tracking = query.tracking.clone().unwrap_or_default();

@@ -90,7 +90,8 @@ impl ManifestService {
 impl Manifests for ManifestService {
     type RenderStream = BoxStream<'static, Result<Chunk, Status>>;
 
-    /// Authenticates the agent, waits until its limits allow another rendering, and streams the answer.
+    /// Authenticates the agent, waits until its limits allow another rendering, and streams the answer. Autonomous agents are
+    /// refused, and so is a query beyond the agent's share of memory. An error of the rendering is part of the answer.
     async fn render(&self, request: Request<Query>) -> Result<Response<Self::RenderStream>, Status> {
         let size = size_in_memory(request.get_ref())?;
         // Only an agent with a session has passed admission.
@@ -199,7 +200,10 @@ impl RepoServer {
     }
 
     /// Logs an error, and records a Kubernetes Event if the cluster hides the error by using its stored manifests. Other
-    /// errors need no Event, because they appear in the Application's status.
+    /// errors need no Event, because they appear in the Application's status. `original` is the Application that the Event is
+    /// about; if the query names none that is rendered for this agent, it is `None`, and no Event is recorded.
+    ///
+    /// An unavailable repo-server is also added to the principal's recent errors.
     fn report(&self, agent: &AgentName, original: Option<&Object>, error: &Error) {
         tracing::debug!(%agent, %error, "no manifests are rendered");
         let is_hidden_by_cluster = match error {

@@ -36,7 +36,8 @@ const MAX_BODY: usize = 3 << 20;
 
 impl Proxy {
     /// Serves a Kubernetes API request for a cluster with argocd-agent. Logs and `exec` get a stream of their own, and the
-    /// principal answers `/version` itself. Every other request becomes one event, and its answer another.
+    /// principal answers `/version` itself. Any other request becomes one event, and its answer another, or is refused if
+    /// argocd-agent would not carry it out correctly.
     pub(super) async fn forward_as_event(
         &self,
         record: &AuditRecord,

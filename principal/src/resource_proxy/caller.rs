@@ -33,6 +33,7 @@ const PARAMETER: &str = "agentName";
 pub struct Operator {
     /// The common name of the client's certificate.
     pub name: String,
+    /// The pattern for the names of the agents that the client may reach.
     pub agents: NamePattern,
 }
 

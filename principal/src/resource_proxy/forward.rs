@@ -68,7 +68,9 @@ impl Proxy {
         self.principal.metrics.proxy_errors.with_label_values(&[agent, reason]).inc();
     }
 
-    /// Authenticates and checks a request, and forwards it to the agent: through its tunnel, or as an event to argocd-agent.
+    /// Authenticates and checks a request, and forwards it to the agent: through its tunnel, through the principal that it is
+    /// connected to, or as an event to argocd-agent. Changes are refused while a strict pause applies to the agent.
+    ///
     /// The user, the agent and the verb are added to the audit `record` as soon as they are known.
     async fn answer(
         &self,
@@ -128,7 +130,8 @@ impl Proxy {
         unverified.admit(&self.principal.issuer, &self.operators, clock::now())
     }
 
-    /// Sends a request through an agent's tunnel, and returns the cluster's response, which keeps `slot` until it has ended.
+    /// Sends a request through an agent's tunnel, and returns the cluster's response. `slot` is the request's permit under the
+    /// tunnel's limit of concurrent requests, which the response keeps until it has ended.
     ///
     /// `protocol` is set if the client asks to upgrade the connection, as for `kubectl exec`. If the cluster agrees, the
     /// answer has a future that copies data between the two upgraded connections.
@@ -291,7 +294,7 @@ pub(super) fn check_pause(agent: &Agent, asked: &ApiRequest) -> Result<(), Refus
     Err(Refusal::new(StatusCode::FORBIDDEN, "paused", message))
 }
 
-/// Reserves one of the tunnel's slots for a request, or refuses the request if all are taken.
+/// Returns a permit under the tunnel's limit of concurrent requests, or refuses the request if that limit is reached.
 pub(super) fn reserve(requester: &Requester, agent: &AgentName) -> Result<RequestPermit, Refusal> {
     requester.reserve().ok_or_else(|| {
         let why = format!("{MAX_REQUESTS} requests to agent {agent} are under way already");

@@ -21,7 +21,8 @@ use crate::servers::{ForwardedHandler, Principal};
 pub(crate) const HANDLER: (&str, ForwardedHandler) =
     (CLUSTER_HOST, |principal, agent, request| Box::pin(answer(principal, agent, request)));
 
-/// Passes a forwarded request on to the agent: through its tunnel, or as an event to argocd-agent.
+/// Passes a forwarded request on to the agent: through its tunnel, or as an event to argocd-agent. Changes are refused while a
+/// strict pause applies to the agent.
 ///
 /// Between principals, an upgrade of the connection travels as an HTTP/2 CONNECT, so such a request is unpacked first, and
 /// its answer is packed again.

@@ -19,6 +19,7 @@ use crate::agents::{Agent, Agents};
 impl Tunnel for AgentStreams {
     type OpenStream = Pin<Box<dyn Stream<Item = Result<Chunk, Status>> + Send>>;
 
+    /// Authenticates the agent, and starts a task that runs the tunnel inside this gRPC stream.
     async fn open(&self, request: Request<Streaming<Chunk>>) -> Result<Response<Self::OpenStream>, Status> {
         let agent = self.agent(&request).await?;
         let (outgoing, mut chunks) = mpsc::channel(QUEUE);

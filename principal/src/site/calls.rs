@@ -1,5 +1,5 @@
-//! Keeps track of the agents that call a standby. Their calls show whether they can reach it, and whether they have lost the
-//! active site.
+//! Keeps track of the agents that call a standby, that is, that try to connect to it. Their calls show whether they can reach it,
+//! and whether they have lost the active site.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,8 @@ use tiphys_core::process::clock;
 use super::Site;
 use crate::registry::AgentRegistry;
 
-/// The call of a Tiphys agent counts for this long. The agent calls again sooner, even if the other site keeps it waiting.
+/// A Tiphys agent's attempt to connect to the standby counts for this long. The agent tries again sooner, even if the active
+/// site keeps it waiting.
 const CALL_AGE: Duration = Duration::from_secs(45);
 /// The key in the site's ConfigMap under which the replicas of the principal share their [`Calls`].
 const ENTRY: &str = "calls";
@@ -25,7 +26,7 @@ const ENTRY: &str = "calls";
 /// The registered agents of an active site, each with whether it is connected.
 pub(super) type Roster = BTreeMap<AgentName, bool>;
 
-/// The situation of an agent that calls the standby.
+/// The situation of an agent that tries to connect to the standby.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum Caller {
@@ -37,7 +38,7 @@ pub(crate) enum Caller {
     LostArgocdAgent,
 }
 
-/// The last call of each agent: its time in milliseconds since the epoch, and the agent's situation.
+/// Each agent's last attempt to connect to this standby: its time in milliseconds since the epoch, and the agent's situation.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Calls(BTreeMap<AgentName, (i64, Caller)>);
 
@@ -64,9 +65,9 @@ impl Calls {
         });
     }
 
-    /// Updates `status` from the recent calls: how many agents have lost the active site, which have not said so, and which
-    /// are connected there but do not reach this standby. `roster` lists the active site's agents. Without it, the last known
-    /// number of registered agents stays.
+    /// Updates `status` from the recent attempts to connect: how many agents have lost the active site, which have not said
+    /// so, and which are connected there but do not reach this standby. `roster` lists the active site's agents. Without it,
+    /// the last known number of registered agents stays, and the two lists are cleared.
     pub(super) fn count(&mut self, roster: Option<&Roster>, status: &mut Status, now: Timestamp) {
         self.forget_old(now);
         // A call from before the other site's last answer does not count: that agent was only changing sites.
@@ -97,8 +98,8 @@ impl Site {
         self.calls.lock().insert(agent, caller, clock::now());
     }
 
-    /// Merges the calls that other replicas have written into `map`, this site's ConfigMap, and writes the result back if it
-    /// differs. Replicas need this because each agent calls only one of them.
+    /// Merges the agents' attempts to connect that other replicas have written into `map`, this site's ConfigMap, and writes
+    /// the result back if it differs. Replicas need this because each agent reaches only one of them.
     pub(super) async fn share_calls(&self, map: &ConfigMap) {
         let text = map.data.as_ref().and_then(|data| data.get(ENTRY));
         let shared: Calls = text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();

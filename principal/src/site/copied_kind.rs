@@ -17,9 +17,12 @@ use tiphys_sync::protocol::annotations::{self, AnnotationRole};
 pub(super) enum CopiedKind {
     Synchronised(Kind),
     ApplicationSet,
+    /// The ConfigMap that lists revoked client certificates.
     BlockedCertificates,
+    /// The ConfigMaps with operators' commands to pause or resume the fleet.
     PauseRecord,
     AgentRegistry,
+    /// The ConfigMap in which earlier releases keep the UID of each agent's cluster.
     LegacyClusters,
     Rollout,
     RolloutRecord,
@@ -45,7 +48,7 @@ impl CopiedKind {
         matches!(self, Self::Rollout | Self::RolloutRecord)
     }
 
-    /// Returns true for the kinds of the service catalog. A failure to copy them is only logged, and does not keep a standby
+    /// Returns true for the kinds of the edge catalog. A failure to copy them is only logged, and does not keep a standby
     /// from being in sync, because it has to be able to take over the Applications all the same.
     pub(super) fn is_of_catalog(self) -> bool {
         matches!(self, Self::Synchronised(kind) if kind.info().part == Part::Catalog)
@@ -88,7 +91,8 @@ impl CopiedKind {
     }
 
     /// Returns the object that the standby writes for an original of the active site. It lacks the fields that an API server
-    /// sets, and users' pending requests, such as a sync or a refresh.
+    /// sets, users' pending requests, such as a sync or a refresh, and the status of an ApplicationSet or a rollout.
+    /// Annotations keep the UID by which clusters know the original, and the time of a pause.
     pub(super) fn copy(self, original: &Object) -> Object {
         let mut object = original.clone();
         match self {

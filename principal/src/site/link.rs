@@ -76,6 +76,7 @@ pub(super) enum Error {
     NewKinds,
     #[error("the other site is no longer active")]
     NotActive,
+    /// The other site's control plane has another UID than the one that this standby has copied so far.
     #[error(
         "the other site has another control plane than before: demote it and promote this site if the other one has lost \
          its resources, or run `tiphys ha resync` here to copy it all the same"

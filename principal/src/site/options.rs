@@ -40,7 +40,7 @@ pub struct SiteSettings {
     /// The address of the other site.
     pub other: Option<HostPort>,
     /// The percentage of agents that must have lost the other site for this standby to promote itself, or `None` if
-    /// only an operator promotes it.
+    /// only an operator promotes it. More than half are needed in any case.
     pub auto_promote: Option<u16>,
 }
 

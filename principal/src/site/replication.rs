@@ -1,4 +1,4 @@
-//! Copies the resources of the active site to this one.
+//! Runs at the standby, and copies the resources of the active site to it.
 //!
 //! ```text
 //! API server of the active site ─▶ informer ─▶ work queue ─▶ decide ─▶ backend ─▶ own API server
@@ -7,7 +7,8 @@
 //! ```
 //!
 //! A copy is deleted only if its original was: a watch has reported that, or a list after an interruption lacks the original.
-//! Even then it is kept if the other site lacks many other originals too, or has gone back to an older state.
+//! In the second case, it is kept if the list lacks many other originals too. It is also kept if the active site has gone back
+//! to an older state, or has lost the kind's CRD.
 
 mod decision;
 mod kind_stores;
@@ -73,8 +74,8 @@ fn note_failure(site: &Site, error: &Error) {
     }
 }
 
-/// Connects to the active site and keeps copying its resources, across broken connections. Returns an error only if the
-/// copy has to begin anew, with fresh lists of all resources.
+/// Connects to the active site and keeps copying its resources, across broken connections. Returns an error if the first
+/// connection fails, and later only if the copy has to begin anew, with fresh lists of all resources.
 async fn copy_control_plane(site: &Site) -> Result<Infallible, Error> {
     let api = OtherApi::default();
     let link = connect_to_active(site).await?;
@@ -192,7 +193,7 @@ enum CopyStatus {
     Failing(String),
 }
 
-/// Copies the resources of the active site's control plane to this site's API server.
+/// Copies the resources of the active site's control plane to the standby's API server. This is no replica of the principal.
 struct Replica<'a> {
     site: &'a Site,
     /// The client for the other site's API server.
@@ -327,7 +328,8 @@ impl<'a> Replica<'a> {
         }
     }
 
-    /// Creates, updates or deletes the copy of one resource, so that it matches its original.
+    /// Creates, updates or deletes the copy of one resource, so that it matches its original. Nothing is written if the active
+    /// site was restored to an older state, and a deletion fails if the kind's CRD was deleted or replaced there.
     ///
     /// The write is repeated in two cases: a missing namespace is created first, and a copy that Kubernetes refuses to
     /// change, because it is immutable, is deleted and then created again.

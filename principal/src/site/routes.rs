@@ -1,4 +1,5 @@
-//! Shows and changes the role of a site that is one of two. A standby serves these requests, too.
+//! Shows and changes the role, active or standby, of a control plane that is one of two sites. A standby serves these
+//! requests, too.
 
 use axum::Json;
 use axum::extract::rejection::QueryRejection;

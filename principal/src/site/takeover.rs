@@ -88,8 +88,11 @@ impl Site {
         Some(roster)
     }
 
-    /// Runs at a standby. Counts the agents that call it, and makes it active in two cases: it has withdrawn and can resume,
-    /// or it has `--ha-auto-promote` and the other site has been lost for long enough.
+    /// Runs at a standby. Counts the agents that try to connect to it, and makes it active in two cases. Either it has stopped
+    /// serving by itself (withdrawn), and the other site or the agents are back. Or it has `--ha-auto-promote`, and the other
+    /// site has been lost for long enough.
+    ///
+    /// In the second case, it only logs an error if its copy is outdated, or if the other site would go on serving.
     pub(crate) async fn watch_agents(&self) {
         let began = clock::now();
         let mut majority_last_lost = Instant::now();
@@ -129,7 +132,7 @@ impl Site {
         }
     }
 
-    /// Updates the site's status from the agents' recent calls, and returns it.
+    /// Updates the standby's status from the agents' recent attempts to connect to it, and returns that status.
     ///
     /// `majority_last_lost` is when most agents last reported the loss of the other site. The status forgets such a loss
     /// only after [`NOTICE_TIME`] without one, because agents pause between their calls.
@@ -168,7 +171,8 @@ impl Site {
         }
     }
 
-    /// Makes a site that has withdrawn active again, with its old term, if the other site or half of the agents are back.
+    /// Makes this site active again, with its old term, after it has stopped serving by itself (withdrawn). Does nothing unless
+    /// the other site or half of the agents are back.
     async fn resume(&self, status: &Status) {
         // An agent that calls this site in search of an active one counts as lost, so those are the agents that are back.
         let by = if status.contact() > Some(self.record.borrow().since) {

@@ -8,8 +8,10 @@ use tiphys_core::model::AgentName;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum EdgeChange {
     Created,
+    /// The edge was used again, or its weight has risen.
     Reinforced,
     Decayed,
+    /// The edge's weight has decayed so far that it is no longer listed.
     Pruned,
     /// One of the edge's agents has disconnected, or the agent at its start has moved to another principal.
     Removed,

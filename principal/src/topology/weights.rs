@@ -48,9 +48,9 @@ fn hundredths(edge: Option<&UsedEdge>, joined: Option<Timestamp>, now: Timestamp
     (weight >= PRUNED_BELOW).then_some(weight)
 }
 
-/// Reinforces each edge by the look-ups that `report` has beyond the last report; a new or pruned edge gets the full
-/// weight. Edges that the report lacks stay, because the cluster may have lost its counts. `joined` returns when the
-/// later of the two agents of an edge connected.
+/// Reinforces each edge by the look-ups that `report` has beyond the last report. An edge that has no weight left, from an
+/// earlier use or from its agents' connecting, gets the full weight. Edges that the report lacks stay, because the cluster may
+/// have lost its counts, until they are too old or too many. `joined` returns when the later of an edge's two agents connected.
 pub(super) fn add(
     edges: &mut Edges,
     report: Uses,

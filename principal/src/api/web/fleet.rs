@@ -112,7 +112,7 @@ pub(super) struct Session {
     certificate_due: Option<Timestamp>,
 }
 
-/// The part of an [`Agent`] that is read from the answer of another principal.
+/// The fields of an [`Agent`] that are read from the answer of another principal.
 #[derive(Debug, Deserialize)]
 pub(super) struct Reported {
     name: AgentName,
@@ -219,8 +219,8 @@ fn distinct_pauses(agents: &Agents, roster: &[Entry]) -> Vec<Record> {
 }
 
 impl Agent {
-    /// Builds the page's view of an agent from its entry in the roster. Facts of its connection are empty if it has not
-    /// connected since this process started.
+    /// Builds the page's view of an agent from its entry in the roster, the list of all known agents. The fields about its
+    /// connection are empty if it has not connected since this process started.
     pub(super) fn new(entry: Entry, applications: ApplicationCounts, principal: &Principal) -> Self {
         let status = entry.status.as_ref();
         Self {

@@ -29,12 +29,17 @@ const MAX_REVISIONS: usize = 5;
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(in crate::api) struct Search {
+    /// Words, separated by spaces, that must all match the Application.
     search: String,
+    /// If this is true, only Applications that are Degraded, Missing or OutOfSync, or have an error, match.
     problems: bool,
+    /// A label selector for the cluster Secrets of the agents.
     selector: String,
+    /// The name of an ApplicationSet, or of an Application that belongs to none.
     group: String,
     sync: String,
     health: String,
+    /// The size of the page. `None` stands for the default size, and 0 for no limit.
     limit: Option<usize>,
     offset: usize,
 }

@@ -1,4 +1,4 @@
-//! Streams the changes of runs, agents and sessions as server-sent events.
+//! Streams the changes of runs, agents and the runners' sessions (workspaces) as server-sent events.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::pause::PauseController;
 /// How often the agents are checked for a change of their state. It is also the shortest delay between two polls of the runners.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The last session that was reported to the client, by its agent and its name.
+/// The state of each runner's session as it was last reported to the client, by its agent and its name.
 type KnownSessions = BTreeMap<(AgentName, Name), Session>;
 
 /// The data of an event of the type `agent`.

@@ -32,6 +32,7 @@ pub(super) const APPROVE: CommandPermission = CommandPermission { verb: "post", 
 const ANY_URL: &str = "/not-tiphys";
 
 impl Operator {
+    /// Returns the user's name and groups in the form in which a runner is told about them.
     pub(super) fn caller(&self) -> Caller {
         let Identity { name, groups } = self.identity.clone();
         Caller { user: name, groups, ..Caller::default() }

@@ -1,4 +1,4 @@
-//! Passes requests to the runner of one agent: output, terminals, sessions, services, and the state of its machine.
+//! Passes requests to the runner of one agent: output, terminals, sessions (workspaces), services, and the state of its host.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -84,7 +84,7 @@ impl Target {
     }
 
     /// Returns the command and the author of the named run. The runner is asked if the principal has no record of it, as for
-    /// a run that was started on the machine itself.
+    /// a run that was started locally on the runner's host.
     async fn command_and_author(&self, operator: &Operator) -> Result<(Name, String), Refused> {
         let id = self.name.parse().map_err(bad_request)?;
         if let Some(run) = self.runs.store.summary(&id) {
@@ -95,7 +95,8 @@ impl Target {
     }
 
     /// Forwards a request to the runner, and returns its response. Only a few harmless headers pass in either direction.
-    /// `command` is the command for which the user's permission was checked, so that the runner can refuse any other.
+    /// `command` is the command for which the user's permission was checked, so that the runner can refuse any other. It is
+    /// `None` for a request that needs no such check by the runner.
     async fn forward(
         &self,
         head: request::Parts,
@@ -178,8 +179,8 @@ pub(super) async fn show(
     target.forward(head, body::empty(), caller, None).await
 }
 
-/// Serves the output or the terminal of a run to a user who may read it. Output that is followed breaks off if the user loses
-/// that permission.
+/// Serves the output or the terminal of a run to a user who may read it. Output that is requested with `follow` breaks off if
+/// the user loses that permission. For an open terminal, the permission is not checked again.
 pub(super) async fn read_run(
     Running(runs): Running<Runs>,
     Extension(operator): Extension<Operator>,

@@ -125,8 +125,8 @@ async fn require_view(operator: &Operator, run: &Run) -> Result<(), Refused> {
     })
 }
 
-/// Starts a new run with the command of an earlier one, on the agents where that one never started. Agents that no longer
-/// exist are marked as missed.
+/// Starts a new run with the command of an earlier one, on the agents where that one never started, or only checks it for a dry
+/// run. Agents that no longer exist are marked as missed. Fails if the signature of the earlier run is invalid.
 pub(super) async fn again(
     Running(runs): Running<Runs>,
     Extension(operator): Extension<Operator>,
@@ -152,6 +152,7 @@ pub(super) async fn again(
     submit(&runs, run, again.check).await
 }
 
+/// Records the user's approval of a run, if the user may approve its command on all its agents.
 pub(super) async fn approve(
     Running(runs): Running<Runs>,
     Extension(operator): Extension<Operator>,
@@ -164,6 +165,7 @@ pub(super) async fn approve(
     Ok(Json(runs.view(&approved.run)))
 }
 
+/// Cancels a run, whoever its author is, if the user may start its command on all its agents.
 pub(super) async fn cancel(
     Running(runs): Running<Runs>,
     Extension(operator): Extension<Operator>,

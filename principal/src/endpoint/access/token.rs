@@ -16,8 +16,8 @@ use tokio::time::Instant;
 
 use super::{CACHE_TIME, MAX_CACHED, RUN_URL, Refused};
 
-/// A permission for a remote command is cached only this long. Runs and their output last long, so they must not begin on a
-/// permission that has just been removed.
+/// A permission to start a remote command or to read its output is cached only this long. Runs and their output last long, so
+/// they must not begin on a permission that has just been removed. The permission to approve is cached like any other.
 const COMMAND_CACHE_TIME: Duration = Duration::from_secs(1);
 /// Time limit for the API server's answer about a token.
 const API_SERVER_TIMEOUT: Duration = Duration::from_secs(10);

@@ -44,7 +44,8 @@ const MAX_ERROR_TEXT: usize = 1024;
 
 impl Proxy {
     /// Asks argocd-agent for a container's log, and returns a response that streams it. The response is held back until the
-    /// first data arrives, so that an error of the agent can still become an HTTP status.
+    /// first data arrives, so that an error of the agent can still become an HTTP status. With `follow`, it is held back for
+    /// `FIRST_DATA_WAIT` at most.
     pub(super) async fn log(
         &self,
         record: &AuditRecord,

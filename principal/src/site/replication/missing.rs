@@ -21,7 +21,7 @@ const MAX_NAMES: usize = 20;
 /// The clocks of the two sites may differ by this much.
 const CLOCK_SKEW: Duration = Duration::from_secs(60);
 /// If more originals of a kind than this are missing, and also more than a tenth of all, the other site may have lost them.
-/// Their copies are then deleted only after a user's confirmation.
+/// The same holds for three or more that are over half of all. Their copies are then deleted only after a user's confirmation.
 const MAX_MISSING: usize = 10;
 
 /// The objects of one kind that this site has and the active site lacks.
@@ -60,7 +60,8 @@ impl Replica<'_> {
     }
 
     /// Queues the deletion of the copies whose originals are missing. If suspiciously many are, and no user has confirmed
-    /// that, all of them are kept instead, and the standby reports the reason.
+    /// that, all of them are kept instead, and the standby reports the reason. Objects that were created at the standby, and
+    /// the ConfigMaps of the registry of agents, are always kept.
     async fn delete_or_hold_missing(&self, kind: CopiedKind, stores: &KindStores) -> Result<(), kube::Error> {
         let all_here = stores.copies.all();
         let lacks_original =
