@@ -18,7 +18,7 @@ const STREAMING_SUBRESOURCES: [&str; 4] = ["attach", "exec", "portforward", "pro
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ApiRequest {
     /// The Kubernetes verb: `get`, `list`, `watch`, `create`, `update`, `patch`, `delete`, `deletecollection` or `proxy`.
-    /// For a path without a resource, it is the HTTP method in lower case.
+    /// For OPTIONS, and for a path without a resource, it is the HTTP method in lower case.
     pub verb: &'static str,
     pub target: Target,
     /// True if the response has no fixed end, as for watches, followed logs and `exec`.
@@ -106,7 +106,8 @@ impl ApiRequest {
         Ok(Self { verb, target: Target::Resource(path), long_running, dry_run })
     }
 
-    /// Returns true if the request cannot change anything. One that opens a connection into a pod or service can.
+    /// Returns true if the request cannot change anything. `exec`, `attach`, `portforward` and `proxy` never count as
+    /// read-only, even with GET, and neither does a dry run of a write.
     pub fn is_read_only(&self) -> bool {
         match &self.target {
             // Commands and servers in the pod can do anything.

@@ -70,11 +70,11 @@ pub mod annotation {
     /// Lists the destination names and URLs, besides `in-cluster`, that were taken to mean an autonomous agent's own
     /// cluster. It is on the control plane's copy of that agent's AppProject.
     pub const CLUSTER_NAMES: &str = "tiphys.io/cluster-names";
-    /// Marks a delete event as the release of a copy whose original may still exist. The value is [`ELSEWHERE`] or
-    /// [`WITHDRAWN`].
+    /// Is set on the object in a delete event if the original may still exist, but is no longer meant for this agent. The
+    /// agent then deletes its copy, leaves the workload and runs no hooks. The value is [`ELSEWHERE`] or [`WITHDRAWN`].
     pub const RELEASED: &str = "tiphys.io/released";
-    /// The value of [`RELEASED`] if the original now belongs to another cluster or has another name. The release
-    /// c12f8e6 sends no other value.
+    /// The value of [`RELEASED`] if the original now belongs to another cluster or has another name. Principals of the
+    /// earlier Tiphys version c12f8e6 send this value in all cases.
     pub const ELSEWHERE: &str = "true";
     /// The value of [`RELEASED`] if no other cluster gets the original.
     pub const WITHDRAWN: &str = "withdrawn";
@@ -88,7 +88,8 @@ pub mod annotation {
     pub const OPERATION_REQUESTED: &str = "tiphys.io/operation-requested";
     /// The ID of the last requested operation that this side has started.
     pub const OPERATION_TAKEN: &str = "tiphys.io/operation-taken";
-    /// Marks the copy of an Application whose spec a rollout controls. See `protocol::rollout_mark`.
+    /// Is set on the copy of an Application whose spec a rollout controls. It has a version, by which the agent refuses
+    /// an older spec. See `protocol::rollout_mark`.
     pub const ROLLOUT: &str = "tiphys.io/rollout";
     /// A backup, in JSON, of the cluster's own object that a copy has replaced. It is kept on the copy.
     pub const REPLACED: &str = "tiphys.io/replaced";
@@ -120,7 +121,8 @@ pub mod label {
     /// This is `true` on a Secret in which an agent stores the manifests of an Application.
     pub const MANIFESTS: &str = "tiphys.io/manifests";
     /// If this is `true` on a Secret, its certificate is renewed automatically: by the principal if it is a cluster
-    /// Secret, and otherwise by the agent.
+    /// Secret, and otherwise by the agent. Without the label, the principal still renews a certificate that it issued when
+    /// the agent joined; any other value turns that off.
     pub const RENEW: &str = "tiphys.io/renew";
     /// Names the Application that a resource belongs to, if Argo CD tracks resources by label.
     pub const INSTANCE: &str = "app.kubernetes.io/instance";

@@ -1,7 +1,8 @@
 //! Keys of Argo CD's Redis cache that belong to one Application.
 //!
 //! The form is `app|resources-tree|NAME|1.8.3.gz`. `NAME` is `NAMESPACE_NAME` for an Application outside Argo CD's own
-//! namespace. A split tree has the number of the part before the version. Channels have the same names without `.gz`.
+//! namespace. If Argo CD splits a large tree into shards, the number of the shard precedes the version. Publish/subscribe
+//! channels have names of the same form without `.gz`.
 
 /// The prefix of the key under which Argo CD caches the live and desired state of an Application's resources.
 const MANAGED_RESOURCES: &str = "app|managed-resources|";

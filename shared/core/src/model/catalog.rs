@@ -1,5 +1,8 @@
 //! Objects that the edge catalog shares with agents and principals. It has no connection to them, and exchanges data
 //! only through these objects on API servers.
+//!
+//! A *key* is an entry of the catalog's key/value store. *Fleet-wide keys* are written at the control plane and copied to
+//! the clusters. A cluster's *exports* are those of its services and key/value entries that other clusters may read.
 
 use std::time::Duration;
 
@@ -12,23 +15,30 @@ use super::uses::USES;
 /// The namespace of all objects of the catalog, on clusters and at the control plane.
 pub const NAMESPACE: &str = "tiphys-catalog";
 
-/// The label, with the value `true`, that marks a ConfigMap with fleet-wide keys, and its copies.
+/// The label, with the value `true`, on the ConfigMaps in `tiphys-catalog` that principals copy to the clusters, and on
+/// those copies. Each entry of such a ConfigMap is a fleet-wide entry of the catalog's key/value store, unless the
+/// ConfigMap has the annotation `EXPORTED_BY`.
 pub const FLEET_KEYS: &str = "tiphys.io/kv";
-/// The annotation that sets the prefix of all keys in a ConfigMap with fleet-wide keys. The default is `config/NAME/`.
+/// The annotation on a ConfigMap with fleet-wide key/value entries that sets the prefix of their keys in the catalog. The
+/// default is `config/NAME/`, with the name of the ConfigMap.
 pub const KEY_PREFIX: &str = "tiphys.io/kv-prefix";
-/// The annotation with which a principal marks a ConfigMap that carries an agent's [`EXPORTS`] instead of fleet-wide
-/// keys. Its value is the name of that agent.
+/// The annotation on the ConfigMap `exports.AGENT` at the control plane, and on its copies. Its value is the agent's name.
+///
+/// A principal writes that ConfigMap with the services and key/value entries that the agent's cluster offers to others. It
+/// has the label `FLEET_KEYS`, so that it is copied to clusters like the ConfigMaps with fleet-wide key/value entries.
+/// This annotation tells it apart from those.
 pub const EXPORTED_BY: &str = "tiphys.io/exported-by";
-/// The annotation that limits which agents get a copy of a cluster's exports: globs, separated by commas. Without it,
-/// all agents may get one.
+/// The annotation on the ConfigMap `exports.AGENT` that limits which agents get a copy of it: globs for their names,
+/// separated by commas. Without it, all agents may get one.
 pub const EXPORTED_TO: &str = "tiphys.io/exported-to";
-/// The annotation on a cluster's exports that says since when its agent has been disconnected. While it is set, the
-/// health of the exported services is unknown.
+/// The annotation on the ConfigMap `exports.AGENT` that says since when that agent has been disconnected. While it is set,
+/// the health of the services that its cluster exports is unknown.
 pub const DISCONNECTED_SINCE: &str = "tiphys.io/disconnected-since";
 
-/// The name of the ConfigMap in which a cluster's catalog keeps the services and keys that other clusters may read.
+/// The name of the ConfigMap on a cluster in which its catalog keeps the services and key/value entries that other
+/// clusters may read. The agent sends its content to the principal, which stores it as `exports.AGENT`.
 pub const EXPORTS: &str = "exports";
-/// The key of the only entry of the ConfigMap [`EXPORTS`]. Agents pass its value on without parsing it.
+/// The name of the only entry of the ConfigMaps `exports` and `exports.AGENT`. Agents pass its value on without parsing it.
 pub const EXPORTS_ENTRY: &str = "exports.json";
 /// The largest size of a cluster's exports, that is, of the value of [`EXPORTS_ENTRY`], in bytes.
 pub const MAX_EXPORTS: usize = 512 << 10;
@@ -59,9 +69,10 @@ impl Exports {
 
 /// The name of the ConfigMap in which a cluster's catalog keeps its settings, such as the name of its datacenter.
 pub const SETTINGS: &str = "catalog";
-/// The prefix of the names of the ConfigMaps that store a cluster's own keys.
+/// The prefix of the names of the ConfigMaps that store a cluster's own key/value entries, one in each.
 pub const KEY_MAPS: &str = "key-";
-/// The prefix of the names of the ConfigMaps that store the services and checks which clients have registered.
+/// The prefix of the names of the ConfigMaps that store the services and checks which clients have registered with the
+/// catalog. Each client address has one.
 pub const CALLER_MAPS: &str = "caller-";
 
 /// Returns true for the name of a ConfigMap that a cluster's catalog writes, or may write later.
@@ -70,7 +81,8 @@ pub fn is_reserved(name: &str) -> bool {
         || [KEY_MAPS, CALLER_MAPS].iter().any(|start| name.starts_with(start))
 }
 
-/// The name of the Lease that an agent renews while it can receive fleet-wide keys.
+/// The name of the Lease on a cluster that its agent renews while it is connected to a principal. The catalog learns from
+/// it whether its fleet-wide key/value entries are current.
 pub const LINK: &str = "link";
 /// How often an agent renews the Lease [`LINK`].
 pub const LINK_RENEWAL: Duration = Duration::from_secs(10);
@@ -82,7 +94,8 @@ pub fn are_readers(globs: &[String]) -> bool {
     globs.len() <= 60 && globs.iter().all(|glob| (1..64).contains(&glob.len()) && glob.bytes().all(is_plain))
 }
 
-/// Returns the prefix of all keys in a ConfigMap with fleet-wide keys. It is empty, or ends with a slash.
+/// Returns the text that precedes the name of each entry of this ConfigMap, to form the entry's key in the catalog's
+/// key/value store. It is empty, or ends with a slash.
 pub fn key_prefix(map: &Object) -> String {
     match map.annotation(KEY_PREFIX).map(|prefix| prefix.trim().trim_matches('/')) {
         None => format!("config/{}/", map.name()),

@@ -101,6 +101,7 @@ pub struct Health {
 }
 
 impl ConnectionState {
+    /// Returns the state `Failed` for an agent that is connected, but reports that it cannot use its own API server.
     pub fn unreachable(agent: &str, problem: &str, found: Timestamp) -> Self {
         Self::new("Failed", format!("Agent: '{agent}' cannot use its API server: {problem}"), found)
     }

@@ -10,7 +10,7 @@ use super::{Kind, SourceUid};
 
 /// The key in the gRPC metadata of `Subscribe` under which an agent sends its [`ClusterClaims`] as JSON.
 pub const METADATA_KEY: &str = "tiphys-cluster";
-/// The largest number of entries in a list of [`ClusterClaims`]. A few are enough to recognise the agent of a cluster.
+/// The largest number of entries in most lists of [`ClusterClaims`]. A few are enough to recognise the agent of a cluster.
 pub const SAMPLE_SIZE: usize = 12;
 /// The largest length of a UID or name in the claims. UIDs have 36 characters, and names of agents and namespaces at most 63.
 const MAX_ID_LENGTH: usize = 63;
@@ -35,7 +35,8 @@ pub struct ClusterClaims {
     pub has_global_restrictions: bool,
     /// The namespace that the agent works in.
     pub namespace: String,
-    /// If the agent's namespace has no copies: the other namespaces that have some, by the agent that they were made for.
+    /// Maps the name of an agent to another namespace of the cluster that has copies made for it. It is only filled if
+    /// the namespace of the connecting agent has no copies, and reveals an agent that was installed in the wrong one.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub namespaces_of: BTreeMap<String, String>,
     /// One sample copy for each agent in `namespaces_of`, given by the UIDs of its control plane and of its original.
@@ -112,8 +113,8 @@ impl ClusterClaims {
         json.encode_utf16().map(escape).collect()
     }
 
-    /// Drops invalid identifiers, and cuts the lists to their limits. The identifiers come from annotations that users can
-    /// edit, and servers and proxies limit the size of gRPC metadata, some to 8 KiB.
+    /// Drops invalid identifiers, and cuts the lists to their limits; `copies_of` is only filtered. The identifiers come from
+    /// annotations that users can edit, and servers and proxies limit the size of gRPC metadata, some to 8 KiB.
     fn bounded(mut self) -> Self {
         self.copies.retain(|uid| is_identifier(&uid.0));
         self.copies.truncate(SAMPLE_SIZE);

@@ -1,4 +1,5 @@
-//! An agent's statements about its cluster, which the control plane shows on the cluster Secret.
+//! An agent's statements about its cluster, which the control plane shows on the cluster Secret: the Kubernetes version,
+//! and *facts*. These are free key/value pairs, such as a region, that users write into a ConfigMap on the cluster.
 
 use std::collections::BTreeMap;
 
@@ -6,20 +7,21 @@ use serde::{Deserialize, Serialize};
 
 use super::selector::is_label_text;
 
-/// The name of the ConfigMap, in the agent's namespace, from which the agent reads the facts.
+/// The name of the ConfigMap, in the agent's namespace, whose entries the agent reports as facts about its cluster.
 pub const CONFIG_MAP: &str = "tiphys-cluster-facts";
-/// Facts become annotations with this prefix. They are not labels, because a cluster could then set a label that routes
-/// Applications to it.
+/// Each entry of the ConfigMap `tiphys-cluster-facts` becomes an annotation of the cluster Secret with this prefix. They are
+/// not labels, because a cluster could then set a label that routes Applications to it.
 pub const PREFIX: &str = "facts.tiphys.io/";
 /// The limits on facts in words, for the warning about facts that are left out.
 pub const LIMITS: &str = "at most 64 keys, each like the name of a label, with values of at most 1024 bytes";
 const MAX_FACTS: usize = 64;
 const MAX_VALUE_BYTES: usize = 1024;
 
+/// An agent's report of its cluster's Kubernetes version, and of the key/value pairs with which users describe the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ClusterFacts {
-    /// The cluster's Kubernetes version, in the form of [`plain_version`].
+    /// The cluster's Kubernetes version, in the form of [`plain_version`], or `None` if it is unknown.
     pub kubernetes_version: Option<String>,
     /// The entries of the ConfigMap [`CONFIG_MAP`], or `None` if that does not exist. The control plane then keeps the
     /// facts that it has, because templates depend on them.

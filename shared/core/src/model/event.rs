@@ -35,7 +35,7 @@ pub struct Event {
     pub extensions: BTreeMap<String, String>,
     pub payload: Payload,
     /// How many acknowledgements the receiver had got from the sender when this event arrived. The receiver fills this
-    /// in; it is not sent.
+    /// in; it is not sent. It tells whether a status arrived before or after the acknowledgement of a request.
     pub acks_before: u64,
 }
 
@@ -164,7 +164,8 @@ wire_names! {
         /// A Secret with a repository or with credentials for repositories.
         Repository = "repository",
         GpgKey = "gpgkey",
-        /// A ConfigMap with fleet-wide keys. It is only sent between peers with the feature `keys`.
+        /// A ConfigMap with fleet-wide key/value entries for the edge catalog, or with another cluster's exported services.
+        /// It is only sent between peers with the feature `keys`.
         FleetKeys = "fleetKeys",
         /// Argo CD's ConfigMap with SSH host keys. It is only sent between peers with the feature `git-trust`.
         KnownHosts = "knownHosts",
@@ -172,7 +173,8 @@ wire_names! {
         TlsCerts = "tlsCerts",
         /// The application controller's part of `argocd-cm`. It is only sent between peers with the feature `settings`.
         Settings = "settings",
-        /// The version and facts of the agent's cluster. They are only sent between peers with the feature `cluster-facts`.
+        /// The Kubernetes version of the agent's cluster, and the entries of its ConfigMap `tiphys-cluster-facts`. They are
+        /// only sent between peers with the feature `cluster-facts`.
         ClusterFacts = "clusterFacts",
         /// A request to the cluster's API server, or the response to it.
         Resource = "resource",
@@ -187,7 +189,7 @@ wire_names! {
         Heartbeat = "heartbeat",
         /// The pauses that apply to an agent, or its confirmation of them.
         FleetControl = "fleetControl",
-        /// The services and keys that a cluster's catalog offers to other clusters.
+        /// The services and key/value entries that a cluster's catalog offers to other clusters.
         Exports = "exports",
         /// How often a cluster's catalog has looked up other clusters. It is only sent between peers with the feature `uses`.
         Uses = "uses",
@@ -224,7 +226,7 @@ wire_names! {
         ControlSet = "control-set",
         /// The agent confirms that it knows its pauses.
         ControlAck = "control-ack",
-        /// Reports all services and keys that the agent's cluster exports.
+        /// Reports all services and key/value entries that the catalog of the agent's cluster offers to other clusters.
         ExportsSet = "exports-set",
         /// Reports how often the agent's cluster has looked up each other cluster.
         UsesSet = "uses-set",
@@ -257,6 +259,7 @@ wire_names! {
     }
 }
 
+/// The data of an event. Its target and kind decide which variant it is.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Payload {
     /// The event has no data and no content type.

@@ -14,8 +14,8 @@ use super::resource::ResourceKey;
 
 /// The annotation in which every copy has the UID of its original.
 pub const SOURCE_UID: &str = "argocd.argoproj.io/source-uid";
-/// The annotation with the namespace, name and UID, separated by slashes, that an original had before it was brought here
-/// from another control plane. The copies on clusters still refer to that UID.
+/// The annotation with the namespace, name and UID, separated by slashes, that an original had before it was moved from
+/// another control plane to its present one. The copies on clusters still refer to that UID.
 pub const FIRST_UID: &str = "tiphys.io/first-uid";
 
 const STATUS: &str = "status";
@@ -109,8 +109,8 @@ pub trait ObjectExt {
     fn label(&self, key: &str) -> Option<&str>;
     fn annotate(&mut self, key: &str, value: impl Into<String>);
     fn is_deleting(&self) -> bool;
-    /// Returns a top-level field other than the metadata. `null` counts as absent. Do not use it for the status, all of
-    /// which would then stay parsed in memory.
+    /// Returns a top-level field other than `apiVersion`, `kind` and `metadata`. `null` counts as absent. Do not use it for
+    /// the status, all of which would then stay parsed in memory.
     fn field(&self, name: &str) -> Option<&Value>;
     /// Sets a top-level field other than the metadata, or removes it if `value` is `None`.
     fn set_field(&mut self, name: &str, value: Option<Value>);
@@ -121,15 +121,15 @@ pub trait ObjectExt {
     fn source_uid(&self) -> Option<SourceUid>;
     /// Returns the UID of the original if this object is a copy, and otherwise its own UID.
     fn origin_uid(&self) -> SourceUid;
-    /// Returns the UID that this original had at its first control plane, if it was brought here from another one.
-    /// Returns `None` for an object that was only made from such an original's manifest, under another name.
+    /// Returns the UID that this original had at its first control plane, or `None` if it was not moved from another one.
+    /// It is also `None` if the annotation came with a manifest that was applied under another name or namespace.
     fn first_uid(&self) -> Option<SourceUid>;
     /// Records this object's UID in an annotation for [`Self::first_uid`], unless an earlier one is recorded. Call it
     /// before the object is brought to another control plane.
     fn remember_first_uid(&mut self);
     fn key<K>(&self, kind: K) -> ResourceKey<K>;
-    /// Removes the metadata that belongs to one API server, such as UID and resource version, so that the object can be
-    /// created on another one.
+    /// Removes all metadata except name, namespace, labels, annotations and finalizers, so that the object can be created
+    /// on another API server. Owner references are removed, too.
     fn remove_server_fields(&mut self);
 }
 

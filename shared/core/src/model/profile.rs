@@ -13,6 +13,7 @@ pub const CAPABILITIES: &str = "tiphys.io/capabilities";
 /// The largest number of capabilities of one agent. They are sent in gRPC metadata, which some proxies limit to 8 KiB.
 pub const MAX_CAPABILITIES: usize = 16;
 
+/// An agent's `--role` and `--capabilities`: free words with which operators describe it. The role is empty if not set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Profile {

@@ -57,7 +57,7 @@ pub enum Kind {
     /// A Secret with a repository or with credentials for repositories.
     Repository,
     Application,
-    /// A ConfigMap with fleet-wide keys for the edge catalog.
+    /// A ConfigMap for the edge catalog, with fleet-wide key/value entries or with the services that one cluster exports.
     FleetKeys,
     /// The ConfigMap with the SSH host keys of Git servers.
     KnownHosts,
@@ -223,8 +223,9 @@ impl Kind {
         [self.content_field()].into_iter().chain(self.info().more_content.iter().copied())
     }
 
-    /// Returns true if the kind is only synchronised when both sides have its feature. No process waits for its first list.
-    /// While it is off or cannot be read, resyncs skip it: its store is then unknown rather than empty.
+    /// Returns true if the kind is only synchronised when principal and agent have negotiated the protocol feature for it.
+    /// No process waits for its first list. While it is off or cannot be read, resyncs skip it: its store is then unknown
+    /// rather than empty.
     pub fn is_optional(self) -> bool {
         match self.info().part {
             Part::ArgoCd => false,
@@ -317,6 +318,7 @@ pub struct KindInfo {
 /// The part of the system that a kind belongs to, which decides about its namespace and the options that apply to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
+    /// The kind is one of Argo CD's core kinds, which are always synchronised, and to which `--label-selector` applies.
     ArgoCd,
     /// The kind is one of Argo CD's configuration ConfigMaps, to which `--label-selector` does not apply.
     Configuration,
@@ -329,7 +331,7 @@ pub enum Part {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Counted {
     Objects,
-    /// Each key in an object counts, whether the whole object is deleted or an update removes the key.
+    /// Each entry of a ConfigMap counts, whether the whole ConfigMap is deleted or an update removes the entry.
     Keys,
 }
 
@@ -361,7 +363,9 @@ pub enum Entries {
 pub enum Finalizer {
     /// Argo CD sets no finalizer on this kind.
     None,
+    /// The finalizer keeps an AppProject until no Application uses it.
     WaitsForApplications,
+    /// The finalizer makes Argo CD delete the resources that an Application has deployed, before the Application goes.
     DeletesWorkload,
 }
 
@@ -376,12 +380,12 @@ pub enum Published {
     MayReplaceOriginals,
 }
 
-/// How a managed agent treats its copy when the original is gone. In any case, a copy that had replaced an object of
-/// the cluster becomes that object again.
+/// How a managed agent treats its copy when the original is gone. A copy that had replaced an object of the cluster is
+/// never deleted: it becomes the cluster's own again, with the former content if that fitted into the backup.
 #[derive(Clone, Copy, Debug)]
 pub enum Removal {
     Delete,
-    /// The copy is deleted, unless the cluster's own Applications use it, or Argo CD needs it.
+    /// The copy is deleted, unless the cluster's own Applications use it, or it is the AppProject `default`.
     KeepIfUsed,
     /// The content is removed but the object stays, because Argo CD cannot start without it.
     Empty,

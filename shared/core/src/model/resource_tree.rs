@@ -43,7 +43,7 @@ pub fn move_children(entry: &[u8], from: &str, to: &str) -> io::Result<Option<Ve
     encoder.finish().map(Some)
 }
 
-/// Moves one node of a tree to the namespace `to`, if it is an Application in `from`.
+/// Moves one node of a tree to the namespace `to` and removes its parents, if it is an Application in `from`.
 fn move_child(node: &mut Value, from: &str, to: &str) {
     if !is_application(node) || node["namespace"] != from {
         return;

@@ -1,4 +1,5 @@
-//! Counts how often a cluster's catalog has answered a look-up from the exports of each other cluster.
+//! Counts how often a cluster's catalog has answered a look-up with the services or key/value entries that another cluster
+//! exports, for each such cluster.
 
 use std::collections::BTreeMap;
 

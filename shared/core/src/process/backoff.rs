@@ -71,7 +71,8 @@ impl Backoff {
         Duration::try_from_secs_f64(longest * share).unwrap_or(max)
     }
 
-    /// Lowers the count of failures as far as needed, so that the next delay is at most `longest`.
+    /// Lowers the count of failures as far as needed, so that the next delay is at most `longest`. It cannot bring the limit
+    /// below the schedule's `initial`, and later delays grow again.
     pub fn limit(&mut self, longest: Duration) {
         let exponent = (longest.as_secs_f64() / self.schedule.initial.as_secs_f64()).log2().floor().max(0.0);
         self.failures = self.failures.min(exponent as u32);

@@ -1,4 +1,4 @@
-//! The only place that reads the wall clock.
+//! The wall clock, which a simulation can replace. Code that runs in the simulation must read the time here.
 
 use std::cell::Cell;
 use std::time::Duration;

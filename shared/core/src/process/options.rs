@@ -2,8 +2,8 @@
 //!
 //! An option is declared once, as an argument of a [`clap::Args`] struct. [`load`] reads its value from four layers,
 //! each of which overrides the one before: the default, the file named by `--config`, the environment, the flags. A key
-//! in the file is the long name of the flag. Mistakes in all layers are reported together as [`Problems`], each with
-//! its remedy.
+//! in the file is the long name of the flag. Mistakes are reported together as [`Problems`], each with its remedy,
+//! whichever layers they are in. A value that a higher layer overrides is not checked.
 //!
 //! The submodules define the types of option values, which are validated when they are parsed.
 

@@ -1,11 +1,13 @@
-//! Readiness of the process, made up of named parts.
+//! Readiness of the process, made up of named parts. A part is one thing that must be ready, such as a first list from the
+//! API server or a connection.
 
 use std::fmt;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// Tracks whether the process is ready, which it is when all its named parts are. Clones share the parts.
+/// Tracks whether the process is ready. Tasks add named checks, called parts, and the process is ready when all of these
+/// are. Clones share the parts.
 #[derive(Clone, Debug, Default)]
 pub struct Readiness {
     /// The parts in the order in which they were added. None is ever removed, so its position identifies a part.
@@ -14,6 +16,7 @@ pub struct Readiness {
     also: Vec<Self>,
 }
 
+/// The state of one named check of the process's readiness.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Part {
     pub name: String,
@@ -21,7 +24,7 @@ pub struct Part {
     pub not_ready_reason: Option<String>,
 }
 
-/// A part that keeps the process from being ready.
+/// A named check that keeps the process from being ready.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reason {
     pub name: String,
@@ -102,7 +105,7 @@ impl Drop for Guard {
     }
 }
 
-/// The handle with which the owner of a part marks it as ready or not ready, any number of times.
+/// The handle with which a task sets one named check of a `Readiness` to ready or not ready, any number of times.
 #[derive(Debug)]
 pub struct Condition {
     readiness: Readiness,

@@ -11,8 +11,8 @@ pub const FOREVER: Duration = Duration::MAX;
 /// Delays that start short. They suit requests to an API server, whose failures are mostly brief.
 pub const QUICK: Schedule = Schedule::between(Duration::from_millis(75), Duration::from_secs(7));
 
-/// Repeats `attempt`, with growing delays, while it fails with a transient error. If the next attempt would begin after
-/// the time `limit`, the last error is returned.
+/// Repeats `attempt`, with growing delays, while it fails with a transient error. If the next attempt would begin later than
+/// `limit` after the first, the last error is returned. A running attempt is never interrupted.
 pub async fn retry<T, E, F: Future<Output = Result<T, E>>>(
     limit: Duration,
     is_transient: impl Fn(&E) -> bool,

@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// The delay before a failed key is retried stops doubling at this length.
+/// The delay before a failed key is retried stops doubling at this length, or at the base delay if that is longer.
 const MAX_DELAY: Duration = Duration::from_secs(300);
 
 /// The result of processing a key.
@@ -22,6 +22,7 @@ pub enum Progress {
     Failed,
 }
 
+/// `true` means `Done`, and `false` means `Early`: the key is tried again after the base delay, without backoff.
 impl From<bool> for Progress {
     fn from(is_done: bool) -> Self {
         if is_done { Self::Done } else { Self::Early }
@@ -29,7 +30,7 @@ impl From<bool> for Progress {
 }
 
 /// A set of keys that wait to be processed, each with a value. A key that is queued again while it is being processed is
-/// processed once more.
+/// processed once more. If `run` allows several keys at once, that can begin before the first call has ended.
 #[derive(Debug)]
 pub struct WorkQueue<K, V> {
     queued: Mutex<BTreeMap<K, Queued<V>>>,
@@ -64,7 +65,8 @@ impl<K, V> Default for WorkQueue<K, V> {
 }
 
 impl<K: Ord + Clone, V: Clone> WorkQueue<K, V> {
-    /// Queues a key. If it is queued already, `value` replaces its earlier value.
+    /// Queues a key. If it is queued already, `value` replaces its earlier value. A key that waits for a retry gets the new
+    /// value, too, but goes on waiting.
     pub fn enqueue(&self, key: K, value: V) {
         self.add(key, Queued { value, replaces: true, failures: 0, start: Start::Normal });
     }

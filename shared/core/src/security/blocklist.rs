@@ -42,8 +42,8 @@ impl Revoked {
         Self::Agent(agent, Timestamp::from_millisecond(now.as_millisecond()).unwrap_or(now))
     }
 
-    /// Returns the entries that revoke a certificate. If it is marked as an agent's, they also revoke all certificates
-    /// that were renewed from the same first one.
+    /// Returns the entries that revoke a certificate. If Tiphys has issued it for an agent, they also revoke all certificates
+    /// that were renewed from the same first one, and all of that agent that descend from an earlier one.
     pub fn family_of(certificate: &Certificate) -> Vec<Self> {
         let mut entries = vec![Self::Certificate(certificate.fingerprint.clone())];
         if certificate.has_purpose() {

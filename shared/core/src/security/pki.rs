@@ -222,6 +222,7 @@ impl Ca {
         self.sign(params, &leaf.key.generate()?)
     }
 
+    /// Signs a certificate for `key`. Returns it together with that key, and with this CA's certificate as the CA bundle.
     fn sign(&self, mut params: CertificateParams, key: &KeyPair) -> Result<TlsCredentials, Error> {
         // Written explicitly (`CA:FALSE`), because some Go tools warn if the extension is missing.
         params.is_ca = IsCa::ExplicitNoCa;

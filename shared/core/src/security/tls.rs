@@ -96,11 +96,12 @@ pub fn bad_certificate<E: ToString>(what: &'static str) -> impl Fn(E) -> Error {
 pub struct Validity {
     /// When this end's certificate expires, or `None` if it has none.
     pub certificate: Option<Timestamp>,
-    /// When the first of the CA certificates expires.
+    /// The earliest expiry among the CA certificates, or `None` if there are none. Of SPIRE's CAs, only the one that expires
+    /// last counts.
     pub first_ca: Option<Timestamp>,
     /// When this end's certificate is [due](pki::Certificate::due) for replacement.
     pub due: Option<Timestamp>,
-    /// When the first of the CA certificates is due for replacement.
+    /// The earliest time at which one of the CA certificates is due for replacement.
     pub ca_due: Option<Timestamp>,
 }
 
@@ -166,6 +167,7 @@ impl TlsCredentials {
         read.map_err(bad_certificate(CA_BUNDLE))
     }
 
+    /// Parses the chain and the private key. Returns `None` if both are empty, and fails if only one of them is.
     fn certificate_and_key(&self) -> Result<Option<CertificateAndKey>, Error> {
         if self.chain.is_empty() && self.key.is_empty() {
             return Ok(None);
@@ -349,8 +351,8 @@ struct CurrentClientConfig {
 }
 
 impl ClientTls {
-    /// Creates the configuration of a client. If `material` has no CA bundle, the system's trust store is used. With
-    /// `insecure`, any server certificate is accepted.
+    /// Creates the configuration of a client. If `material` has no CA bundle, the system's trust store is used, except that
+    /// a policy with SPIFFE IDs then fails. With `insecure`, any server certificate is accepted.
     pub fn new(material: &TlsCredentials, policy: Policy, insecure: bool) -> Result<Self, Error> {
         let config = client_config(material, &policy, insecure)?;
         let current = RwLock::new(CurrentClientConfig { config, validity: material.validity() });

@@ -95,7 +95,8 @@ pub enum PrincipalToken {
     Identity,
     /// The token lets its issuer connect to another principal.
     Access,
-    /// The token vouches for the term of a site, a number that grows with each failover. It does not expire.
+    /// The token vouches for the term of the issuer's site, a number that grows with each failover to a standby. It does not
+    /// expire.
     Term,
     /// The token vouches for the digest of the record of a remote command's run. It does not expire.
     Run,
@@ -190,8 +191,8 @@ impl Issuer {
         Ok((Self::from_pem(&key)?, key))
     }
 
-    /// Signs with the first of these keys from now on. The previous keys are accepted for another [`REFRESH_LIFETIME`].
-    /// On error nothing changes.
+    /// Signs with the first of these keys from now on. The previous keys are accepted for another [`REFRESH_LIFETIME`], but
+    /// only in this process, and only eight keys in all. On error nothing changes.
     pub fn rotate(&self, keys: &Secret, now: Timestamp) -> Result<(), Error> {
         let newer = KeySet::load(keys)?;
         if self.keys.write().replace(newer, now) {
@@ -216,7 +217,8 @@ impl Issuer {
         self.issue_pair(Algorithm::HS512, subject, now)
     }
 
-    /// Issues a new access token for a refresh token. If the refresh token expires soon, it is renewed too.
+    /// Issues a new access token for a refresh token. If the refresh token expires soon, it is renewed too. New tokens are
+    /// always signed with RS512, which takes milliseconds, even if the refresh token has HS512.
     pub fn refresh(&self, refresh_token: &str, now: Timestamp) -> Result<(Subject, TokenPair), Error> {
         let VerifiedToken { subject, expires } = self.verify_refresh(refresh_token, now)?;
         let expires_soon = now.saturating_add(REFRESH_RENEWAL).is_ok_and(|soon| expires < soon);

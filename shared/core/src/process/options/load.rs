@@ -162,7 +162,8 @@ pub fn lenient(command: Command) -> Command {
 /// ConfigMaps with empty entries. An empty flag or file entry selects the default.
 ///
 /// # Errors
-/// Returns the mistakes in all layers, together with those that `check` reports.
+/// Returns the mistakes in the file and in the effective values, together with those that `check` reports. Overridden
+/// values are not checked, and `check` does not run if a required option is missing or options conflict.
 pub fn load<T: Args, S>(
     command: &Command,
     given: &ArgMatches,
@@ -343,7 +344,7 @@ fn from_environment(arg: &Arg, environment: Environment<'_>) -> Option<LayerValu
 }
 
 /// Returns the values that the configuration file gives to an option, or `None` if it has no such key. A value of the
-/// wrong type is added to `problems`, and the option keeps its default.
+/// wrong type is added to `problems` and also gives `None`, so that the option keeps its default.
 fn from_file(arg: &Arg, long: &str, file: &ParsedFile, problems: &mut Problems) -> Option<LayerValues> {
     let value = file.entries.get(long)?;
     let origin = Origin::File(file.path.clone());

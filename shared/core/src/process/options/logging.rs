@@ -89,6 +89,7 @@ impl LogLevels {
     }
 
     /// Translates the levels into directives for `tracing_subscriber::filter::Targets`, with a level for each module.
+    /// Libraries never log below info, and unknown components are left out.
     pub fn directives(&self) -> String {
         // Libraries log too much at debug and trace, including messages and headers with secrets: they stay at info.
         let libraries = self.default.min(LevelFilter::INFO);

@@ -1,8 +1,8 @@
 //! Purposes of client certificates.
 //!
-//! Certificates for agents, for Argo CD and for sites come from the same CA and have the same names. Each one that Tiphys
-//! issues states its purpose in a URI among its subject alternative names: `tiphys:agent?since=2026-11-21T12:00:00Z`.
-//! Certificates without such a mark, as other tools issue them, may be used for everything.
+//! Certificates for agents, for Argo CD and for standby sites come from the same CA and have the same names. Each one that
+//! Tiphys issues states its purpose in a URI among its subject alternative names: `tiphys:agent?since=2026-11-21T12:00:00Z`.
+//! That URI is called its *mark*. Certificates without one, as other tools issue them, may be used for everything.
 
 use std::fmt;
 
@@ -23,7 +23,7 @@ pub enum Purpose {
     Cluster,
     /// The holder is an operator, who may reach the clusters of several agents through the resource proxy.
     Operator,
-    /// The holder may connect as the other site of a control plane.
+    /// The holder is a principal that connects to the other site of its control plane, as a standby does to the active site.
     Site,
 }
 
@@ -39,7 +39,7 @@ impl Purpose {
         }
     }
 
-    /// Returns the mark for a certificate with this purpose that is issued `now`, and is not a renewal.
+    /// Returns the content of the `tiphys:` URI for a certificate with this purpose that is issued `now`, and is not a renewal.
     pub fn since(self, now: Timestamp) -> Mark {
         // The time is cut to milliseconds, because the blocklist compares it with times of that precision.
         let since = Timestamp::from_millisecond(now.as_millisecond()).unwrap_or(now);
@@ -54,11 +54,13 @@ pub struct Mark {
     purpose: Option<Purpose>,
     /// When the first certificate was issued. Renewed ones repeat this time, so that one revocation reaches all of them.
     since: Timestamp,
-    /// True if the principal renews the certificate, in whichever Secret it is stored.
+    /// True if the principal should renew the certificate in the cluster Secret that stores it. It does not mean that this
+    /// certificate is a renewal.
     is_renewed: bool,
 }
 
 impl Mark {
+    /// Adds the statement that the principal should renew the certificate, even if its Secret has no label that asks for it.
     #[must_use]
     pub fn renewed_by_principal(self) -> Self {
         Self { is_renewed: true, ..self }
@@ -97,7 +99,8 @@ pub struct WrongPurpose {
 }
 
 impl Certificate {
-    /// Checks that this client certificate may be used for `wanted`. One without a mark may be used for everything.
+    /// Checks that this client certificate may be used for `wanted`. One without a `tiphys:` URI, which states the purpose,
+    /// may be used for everything.
     pub fn check_purpose(&self, wanted: Purpose) -> Result<(), WrongPurpose> {
         match self.mark {
             Some(Mark { purpose, .. }) if purpose != Some(wanted) => {
@@ -107,18 +110,18 @@ impl Certificate {
         }
     }
 
-    /// Returns true if the certificate has a mark that restricts its use.
+    /// Returns true if the certificate has a `tiphys:` URI, which restricts its use.
     pub fn has_purpose(&self) -> bool {
         self.mark.is_some()
     }
 
-    /// Returns true if the certificate's mark says that the principal renews it.
+    /// Returns true if the certificate's `tiphys:` URI says that the principal should renew it.
     pub fn is_renewed_by_principal(&self) -> bool {
         self.mark.is_some_and(|mark| mark.is_renewed)
     }
 
-    /// Returns when the first certificate was issued from which this one descends by renewals. Without a mark, that is
-    /// taken to be the start of this one's validity.
+    /// Returns when the first certificate was issued from which this one descends by renewals. Without a `tiphys:` URI that
+    /// states this time, it is taken to be the start of this one's validity.
     pub fn since(&self) -> Timestamp {
         self.mark.map_or(self.not_before, |mark| mark.since)
     }
@@ -127,7 +130,8 @@ impl Certificate {
         self.uris.iter().any(|uri| uri.starts_with("spiffe:"))
     }
 
-    /// Returns the URIs to put into a renewal of this agent's certificate: its own, and a mark that keeps [`Self::since`].
+    /// Returns the URIs to put into a renewal of this agent's certificate: its own, and a `tiphys:agent` URI that keeps
+    /// [`Self::since`]. A certificate with a SPIFFE ID keeps only its own, so its renewal has neither purpose nor that time.
     pub fn renewed_uris(&self) -> Vec<String> {
         let mut uris = self.uris.clone();
         // Libraries for SPIFFE refuse a certificate that has another URI besides its SPIFFE ID.
