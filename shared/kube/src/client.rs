@@ -129,7 +129,8 @@ pub fn with_short_timeout(mut config: Config) -> Config {
     config
 }
 
-/// Makes a client that waits and repeats a request if the API server answers that it is busy.
+/// Makes a client that waits and repeats a request if the API server answers that it is busy, unless `config` has
+/// `default_retry` off. Blocks while the kubeconfig's credential plugin runs, if it has one.
 pub fn client(config: &Config) -> Result<Client, Error> {
     let server = renewing(config, None)?;
     let retry_while_busy = config.default_retry.then(WhileBusy::default);
@@ -153,6 +154,7 @@ pub fn process_client(access: &Access, config: &Config, metrics: &RequestMetrics
     Ok(build(server, config, None, Some(counting)))
 }
 
+/// Puts a client on top of `server`. Without `busy` it repeats no request, and without `counting` it records no metrics.
 fn build(server: ApiServer, config: &Config, busy: Option<WhileBusy>, counting: Option<Counting>) -> Client {
     let service = ServiceBuilder::new()
         .layer(option_layer(busy.map(RetryLayer::new)))

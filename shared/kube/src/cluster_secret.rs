@@ -89,7 +89,8 @@ impl Summary {
     }
 }
 
-/// Selects the cluster Secrets of agents that also match `selector`.
+/// Selects the cluster Secrets that have the label with an agent's name, and also match the label selector `selector`,
+/// which may be empty.
 pub fn selection(selector: &str) -> ListParams {
     let labels = [selector, label::AGENT_NAME].into_iter().filter(|text| !text.is_empty());
     ListParams::default().labels(&labels.collect::<Vec<_>>().join(","))
@@ -145,7 +146,7 @@ impl Cluster {
         self.config.get(TOKEN)?.as_str()
     }
 
-    /// Replaces Argo CD's client certificate, its key, and the CA with which it verifies the server.
+    /// Replaces Argo CD's client certificate, its key, and the CA with which it verifies the server, and turns `insecure` off.
     pub fn set_material(&mut self, material: &TlsCredentials) {
         self.set_certificate(material);
         let tls = self.tls();

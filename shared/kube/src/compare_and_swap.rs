@@ -13,7 +13,7 @@ use crate::client::{is_conflict, is_not_found};
 const ATTEMPTS: usize = 20;
 
 /// Reads an object, passes it to `change`, and writes the result if the object has not changed meanwhile. If it has, all
-/// this is repeated. Returns the object as the API server has it in the end.
+/// this is repeated. Returns the object as the API server has it in the end, or `None` if it does not exist.
 ///
 /// `change` gets `None` for a missing object. Nothing is written if it returns `None` or an unchanged object.
 ///
@@ -30,7 +30,8 @@ where
     update_known(api, name, api.get_opt(name).await?, change).await
 }
 
-/// Like [`update`], but saves the first read: the first attempt takes `known` as the current state of the object.
+/// Like [`update`], but saves the first read: the first attempt takes `known` as the current state of the object, where
+/// `None` means that it does not exist. If that attempt has nothing to write, `known` is returned even if it is outdated.
 ///
 /// # Errors
 /// See [`update`].

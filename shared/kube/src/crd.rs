@@ -12,8 +12,9 @@ pub const SERVED: &str = "served";
 /// The result of [`present_state`] for a CRD that is missing or is being deleted.
 pub const GONE: &str = "gone";
 
-/// Looks up the CRD of `argoproj.io` with the plural name `name`. Returns its UID and its creation time. Returns [`GONE`]
-/// if it is missing or being deleted, and [`SERVED`] if it exists but this process may not read CRDs.
+/// Looks up the CRD of `argoproj.io` with the plural name `name`. Returns its UID and its creation time. In the place of
+/// the UID, and without a time, it returns [`GONE`] if the CRD is missing or being deleted, and [`SERVED`] if it exists but
+/// this process may not read CRDs.
 ///
 /// # Errors
 /// Fails if the API server is unavailable.
@@ -42,7 +43,7 @@ pub async fn present_state(client: &Client, name: &str) -> Result<(String, Optio
 }
 
 /// Returns true if the API server serves all these kinds, which must have the same group and version. It asks API
-/// discovery, which needs no permission.
+/// discovery, which normally needs no permission. If that is forbidden all the same, the result is false.
 ///
 /// # Errors
 /// Fails if the API server is unavailable.

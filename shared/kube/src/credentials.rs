@@ -70,7 +70,8 @@ impl fmt::Display for FileOrSecret {
     }
 }
 
-/// Locations of the parts of a [`TlsCredentials`]. A part without a location is empty.
+/// Where the certificate chain, the private key and the CA bundle of a [`TlsCredentials`] are read from. One whose location
+/// is `None` is left empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CredentialSources {
     /// The location of this process's certificate and its intermediates.
@@ -226,6 +227,7 @@ impl Reader {
         })
     }
 
+    /// Reads the chain, the key and the CA bundle. Fails if one cannot be read, or if the CA bundle has a location but is empty.
     pub async fn read_all(&self, places: &CredentialSources) -> Result<TlsCredentials, Problem> {
         self.read_watched(places, &BTreeMap::new()).await
     }
@@ -265,8 +267,9 @@ impl Reader {
 
     /// Passes changed credentials to `replace`, in a background task until `cancel`: Secrets as soon as they change,
     /// files within seconds. If the new credentials cannot be read or used, or are not valid now, the old ones stay in
-    /// use, and this is reported once per change. `kind` names the purpose of the credentials in metrics and in the
-    /// log.
+    /// use, and this is reported once per change. The task also warns when the certificates in use are about to expire.
+    ///
+    /// `known` are the credentials in use at the start. `kind` names their purpose in metrics and in the log.
     pub fn reload_on_change<E: Display + Send>(
         &self,
         kind: &'static str,

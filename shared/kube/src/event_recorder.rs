@@ -195,7 +195,8 @@ impl EventRecorder {
         Ok(Self { shared: Some(shared) })
     }
 
-    /// Queues an Event. It is dropped if the queue is full.
+    /// Queues an Event, in the place of a waiting one with the same object and reason (but see `Event::into_step`). Otherwise
+    /// it is dropped if the queue is full, or for type `Normal` half full.
     pub fn record(&self, regarding: Regarding, event: Event) {
         let Some(shared) = &self.shared else { return };
         let step = event.is_step.then(|| event.note.as_str().into());

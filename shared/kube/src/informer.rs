@@ -157,7 +157,8 @@ impl<K: Watched> Store<K> {
         self.content.read().objects.get(key).cloned()
     }
 
-    /// Like [`Self::get`], but while a change to the object is still being delivered, returns the state before that change.
+    /// Like [`Self::get`], but while the informer's `on_change` still runs for a creation or update of the object, returns the
+    /// state before that change. A deleted object is gone at once.
     pub fn reported(&self, key: &ResourceKey<K>) -> Option<Arc<Object>> {
         let content = self.content.read();
         match &content.reporting {
@@ -213,6 +214,7 @@ impl<K: Watched> Store<K> {
 
     /// Asks the informer to list the resources again, because another process has seen newer changes. Waiting for the
     /// watch would be slower: it reports a resource version only with the next change, or after up to half a minute.
+    /// The new list begins no sooner than five seconds after the previous one.
     pub fn request_list(&self) {
         self.status.outdated.notify_one();
     }
@@ -222,8 +224,9 @@ impl<K: Watched> Store<K> {
         self.status.reached.load(Ordering::Acquire)
     }
 
-    /// Returns false after the watch was interrupted, until it is certain that the API server was not restored meanwhile.
-    /// A restored one reuses resource versions, so a write that is based on this cache could replace a newer state.
+    /// Returns false before the first list, and after the watch was interrupted, until it is certain that the API server was
+    /// not restored from a backup meanwhile, or it has been listed again. A restored one reuses resource versions, so a write
+    /// that is based on this cache could replace a newer state.
     pub fn is_current(&self) -> bool {
         self.status.is_current.load(Ordering::Acquire)
     }
@@ -245,7 +248,8 @@ impl<K: Watched> Store<K> {
     }
 
     /// Adds a write of this process to the cache, so that the watch does not report it as a change. If the watch was
-    /// faster than the response, it has reported the write already, and the reported object is replaced.
+    /// faster than the response, it has reported the write already, and the reported object is replaced. Only `Created` and
+    /// `Updated` are added; the other results are left for the watch to report.
     ///
     /// Nothing is added if the cache differs by more than this write, because changes by others must be reported. Nor is
     /// anything added if a list was read since `began`: the resource may have been deleted before that list, and no watch
@@ -338,7 +342,7 @@ pub struct Informer<K = Kind> {
     scope: Scope<K>,
     store: Store<K>,
     first_list: FirstListSender,
-    /// Is notified after each completed list.
+    /// Is notified after each completed list. Only one waiting task is woken.
     pub relisted: Arc<Notify>,
     /// Publishes why the first list fails, until it succeeds.
     pub list_errors: watch::Sender<ListErrors<K>>,

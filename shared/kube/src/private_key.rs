@@ -9,7 +9,8 @@ pub fn is_private_key(entry: &str) -> bool {
     entry.ends_with(".key")
 }
 
-/// Returns the name of the first private key that would be lost if the Secret data `there` were replaced by `wanted`.
+/// Returns the name of the first entry with a private key that the Secret data `there` has and `wanted` lacks. A key that
+/// `wanted` would overwrite with another one is not reported.
 pub fn missing_private_key<'a>(
     there: &'a BTreeMap<String, ByteString>,
     wanted: &BTreeMap<String, ByteString>,

@@ -7,6 +7,7 @@
 //!   must not keep agents out.
 //! - **Unavailable.** The last known objects stay. Each outage is logged once.
 //! - **Lost.** An object that a later list lacks is reported like a deleted one.
+//! - **Unparsable.** One object that cannot be parsed makes each list fail, so no changes are reported until it is mended.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -179,8 +180,8 @@ impl<'a, K: Followed, V: Clone> Reflector<'a, K, V> {
         &self.objects
     }
 
-    /// Waits for the next change, or for the next list. After a list, it returns a change for each object that exists or is lost.
-    /// Cancel safe.
+    /// Waits for the next change, or for the next list. After a list, it returns a change for each object that exists, even
+    /// if it is unchanged, and for each that the list no longer has. Cancel safe.
     ///
     /// # Errors
     /// Fails for each request that fails. It can be called again at once, because it backs off by itself.

@@ -11,7 +11,7 @@ use super::{Access, kubeconfig};
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
 /// Checks the kubeconfig, or the service account inside a cluster, without connecting. Returns the namespace of the
-/// context or of the pod.
+/// context or of the pod, or `None` if that names none.
 pub fn check_access(access: &Access) -> Result<Option<String>, Problem> {
     let path = access.kubeconfig.as_deref();
     let Some(config) = kubeconfig::find(path).map_err(|error| unreadable(path, &error))? else {

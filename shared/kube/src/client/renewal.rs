@@ -28,6 +28,9 @@ const RENEW_BEFORE_EXPIRY: SignedDuration = SignedDuration::from_secs(90);
 
 /// Makes a service that sends each request with the current credentials: it rereads certificate files, and runs the
 /// credential plugin again when needed. With `access`, it also follows changes to that context of the kubeconfig.
+///
+/// If `config` uses neither a plugin nor a certificate file, none of this happens: an inline token or certificate stays
+/// as it was at the start. A token file is read again in any case.
 pub(crate) fn renewing(config: &Config, access: Option<&Access>) -> Result<ApiServer, Error> {
     let first = Current::new(config)?;
     if !plugin::is_used(&config.auth_info) && config.auth_info.client_certificate.is_none() {
@@ -77,7 +80,7 @@ struct Current {
     server: ApiServer,
     /// The contents of the certificate file and the key file when the service was made.
     files: [Option<Vec<u8>>; 2],
-    /// When the credentials of a plugin expire.
+    /// When the credentials of a plugin expire. It is `None` if the plugin does not say, and for all other credentials.
     valid_until: Option<Timestamp>,
     /// True if the API server has answered 401 since the last check.
     is_refused: AtomicBool,

@@ -11,7 +11,7 @@ use tiphys_core::security::tls::TlsCredentials;
 use super::CredentialSources;
 use crate::event_recorder::{Event, EventRecorder, Regarding};
 
-/// Warnings about an expiring certificate begin when one part in this many of its validity period is left.
+/// Warnings about an expiring certificate begin when its validity period, divided by this number, is left.
 const LATE: u32 = 5;
 /// How often the warning about an expiring certificate is repeated.
 const REMIND: Duration = Duration::from_secs(12 * 3600);
@@ -24,8 +24,8 @@ pub(super) fn reloads(registry: &impl Register) -> Result<IntCounterVec, metrics
     register(registry, IntCounterVec::new(reloads, &["kind", "outcome"])?)
 }
 
-/// Returns the validity period of the certificate that makes these credentials unusable first. A chain expires with its
-/// first certificate, and a CA bundle with its last.
+/// Returns the validity period of the certificate that makes these credentials unusable first, or `None` if they have no
+/// certificates. A chain ends with the earliest expiry among its certificates, and a CA bundle with the latest.
 pub(super) fn in_use(material: &TlsCredentials) -> Option<Validity> {
     let own = validity(&material.chain, Timestamp::min);
     let roots = validity(&material.ca, Timestamp::max);
@@ -81,6 +81,7 @@ impl ReloadReporter {
         self.record_event(places, "CertificateEnds", &note);
     }
 
+    /// Records a warning Event on the first Secret among `places`, in the order chain, key, CA, whichever of them it is about.
     fn record_event(&self, places: &CredentialSources, reason: &'static str, note: &str) {
         // Credentials in files have no object for an Event.
         let Some(name) = places.secrets().next() else { return };

@@ -22,7 +22,7 @@ pub(super) enum ReloadOutcome {
 /// The memory of the task that reloads one set of credentials.
 pub(super) struct ReloadState {
     in_use: TlsCredentials,
-    /// The validity period of the certificate in use that expires first, if the credentials have certificates.
+    /// The validity period of the certificate whose expiry makes `in_use` unusable, or `None` if that has no certificates.
     validity: Option<Validity>,
     has_warned_of_expiry: bool,
     /// The reason of the last reported refusal, so that it is not reported again. It is empty after a success.

@@ -42,7 +42,8 @@ impl Queue {
         Self { limits, waiting: IndexMap::new(), written: BTreeMap::new(), limited_until: None }
     }
 
-    /// Adds an Event, or replaces the one with the same key. Returns false if the queue is full.
+    /// Adds an Event, or replaces the one with the same key. Returns false if it is dropped, because the queue is full, or
+    /// half full and the Event is no warning.
     pub(super) fn put(&mut self, key: Key, event: Event) -> bool {
         let room = if event.is_warning { self.limits.waiting } else { self.limits.waiting / 2 };
         if self.waiting.len() >= room && !self.waiting.contains_key(&key) {

@@ -31,7 +31,7 @@ const MAX_NAME_BYTES: usize = 253;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     Written,
-    /// The object of the Event does not exist.
+    /// The Event is about an agent's cluster Secret, which does not exist. Other objects are not looked up.
     MissingObject,
     Failed,
 }

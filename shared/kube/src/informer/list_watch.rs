@@ -112,7 +112,7 @@ pub(super) struct WatchStatus {
     pub(super) was_restored: AtomicBool,
     /// All changes up to this resource version have been returned, and the caller has handled them.
     pub(super) reached: AtomicU64,
-    /// Users notify this to request another list.
+    /// `Store::request_list` notifies this to request another list.
     pub(super) outdated: Notify,
 }
 
@@ -345,8 +345,8 @@ where
         Ok(())
     }
 
-    /// Waits for the next line of a running watch, and returns its event. The watch is given up if a user requests a new
-    /// list, and resumed if it ends, breaks or stays silent for too long.
+    /// Waits for the next line of a running watch, and returns its event. The watch is given up if `Store::request_list` asks
+    /// for a new list, and resumed if it ends, breaks or stays silent for too long. In those cases the result is `None`.
     async fn watch(
         &mut self,
         mut lines: BoxStream<'static, io::Result<String>>,

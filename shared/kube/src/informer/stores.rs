@@ -20,6 +20,7 @@ pub struct Stores {
     /// are not reported as a [`Change`](super::Change).
     pub relisted: Arc<Notify>,
     list_errors: watch::Receiver<ListErrors>,
+    /// True if `--catalog` is set, so that the ConfigMaps of the edge catalog are watched.
     catalog: bool,
 }
 
