@@ -31,8 +31,10 @@ pub enum Error {
         key: String,
         source: Box<kube::Error>,
     },
+    /// Every attempt to write the resource with this key ended in a conflict with another writer.
     #[error("update {0}: it was changed by others at each of {TRIES} tries")]
     Contended(String),
+    /// The API server would drop these `fields` from an Application's sources, so the Application was not written.
     #[error(
         "store {key}: this cluster's CRD of Applications lacks {fields}, or a policy removes it, and Argo CD would deploy \
          something else: install the CRDs of the control plane's version of Argo CD, or of a newer one, on this cluster"
@@ -61,8 +63,8 @@ impl Error {
             && self.status().is_some_and(is_about_namespace)
     }
 
-    /// Returns true if the API server is unreachable, busy or does not accept the credentials. Such an error says nothing
-    /// about the resource.
+    /// Returns true if the API server is unreachable, busy or does not accept the credentials, and also for `Contended` and
+    /// other errors without a response. Such an error does not mean that the API server refuses the resource.
     pub fn is_unavailable(&self) -> bool {
         // An admission webhook that denies a resource can choose any of these codes.
         let is_denied = |status: &Status| status.message.starts_with("admission webhook \"");
@@ -84,8 +86,8 @@ impl Error {
     }
 
     /// Returns true if a retry can succeed: the API server is unavailable, or an administrator has to act first, as for a
-    /// quota, a policy, a permission, a missing namespace or an older CRD. Returns false if the resource itself is invalid
-    /// or too large.
+    /// quota, a policy, a permission, a missing namespace or `Incomplete`. Returns false if the API server finds the resource
+    /// itself invalid or too large.
     pub fn is_transient(&self) -> bool {
         self.status().is_none_or(|status| match status.code {
             400 | 405 | 413 | 415 | 422 => false,

@@ -33,7 +33,8 @@ pub const GLOBAL: &str = "global";
 pub const SCHEDULE: &str = "schedule";
 /// Name of the ConfigMap in which an agent stores the pauses that it follows.
 pub const STORED_PAUSES: &str = "tiphys-control-state";
-/// Longest time for which sync windows stay closed after a pause, while its held changes are sent.
+/// Longest time for which the `deny` sync windows stay in place after a pause has ended, so that the changes that were kept
+/// back during the pause reach the cluster before Argo CD syncs again.
 pub const RELEASE_TIME: Duration = Duration::from_secs(120);
 /// Longest interval of a [`Ramp`].
 const MAX_INTERVAL: Duration = Duration::from_secs(24 * 3600);
@@ -227,7 +228,8 @@ impl Record {
         }
     }
 
-    /// Returns true if the record's selector matches an agent with these labels.
+    /// Returns true if the record's selector matches an agent whose cluster Secret has these labels. An empty selector matches
+    /// all agents, and an invalid one matches none.
     pub fn is_for(&self, labels: &BTreeMap<String, String>) -> bool {
         Selector::parse(&self.selector).is_ok_and(|selector| selector.matches(labels))
     }
@@ -244,7 +246,8 @@ impl Record {
             && self.schedule.as_ref().is_none_or(|schedule| schedule.is_active(now))
     }
 
-    /// Returns true if this schedule would replace `other` for some agent, whatever labels the agents have.
+    /// Returns true if this schedule would replace `other` for some agent: both are schedules of the same name, and some set of
+    /// labels could match both selectors.
     pub fn may_replace(&self, other: &Self) -> bool {
         let own = Selector::parse(&self.selector).unwrap_or_default();
         let others = Selector::parse(&other.selector).unwrap_or_default();
@@ -256,13 +259,14 @@ impl Record {
         self.schedule.is_some() && other.schedule.is_some() && self.name == other.name
     }
 
-    /// Returns true if this pause ends the exemption `pass` because it is newer. An exemption applies only to the pauses
-    /// that were in force when it was granted.
+    /// Returns true if this pause ends `pass`, a record that exempts one Application from pauses, because the pause is newer.
+    /// An exemption applies only to the pauses that were in force when it was granted.
     pub fn ends_exemption(&self, pass: &Self) -> bool {
         pass.command == Command::Pass && self.version >= pass.version && self.timestamp >= pass.timestamp
     }
 
-    /// Returns true if this resume applies to `pause`: it has the same name, and is not limited to another version.
+    /// Returns true if this resume applies to `pause`: it has the same name, and is not limited to another version. Selectors
+    /// are not compared here, so the caller must check for which agents the resume counts.
     pub fn is_end_of(&self, pause: &Self) -> bool {
         self.name == pause.name
             && pause.is_pause()
@@ -280,7 +284,8 @@ impl Record {
         matches!(self.command, Command::Pause | Command::Shutdown)
     }
 
-    /// Returns true if this resume has reached all agents, which takes time only if it has a ramp.
+    /// Returns true if this resume is in effect for all agents that it selects: it has no ramp, or the time of the ramp's last
+    /// group has come. This does not mean that the agents have received it.
     pub fn is_complete(&self, now: Timestamp) -> bool {
         self.ramp.is_none_or(|ramp| self.is_older_than(ramp.length(), now))
     }
@@ -345,10 +350,13 @@ pub fn next_change(records: &[Record], now: Timestamp) -> Option<Duration> {
     ends.filter(|left| !left.is_zero()).chain(minute).min()
 }
 
-/// Returns the pauses that apply to an agent, including scheduled ones that are not active at present. `log` must be in
-/// the order of [`relevant`].
+/// Replays `log` for one agent, and returns the pauses that apply to it, including scheduled ones that are not active at
+/// present. `log` must be in the order of [`relevant`]. Only commands whose selector matches the agent's `labels` count.
 ///
-/// A pause ends at its time, or by a later command of its name that selects the agent. Another pause does not end it.
+/// Pauses add up, even under one name. The one exception is a schedule, which replaces an earlier schedule of its name.
+///
+/// A pause ends when it expires, or by a later resume of its name that selects the agent. A resume ends all pauses of that
+/// name, unless it names one version. With a ramp, it counts only once this agent's turn has come.
 pub fn pauses<'a>(
     log: impl IntoIterator<Item = &'a Record>,
     agent: &str,

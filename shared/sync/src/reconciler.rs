@@ -137,7 +137,7 @@ pub struct Reconciler {
     altered: WorkQueue<ResourceKey, ()>,
     /// Slows down the reverts of a resource that somebody keeps changing.
     limiter: RateLimiter<ResourceKey>,
-    /// Pauses of the fleet.
+    /// The pauses that the agent follows. While one is in force, the background task writes only AppProjects.
     pauses: Mutex<Vec<Record>>,
     /// Pauses whose sync windows all AppProjects get. `None` leaves the windows as they are.
     windows: Mutex<Option<Vec<Record>>>,
@@ -162,7 +162,8 @@ impl Reconciler {
         }
     }
 
-    /// Sets the pauses of the fleet. While one is in force, local changes are not reverted.
+    /// Sets the pauses that the agent follows. While one is in force, the background task neither reverts local changes nor
+    /// retries writes, except for AppProjects. Calls of `accept` and `apply` are not affected.
     pub fn set_pauses(&self, pauses: Vec<Record>) {
         *self.pauses.lock() = pauses;
     }
@@ -320,6 +321,9 @@ impl Reconciler {
 
     /// Writes the resource as `decide` says, and records the result in the store. Calls for the same resource run one after
     /// another.
+    ///
+    /// If the API server refuses the write, two more may follow. A deletion is tried again with a simpler spec. And a managed
+    /// agent restricts its present copy to allow no more than the owner wants, but still returns the error.
     pub async fn apply(
         &self,
         key: &ResourceKey,
@@ -429,9 +433,10 @@ impl Reconciler {
 
     /// Stores a change by the owner in the mirror, and writes the resource as `decide` says.
     ///
-    /// An unavailable API server is waited for. If it refuses the resource, this returns at once, and a background task
-    /// tries again after growing delays, unless the refusal is final. A newer change replaces the refused one. The
-    /// background task also writes the change if the caller is cancelled, because the owner relies on accepted changes.
+    /// An unavailable API server is waited for up to `WRITE_TIMEOUT`, and then a background task goes on trying. If the API
+    /// server refuses the resource, this returns at once, and that task tries again after growing delays, unless the refusal is
+    /// final. A newer change replaces the refused one. The background task also writes the change if the caller is cancelled,
+    /// because the owner relies on accepted changes.
     pub async fn accept(
         &self,
         key: &ResourceKey,

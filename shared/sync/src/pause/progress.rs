@@ -30,7 +30,8 @@ impl Unfinished {
     /// Maximum number of names in each list.
     pub const MAX: usize = 10;
 
-    /// Finds the AppProjects and syncs of a cluster that `pauses` have not stopped.
+    /// Finds the AppProjects of a cluster that lack the sync windows of `pauses`, and the Applications whose syncs go on. The
+    /// result is empty if none of the pauses is meant to stop Argo CD.
     ///
     /// `sees_all` means that `projects` is complete. Otherwise an AppProject that is not among them may exist, and counts
     /// as open.

@@ -10,7 +10,7 @@ use super::{Command, Depth, GLOBAL, Ramp, Record, SCHEDULE, Schedule, in_order, 
 
 /// Maximum length in bytes of each text in a command.
 const MAX_TEXT: usize = 1024;
-/// How long an Application is exempt from pauses if the command gives no length.
+/// How long an Application is exempt from pauses if the request has no `for`.
 const PASS_LENGTH: Duration = Duration::from_secs(600);
 
 /// The parameters that users give with a command, not checked yet. They have the form of a URL's query.
@@ -19,17 +19,22 @@ const PASS_LENGTH: Duration = Duration::from_secs(600);
 pub struct Request {
     pub reason: String,
     pub updated_by: String,
+    /// The name of the pause to begin or to end. `None` means `global`, or `schedule` if the request has a schedule.
     pub name: Option<String>,
     /// A label selector for the agents, or `None` for all agents.
     pub selector: Option<String>,
     pub depth: Depth,
-    /// Length of the pause.
+    /// Length of the pause, of each pause of a schedule, or of an exemption. A pause without one lasts until it is resumed.
     #[serde(rename = "for")]
     pub length: Option<String>,
+    /// A cron expression for the starts of a recurring pause.
     pub schedule: Option<String>,
     pub time_zone: Option<String>,
+    /// True if manual syncs and writes through the resource proxy are to be refused, too.
     pub strict: bool,
+    /// True if the paused agents are to go on reporting that they are ready.
     pub keep_ready: bool,
+    /// The pace at which a resume reaches the agents, such as `10%/5m`. With `None`, all resume at once.
     pub ramp: Option<String>,
     /// Refuse the command if the log has a newer one than this.
     pub if_version: Option<u64>,
@@ -202,7 +207,8 @@ impl Request {
             .map_err(|mistake| Invalid::parameter("schedule", mistake))
     }
 
-    /// Checks that an Application can be exempted: it is named correctly, and a pause is in force, but no strict one.
+    /// Checks that an Application can be exempted: it is named correctly, and a pause is in force, but no strict one. The
+    /// selectors of the pauses are ignored, so a strict pause of any agent refuses the exemption.
     fn check_exemption(&self, log: &[Record], standing: &[Record], now: Timestamp) -> Result<(), Invalid> {
         let is_name = |part: &str| !part.is_empty() && !part.contains('/');
         let parts = self.application.split_once('/');
@@ -251,10 +257,10 @@ pub fn check_version(log: &[Record], known: Option<u64>) -> Result<(), Invalid> 
     }
 }
 
-/// Returns the records that undo the last command: a resume for a pause, and for a resume the pauses that it ended. The
-/// caller adds their author.
+/// Returns the records that undo the last pause, shutdown or resume: a resume for a pause, and for a resume the pauses that it
+/// ended. The caller adds their author. If the undone pause is a schedule, the schedule that it replaced does not come back.
 ///
-/// The result is empty if the last command is an undo itself, because two people may try to undo the same command.
+/// The result is empty if that command is an undo itself, because two people may try to undo the same command.
 pub fn undo(log: &[Record], now: Timestamp) -> Vec<Record> {
     let newest = log.last().map_or(0, |record| record.version);
     let log: &[Record] = &in_order(log).cloned().collect::<Vec<_>>();

@@ -29,7 +29,8 @@ const BY_PRINCIPAL: &str = "tiphys.io/pause";
 const BY_AGENT: &str = "tiphys.io/pause-by-agent";
 
 impl Record {
-    /// Returns the sync window that stops Argo CD during this pause, or `None` if the pause lets Argo CD go on.
+    /// Returns the `deny` sync window that stops Argo CD's syncs during this pause, or `None` for a pause of the depth
+    /// `agents`, which only keeps back changes from the control plane.
     ///
     /// The window has no `syncOverrun`: with that, the retries of a failed sync go on, and may deploy new commits. The window
     /// of a schedule is always in the project, so it also works in a cluster that is disconnected.
@@ -127,13 +128,15 @@ pub fn forbids_manual_syncs(spec: &Value) -> bool {
     ProjectSpec::new(spec).sync_windows().any(|window| window.is_allow() && !window.allows_manual_sync())
 }
 
-/// Returns true if Argo CD starts no automated sync in this AppProject, because it is closed or has the windows of all `pauses`.
+/// Returns true if this AppProject has the windows of all `pauses`, or needs none because it is closed: it denies all source
+/// repositories, so Argo CD deploys nothing with it.
 pub(super) fn is_stopped(project: &Object, pauses: &[Record]) -> bool {
     let spec = ProjectSpec::of(project).json();
     is_closed(project) || pauses.iter().filter_map(Record::window).all(|window| has_window(spec, &window))
 }
 
-/// Adds the windows of `pauses` that an AppProject's `spec` lacks, and marks them with `mark`.
+/// Adds the windows of `pauses` that an AppProject's `spec` lacks. `mark` is `BY_PRINCIPAL` or `BY_AGENT`, and records which
+/// side has added them.
 fn add_marked(spec: &mut Value, pauses: &[Record], mark: &str) {
     let mut wanted: Vec<Value> = pauses.iter().filter_map(Record::window).collect();
     // Strict windows go first and make the others unnecessary: Argo CD rejects projects with two windows for the same times.
@@ -173,7 +176,8 @@ pub fn without_agents_windows(spec: &Value) -> Value {
 }
 
 /// Changes an agent's decision about an AppProject, so that the project has the windows of `pauses`, whoever owns it, and none
-/// of other pauses.
+/// of other pauses. So a decision to write nothing can become an update. A project that denies all sources gets no windows, and
+/// a decision to delete stays as it is.
 pub fn with_windows(decision: Decision, existing: Option<&Object>, pauses: &[Record]) -> Decision {
     match (decision, existing) {
         (Decision::Create(next), _) => Decision::Create(Box::new(replace_windows(*next, pauses))),

@@ -10,8 +10,9 @@ use super::{Command, Record, pauses};
 /// Maximum number of pauses that an agent reports.
 pub const MAX_WITNESSED: usize = 16;
 
-/// Returns the pauses that an agent has reported in `witnessed`, that `log` lacks, and that no later resume has ended. They
-/// count for this agent only, so that it cannot pause others.
+/// Returns the pauses that an agent has reported in `witnessed`, that `log` lacks, and that have neither expired nor been ended
+/// by a later resume. They count for this agent only, so that it cannot pause others. A reported shutdown becomes a plain
+/// pause.
 pub fn unlogged(
     witnessed: &[Record],
     log: &BTreeMap<u64, Record>,

@@ -106,8 +106,8 @@ pub fn later_approval<'a>(old: Option<&Object>, new: &'a Object) -> Option<&'a s
     if new_time > old_time { new.annotation(annotation::DELETION_APPROVED) } else { None }
 }
 
-/// Adds requests to the object that `decision` writes. If the decision is to write nothing, missing requests are
-/// written to `existing`.
+/// Adds request annotations, such as that for a refresh, to the object that `decision` creates or updates. If the decision is
+/// to write nothing, it becomes an update that adds the missing requests to `existing`, unless that is being deleted.
 pub fn add_requests(
     decision: Decision,
     existing: Option<&Object>,

@@ -104,7 +104,8 @@ fn source_locations(spec: &Value) -> Vec<[Option<&Value>; 3]> {
     all.map(|source| ["repoURL", "path", "chart"].map(|field| source.json().get(field))).collect()
 }
 
-/// Adds a backup of `existing` if the decision replaces it by a copy.
+/// If the decision turns the cluster's own object `existing` into a copy, saves that object in an annotation of the copy. The
+/// annotation stays empty if the object is too large. Only kinds that the adoption policy applies to get a backup.
 pub fn add_backup(kind: Kind, decision: Decision, existing: Option<&Object>, now: Timestamp) -> Decision {
     let (Decision::Replace(mut next), Some(existing)) = (decision.clone(), existing) else { return decision };
     if kind.info().adoption != Adoption::ByPolicy || is_copy(existing) || !is_copy(&next) {
@@ -125,8 +126,10 @@ pub fn add_backup(kind: Kind, decision: Decision, existing: Option<&Object>, now
     Decision::Replace(next)
 }
 
-/// Decides to restore the object that a copy replaced, for a cluster that turns out to be autonomous. Decides nothing
-/// if the copy is being deleted, or its backup is unreadable or older than a day.
+/// Decides to restore the object that a copy replaced, for a cluster that turns out to be autonomous. A copy that was edited on
+/// the cluster keeps its content instead, and only stops being a copy.
+///
+/// Decides nothing if the copy is being deleted, or its backup is missing, unreadable or older than a day.
 pub fn restore_backup(kind: Kind, existing: Option<&Object>, now: Timestamp) -> Decision {
     let Some(copy) = existing.filter(|copy| !copy.is_deleting()) else { return Decision::Nothing };
     let Some(Ok(replaced)) = read_backup(copy) else { return Decision::Nothing };
@@ -143,8 +146,11 @@ pub fn restore_backup(kind: Kind, existing: Option<&Object>, now: Timestamp) -> 
     Decision::Replace(Box::new(next))
 }
 
-/// Releases a copy whose original is gone. Returns the object that the cluster keeps as its own, or `None` if the copy
-/// has to be deleted.
+/// Decides the fate of a managed agent's copy whose original is gone, as `ending` describes. Returns the object that the
+/// cluster keeps as its own, or `None` if the copy has to be deleted.
+///
+/// If the copy has replaced an object of the cluster, that object is restored, unless both were the same Application, and that
+/// was deleted with its workload or has moved elsewhere. Without a backup, the kind's `Removal` decides.
 ///
 /// `is_used` tells whether an Application of the cluster itself names this AppProject.
 pub fn give_back(kind: Kind, copy: &Object, ending: &Deletion, is_used: &dyn Fn() -> bool) -> Option<Object> {

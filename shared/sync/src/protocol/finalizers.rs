@@ -65,7 +65,8 @@ pub fn show_hooks(original: &mut Object, copy: &Object) {
     }
 }
 
-/// Removes the finalizers that are not sent to the other side: those of hooks and of other operators.
+/// Removes the finalizers that are not sent to the other side. Only Argo CD's `resources-finalizer` and its variants remain,
+/// and even those only for kinds whose copies have finalizers.
 pub fn retain_sent(kind: Kind, object: &mut Object) {
     let is_sent = kind.info().finalizer != Finalizer::None;
     retain(object, |finalizer| is_sent && is_cascade(finalizer));

@@ -11,7 +11,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-/// A lane counts as slow once one of its events has been handled for this long. It then gives its place to another lane.
+/// A lane counts as slow once one of its events has been handled for this long. Its handler goes on, but no longer counts
+/// towards `Limits::quick`, so that another lane can start.
 const SLOW: Duration = Duration::from_secs(1);
 
 /// Received events of type `T`, in lanes with keys of type `K`.
@@ -44,8 +45,9 @@ pub struct Limits {
     pub waiting: usize,
     /// Maximum number of lanes that are handled at once, not counting slow ones.
     pub quick: usize,
-    /// Maximum number of lanes that are handled at once, counting the slow lanes of all inboxes. As slow lanes approach
-    /// this number, fewer quick ones are started, so that places remain. Each inbox can always handle one lane.
+    /// Maximum number of lanes that are handled at once, counting the slow lanes of all inboxes. As slow lanes approach this
+    /// number, fewer quick ones are started. An inbox that has no slow lane itself can always handle one lane, and urgent lanes
+    /// ignore the limits.
     pub running: usize,
 }
 
@@ -90,8 +92,8 @@ impl<K: Clone + Eq + Hash, T> Inbox<K, T> {
         self.waiting += 1;
     }
 
-    /// Returns the first event of a lane that is not being handled. The caller must call [`done`](Self::done) when it
-    /// is handled.
+    /// Returns the first event of a lane that is not being handled, or `None` if no such lane has an event, or the limits allow
+    /// no further lane to start. The caller must call [`done`](Self::done) when the event is handled.
     pub fn take(&mut self, now: Instant) -> Option<(K, T)> {
         // Lanes that have become slow give up their places.
         while self.quick.pop_front_if(|(_, began)| *began + SLOW <= now).is_some() {
@@ -135,8 +137,8 @@ impl<K: Clone + Eq + Hash, T> Inbox<K, T> {
         self.ready.remove(newest.unwrap_or_default())
     }
 
-    /// Returns when [`take`](Self::take) should be called again because a lane becomes slow and frees its place, or
-    /// `None` if no lane waits for a place.
+    /// Returns when [`take`](Self::take) should be called again because a running lane becomes slow, which lets another start.
+    /// Returns `None` if no lane waits, or all running lanes are slow already.
     pub fn next_turn(&self) -> Option<Instant> {
         if self.ready.is_empty() {
             return None;

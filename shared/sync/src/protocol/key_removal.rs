@@ -62,10 +62,12 @@ impl fmt::Display for KeyRemoval {
 /// Which sorts of fleet maps with keys are left at a control plane.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Remaining {
+    /// No fleet map with keys is left.
     #[default]
     Nothing,
     /// Only maps with exports are left. Principals write these, so they outlast the deletion of all maps that users wrote.
     OnlyExports,
+    /// At least one map with keys that users wrote is left.
     Keys,
 }
 
@@ -113,6 +115,7 @@ pub fn original_of(id: &SourceUid) -> SourceUid {
     SourceUid(id.0.split_once(AT).map_or(id.0.as_str(), |(uid, _)| uid).to_owned())
 }
 
+/// Returns true if the fleet map holds entries that a cluster's catalog exports to others, and not keys that users wrote.
 pub fn is_export(map: &Object) -> bool {
     map.annotation(EXPORTED_BY).is_some()
 }

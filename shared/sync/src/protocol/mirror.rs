@@ -145,10 +145,11 @@ impl Mirror {
         self.desired.get(key).map(|entry| &entry.wanted)
     }
 
-    /// Returns the leaf that represents a resource in the hash tree of a resync, or `None` if it should be absent.
+    /// Returns the leaf that represents a resource in the hash tree of a resync, or `None` if the resource is unknown or should
+    /// be absent, or `name` has no name for it.
     ///
-    /// `name` returns the owner's name for the resource. If the API server refused the state, wholly or in part, the leaf
-    /// has a digest that differs from the owner's.
+    /// `name` returns the owner's name for the resource. If the API server refused the state, or an AppProject had to be
+    /// narrowed, the leaf has a digest that differs from the owner's. Other changes by the API server do not show in it.
     pub fn leaf(&self, key: &ResourceKey, name: impl FnOnce(&Object) -> Option<LeafName>) -> Option<Leaf> {
         let MirroredResource { wanted: Desired::Present(object), refusal, altered } =
             self.desired.get(key)?
@@ -355,7 +356,8 @@ impl Mirror {
         self.desired.retain(|key, entry| !is_theirs(key, &entry.wanted));
     }
 
-    /// Call when a copy is gone. Returns true if its owner had deleted the original.
+    /// Call when the copy of the original with this UID is gone. Returns true if the deletion was wanted, and the mirror then
+    /// forgets the resource. Returns false if the owner has not asked for it.
     pub fn confirm_deletion(&mut self, key: &ResourceKey, uid: &SourceUid) -> bool {
         match self.get(key) {
             Some(Desired::Absent(absent)) if absent.uid == *uid => self.desired.remove(key).is_some(),

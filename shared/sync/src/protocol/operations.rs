@@ -96,6 +96,7 @@ pub fn needs_id(old: Option<&Object>, new: &Object) -> bool {
 }
 
 /// Returns the name of the operation that a user sees in the field `operation`: its ID, or else the time at which it started.
+/// Returns `None` if the field is empty, or has a request without an ID.
 pub fn name(application: &Object) -> Option<&str> {
     match requested(application) {
         Requested::WithId(id) => Some(id),
@@ -164,10 +165,11 @@ pub fn derive_id(application: &Object) -> Option<String> {
     Some(format!("{}.{last}.{}", application.uid(), content_digest(operation)))
 }
 
-/// Copies the cluster's running operation to the control plane, because users can only terminate an operation that they
-/// see.
+/// Copies the cluster's running operation into `application`, the object at the control plane, because users can only terminate
+/// an operation that they see. If none runs on the cluster, the field `operation` is removed.
 ///
-/// `pending` means that the cluster may not have received a user's request yet. The request is then kept.
+/// A user's request in that field is kept instead while the cluster has an operation, or if `pending` says that the cluster may
+/// not have received the request yet.
 pub fn copy_running_operation(application: &mut Object, on_cluster: &Object, pending: bool) {
     let operation = operation_of(on_cluster);
     let keeps_request = match requested(application) {
@@ -280,8 +282,10 @@ pub fn fail_operation(
     Decision::replace(existing, next)
 }
 
-/// Returns true if a requested operation has to wait because the cluster has another one that has not ended. An operation
-/// with the same content need not wait: Argo CD goes on with it, however often it is written.
+/// Returns true if a requested operation has to wait because the cluster has another one that has not ended.
+///
+/// An operation with the same content waits only if the present one is terminating: otherwise Argo CD goes on with it, however
+/// often it is written. A request never waits if it has no ID (`request` is `None`), or the cluster has started it already.
 pub fn must_wait(existing: &Object, operation: &Value, request: Option<&str>) -> bool {
     let Some(present) = operation_of(existing) else { return false };
     request.is_some_and(|request| !is_taken(existing, operation, request))
@@ -307,7 +311,8 @@ pub fn has_taken(application: &Object, request: &str) -> bool {
         || last_operation(application).and_then(id_of) == Some(request)
 }
 
-/// Terminates the operation with this name, or any running operation if the requesting side sends no name.
+/// Terminates the operation with this name, or any running operation if the requesting side sends no name. A named operation
+/// that Argo CD has not started yet is removed instead.
 pub fn terminate_operation(existing: &Object, name: Option<&str>) -> Decision {
     if let Some(name) = name {
         if !has_name(existing, name) {

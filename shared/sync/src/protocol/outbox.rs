@@ -39,8 +39,8 @@ const MAX_PEER_REQUESTS: usize = 1024;
 pub enum Key {
     /// A resource, by its name on the sender's side.
     Resource(ResourceKey),
-    /// A state that belongs to no resource, by a name that its topic chooses. It survives the end of its stream, and is
-    /// sent before everything else, whatever is unacknowledged.
+    /// A state that belongs to no resource, by a name that its topic chooses. It survives the end of its stream, and is sent
+    /// before other entries, even while `WINDOW` messages are unacknowledged.
     State { target: Target, name: String },
     /// A request, by a name that the sender chooses. It is dropped when its stream ends.
     Request(String),
@@ -116,8 +116,11 @@ pub struct Acked<T> {
 /// A summary of the messages that the outbox keeps back, as during a pause.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Held {
+    /// Number of resources with an unsent state, not counting states that announce a deletion.
     pub changes: usize,
+    /// The resources with an unsent delete, or an unsent state that announces their deletion.
     pub deletions: Vec<ResourceKey>,
+    /// Number of operations whose start is unsent.
     pub operations: usize,
 }
 
@@ -169,7 +172,8 @@ impl<T: Clone> Outbox<T> {
         });
     }
 
-    /// Drops an unsent delete of an object that exists again, or that the peer must have again.
+    /// Drops an unsent delete of an object that exists again, or that the peer must have again. `is_same` gets the last state
+    /// in the delete, and says whether that is this object, and not an earlier one of its name.
     pub fn cancel_deletion(&mut self, key: &ResourceKey, is_same: impl Fn(&T) -> bool) {
         if let Some(entry) = self.entries.get_mut(&Key::Resource(key.clone())) {
             entry.delete.take_if(|last| is_same(last));
@@ -178,8 +182,8 @@ impl<T: Clone> Outbox<T> {
 
     /// Reports the deletion of a resource; `last` is its last state.
     ///
-    /// Unsent messages about the resource are dropped, except for a delete. That refers to the earlier object that the
-    /// peer knows.
+    /// Unsent messages about the resource are dropped. If a delete is already unsent or in flight, that one stays and no second
+    /// one is queued, because it refers to the earlier object that the peer knows.
     pub fn remove(&mut self, key: ResourceKey, last: T) {
         self.change(Key::Resource(key), |entry| {
             entry.clear();
@@ -189,7 +193,8 @@ impl<T: Clone> Outbox<T> {
         });
     }
 
-    /// Drops the messages about a resource, if the peer has received none of them. The caller may still send a delete.
+    /// Drops the unsent messages about a new resource that the peer has not heard of (see `is_unsent_creation`), except for a
+    /// delete. Does nothing for any other resource. The caller may still send a delete.
     pub fn retract(&mut self, key: &ResourceKey) {
         if !self.is_unsent_creation(key) {
             return;
@@ -260,7 +265,9 @@ impl<T: Clone> Outbox<T> {
         self.change(Key::State { target, name: name.into() }, |entry| entry.request = Some(value));
     }
 
-    /// Keeps back the messages about a target, except for requests. Newer states still replace older ones.
+    /// Keeps back the messages about a target until `release`, as during a pause. Newer states still replace older ones.
+    ///
+    /// Requests, terminations and withdrawals of operations, and messages about exempt resources are still sent.
     pub fn hold(&mut self, target: Target) {
         self.held.insert(target);
     }
@@ -271,7 +278,7 @@ impl<T: Clone> Outbox<T> {
         self.ready.extend(self.parked.drain(..));
     }
 
-    /// Sends the messages about these resources, even while their target is held.
+    /// Sends the messages about these resources, even while their target is held. The set replaces the previous one.
     pub fn exempt(&mut self, resources: BTreeSet<ResourceKey>) {
         self.exempt = resources;
         self.ready.extend(self.parked.drain(..));
@@ -307,8 +314,8 @@ impl<T: Clone> Outbox<T> {
             && !matches!(key, Key::Resource(key) if self.exempt.contains(key))
     }
 
-    /// Returns the next message to send. The caller must then call [`sent`](Self::sent), or [`skip`](Self::skip) if the
-    /// message is no longer needed.
+    /// Takes the next message out of the outbox, or returns `None` if none may be sent now. The caller must then call
+    /// [`sent`](Self::sent), or [`skip`](Self::skip) if the message is no longer needed or awaits no acknowledgement.
     pub fn next(&mut self, now: Instant) -> Option<(Key, Item<T>)> {
         self.requeue_overdue(now);
         // While the window is full, only the states of topics are sent.
@@ -352,7 +359,8 @@ impl<T: Clone> Outbox<T> {
         }
     }
 
-    /// Call when the message was passed to the stream. Returns the time of the oldest change in it.
+    /// Call when the message was passed to the stream. It is in flight from now on, and is sent again unless an acknowledgement
+    /// with this `id` arrives in time. Returns the time of the oldest change in it.
     pub fn sent(&mut self, key: Key, item: Item<T>, id: EventId, now: Instant) -> Option<Instant> {
         let entry = self.entries.entry(key.clone()).or_default();
         let attempts = entry.attempts.saturating_add(1);
@@ -368,7 +376,11 @@ impl<T: Clone> Outbox<T> {
         since
     }
 
-    /// Drops the message that [`next`](Self::next) returned.
+    /// Call in the place of `sent` to forget the message that [`next`](Self::next) returned. That is final: the outbox awaits
+    /// no acknowledgement, and never repeats the message. Other unsent messages of the same key stay, and are queued for
+    /// sending.
+    ///
+    /// This does not keep the caller from sending the message once, as the pump does with heartbeats.
     pub fn skip(&mut self, key: Key) {
         self.requeue_or_remove(key);
     }
@@ -448,7 +460,7 @@ impl<T: Clone> Outbox<T> {
         self.entries.len() >= MAX_PEER_ENTRIES || requests.nth(MAX_PEER_REQUESTS - 1).is_some()
     }
 
-    /// Counts resources and requests, not messages.
+    /// Returns the number of entries: resources, states of topics and requests. An entry may have several messages.
     pub fn len(&self) -> usize {
         self.entries.len()
     }

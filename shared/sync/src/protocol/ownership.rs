@@ -20,7 +20,7 @@ use super::{annotations, backup, closed_project, finalizers, operations};
 /// The write that brings a resource closer to its desired state.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Decision {
-    /// The resource is in its desired state.
+    /// Write nothing: the resource is in its desired state, or must be left as it is.
     Nothing,
     Create(Box<Object>),
     /// Update the resource to this object, which has the resource version that the decision is based on.
@@ -136,8 +136,8 @@ pub fn decide(
     }
 }
 
-/// Decides about an existing object that has the name of a deleted original. The object is deleted or released only if it is a
-/// copy that this deletion applies to.
+/// Decides about an existing object that has the name of a deleted original. Only if it is a copy that this deletion applies to
+/// is it deleted, or left to the cluster as the cluster's own object.
 fn decide_deletion(
     kind: Kind,
     scope: Scope,
@@ -161,7 +161,8 @@ fn decide_deletion(
     }
 }
 
-/// Decides about an existing object whose name the owner wants for a copy: keeps it, deletes it to make room, or updates it.
+/// Decides about an existing object whose name the owner wants for a copy: keeps it, deletes it to make room, or updates it. It
+/// may also restore the cluster's own AppProject from the backup in the copy; see `keeps_own_project`.
 fn decide_update(
     kind: Kind,
     scope: Scope,
@@ -276,7 +277,8 @@ fn set_cascade_finalizers(copy: &mut Object, cascade: &[String]) {
     copy.metadata.finalizers.take_if(|finalizers| finalizers.is_empty());
 }
 
-/// Returns true if the existing resource is not a copy and must not become one. Its annotation overrides the policy.
+/// Returns true if the existing resource is not a copy and must not become one. Its annotation overrides the policy, except for
+/// kinds that are never adopted.
 pub fn refuses_adoption(kind: Kind, existing: Option<&Object>, policy: Policy) -> bool {
     let Some(existing) = existing.filter(|existing| !backup::is_copy(existing)) else { return false };
     if kind.info().adoption == Adoption::Never {
@@ -377,7 +379,8 @@ fn update(kind: Kind, scope: Scope, existing: &Object, wanted: &Object) -> Decis
     Decision::replace(existing, next)
 }
 
-/// Returns the finalizers for an updated copy: the owner's cascade finalizers, and those that others set on the copy.
+/// Returns the finalizers for an updated copy: the owner's cascade finalizers, and those that others set on the copy. Of the
+/// latter, a copy in `Scope::Whole` keeps only those of Argo CD's delete hooks.
 fn merged_finalizers(kind: Kind, scope: Scope, existing: &Object, wanted: &Object) -> Option<Vec<String>> {
     // Earlier releases copied the finalizers of other operators, which nothing on this cluster would remove.
     let only_hooks = scope == Scope::Whole || digest::was_written_with_all_finalizers(kind, existing);

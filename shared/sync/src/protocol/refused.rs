@@ -16,7 +16,10 @@ use super::stored_form::{EFFECTS, Effect, has_denial};
 /// Fields of `syncPolicy.automated` with which Argo CD does more.
 const SWITCHES: [&str; 3] = ["prune", "selfHeal", "allowEmpty"];
 
-/// Changes a managed agent's copy so that it allows no more than `wanted`.
+/// Changes a managed agent's copy so that it allows no more than `wanted`, the state that the API server has refused. An
+/// Application loses automation, and an AppProject permissions.
+///
+/// Decides nothing for other kinds, for a copy of another original, and for one that is being deleted.
 pub fn restrict(kind: Kind, existing: &Object, wanted: &Object) -> Decision {
     if existing.source_uid() != wanted.source_uid() || existing.is_deleting() {
         return Decision::Nothing;
@@ -66,8 +69,9 @@ fn stop_automation(next: &mut Object, wanted: &Object) {
     }
 }
 
-/// Narrows the lists of an AppProject to the items that both `next` and `wanted` allow, and copies the sync windows of
-/// `wanted`. Other fields stay as they are, because the API server may drop the fields that would replace them.
+/// Narrows the allow lists of an AppProject to the items that both `next` and `wanted` allow, joins their deny lists, and
+/// copies the sync windows of `wanted`. If `wanted` denies all sources, `sourceRepos` is emptied, and the present windows stay.
+/// Other fields stay as they are, because the API server may drop the fields that would replace them.
 fn narrow_project(next: &mut Object, wanted: &Object) {
     let was_closed = is_closed(next);
     let Some(Value::Object(spec)) = next.data.get_mut("spec") else { return };

@@ -1,5 +1,6 @@
-//! The mark on the copy of an Application that a rollout holds. With it, an agent refuses to go back to an older spec, which a
-//! restored control plane, a lagging standby or a principal without its records would send.
+//! The mark of a rollout: an annotation with a version, on the copy of an Application whose spec the rollout controls. With it,
+//! an agent refuses to go back to an older spec, which a restored control plane, a lagging standby or a principal without its
+//! records would send.
 //!
 //! Versions are counted, not taken from a clock. So a control plane that has lost its records cannot make up a newer one.
 
@@ -22,10 +23,12 @@ pub struct Mark {
     pub version: u64,
     /// When this version was made. It tells apart two histories that have counted to the same version.
     pub since: Timestamp,
+    /// True if the rollout no longer controls the Application, so that the copy also accepts a spec without a mark.
     pub is_released: bool,
 }
 
 impl Mark {
+    /// Reads the mark from an Application's annotation. Returns `None` if that is missing or has another form.
     pub fn of(application: &Object) -> Option<Self> {
         let words: Vec<&str> = application.annotation(ROLLOUT)?.split(' ').collect();
         let ([rollout, version, since] | [rollout, version, since, RELEASED]) = words[..] else {
@@ -63,8 +66,8 @@ pub fn is_rollout_name(text: &str) -> bool {
     text.len() <= 63 && text.split('.').all(is_dns_label)
 }
 
-/// Returns why `copy` must not get the spec of `incoming`, or `None` if it may. Marks of different control planes are not
-/// compared.
+/// Returns why `copy` must not get the spec of `incoming`, or `None` if it may. It always may if `principal_uid`, the sender's
+/// control plane, is not the one that the copy came from, or if the annotation of `incoming` is just `released`.
 pub fn refusal(copy: &Object, incoming: &Object, principal_uid: Option<&str>) -> Option<String> {
     if copy.annotation(PRINCIPAL_UID) != principal_uid {
         return None;

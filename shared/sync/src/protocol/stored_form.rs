@@ -177,7 +177,7 @@ fn is_whole(desired: &Value, stored: Option<&Value>) -> bool {
 }
 
 /// Returns the stored AppProject without the items that allow more than the desired one, or `None` if it allows no more.
-/// If a restriction was lost that removing items cannot make up for, the project is closed.
+/// If a restriction was lost that removing items cannot make up for, the project is closed instead: it then denies all sources.
 fn narrowed(desired: &Value, stored: &Value) -> Option<Value> {
     let mut next = stored.clone();
     let mut must_close = false;

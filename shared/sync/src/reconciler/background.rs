@@ -21,8 +21,8 @@ const WORKERS: usize = 8;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 impl Reconciler {
-    /// Queues wanted resources that are missing, and unwanted ones that exist. Such changes are missed while no watch
-    /// runs, or come from a restored backup.
+    /// Queues wanted resources that are missing, and unwanted ones that exist. Such changes are missed while no watch runs, or
+    /// come from a restored backup. Also queues the resources that the API server has refused.
     fn mark_missed(&self) {
         let missed: Vec<(ResourceKey, Cause)> = {
             let mirror = self.mirror.lock();
@@ -64,7 +64,8 @@ impl Reconciler {
         .await
     }
 
-    /// Reconciles resources in the background until cancelled: those that are marked, and those that a new list shows to differ.
+    /// Reconciles resources in the background until cancelled: those that `mark` has queued, and those that a new list shows to
+    /// differ.
     ///
     /// Failures are retried, except for final refusals. If others keep changing a resource, further reverts are delayed.
     ///

@@ -159,7 +159,9 @@ impl Reconciler {
         }
     }
 
-    /// Returns the result to report for a write, and queues the resource again if the write only made room for it.
+    /// Returns the result to report for a write: `Unchanged` for an update that left the resource version as it was. If the
+    /// write deleted an object whose name the owner wants for a copy, the resource is queued again, so that the copy is
+    /// created.
     fn finish_write(&self, key: &ResourceKey, done: WriteResult) -> WriteResult {
         if matches!(&done, WriteResult::Updated { from, object } if from == object.resource_version()) {
             return WriteResult::Unchanged;

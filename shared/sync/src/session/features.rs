@@ -32,9 +32,9 @@ pub enum Feature {
     OriginalFinalizers,
     /// The agent checks and applies impersonation headers. Other agents drop them.
     Impersonation,
-    /// The agent stops writing while the fleet is paused.
+    /// The agent follows the pauses that the principal tells it of, and acknowledges them.
     Control,
-    /// Pauses of the fleet do not concern the agent.
+    /// Pauses of the fleet do not concern the agent. An agent offers either this or `Control`.
     NoControl,
     /// The agent calls `Ping` more often, also on its tunnel, because another principal can take over. Offered by principals
     /// that are not alone.
@@ -43,7 +43,8 @@ pub enum Feature {
     OperationNames,
     /// An AppProject that excludes the agent's cluster never replaces one that the cluster has on its own.
     ExcludingProjects,
-    /// The agent knows AppProjects that were deleted while Applications use them.
+    /// The agent understands the stand-in that denies all sources, which is sent for an AppProject that was deleted while
+    /// Applications use it.
     ClosedProjects,
     /// The agent reports the pauses that it follows before it is told of any, and the syncs that go on in its cluster.
     PauseWitness,
@@ -51,16 +52,17 @@ pub enum Feature {
     ClusterHealth,
     /// The agent opens a tunnel, and passes requests in it to a runner. Other agents would send them to their API server.
     Runner,
-    /// The agent gets fleet-wide keys. Offered with `--catalog`.
+    /// The agent gets the ConfigMaps with fleet-wide keys, the key-value data of the edge catalog. Offered with `--catalog`.
     Keys,
-    /// The agent sends the services and keys that its cluster exports. Offered with `--catalog`.
+    /// The agent sends the services and key-value entries that its cluster's catalog shares with other clusters. Offered with
+    /// `--catalog`.
     Exports,
     /// The agent merges SSH host keys and CAs for Git into its cluster's own.
     GitTrust,
     /// The agent merges settings of the application controller into its cluster's `argocd-cm`. Principals use this only with
     /// `--sync-controller-settings`.
     Settings,
-    /// The agent reports the version of Kubernetes and its ConfigMap of facts.
+    /// The agent reports the version of Kubernetes, and the entries of a ConfigMap that describes its cluster.
     ClusterFacts,
     /// The agent alone adds the sync windows of pauses, also those of schedules, so AppProjects are sent without them.
     OwnWindows,

@@ -326,8 +326,10 @@ fn next_urgent(topics: &Topics, outbox: &SharedOutbox, max_message_size: usize) 
     }
 }
 
-/// Takes the next message from the outbox, builds it, and records it as sent. Messages that are no longer needed, too large or
-/// cannot be encoded are skipped.
+/// Takes the next message from the outbox, builds it, and records it as sent. Returns `None` if nothing can be sent now.
+///
+/// A message that is no longer needed is dropped for good. One that is too large or cannot be encoded is reported and not
+/// returned, but counts as sent, so the outbox offers it again later.
 fn next_message(topics: &Topics, outbox: &SharedOutbox, max_message_size: usize) -> Option<WireEvent> {
     loop {
         let mut queue = outbox.outbox.lock();
@@ -337,7 +339,7 @@ fn next_message(topics: &Topics, outbox: &SharedOutbox, max_message_size: usize)
             queue.skip(key);
             continue;
         };
-        // Heartbeats are not acknowledged.
+        // A heartbeat is sent below like any message, but only once: the outbox does not wait for its acknowledgement.
         let since = if event.target == Target::Heartbeat {
             queue.skip(key);
             None
@@ -365,6 +367,7 @@ fn next_message(topics: &Topics, outbox: &SharedOutbox, max_message_size: usize)
     }
 }
 
+/// Returns the event for an item of the outbox, or `None` if its topic no longer needs to send it, or has no renderer.
 fn render(topics: &Topics, key: &Key, item: &Item<Outgoing>) -> Option<Event> {
     match item.value() {
         Outgoing::Message(event) => Some((**event).clone()),

@@ -34,7 +34,8 @@ pub trait Topic: Send + Sync + 'static {
 
     /// Starts a comparison of both sides' state. Returns the delay until the next one, or `None` if this stream needs no other.
     ///
-    /// The first call comes when the peer's features are known. An argocd-agent has none.
+    /// The first call comes when the peer has named its features, or with none if that takes too long. An argocd-agent names
+    /// none.
     fn compare(&self, _peer: &Features) -> Option<Duration> {
         None
     }
@@ -55,6 +56,7 @@ pub trait Topic: Send + Sync + 'static {
         false
     }
 
+    /// Handles one received event. The outcome decides whether it is acknowledged. The future is dropped if the stream ends.
     fn handle(&self, event: Event) -> BoxFuture<'_, Outcome>;
 }
 
@@ -147,7 +149,7 @@ impl Topics {
     }
 }
 
-/// Heartbeats keep proxies and load balancers from closing an idle connection. They need no answer.
+/// Receives heartbeats, which keep proxies and load balancers from closing an idle connection. They are only acknowledged.
 pub struct Heartbeat;
 
 impl Topic for Heartbeat {

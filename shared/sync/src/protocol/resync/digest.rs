@@ -143,7 +143,7 @@ fn digest_with(kind: Kind, scope: Scope, object: &Object, compared: ComparedFina
     Digest::of(&[text.as_bytes()])
 }
 
-/// Writes the checksum annotation: the digest of the original, and that of the copy.
+/// Writes the checksum annotation: `owner`, which is the digest of the original, and the digest of the copy as it is now.
 pub fn write_checksums(kind: Kind, scope: Scope, copy: &mut Object, owner: Digest) {
     let own = own_digest(kind, scope, copy);
     copy.annotate(annotation::CHECKSUMS, format!("{owner}.{own}"));
@@ -176,7 +176,8 @@ pub fn is_altered(copy: &Object) -> bool {
     recorded_original_digest(copy) == Some(Digest::default())
 }
 
-/// Returns the digest of a copy's original, or `None` if the copy was changed since it was written.
+/// Returns the digest of a copy's original, or `None` if the copy was changed since it was written, or its annotation has no
+/// digests.
 pub fn original_digest(kind: Kind, scope: Scope, copy: &Object) -> Option<Digest> {
     let is_unchanged = recorded_own_digest(copy)? == own_digest(kind, scope, copy);
     if is_unchanged { recorded_original_digest(copy) } else { None }
@@ -212,7 +213,8 @@ pub fn mark_different(copy: &mut Object) {
     }
 }
 
-/// Returns true if the copy's checksum annotation has the digest of the original, and not a mark in its place.
+/// Returns true if the copy has the checksum annotation, and its value is neither `DIFFERENT` nor `DELETED_BY_OWNER`. This does
+/// not check that the copy is unchanged.
 pub fn has_original_digest(copy: &Object) -> bool {
     copy.annotation(annotation::CHECKSUMS).is_some_and(|seal| seal != DIFFERENT && seal != DELETED_BY_OWNER)
 }
