@@ -24,7 +24,7 @@ pub const REFUSAL_INTERVAL: SignedDuration = SignedDuration::from_mins(5);
 
 pub type Entries = BTreeMap<AgentName, Entry>;
 
-/// The registry's facts about one agent.
+/// The registry's record of one agent: whether it was accepted, which cluster it runs on, and why it was last refused.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Entry {
@@ -84,13 +84,22 @@ pub struct Refusal {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RefusalReason {
+    /// The agent's name belongs to another cluster than the one that connects.
     OtherCluster,
+    /// The cluster that connects had the name before, and another one has replaced it.
     ReplacedCluster,
+    /// The agent's cluster has copies of Applications from another control plane.
     OtherControlPlane,
+    /// The agent's cluster has copies that were made for an agent of another name.
     OtherAgent,
+    /// Only one of agent and principal has `--destination-based-mapping`.
     OtherMapping,
+    /// The agent runs in managed mode although its cluster is known as autonomous, or the other way round.
     OtherMode,
+    /// The agent runs in another namespace than the one that has its Applications.
     OtherNamespace,
+    /// The cluster's AppProjects would lose the restrictions of global projects, because `argocd-cm` at the control plane is
+    /// missing or invalid.
     UnknownGlobalProjects,
     /// A reason that a newer principal has written, and that this version does not know.
     #[serde(other)]

@@ -13,8 +13,8 @@ use crate::earlier_releases::StoredListing;
 
 /// Name of the ConfigMap, in the principal's namespace, with the held deletions and their confirmations.
 pub const CONFIG_MAP: &str = "tiphys-held-deletions";
-/// Name of the ConfigMap, in the principal's namespace, with the originals that this control plane has had. It is invalid if it
-/// is copied to another control plane.
+/// Name of the ConfigMap, in the principal's namespace, with the originals that this control plane has had. A principal of
+/// another control plane does not trust a copy of it.
 pub const KNOWN_ORIGINALS: &str = "tiphys-known-originals";
 /// Key in [`CONFIG_MAP`] of the [`Listing`] in JSON. Written by the principal.
 pub const LISTING: &str = "listing";

@@ -36,7 +36,8 @@ pub async fn read(maps: &Api<ConfigMap>) -> Result<(Option<ConfigMap>, Listing),
     Ok((map, listing))
 }
 
-/// Confirms the deletions that were `shown` to a user. After a conflict with another writer, the list is read and checked again.
+/// Confirms the deletions that were `shown` to a user. After a conflict with another writer, the list is read and checked
+/// again. With `dry_run`, the API server checks the write, but stores nothing.
 ///
 /// # Errors
 /// [`Error::Changed`] if they are no longer listed with the same reasons, because a confirmation would then have another effect.

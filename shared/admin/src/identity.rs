@@ -9,7 +9,8 @@ use tiphys_kube::compare_and_swap;
 
 const KEY: &str = "principal-uid";
 
-/// Returns the control plane's UUID. If its ConfigMap is missing, this creates it with the UUID `known`, or else with a new one.
+/// Returns the control plane's UUID. If its ConfigMap is missing, this creates it with the UUID `known`, or else with a new
+/// one. If the ConfigMap exists without a UUID, that same value is returned, but not stored.
 ///
 /// # Errors
 /// If the ConfigMap cannot be read or created.

@@ -28,7 +28,8 @@ pub enum Error {
     Unread(#[from] kube::Error),
 }
 
-/// Checks that Argo CD would sync the Application of the exemption `pass` during `pauses`. The AppProjects are in `namespace`.
+/// Checks that Argo CD would sync the Application of the exemption `pass` during `pauses`. `namespace` is the one with the
+/// control plane's AppProjects. The project's sync windows are not checked if the caller may not read it.
 pub async fn check(client: &Client, namespace: &str, pass: &Record, pauses: &[Record]) -> Result<(), Error> {
     let application = find(client, &pass.application).await?;
     let application = application.ok_or_else(|| Error::Missing(pass.application.clone()))?;
@@ -55,8 +56,9 @@ async fn find(client: &Client, application: &str) -> Result<Option<Object>, kube
     kinds::api(client, Kind::Application, Some(namespace)).get_opt(name).await
 }
 
-/// Requests the sync that Argo CD would start by itself without the pause. Returns false if the Application has been deleted
-/// meanwhile, or already has an operation, which the exemption then lets through.
+/// Requests a manual sync of the Application that `pass` exempts from pauses, in the place of the automated one that the pause
+/// prevents. Returns true if it did, and false if the Application has been deleted meanwhile, or already has an operation,
+/// which the exemption then lets through.
 ///
 /// # Errors
 /// If the API server is unavailable or refuses, or with a conflict (409) if others keep changing the Application.

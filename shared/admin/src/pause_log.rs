@@ -95,8 +95,10 @@ pub async fn append(maps: &Api<ConfigMap>, record: Record, is_next: bool) -> Res
     create(maps, record, if_taken, None).await
 }
 
-/// Saves a pause whose ConfigMap is `replaced`, because another site has given its version to a different command. If the pause
-/// still has an effect, it is added to the log under a later version, and returned.
+/// Saves a pause whose ConfigMap, `replaced`, has to give way because the other site has used its version for a different
+/// command. The pause is added to the log under a later version, and returned.
+///
+/// Returns `None` if the ConfigMap has no pause, or the pause has no effect any more or has been saved already.
 pub async fn keep_pause(maps: &Api<ConfigMap>, replaced: &ConfigMap) -> Result<Option<Record>, kube::Error> {
     let Some(pause) = read(replaced).filter(Record::is_pause) else { return Ok(None) };
     let log = list(maps).await?;

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 /// The label of the principals' Leases.
 pub const LABEL: &str = "tiphys.io/principal";
 pub const NAME_PREFIX: &str = "tiphys-principal-";
-/// Annotation with the signed address and certificate.
+/// Annotation with the principal's address and certificate, signed so that other principals can trust them.
 pub const IDENTITY: &str = "tiphys.io/principal-identity";
 /// Annotation with the address for other principals.
 pub const ADDRESS: &str = "tiphys.io/principal-address";

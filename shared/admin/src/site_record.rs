@@ -95,6 +95,7 @@ impl Record {
         }
     }
 
+    /// Returns the record after the user `by` has made this site a standby. The term stays the same.
     #[must_use]
     pub fn demoted(self, by: &str) -> Self {
         Self { role: Role::Standby, since: clock::now(), by: by.to_owned(), is_automatic: false, ..self }
@@ -106,6 +107,7 @@ impl Record {
         self.role == Role::Standby && self.is_automatic && status.others_term() <= self.term
     }
 
+    /// Returns true if a user has recently allowed this standby to copy all deletions of the other site.
     pub fn accepts_deletions(&self, now: Timestamp) -> bool {
         self.accepted.is_some_and(|accepted| now.duration_since(accepted) < ACCEPTANCE)
     }
@@ -220,7 +222,7 @@ impl Status {
         self.lost_agents * 2 > self.all_agents() && self.lost_agents * 100 >= self.all_agents() * share
     }
 
-    /// Returns the agents that have not come to this site, and that the other site may thus still serve.
+    /// Returns the agents that have not tried to connect to this standby, and that the other site may thus still serve.
     pub fn missing(&self) -> AgentSample {
         let count = self.all_agents().saturating_sub(self.lost_agents);
         AgentSample { count, names: self.missing_names.clone() }
@@ -236,7 +238,8 @@ impl Status {
         self.other.as_ref().map_or(0, |other| other.term).max(self.newest_term)
     }
 
-    /// Returns the status with which a principal starts, if `self` is the last one that was written before.
+    /// Returns the status with which a principal starts, if `self` is the last one that was written before. If the other site
+    /// was still answering then, `has_missed` is set, because its resources may have changed while no principal ran here.
     #[must_use]
     pub fn resumed(self, now: Timestamp) -> Self {
         let was_alive = self.other_seen.is_some_and(|seen| self.time.duration_since(seen) <= CONTACT_AGE);
@@ -262,7 +265,8 @@ impl Status {
         }
     }
 
-    /// Returns true if this standby had all resources of the other site, and up to date, at the time of `contact`.
+    /// Returns true if this standby had all resources of the other site at most `COPY_AGE` before `contact`, the last time at
+    /// which the other site is known to have run. If agents lost that site much later, the copy must be that much newer.
     pub fn was_in_sync(&self, contact: Timestamp) -> bool {
         // The connection between the sites can have broken before the other one was lost.
         let lost = self.lost_since.and_then(|since| since.checked_sub(NOTICE_TIME).ok());
@@ -321,6 +325,7 @@ pub async fn change(
     Ok(compare_and_swap::update(maps, NAME, change).await?.as_ref().and_then(read))
 }
 
+/// Stores a principal's status in the site's ConfigMap, in place of the last one. Fails if the ConfigMap does not exist.
 pub async fn report(maps: &Api<ConfigMap>, status: &Status) -> Result<(), kube::Error> {
     let text = serde_json::to_string(status).map_err(kube::Error::SerdeError)?;
     let patch = Patch::Merge(json!({"data": {STATUS: text}}));

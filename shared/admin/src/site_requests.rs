@@ -42,15 +42,18 @@ pub fn no_site(namespace: &str) -> Problem {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SiteRequest {
+    /// Make this standby the active site, in a new term.
     Promote,
+    /// Make this site a standby that does not serve again by itself.
     Demote,
     /// Copy the other site anew, with all its deletions.
     Resync,
 }
 
 impl SiteRequest {
-    /// Changes the site's record as this request says, without any check, and returns the record that is then stored. Nothing
-    /// changes if the request does not apply to the site's present role, so it is safe to repeat.
+    /// Changes the site's record as this request says, without any check, and returns the record that is then stored, or a
+    /// default one if the site has none. `by` names the user. Nothing changes if the request does not apply to the site's
+    /// present role, so it is safe to repeat.
     pub async fn write(
         self,
         maps: &Api<ConfigMap>,
@@ -80,6 +83,7 @@ pub fn is_recent(time: Option<Timestamp>, now: Timestamp) -> bool {
     is_within(time, now, ANSWER)
 }
 
+/// Returns true if a principal of the site has written this status recently, and so is taken to be running.
 pub fn has_principal(status: &Status, now: Timestamp) -> bool {
     is_within(Some(status.time), now, SILENCE)
 }
@@ -88,7 +92,7 @@ pub fn has_principal(status: &Status, now: Timestamp) -> bool {
 /// arrive. `on_wait` is called before each delay, and `read` then renews the status in `state`.
 ///
 /// # Errors
-/// If a promotion could give the agents two control planes, or an outdated one.
+/// If a promotion could give the agents two control planes or an outdated one, or that is still unknown after `TIMEOUT`.
 pub async fn until_in_sync<E: From<Problem>, F: Future<Output = Result<SiteState, E>>>(
     state: &mut SiteState,
     read: impl Fn() -> F,
@@ -208,7 +212,8 @@ fn check_resources(record: &Record, status: &Status, now: Timestamp) -> Result<b
     }
 }
 
-/// Checks that the other site can take over before this one is demoted: it answers, and all agents reach it.
+/// Checks that the other site can take over before this one is demoted: it has answered recently, and reports no agents that
+/// fail to reach it.
 pub fn check_successor(status: &Status, now: Timestamp) -> Result<(), Problem> {
     if is_within(status.other_seen, now, SILENCE) {
         let unreached = status.other.as_ref().and_then(|other| other.unreached.as_ref());

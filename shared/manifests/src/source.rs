@@ -143,7 +143,7 @@ impl Source {
         Ok(Self { target, rest })
     }
 
-    /// Returns true if both sources give the same manifests at the same commit.
+    /// Returns true if both sources are equal except for `targetRevision`, and so give the same manifests at the same commit.
     pub fn is_same(&self, other: &Self) -> bool {
         self.rest == other.rest
     }

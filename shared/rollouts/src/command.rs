@@ -9,14 +9,15 @@ use crate::record::{Change, Mode, Phase, State};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     Vote(Vote),
-    /// Tries a rejected change again, or makes a released rollout hold its Applications again.
+    /// Tries a rejected change again. For a rollout that was released, it makes the rollout control its Applications again.
     Propose,
     /// Tries the change with this number again, but only if it is the current one and was rejected. So a repeated command
     /// cannot affect a later change.
     Retry {
         change: u64,
     },
-    /// Rejects the current change, and returns its clusters to the accepted specs.
+    /// Rejects the change in progress, and returns its clusters to the accepted specs. Also rolls back a change that was
+    /// rejected before.
     Rollback,
     /// Lets Applications follow their originals again: all of them, or only those that the rollout no longer selects.
     Release {
@@ -25,10 +26,11 @@ pub enum Command {
 }
 
 /// A user's vote on the open wave. Any no rejects the change. A yes for an approver counts as that approval, and a yes without
-/// an approver passes the wave at once.
+/// an approver ends the wave as passed at once, whatever its clusters and approvers say.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Vote {
     pub is_yes: bool,
+    /// The name, among the wave's `approvers`, for which the user votes.
     pub approver: Option<String>,
     /// If set, the vote is refused unless the open wave has this name.
     pub wave: Option<String>,

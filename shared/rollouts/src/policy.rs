@@ -35,11 +35,14 @@ pub struct Rollout {
 pub struct Policy {
     /// The waves in their order. The list is never empty.
     pub waves: Vec<Wave>,
+    /// Maximum number of clusters that have been given a change and do not vote yes yet. As many no votes reject the change.
+    /// `None` means no limit.
     pub max_parallel: Option<usize>,
+    /// How long a wave may ask its clusters without passing before the change is rejected. `None` means no limit.
     pub deadline: Option<SignedDuration>,
-    /// True for `onReject: rollback`.
+    /// True for `onReject: rollback`: the clusters that have a rejected change return to their accepted specs.
     pub rolls_back: bool,
-    /// True for `children: follow`.
+    /// True for `children: follow`: an app of apps is accepted although its children follow their branches outside the rollout.
     pub lets_children_follow: bool,
 }
 
@@ -55,6 +58,7 @@ pub struct Wave {
     pub quorum: usize,
     /// How long a cluster's vote must stay the same before it counts.
     pub soak: SignedDuration,
+    /// The names for each of which a user must vote yes before the wave passes.
     pub approvers: BTreeSet<String>,
 }
 

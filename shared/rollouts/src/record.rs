@@ -14,7 +14,8 @@ use crate::status;
 /// The entries of one agent, by `NAMESPACE/NAME` of the Application at the control plane.
 pub type Entries = BTreeMap<String, Entry>;
 
-/// The record of one Application that a rollout holds. It alone decides which spec the cluster gets.
+/// The record of one Application that a rollout holds, which means that this record, and not the original, decides which spec
+/// the cluster gets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Entry {
@@ -33,6 +34,7 @@ pub struct Entry {
     /// The spec of an unaccepted change, which the cluster has in place of the accepted one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trial: Option<Spec>,
+    /// The spec that the last captured change has for this Application, or `None` if it has none or that was accepted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<Next>,
     /// Since when the Application has been missing. If it is created again, it goes on with this entry.
@@ -93,11 +95,13 @@ impl Entry {
         }
     }
 
+    /// Returns the annotation that the Application's copy gets, by which its agent refuses older versions of this entry.
     pub fn mark(&self) -> Mark {
         let Self { rollout, version, since, .. } = self;
         Mark { rollout: rollout.clone(), version: *version, since: *since, is_released: !self.is_held() }
     }
 
+    /// Returns true while the rollout controls the Application's spec, and false once it has released the Application.
     pub fn is_held(&self) -> bool {
         self.at != At::Released
     }
@@ -149,10 +153,10 @@ impl Entry {
         next
     }
 
-    /// Builds a new entry from a cluster's copy whose mark is newer than the `known` entry, as after the record was lost or
-    /// restored from a backup. With that entry, the cluster keeps the spec that it runs.
+    /// Builds a new entry from a cluster's copy whose rollout annotation (its mark) is newer than the `known` entry, as after
+    /// the record was lost or restored from a backup. With that entry, the cluster keeps the spec that it runs.
     ///
-    /// Returns `None` if `known` is not behind the copy.
+    /// Returns `None` if the copy has no mark, or its agent would accept `known`.
     pub fn recovered(known: Option<&Self>, copy: &Object, now: Timestamp) -> Option<Self> {
         let mark = Mark::of(copy)?;
         if !mark.refuses(known.map(Self::mark).as_ref()) {
@@ -213,7 +217,9 @@ pub enum Mode {
     /// The rollout has not been ready yet.
     #[default]
     Unstarted,
+    /// The rollout controls the specs that the clusters of its Applications get.
     Holding,
+    /// A user has released the rollout, so its Applications follow their originals.
     Released,
 }
 
@@ -226,7 +232,9 @@ pub struct Change {
     /// A random ID, which never repeats.
     pub id: String,
     pub summary: String,
+    /// The exact revision that this change deploys for each branch.
     pub revisions: Revisions,
+    /// True if a user has asked for this change as another try. Syncs that had failed before then do not count as a no.
     pub is_retry: bool,
     pub phase: Phase,
     /// When the present phase began.
@@ -244,9 +252,12 @@ pub struct Change {
 pub enum Phase {
     /// The change is being written into the entries, as the [`Next`] of each.
     Capturing,
+    /// The waves get the change one after the other, and vote on it.
     Open,
     Accepted,
+    /// The change goes no further, and the clusters that have it keep it.
     Rejected,
+    /// The change was rejected, and the clusters that have it return to their accepted specs.
     RolledBack,
 }
 
@@ -261,12 +272,14 @@ pub struct Proposal {
     /// The user who has voted for each approver.
     #[serde(default)]
     pub approvals: BTreeMap<String, String>,
+    /// True once the wave has accepted the change, by its votes or by a user's override.
     #[serde(default)]
     pub is_passed: bool,
     /// The user who has passed the wave by hand. The votes of its clusters no longer count then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overridden_by: Option<String>,
-    /// Since when the wave has had clusters to ask, or `None` while it has none. Its deadline runs only during that time.
+    /// Since when the wave has had clusters to ask, or `None` while it has none. Its deadline runs only during that time. This
+    /// is not kept up to date if the rollout has no deadline.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub asked_since: Option<Timestamp>,
     /// The time that had counted towards the deadline before `asked_since`.

@@ -1,4 +1,5 @@
-//! The part of an Application's spec that a rollout holds: all but its project and its cluster, which decide about permissions.
+//! The part of an Application's spec that a rollout controls: all but its project and its cluster, which decide about
+//! permissions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -171,8 +172,8 @@ impl Spec {
         Some(Self { shape: Arc::clone(&self.shape), targets })
     }
 
-    /// Pairs each branch of this spec with the revision that Argo CD has `reported` for its source. Returns `None` unless all are
-    /// exact revisions: after an error, Argo CD reports the name of the branch instead.
+    /// Pairs each branch of this spec with the revision that Argo CD has `reported` for its source. Returns `None` unless each
+    /// is a commit, a digest or a single version: after an error, Argo CD reports the name of the branch instead.
     pub(crate) fn resolve(&self, reported: &[String]) -> Option<Revisions> {
         let mut revisions = Revisions::new();
         for (index, (branch, (_, chart))) in self.branches().zip(&self.shape.places).enumerate() {

@@ -35,6 +35,7 @@ pub struct Status {
     has_open_operation: bool,
     /// When Argo CD has last compared the Application with the newest revisions.
     reconciled: Option<Timestamp>,
+    /// True if the Application has the refresh annotation, so that Argo CD is about to replace this status.
     is_refreshing: bool,
     /// True if the Application deploys other Applications.
     pub(crate) has_children: bool,
@@ -173,7 +174,8 @@ impl Status {
         self.failed_operation().map(|operation| operation.started.as_str())
     }
 
-    /// Returns the Application's vote on `spec`: yes if that is deployed and healthy, no if it has failed, and otherwise wait.
+    /// Returns the Application's vote on `spec`: yes if that is deployed and healthy; no if its sync has failed, it is
+    /// degraded, or Argo CD cannot compare it; and otherwise wait.
     ///
     /// `overruled` is the start time of a failed operation that does not count, because a user has asked for another try.
     pub(crate) fn vote(&self, spec: &Spec, overruled: Option<&str>) -> Verdict {
@@ -256,7 +258,8 @@ impl Status {
         self.sync == Comparison::Unknown && self.error.is_some() && !self.is_refreshing
     }
 
-    /// Returns true if Argo CD has deployed this spec, or will not try again.
+    /// Returns true if Argo CD has compared the cluster with this spec, and no sync is running or will start by itself: the
+    /// spec is deployed, has been tried, cannot be compared, or has no automated sync.
     pub(crate) fn is_done_with(&self, spec: &Spec) -> bool {
         let is_due = spec.is_automated() && self.sync != Comparison::Unknown && !self.is_synced(spec);
         self.is_about(spec) && !self.has_open_operation && (!is_due || self.operation_for(spec).is_some())

@@ -252,6 +252,7 @@ impl Outcome {
         Self { waits_for: Some(wait), ..Self::new(State::Waiting, message) }
     }
 
+    /// Returns true if the command has run and exited with 0.
     pub fn is_ok(&self) -> bool {
         self.state == State::Finished && self.exit_code == Some(0)
     }

@@ -45,10 +45,10 @@ pub struct Run {
     pub invalid_signature: bool,
 }
 
-/// News about one agent, from the principal that has its session.
+/// News about one agent of a run, from the principal that the agent is connected to.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Report {
-    /// The agent is connected again, but it is not its turn.
+    /// The agent is connected again. It no longer waits for its connection, but for its turn to start.
     Back,
     /// The agent's runner has said whether it would start the command.
     Checked(Verdict),
@@ -81,7 +81,8 @@ fn shortened(text: &str) -> String {
 }
 
 impl Run {
-    /// Creates the record of a new run. `agents` are the selected agents, each with whether it is connected.
+    /// Creates the record of a new run. `agents` are the selected agents, each with whether it is connected. A disconnected
+    /// agent is `missed` at once, unless the plan allows time to wait for it.
     pub fn new(
         id: Name,
         plan: Plan,
@@ -272,7 +273,8 @@ impl Run {
             && self.agents.get(agent).is_some_and(is_due)
     }
 
-    /// Returns the request to send to an agent's runner, or `None` unless the agent's state is `running`.
+    /// Returns the request to send to an agent's runner, or `None` unless the agent's state is `running`. The request cancels
+    /// the command if the run is cancelled, and only asks for its outcome once the time to start is over.
     pub fn start(&self, agent: &AgentName, now: Timestamp) -> Option<Start> {
         let Claim { folder, until, .. } = self.agents.get(agent)?.claim.as_ref()?;
         let intent = match self.cancelled_by {
@@ -309,7 +311,8 @@ impl Run {
         Ok(())
     }
 
-    /// Cancels the run. Waiting agents are cancelled at once, and running ones when their runner confirms it.
+    /// Cancels the run, unless it has ended or is cancelled already. Waiting agents are cancelled at once. Running ones stay
+    /// `running` until their runner answers, or become `unknown` in `settle` if it does not.
     pub fn cancel(&mut self, user: &str, now: Timestamp) {
         if !self.is_final() && self.cancelled_by.is_none() {
             self.cancelled_by = Some(user.to_owned());
@@ -379,7 +382,8 @@ impl Run {
         }
     }
 
-    /// Returns the run as operators see it, with the outcome of each agent, but without the internal claims.
+    /// Returns the run as operators see it, with the outcome of each agent, but without the runners' permissions to start
+    /// (`claim`).
     pub fn view(&self) -> View {
         let mut agents = self.agents.clone();
         for outcome in agents.values_mut() {

@@ -88,10 +88,14 @@ pub enum Selection {
 /// A [`Request`] that has been validated, with its defaults filled in.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
+    /// The command that each selected agent's runner is asked to start.
     pub order: CommandRequest,
     pub selection: Selection,
+    /// For how long after the run's creation disconnected and paused agents can still start. With 0, the run does not wait for
+    /// them.
     pub queue_seconds: u64,
     pub max_parallel: u32,
+    /// No more agents start once the command has failed on this many. With `None`, failures do not stop the run.
     pub stop_after: Option<u32>,
 }
 

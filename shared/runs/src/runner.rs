@@ -29,7 +29,7 @@ use super::{CommandRequest, Name, Outcome, Wait, earlier_releases};
 pub const HOST: &str = "runner";
 /// The loopback port on which a runner listens in a pod.
 pub const PORT: u16 = 8505;
-/// The Unix socket on which a runner listens on a machine.
+/// The Unix socket on which a runner listens if it runs directly on a host, and not in a pod.
 pub const SOCKET: &str = "/run/tiphys/runner.sock";
 /// Maximum number of bytes of standard input in one request.
 pub const MAX_INPUT: usize = 1 << 20;
@@ -42,6 +42,7 @@ const APPROVER: HeaderName = HeaderName::from_static("tiphys-approver");
 pub struct Caller {
     pub user: String,
     pub groups: Vec<String>,
+    /// The second user, who has approved the run, or `None` if it has no approval.
     pub approver: Option<String>,
     /// The reason of a pause that is in force. Only `readOnly` commands start then.
     pub pause: Option<String>,
@@ -105,6 +106,7 @@ pub struct Verdict {
     pub folder: Name,
     /// The age of that directory. A run that is older may have started before, without a trace in this journal.
     pub folder_age_seconds: u64,
+    /// True if the command's file declares it `readOnly`, so that it may run during a pause, and may be repeated.
     pub read_only: bool,
     /// The command is ended after this time.
     pub timeout_seconds: u64,

@@ -95,12 +95,12 @@ pub fn log_levels(levels: LevelControl) -> Router {
 }
 
 /// Returns a route with a health check at `path`. It answers 200, or 503 with the reasons. With `?verbose` it lists each
-/// part of the process, as Kubernetes API servers do.
+/// readiness check of the process, as Kubernetes API servers do.
 pub fn health(path: &str, readiness: Readiness) -> Router {
     Router::new().route(path, get(check)).with_state(readiness)
 }
 
-/// Answers a health check with 200 if all parts of the process are ready, and with 503 otherwise.
+/// Answers a health check with 200 if all readiness checks of the process succeed, and with 503 otherwise.
 async fn check(
     State(readiness): State<Readiness>,
     uri: Uri,

@@ -42,7 +42,8 @@ impl ProxyAnswer {
     }
 }
 
-/// Copies data between the two ends of an upgraded connection until both directions have ended, or until `stop`.
+/// Copies data between the two ends of an upgraded connection until both directions have ended. Returns the number of bytes to
+/// the cluster, and from it. Fails with `Interrupted` if `stop` is cancelled first.
 pub async fn join_upgraded(
     client: OnUpgrade,
     cluster: OnUpgrade,

@@ -1,4 +1,5 @@
-//! Byte streams through core NATS, for sites that may reach only a broker. TLS and everything above it run inside, as over TCP.
+//! Byte streams through core NATS, for clusters that may reach only a broker. TLS and everything above it run inside, as over
+//! TCP.
 //!
 //! ```text
 //! agent                                                        principal

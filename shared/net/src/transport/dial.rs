@@ -36,6 +36,7 @@ pub struct DialOptions {
     pub tls: Option<ClientTls>,
     /// If true, gRPC calls go over WebSocket instead of HTTP/2.
     pub websocket: bool,
+    /// The HTTP proxy to connect through, or `None` to connect directly.
     pub proxy: Option<Proxy>,
     /// The NATS broker to connect through, instead of TCP and the proxy. `host` is then only the name in the certificate.
     pub bus: Option<Bus>,
@@ -192,7 +193,8 @@ pub async fn open_stream(options: &DialOptions) -> Result<Box<dyn super::Stream>
 }
 
 /// Returns a channel that connects on first use, and again after its connection broke. Use it for servers that may be
-/// unavailable when the process starts, such as a collector of traces. Must be called within the tokio runtime.
+/// unavailable when the process starts, such as a collector of traces. Must be called within the tokio runtime. The channel
+/// always uses HTTP/2, even if the options ask for WebSocket.
 ///
 /// # Errors
 /// [`Error`] if the address is invalid.

@@ -101,6 +101,7 @@ pub enum Error {
 #[derive(PartialEq, Eq)]
 enum Remedy {
     Time,
+    /// A certificate must be replaced, or the NATS broker's files or permissions. That can happen while the process runs.
     Certificates,
     Configuration,
 }
@@ -187,8 +188,8 @@ impl Error {
         self.remedy() == Remedy::Time
     }
 
-    /// Returns true if a retry is useless until the configuration of either side changes. Errors about certificates do not
-    /// count, because certificates are replaced while processes run.
+    /// Returns true if a retry is useless until the configuration of either side changes. Errors about certificates and
+    /// refusals by the NATS broker do not count, because their causes can be corrected while processes run.
     pub fn is_misconfiguration(&self) -> bool {
         self.remedy() == Remedy::Configuration
     }

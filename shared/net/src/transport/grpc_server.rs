@@ -25,7 +25,7 @@ pub struct Keepalive {
     pub timeout: Duration,
 }
 
-/// The timing of the pings that the principal sends on every HTTP/2 connection and every WebSocket call of agents.
+/// The timing of the pings that the principal sends to agents, on the connections of `serve_grpc` and on WebSocket calls.
 pub const KEEPALIVE: Keepalive =
     Keepalive { interval: Duration::from_secs(30), timeout: Duration::from_secs(20) };
 

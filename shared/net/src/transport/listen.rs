@@ -43,7 +43,8 @@ pub struct Limits {
     pub handshake_timeout: Duration,
     /// The limit of concurrent handshakes. Further connections wait in the kernel's queue.
     pub max_handshakes: usize,
-    /// Peers that send HTTP/2 pings at shorter intervals are disconnected with `too_many_pings`.
+    /// Peers that keep sending HTTP/2 pings at shorter intervals are disconnected with `too_many_pings`. `None` allows any
+    /// rate.
     pub min_ping_interval: Option<Duration>,
     /// A callback that can count failed connections in metrics. They are logged whether or not it is set.
     pub on_failure: Option<OnFailure>,
@@ -162,7 +163,9 @@ pub struct Incoming {
     handshakes: JoinSet<Result<Connection, HandshakeFailure>>,
     /// After a failure to accept a connection, the time until which no further one is accepted.
     paused_until: Option<Instant>,
+    /// Where the connections of peers go that request their first certificate. With `None`, they are closed.
     enrolments: Option<mpsc::Sender<Connection>>,
+    /// Where HTTP/1.1 connections go. With `None`, the protocol is not detected, and `next` returns them like all others.
     websockets: Option<mpsc::Sender<Connection>>,
 }
 

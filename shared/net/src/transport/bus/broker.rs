@@ -231,6 +231,7 @@ fn lost(error: impl fmt::Display) -> Error {
 }
 
 impl Connection {
+    /// Subscribes to `subject`. With a queue `group`, the broker delivers each message to only one of the group's members.
     pub(super) async fn subscribe(&self, subject: Subject, group: Option<&str>) -> Result<Subscriber, Error> {
         match group {
             Some(group) => self.client.queue_subscribe(subject, group.to_owned()).await.map_err(lost),

@@ -49,6 +49,7 @@ pub struct CallOptions {
     pub routes: Routes,
     /// The methods that need another size limit for received messages than the default: each one's path, and its limit in bytes.
     pub largest: Vec<(&'static str, usize)>,
+    /// The timing of the pings on each call. With `None`, none are sent, and a silent client is never disconnected.
     pub keepalive: Option<Keepalive>,
     pub on_failure: Option<OnFailure>,
 }
