@@ -187,8 +187,9 @@ impl Program {
             .max_term_width(help::WIDTH)
     }
 
-    /// Returns a definition of the program that has only the server which `arguments` name, or `None` if they name no
-    /// server. A process that runs for long thus saves the memory of the other commands' descriptions.
+    /// Returns a definition of the program that has only the server which `arguments` begin with, such as `principal`, or
+    /// `None` if they begin with another command. A long-running process thus saves the memory of the other commands' help.
+    /// Operators' commands below `agent`, such as `agent list`, get this definition, too, and do not parse with it.
     fn with_only_server(self, arguments: &[OsString]) -> Option<Command> {
         let word = |index: usize| arguments.get(index).and_then(|word| word.to_str());
         let server = match (self, word(1)?, word(2)) {
@@ -227,7 +228,7 @@ impl Program {
     }
 
     /// Completes the definition that clap has derived from a variant of [`Commands`]. A variant without data gets its
-    /// whole definition here, and each other one gets the flags that choose clusters.
+    /// whole definition here, and each other one gets the flags that choose clusters, such as `--principal-context`.
     fn define(self, derived: Command) -> Command {
         let position = derived.get_display_order();
         let defined = match derived.get_name() {
@@ -273,8 +274,9 @@ impl Program {
     }
 }
 
-/// Runs the command that `arguments` name. A server is only returned, so that the caller starts it after the definitions
-/// of the commands are freed.
+/// Runs the command that `arguments` name, and returns `None` when it is done. A server, such as `principal`, is only
+/// returned, so that the caller starts it after the definitions of the commands are freed. If a shell's completion script
+/// has started this process, it prints the candidates instead.
 pub(crate) fn run(program: Program, arguments: &[OsString]) -> Result<Option<Server>, Failure> {
     if completion::answer_shell(program, arguments)? {
         return Ok(None);
@@ -408,7 +410,7 @@ fn read_targets(given: &ArgMatches) -> Result<Targets, Failure> {
     Targets::read(innermost(given)).map_err(Failure::Usage)
 }
 
-/// Runs an operators' command, which fails if it is interrupted.
+/// Runs an operators' command to its end on a new async runtime. A signal such as Ctrl-C makes it fail.
 fn operate(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     // With a box, all commands share one copy of the runtime's code.
     operator::run(command.boxed_local())
@@ -419,7 +421,8 @@ fn run_live_view(view: impl Future<Output = Result<(), Failure>>) -> Result<(), 
     runtime::run(1, async move |stop| stop.run_until_cancelled(view).await.unwrap_or(Ok(())))
 }
 
-/// Runs a command that reaches runners, by the route that the command line chooses.
+/// Runs one of the commands for remote execution, such as `run` or `session`. The `Remote` that it gets reaches the runners
+/// through a principal, or with `--local` the runner of this host.
 fn run_remote(
     given: &ArgMatches,
     command: impl AsyncFnOnce(&Remote) -> Result<(), Failure>,

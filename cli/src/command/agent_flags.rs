@@ -68,8 +68,8 @@ pub(super) fn first_argument_is_agent(path: &[&str]) -> bool {
     )
 }
 
-/// Returns true if the command whose words are `path` changes the fleet or gates a pipeline, so that a flag without
-/// effect is an error instead of a warning.
+/// Returns true if the command whose words are `path` is one of those for pauses, held deletions and rollouts in which a
+/// flag without effect is an error instead of a warning. They change many clusters, or a pipeline relies on their result.
 fn changes_fleet(path: &[&str]) -> bool {
     matches!(
         path,

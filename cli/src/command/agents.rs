@@ -160,7 +160,8 @@ pub(super) async fn run(program: Program, given: &ArgMatches, targets: &Targets)
     }
 }
 
-/// Admits the refused agent `name`, or fails if the registry has no refusal for it.
+/// Admits the agent `name`, which the principal refuses because its cluster was rebuilt or has moved. Fails if the registry
+/// has no refusal for it.
 async fn approve(site: &Site, name: &AgentName, consent: Consent, dry_run: DryRun) -> Result<(), Failure> {
     let found = refusal::find(site, name).await.or_fail("cannot read the registry of agents")?;
     let found = found.or_fail(format!("agent {name} waits for no approval")).remedy(
@@ -186,7 +187,8 @@ impl IssueOptions {
     }
 }
 
-/// Combines the `labels` and `--agent` of `agent list` into one label selector, which is empty for all agents.
+/// Combines the `labels` and `--agent` of `agent list` into one label selector, which is empty for all agents. In
+/// argocd-agentctl, `--agent` is ignored with a warning.
 async fn list_selector(
     program: Program,
     site: &Site,
@@ -276,7 +278,7 @@ async fn inspect(site: &Site, agent: &AgentName, format: Format) -> Result<(), F
     })
 }
 
-/// Prints a part of the agent's credentials: `cert`, `key` or `ca`.
+/// Prints Argo CD's client certificate, its key or the CA from the agent's cluster Secret. `part` is `cert`, `key` or `ca`.
 async fn print_tls(site: &Site, agent: &AgentName, part: &str) -> Result<(), Failure> {
     let (_, cluster) = load(site, agent).await?;
     let field = &format!("{part}Data");
@@ -287,7 +289,8 @@ async fn print_tls(site: &Site, agent: &AgentName, part: &str) -> Result<(), Fai
     output::text(&String::from_utf8_lossy(&pem))
 }
 
-/// Writes the given settings into the agent's cluster Secret, unless it has them already.
+/// Writes the given settings into the agent's cluster Secret, unless it has them already or this is a dry run. If Argo CD
+/// still reaches the cluster directly, URL and certificate must both be replaced, and the Secret's old `config` is dropped.
 async fn reconfigure(site: &Site, options: Reconfigure) -> Result<(), Failure> {
     let name = options.name;
     if !options.reissue_client_cert {

@@ -31,7 +31,8 @@ pub(super) struct Options {
     output: Output,
 }
 
-/// Asks a principal for the Applications that match the search and the selected agents, and prints them.
+/// Asks a principal for the Applications that match the search and the selected agents, and prints them. Fails if the selector
+/// or the search matches nothing. Applications with problems are no failure.
 pub(super) async fn run(options: Options, targets: &Targets) -> Result<(), Failure> {
     let Options { search, problems, labels, output: Output { output: format } } = options;
     let selection = labels.and_names(targets)?;

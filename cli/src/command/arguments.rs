@@ -10,7 +10,9 @@ use crate::operator::Targets;
 /// Returns the arguments in the form that `root` parses.
 ///
 /// Flags that choose clusters are moved behind the names of the subcommands, because each command declares them itself.
-/// `agents` alone becomes `agent list`, and `agent start` and the like become commands of `machine`.
+/// `agents`, an alias of `agent`, gets the subcommand `list` if it has none. A subcommand of `agent` that only `machine` has
+/// goes there, so `agent start` becomes `machine start`. Except in `run` and `session`, a boolean flag is joined with a `true`
+/// or `false` that follows it, so `--flag true` becomes `--flag=true`.
 pub(super) fn normalised(root: &Command, arguments: &[OsString]) -> Vec<OsString> {
     let Some((program, words)) = arguments.split_first() else { return Vec::new() };
     let SplitLine { mut names, cluster_flags, rest } = split_line(root, words);
@@ -38,7 +40,8 @@ struct SplitLine<'a> {
     rest: &'a [OsString],
 }
 
-/// Takes names of subcommands and flags that choose clusters from the front of `words`, in whichever order they come.
+/// Takes names of subcommands and flags that choose clusters from the front of `words`, in whichever order they come. It also
+/// replaces `agent` by `machine` before a subcommand that only the latter has, and a leading `--context` by `--kubecontext`.
 fn split_line<'a>(root: &Command, words: &'a [OsString]) -> SplitLine<'a> {
     let targets = Targets::add_to(Command::new("targets"));
     let mut line = SplitLine { names: Vec::new(), cluster_flags: Vec::new(), rest: words };

@@ -111,7 +111,8 @@ pub(super) async fn run(Verb::Tls(verb): Verb, targets: &Targets) -> Result<(), 
     }
 }
 
-/// Connects to the control plane, and fails if it is a standby.
+/// Connects to the control plane. Fails if it is a standby and the other site is known to be active, and only warns for any
+/// other standby.
 async fn active_site(targets: &Targets) -> Result<Site, Failure> {
     let site = targets.control_plane().await?;
     check_role(&site).await?;
@@ -150,7 +151,7 @@ async fn known_agents(site: &Site) -> Result<Vec<String>, Failure> {
 }
 
 /// Refuses an agent that neither Argo CD nor the registry knows. Its name is probably mistyped, and the agent that was
-/// meant would stay connected.
+/// meant would stay connected. If the cluster Secrets or the registry cannot be read, every name is accepted.
 async fn refuse_unknown(agent: &str, site: &Site) -> Result<(), Failure> {
     let has_connected = match AgentName::new(agent) {
         Ok(name) => agent_registry::read(&site.api(), &name)
@@ -185,7 +186,7 @@ async fn warn_if_argo_cd_is_blocked(revoked: &[Revoked], site: &Site) {
     }
 }
 
-/// Removes the entries for which `is_meant` is true from the blocklist.
+/// Removes the entries for which `is_meant` is true from the blocklist. It is no failure if none matches.
 async fn remove(is_meant: impl Fn(&Revoked) -> bool, site: &Site, dry_run: DryRun) -> Result<(), Failure> {
     let blocklist = read(site).await?.unwrap_or_default();
     let keys = keys(&blocklist, is_meant);

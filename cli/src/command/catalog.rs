@@ -1,4 +1,4 @@
-//! `catalog services`: lists the services that clusters export.
+//! `catalog services`: lists the services that the clusters' edge catalogs export, which means offer to other clusters.
 
 use clap::{Args, Command};
 use tiphys_admin::catalog::ExportedService;
@@ -27,7 +27,7 @@ pub(super) fn command() -> Command {
     ))
 }
 
-/// Prints a row for each service and each cluster that exports it, with the number of its passing instances.
+/// Prints a row for each service and each cluster that exports it, with the number of instances whose health checks pass.
 pub(super) async fn run(
     Options { service, output: Output { output } }: Options,
     targets: &Targets,

@@ -57,7 +57,8 @@ pub(super) fn run(program: &str, given: &ArgMatches) -> Result<(), Failure> {
     output::text(&String::from_utf8_lossy(&script))
 }
 
-/// Prints the candidates for the user's line and returns true, if the completion script has started this process.
+/// If the completion script has started this process, prints the candidates for the user's line and returns true. Otherwise it
+/// prints nothing and returns false, and the caller runs the command.
 pub(super) fn answer_shell(program: Program, arguments: &[OsString]) -> Result<bool, Failure> {
     // The script passes the user's line after `--`.
     let line: Arc<[OsString]> = arguments.iter().skip_while(|word| *word != "--").skip(1).cloned().collect();

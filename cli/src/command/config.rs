@@ -147,12 +147,15 @@ struct FileDryRun {
     dry_run: bool,
 }
 
+/// A row of `config list`.
 #[derive(Debug, Serialize)]
 struct Row<'a> {
+    /// `principal` or `agent`.
     component: &'static str,
     name: &'a str,
     context: &'a str,
     namespace: &'a str,
+    /// True for the principal that commands use if none is chosen.
     default: bool,
 }
 
@@ -164,7 +167,8 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
     }
 }
 
-/// Runs the commands that read or change entries of the file.
+/// Runs the commands that read or change entries of the local configuration at `path`. A dry run checks the changed
+/// configuration, and does not write it.
 fn run_local(verb: Verb, path: &Path) -> Result<(), Failure> {
     // `add` may create the file. The other commands need it to exist if --config names it.
     let must_exist = !matches!(verb, Verb::Add(_)) && default_path().ok().as_deref() != Some(path);
@@ -224,7 +228,7 @@ fn edit(config: &mut LocalConfig, part: Part, change: EntryChange) -> Result<Fil
     Ok(change.dry_run)
 }
 
-/// Removes an entry from `config` in memory, and returns the command's `--dry-run`.
+/// Removes an entry from `config` in memory, and returns the command's `--dry-run`. The default principal is refused.
 fn delete(config: &mut LocalConfig, part: Part, named: Named) -> Result<FileDryRun, Failure> {
     let name = named.name.get();
     config.entry(part, &name)?;

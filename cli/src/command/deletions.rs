@@ -20,7 +20,8 @@ use crate::operator::standby::{check_role, warn_of_standby};
 use crate::operator::{ApiClient, Consent, DryRun, Site, Targets, refusal};
 use crate::output::{self, Format, Table};
 
-/// The effect of confirming the deletion of fleet-wide keys.
+/// The effect of confirming the deletion of fleet-wide keys: entries that the control plane sends to the key-value stores of
+/// the edge catalogs.
 const KEYS_REMOVED: &str =
     "clients of the cluster's catalog lose the keys that the control plane does not send";
 
@@ -83,9 +84,10 @@ fn reasons() -> impl clap::builder::TypedValueParser<Value = Reason> {
     })
 }
 
+/// The output of `deletions list` and `deletions confirm`.
 #[derive(Debug, Serialize)]
 struct Report<'a> {
-    /// The number of all held deletions, of which the principal lists only the first 2000.
+    /// The number of all held deletions, whether selected or not. The principal lists only the first 2000 of them.
     total: usize,
     deletions: Vec<&'a HeldDeletion>,
     reasons: Vec<Explanation>,
@@ -101,7 +103,8 @@ struct Explanation {
     workloads: &'static str,
 }
 
-/// Lists, confirms or cancels the held deletions of the selected agents.
+/// Lists, confirms or cancels the held deletions of the selected agents. `confirm --agent NAME` for an agent that is refused
+/// and has no held deletions admits that agent instead, like `agent approve`.
 pub(super) async fn run(options: Options, targets: &Targets) -> Result<(), Failure> {
     let selection = options.labels.and_names(targets)?;
     let site = targets.control_plane().await?;
@@ -154,7 +157,8 @@ async fn has_held_deletions(site: &Site, agent: &AgentName) -> Result<bool, Fail
     Ok(required_listing(site).await?.held.iter().any(|held| held.agent == *agent))
 }
 
-/// Returns the principal's list of held deletions, or `None` if no principal has written one.
+/// Returns the list of held deletions from its ConfigMap, or from a principal if the user may not read that. Returns `None` if
+/// no principal has written one.
 pub(super) async fn read(site: &Site) -> Result<Option<Listing>, Failure> {
     let failed = format!("cannot read ConfigMap {}/{CONFIG_MAP}", site.namespace);
     let read = match held_deletions::read(&site.api()).await {
@@ -216,7 +220,8 @@ fn print(listing: &Listing, selected: Vec<&HeldDeletion>, format: Format) -> Res
     Ok(())
 }
 
-/// Groups the deletions by reason, place and effect, and returns an explanation for each group.
+/// Groups the deletions by their reason, by the side that has the copy and by the effect of confirming them, and returns an
+/// explanation for each group.
 fn explain(selected: &[&HeldDeletion]) -> Vec<Explanation> {
     let mut counts: BTreeMap<(Reason, bool, &str), usize> = BTreeMap::new();
     for held in selected {
@@ -235,7 +240,8 @@ fn explain(selected: &[&HeldDeletion]) -> Vec<Explanation> {
     counts.into_iter().map(explanation).collect()
 }
 
-/// Describes how confirming a deletion that is held for `reason` affects the workloads.
+/// Describes how confirming a deletion that is held for `reason` affects the workloads. `at_control_plane` is true if the copy
+/// is at the control plane, and false if it is on the agent's cluster.
 fn workloads(reason: Reason, at_control_plane: bool) -> &'static str {
     if at_control_plane {
         return "only the copy at the control plane is deleted, nothing on the cluster";
@@ -279,7 +285,8 @@ fn select<'a>(listing: &'a Listing, options: &Confirm) -> Result<Vec<&'a HeldDel
     Ok(named.collect())
 }
 
-/// Prints the selected deletions, asks the user, and confirms exactly those that were printed.
+/// Prints the selected deletions, asks the user, and confirms exactly those that were printed. A dry run neither asks nor
+/// stores the confirmation.
 async fn confirm(site: &Site, options: &Confirm, format: Format) -> Result<(), Failure> {
     let listing = required_listing(site).await?;
     let selected = select(&listing, options)?;

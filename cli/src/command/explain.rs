@@ -73,7 +73,8 @@ fn kinds() -> impl TypedValueParser<Value = Kind> {
     })
 }
 
-/// Prints whether the agent should have the resource, and the verdict of each mapping rule.
+/// Prints whether the agent should have the resource, and the verdict of each mapping rule. If the command line names the
+/// agent's cluster, it also looks whether the resource is there.
 pub(super) async fn run(options: Options, targets: &Targets) -> Result<(), Failure> {
     let control = targets.control_plane().await?;
     let question = Question { agent: options.name, kind: options.kind, name: options.resource };

@@ -107,8 +107,8 @@ async fn target(targets: &Targets) -> Result<Target, Failure> {
     Ok(Target { client, server })
 }
 
-/// Returns a client for the embedded control plane. It opens the database with an API server of its own, which it returns,
-/// too, or connects to the running principal if that has the database open.
+/// Returns a client for the embedded control plane, with the API server that this process has opened on its database. If a
+/// running principal has the database open, the client connects to that principal instead, and the server is `None`.
 async fn source(options: &Options) -> Result<(Option<ApiServer>, Client), Failure> {
     let Folder { folder, embedded } = &options.folder;
     let folder = folder.as_deref().or(embedded.as_deref()).unwrap_or_else(|| Path::new(""));

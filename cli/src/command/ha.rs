@@ -1,5 +1,7 @@
 //! `ha`: shows and changes which of two sites serves the agents. This needs no running principal, except for users who may
 //! not read or write the ConfigMap with the role.
+//!
+//! A site is a control plane, either the active one or its standby. "This site" is the one that the command line chooses.
 
 use clap::Subcommand;
 use jiff::Timestamp;
@@ -47,21 +49,28 @@ pub(super) enum Verb {
     },
 }
 
-/// The state of this site, as `ha status` prints it.
+/// The state of the control plane that the command line chooses ("this site"), as `ha status` prints it.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct SiteReport {
     /// The site's state in the words of argocd-agent: `active`, `replicating` or `disconnected`.
     state: &'static str,
+    /// A number that each promotion increases. If both sites are active, the one with the higher term stays so.
     term: u64,
+    /// When this site got its role.
     since: String,
+    /// Who made the last change to the role.
     by: String,
     peer_address: String,
+    /// True if the other site has answered recently.
     peer_reachable: bool,
+    /// The last answer of the other site, which may be old, or `None` if there has been none.
     peer: Option<OtherSite>,
     /// When this standby last had all resources of the other site.
     in_sync: Option<Timestamp>,
+    /// The number of resources that this standby has copied.
     resources: usize,
+    /// The number of agents that cannot reach the other site, and try this one.
     lost_agents: usize,
     registered_agents: usize,
     /// The connected agents that do not reach the standby, or `None` if that is not known.
@@ -80,7 +89,8 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
     }
 }
 
-/// Makes this site the active one. Without `force`, it first waits until the site is in sync, and asks the user.
+/// Makes the chosen site the active one, unless it is already. Without `force`, it first waits until the site has the other
+/// one's last changes, and asks the user. It then fails if the agents could get two control planes, or an outdated one.
 async fn promote(site: &Site, mut state: SiteState, force: bool, consent: Consent) -> Result<(), Failure> {
     if state.record.role == Role::Active {
         return output::finish("this site is active already");
@@ -105,7 +115,8 @@ async fn promote(site: &Site, mut state: SiteState, force: bool, consent: Consen
     ))
 }
 
-/// Lets this standby replicate the active site from scratch, after the user has consented.
+/// Makes the chosen site, which must be the standby, replicate the active one from scratch, after the user has consented. It
+/// only stores the request, and does not wait for the copy.
 async fn resync(site: &Site, state: &SiteState, consent: Consent) -> Result<(), Failure> {
     site_requests::check_resync(&state.record)?;
     consent.obtain("resources that are missing at the other site will be deleted here, too").await?;
@@ -115,10 +126,10 @@ async fn resync(site: &Site, state: &SiteState, consent: Consent) -> Result<(), 
     )
 }
 
-/// Makes this site the standby. Without `force`, an active site first checks that the other one can take over, and asks
-/// the user.
+/// Makes the chosen site the standby. Without `force`, if the site is active, it first checks that the other one can take over,
+/// and asks the user. The other site is not promoted.
 async fn demote(site: &Site, state: &SiteState, force: bool, consent: Consent) -> Result<(), Failure> {
-    // A site that has withdrawn by itself would become active again, so it still needs the request.
+    // A site that has gone on standby by itself, when it was cut off, would become active again, so it still needs the request.
     if state.record.role == Role::Standby && !state.record.has_withdrawn(&state.status) {
         return output::finish("this site is on standby already");
     }
@@ -139,8 +150,8 @@ async fn read(site: &Site) -> Result<SiteState, Failure> {
     Ok(state.ok_or_else(|| site_requests::no_site(&site.namespace))?)
 }
 
-/// Writes the request into the site's ConfigMap, and returns the new record. If the user may not write it, a principal
-/// does, with `force=true`, because this command has made the checks already.
+/// Writes the request into the site's ConfigMap, and returns the site's new role and term. If the user may not write it, a
+/// principal does, and is told to skip the checks of a promotion or demotion, because this command has made them already.
 async fn submit(site: &Site, request: SiteRequest, status: &Status) -> Result<Record, Failure> {
     match request.write(&site.api(), status, &site.user().await).await {
         Err(error) if is_forbidden(&error) => {
@@ -196,11 +207,12 @@ fn show(format: Format, SiteState { record, status }: SiteState) -> Result<(), F
     format.print(&report, || table(&report, &local))
 }
 
-/// The facts about this site that only the table of `ha status` shows, and JSON and YAML do not.
+/// Details about the chosen site that only the table of `ha status` shows, and JSON and YAML do not.
 struct LocalState {
     role: Role,
+    /// True if a principal of this site has reported its status recently.
     has_principal: bool,
-    /// True if the site has stopped serving by itself, because it has lost the other site and most agents.
+    /// True if the site has stopped serving agents by itself, because it has lost contact with the other site and most agents.
     has_withdrawn: bool,
 }
 

@@ -49,7 +49,8 @@ pub(super) struct Options {
     bus: BusOptions,
 }
 
-/// Exchanges the token for a certificate, stores that in the cluster's Secrets, and says how to start the agent.
+/// Exchanges the token for a certificate, stores that in the cluster's Secrets, and says how to start the agent. With
+/// `--idempotent`, it gives no such advice, and does nothing if the cluster has joined with this token.
 pub(super) fn run(options: Options, targets: &Targets) -> Result<(), Failure> {
     // A token from a file can have a byte-order mark and a line end.
     let token = options.token.to_string_lossy();
@@ -80,7 +81,8 @@ pub(super) fn run(options: Options, targets: &Targets) -> Result<(), Failure> {
     })
 }
 
-/// Awaits `joining` unless the cluster has joined with this token already, for `--idempotent`.
+/// Awaits `joining` unless the cluster has joined with this token already, for `--idempotent`. Fails without joining if the
+/// cluster has the certificate of another agent.
 ///
 /// If the cluster has an older certificate of the same agent, a failure to join is only a warning: an old token in the
 /// chart's values must not keep the agent from starting.
@@ -107,7 +109,8 @@ async fn unless_joined(
     }
 }
 
-/// Gets a certificate from the principal with the token, and saves it in `store`.
+/// Gets a certificate from the principal with the token, and saves it in `store`. `site` is the agent's cluster, and `bus` is the
+/// NATS broker through which to connect, or `None` for a direct connection. If saving fails, the token is used up all the same.
 async fn join(
     site: &Site,
     store: &SecretStore,

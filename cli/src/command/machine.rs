@@ -97,7 +97,8 @@ pub(super) fn command() -> Command {
         .mut_subcommand("install", Targets::add_to)
 }
 
-/// Runs the subcommand in `given`, which are the matches of `machine`. For `start`, it returns the agent to run.
+/// Runs the subcommand in `given`, which are the matches of `machine`. For `start`, it returns the agent to run, and for the
+/// others `None` when they are done.
 ///
 /// `read_targets` checks and reads the flags that choose clusters. Only `install` has them.
 pub(super) fn run(
@@ -124,7 +125,8 @@ pub(super) fn run(
     done.map(|()| None)
 }
 
-/// Writes the principal's URL and the token into the configuration file, and restarts the agent if it runs.
+/// Writes the principal's URL and the token into the configuration file. If the agent runs, this restarts it, waits for the
+/// result and prints that. A `token` of `-` is read from stdin, and `rejoin` lets the agent take another name than it has.
 ///
 /// The agent then joins by itself, so that its key belongs to its own account and not to the user of this command.
 fn connect(file: &File, url: &str, mut token: Option<String>, rejoin: bool) -> Result<(), Failure> {
@@ -156,7 +158,8 @@ fn connect(file: &File, url: &str, mut token: Option<String>, rejoin: bool) -> R
     })
 }
 
-/// Refuses a configuration with which the agent could not join, before it is saved in `file`.
+/// Refuses a configuration with which the agent could not join, before it is saved in `file`: the token is missing or is for
+/// another name than the agent has, or the new key would be kept in a directory that a restart empties.
 fn check_can_join(config: &Config, file: &ConfigFile) -> Result<(), Failure> {
     if let Some(what) = config.foreign_token() {
         return Err(Failure::new(what).remedy("check the machine and the token, or give --rejoin"));
@@ -174,7 +177,8 @@ fn check_can_join(config: &Config, file: &ConfigFile) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Stops the running agent. If systemd has started the agent, only systemd may stop it.
+/// Stops the agent that runs on this host. If systemd has started it, this fails unless the unit's own ExecStop is the caller,
+/// because systemd would start the agent again.
 async fn stop(config: Config) -> Result<(), Failure> {
     let Some(status) = control::ask(&config.cache_dir, ControlRequest::Status).await? else {
         return output::finish("the agent is not running");

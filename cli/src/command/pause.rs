@@ -1,4 +1,7 @@
-//! `fleet`: stops and resumes deployments on all clusters.
+//! `fleet`: pauses and resumes deployments on all clusters or on selected ones, and shuts agents down.
+//!
+//! Each pause, resume, shutdown and exemption is a command in the fleet's log, which is a series of ConfigMaps at the control
+//! plane. A command's version is its number in that log.
 
 mod follow;
 mod log;
@@ -205,10 +208,12 @@ impl Wanted {
 /// A principal's count of the queued changes that a resume would send.
 #[derive(Debug, Deserialize, Serialize)]
 struct Preview {
+    /// The number of agents for which changes are queued.
     agents: usize,
     changes: usize,
     /// The Applications and other resources that the resume would delete.
     deleted: Vec<String>,
+    /// The number of syncs that were requested during the pause.
     operations: usize,
 }
 
@@ -278,8 +283,8 @@ async fn check_names(site: &Site, selection: &Selection, verb: &Verb) -> Result<
     Err(no_such_agent(name.as_str()))
 }
 
-/// Describes a pause that was just stored, and watches the agents stop unless it is a schedule. With `waiting`, it fails
-/// unless they all stop in time.
+/// Describes a pause that was just stored. Unless it is a schedule, this then watches the agents apply it: briefly, or with
+/// `waiting` (from `--wait`) until nothing deploys on their clusters, and then it fails if that does not happen in time.
 async fn report_pause(
     site: &Site,
     selection: &Selection,
@@ -302,7 +307,8 @@ async fn report_pause(
     }
 }
 
-/// Stores a resume, and reports the pauses that it ends and the agents that stay paused.
+/// Stores a resume, and reports the pauses that it ends and the agents that stay paused. With a `ramp`, agents resume in groups
+/// over time, so those that stay paused are not reported.
 async fn resume(
     site: &Site,
     selection: &Selection,
@@ -340,7 +346,7 @@ fn say_ended(resume: &Record, earlier: &[Record]) {
     }
 }
 
-/// Asks the user, stores a shutdown that ends after `length` if that is given, and watches the agents stop.
+/// Asks the user, stores a shutdown that ends after `length` if that is given, and briefly watches the agents apply it.
 async fn shut_down(
     site: &Site,
     selection: &Selection,
@@ -360,7 +366,8 @@ async fn shut_down(
     follow(site, &shutdown).await
 }
 
-/// Returns the commands that `fleet wait` waits for: all pauses in force, and the last command that is no exemption.
+/// Returns the commands that `fleet wait` waits for: all pauses in force, and the last command that does not just exempt an
+/// Application. If the log has no such command, a resume stands in for it.
 fn commands_to_await(log: &[Record]) -> Vec<Record> {
     let last = log.iter().rfind(|record| record.command != Command::Pass).cloned();
     let mut last = last.unwrap_or_else(|| Record::new(Command::Running, clock::now()));
@@ -393,7 +400,8 @@ async fn say_selected(site: &Site, selection: &Selection) {
     });
 }
 
-/// Undoes the last pause, shutdown or resume, by appending the commands that restore the state before it.
+/// Undoes the last pause, shutdown or resume, by appending the commands that restore the state before it. A principal does that
+/// if the user may not write ConfigMaps. With `if_version`, it fails if the log has a newer command than that version.
 async fn undo_last(site: &Site, if_version: Option<u64>) -> Result<(), Failure> {
     let say = |Record { command, name, version, .. }| {
         output::say(&format!("{} again: {name}, version {version}", command.as_str()));
@@ -418,7 +426,8 @@ async fn undo_last(site: &Site, if_version: Option<u64>) -> Result<(), Failure> 
     Ok(())
 }
 
-/// Exempts the Application in `request` from the pauses in force, and requests a sync of it.
+/// Exempts the Application in `request` from the pauses in force, and requests a sync of it, for `fleet pass`. A principal does
+/// both if the user may not write ConfigMaps. If the sync cannot be requested, the exemption stays in the log.
 async fn exempt(site: &Site, request: Request) -> Result<(), Failure> {
     let finish = |pass: &Record, sync: &str| {
         output::finish(&format!("{} passes, version {}; {sync}", pass.application, pass.version))

@@ -118,7 +118,8 @@ impl RolloutClient<'_> {
         Ok(self.principals.get(&self.path).await?)
     }
 
-    /// Sends a command such as `rollback` for the rollout, and returns the rollout's state after it.
+    /// Sends a command such as `rollback` for the rollout, and returns the rollout's state after it. If the principal answers
+    /// 401, the command is sent once more, to the principals' web port, where it carries the user's token.
     async fn post(&self, command: &str, query: &[(&str, &str)]) -> Result<Report, Failure> {
         // The principal prefers the user of the token, if it gets one.
         let user = std::env::var("USER").unwrap_or_default();
@@ -179,7 +180,8 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
     }
 }
 
-/// Sends a vote for the open wave, and returns the rollout's state after it.
+/// Sends a vote for the open wave, and returns the rollout's state after it. A yes that names no approver, wave or proposal
+/// overrides the wave's other votes, so the user is asked first.
 async fn vote(client: &RolloutClient<'_>, given: Vote) -> Result<Report, Failure> {
     let Vote { vote, approver, wave, mut proposal, consent, .. } = given;
     // A bare yes passes whichever wave is open, so the user confirms that wave, and the vote is bound to it. If no wave
@@ -209,7 +211,8 @@ async fn vote(client: &RolloutClient<'_>, given: Vote) -> Result<Report, Failure
     client.post(&command, &query).await
 }
 
-/// Releases the Applications that the rollout pins, after the user has consented, and waits until none is left.
+/// Unpins the rollout's Applications after the user has consented, so that their clusters get the originals' specs at once, and
+/// waits without a timeout until none is pinned. With `only_unselected`, it unpins only those that the rollout no longer selects.
 async fn release(client: &RolloutClient<'_>, only_unselected: bool, consent: Consent) -> Result<(), Failure> {
     let held = |report: &Report| if only_unselected { report.unselected } else { report.applications };
     let before = client.status().await?;
@@ -243,7 +246,8 @@ async fn release(client: &RolloutClient<'_>, only_unselected: bool, consent: Con
     output::finish(&format!("released {applications}"))
 }
 
-/// Asks the rollout to look for new commits, and waits until its change is accepted or rejected, or `timeout` has passed.
+/// Asks the rollout to look for new commits, and waits until its change is accepted or rejected, or `timeout` has passed. It also
+/// succeeds if the rollout has no change, and fails at once on a problem that needs a person, such as an invalid spec.
 async fn wait(mut client: RolloutClient<'_>, timeout: Duration) -> Result<(), Failure> {
     let deadline = Instant::now() + timeout;
     let mut report = client.post("refresh", &[]).await?;
@@ -282,8 +286,9 @@ fn change_number(report: &Report) -> u64 {
 
 /// Returns the result of `rollout wait` if `report` decides it, and prints a success. Returns `None` to keep waiting.
 ///
-/// The change `first_change`, which was there when the waiting began, may lack the newest commit. Its end counts only once
-/// the rollout waits for nothing more, because the scout cluster has to look for commits again after it.
+/// The change with the number `first_change`, which was there when the waiting began, may lack the newest commit. Its end counts
+/// only once the rollout waits for nothing more, because the scout, the unpinned cluster that follows the Git branches, has to
+/// look for commits again after it.
 fn final_outcome(report: &Report, first_change: u64) -> Option<Result<(), Failure>> {
     if let Some(problem) = &report.problem {
         let is_lasting = LASTING_PROBLEMS.contains(&problem.reason.as_str());

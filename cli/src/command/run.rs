@@ -66,7 +66,8 @@ pub(super) struct Options {
     start: Start,
 }
 
-/// Starts the command at the chosen agents and follows it, or with `--list` prints the commands that are offered.
+/// Starts the command at the chosen agents, or with `--local` at this host's runner, and shows its output and outcome. With
+/// `--list`, it only prints the commands that the runners offer.
 pub(super) async fn run(options: Options, remote: &Remote) -> Result<(), Failure> {
     let Options { command, args, mut agents, selector, all, max_parallel, stop_after, .. } = options;
     if options.list {

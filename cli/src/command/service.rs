@@ -1,4 +1,5 @@
-//! `service`: lists, checks, starts and stops the services of sessions, which are ports with a health check.
+//! `service`: lists, checks, starts and stops services. A service is a port with a health check in a session, which here is a
+//! workspace at an agent's runner.
 
 use clap::{Args, Subcommand};
 use http::Method;

@@ -1,4 +1,5 @@
-//! `session`: manages workspaces at an agent, which outlive the commands that run in them.
+//! `session`: manages sessions, which here are workspaces at an agent's runner that outlive the commands that run in them. They
+//! have nothing to do with an agent's connection to the principal.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -85,7 +86,7 @@ pub(super) struct One {
     output: Output,
 }
 
-/// A change of a session's state that the user asks for.
+/// A change of state that the user asks for in a session, which is a workspace at an agent's runner.
 enum Transition {
     Create { file: Name },
     Start,
@@ -143,7 +144,8 @@ pub(super) async fn run(verb: Verb, remote: &Remote) -> Result<(), Failure> {
     }
 }
 
-/// Begins a transition of one session, waits for its end, and prints the session. Fails unless it has reached its goal.
+/// Creates, starts, stops or destroys one workspace session, waits for the result, and prints the session. Fails unless it has
+/// reached the requested state. An unknown name fails, too, except in `destroy --ignore-not-found`.
 async fn change(remote: &Remote, one: One, transition: Transition) -> Result<(), Failure> {
     let One { name, at, output: Output { output: format } } = one;
     let agent = remote.agent(at)?;
@@ -213,8 +215,9 @@ fn new_name(file: &Name) -> Result<Name, Failure> {
     format!("{:.40}-{:.5}", file.as_str(), Name::random().as_str()).try_into().map_err(Failure::usage)
 }
 
-/// Polls a session until it is in a state that does not change by itself, and returns it. That state may differ from
-/// `goal`. If the wait is long, the runner's messages about its progress are printed.
+/// Polls a session until it is in a state that does not change by itself, or until an attempt to destroy it has failed, and
+/// returns it. Its state may differ from `goal`. The wait has no timeout, and if it is long, the runner's messages about its
+/// progress are printed.
 async fn until_settled(
     api: &ApiClient,
     agent: &AgentName,

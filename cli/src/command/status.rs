@@ -1,4 +1,4 @@
-//! `status` and `top`: show the agents of a principal, once or live.
+//! `status` and `top`: show the agents of all principals of a control plane, once or live.
 
 mod screen;
 

@@ -34,11 +34,12 @@ enum GraphFormat {
     Dot,
 }
 
-/// Prints the lookups between the clusters' catalogs, as a table, as data, or as a graph for Graphviz.
+/// Prints which cluster's edge catalog looks up services of which other cluster, as a table, as data, or as a graph for Graphviz.
 pub(super) async fn run(Options { all, output }: Options, targets: &Targets) -> Result<(), Failure> {
     let principals = ApiClient::of_principals(&targets.control_plane().await?).await?.with_long_timeout();
     let topology: Topology = principals.get(&format!("/api/topology?all={all}")).await?;
-    // Tables leave out the edges that were never used, which come only from joining, and would hide the others.
+    // Tables leave out the edges that were never used, which exist only because a cluster has just connected. They would
+    // hide the others.
     let used: Vec<_> = topology.edges.iter().filter_map(|edge| Some((edge, edge.last_used?))).collect();
     let format = match output {
         GraphFormat::Dot => return output::line(&dot(&topology)),

@@ -92,7 +92,8 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
     }
 }
 
-/// Runs all checks, and returns their findings with the errors before the warnings.
+/// Runs all checks of the control plane, and those of an agent's cluster if `edge` is given. Returns their findings with the
+/// errors before the warnings.
 fn judge(control: &ControlPlane, edge: Option<&Edge>, now: Timestamp) -> Vec<Finding> {
     let mut findings = control::check(control, now);
     if let Some(edge) = edge {

@@ -62,6 +62,9 @@ pub(crate) struct Add {
 }
 
 /// Creates a join token and the agent's namespace at the control plane, and prints the `helm install` for the cluster.
+///
+/// A managed agent gets no namespace if the principal maps by destination. A dry run stores nothing, and prints a placeholder
+/// for the token.
 pub(super) async fn run(site: &Site, targets: &Targets, options: Add) -> Result<(), Failure> {
     let Add { agent, mode, server, chart, ttl, replace, ca_secret_name, dry_run: DryRun { dry_run } } =
         options;
@@ -128,7 +131,8 @@ fn warn_unless_allowed(agent: &AgentName, allowed: &[NamePattern]) {
     }
 }
 
-/// Refuses a name that belongs to the control plane, a machine or another cluster.
+/// Refuses a name that belongs to the control plane, to a machine without Kubernetes or to another cluster. A name such as
+/// `default`, whose namespace Kubernetes uses, only gets a warning.
 async fn check_name(site: &Site, agent: &AgentName) -> Result<(), Failure> {
     // The agent would get the Applications that the control plane deploys itself.
     if agent.as_str() == site.namespace || agent.as_str() == "in-cluster" {
@@ -164,6 +168,7 @@ async fn create_namespace(site: &Site, agent: &AgentName, dry_run: bool) -> Resu
 
 /// The arguments of the `helm install` that installs the agent's chart on a cluster.
 struct Install<'a> {
+    /// The value of `--chart`. `None` means the published chart of this release, or else the one in a checkout.
     chart: Option<&'a str>,
     kubeconfig: Option<&'a Path>,
     context: Option<&'a str>,
@@ -172,6 +177,7 @@ struct Install<'a> {
     image: Option<&'a str>,
     server: &'a HostPort,
     mode: Mode,
+    /// True if the agent needs `--destination-based-mapping`, and with it cluster-wide RBAC.
     by_destination: bool,
     token: &'a str,
 }

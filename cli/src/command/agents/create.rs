@@ -44,7 +44,7 @@ pub(crate) struct Create {
     dry_run: DryRun,
 }
 
-/// Creates the cluster Secret of an agent.
+/// Creates the cluster Secret of an agent, with a new client certificate for Argo CD or the one from `--tls-from-secret`.
 ///
 /// # Errors
 /// The agent is registered already, an option is wrong, or the Secret cannot be written.

@@ -51,6 +51,9 @@ pub(crate) struct Delete {
 
 /// Removes an agent: deletes its unused join tokens, blocks its certificates, waits until it is disconnected, and then
 /// deletes its cluster Secrets.
+///
+/// An agent that has not joined yet only loses its tokens, without a prompt. A dry run makes the checks, and neither prompts
+/// nor waits.
 pub(super) async fn run(site: &Site, options: Delete) -> Result<(), Failure> {
     let Delete { name, force, consent, dry_run } = options;
     // With an unused join token, the cluster could come back.
@@ -118,8 +121,9 @@ fn check_direct(site: &Site, agent: &AgentName, secrets: &[Secret]) -> Result<()
     )))
 }
 
-/// Fails if the agent could log in again after its certificates are blocked, as with a password or SPIRE. An agent that
-/// comes back would carry out the deletions that follow its removal.
+/// Fails if the agent could log in again after its certificates are blocked, as with a password or SPIRE, or if the
+/// principal's options cannot be read. An agent that comes back would carry out the deletions that follow its removal.
+/// Nothing is checked if no installation of a principal is found.
 async fn check_login(site: &Site, agent: &AgentName) -> Result<(), Failure> {
     let remedy = "remove its password or uninstall it, and run this again with --force";
     let Some(installation) = Installation::find(site, Part::Principal).await? else { return Ok(()) };
@@ -175,8 +179,8 @@ async fn check_pauses(site: &Site, agent: &AgentName, secrets: &[Secret]) -> Res
     )))
 }
 
-/// Waits until no principal has a session with the agent. With `force`, it is no failure if the principals cannot be
-/// asked.
+/// Waits until no principal has a session with the agent, and fails after `DISCONNECT_TIMEOUT`. With `force`, it is no failure
+/// if the principals cannot be asked, but an agent that is known to stay connected still is one.
 async fn until_disconnected(site: &Site, agent: &AgentName, force: bool) -> Result<(), Failure> {
     let began = Instant::now();
     loop {

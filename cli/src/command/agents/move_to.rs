@@ -63,7 +63,8 @@ pub(super) async fn run(site: &Site, agent: &AgentName, to: &str) -> Result<(), 
     }
 }
 
-/// Returns the address of the principal that the agent is connected to, or `None` if it is not connected.
+/// Returns the address of the principal that the agent is connected to, or `None` if it is not connected or if only one
+/// principal runs, which reports no address.
 async fn connected_to(site: &Site, agent: &AgentName) -> Result<Option<String>, Failure> {
     let agents = agent_states::agents(site).await?;
     Ok(agents.into_iter().find(|row| row.name == agent.as_str()).and_then(|row| row.principal))

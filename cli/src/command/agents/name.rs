@@ -11,8 +11,8 @@ use crate::operator::cluster_secrets::cluster_secrets;
 /// Returns the name of the agent's cluster Secret, or `None` if it has none.
 ///
 /// # Errors
-/// Another cluster has the name. With a second Secret, ApplicationSets would generate the cluster's Applications twice, and
-/// its name would lead nowhere.
+/// Another cluster's Secret has the name, or Argo CD reaches a cluster of this name directly, without the agent. With a second
+/// Secret, ApplicationSets would generate the cluster's Applications twice, and Argo CD could not resolve the name.
 pub(super) async fn own_secret(site: &Site, name: &AgentName) -> Result<Option<String>, Failure> {
     let mut own = None;
     for secret in cluster_secrets(site, name).await? {

@@ -136,6 +136,7 @@ struct UnusedToken {
     id: String,
     agent: String,
     expires: String,
+    /// `good` or `expired`.
     state: &'static str,
 }
 
@@ -165,7 +166,10 @@ pub(super) struct Terms<'a> {
 }
 
 impl Terms<'_> {
-    /// Stores a new token at the control plane, and returns it with the time at which it expires.
+    /// Stores a new token at the control plane, and returns it with the time at which it expires. A dry run stores nothing.
+    ///
+    /// With `replace`, it also records in the registry that another cluster may take the agent's name. Without, it warns if the
+    /// name is in use.
     pub(super) async fn issue(&self, site: &Site) -> Result<(JoinToken, Timestamp), Failure> {
         let (token, expires) = issue(site, self.agent, self.ca_secret_name, self.ttl, self.dry_run).await?;
         if !self.replace {
@@ -194,7 +198,8 @@ pub(super) async fn check_no_machine(site: &Site, agent: &AgentName) -> Result<(
     Ok(())
 }
 
-/// Creates a join token for a cluster or a machine, and prints it with the command that uses it.
+/// Creates a join token, and prints it with the command that uses it. With `--machine`, the token is for a machine without
+/// Kubernetes, which is also registered at the control plane. A dry run stores nothing and prints no token.
 async fn create(targets: &Targets, options: Create) -> Result<(), Failure> {
     check_ttl(options.ttl)?;
     let server = options.server.as_deref().map(principal_address).transpose()?;
@@ -257,7 +262,7 @@ async fn create(targets: &Targets, options: Create) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Prints the unused tokens, sorted by agent and expiry.
+/// Prints the unused tokens, including expired ones, sorted by agent and expiry.
 async fn list(targets: &Targets, format: Format) -> Result<(), Failure> {
     let found = token_secrets(&targets.control_plane().await?.api()).await?;
     let mut tokens: Vec<StoredToken> = found.iter().flat_map(join_secret::all).collect();
@@ -275,7 +280,8 @@ async fn list(targets: &Targets, format: Format) -> Result<(), Failure> {
     })
 }
 
-/// Deletes the tokens with these IDs, and withdraws the permission to replace a cluster that came with them.
+/// Deletes the tokens with these IDs, and withdraws the permission to replace a cluster that `--replace` gave with them. An
+/// unknown ID fails before any token is deleted. A dry run only names the tokens.
 pub(super) async fn delete(site: &Site, ids: &[String], dry_run: DryRun) -> Result<(), Failure> {
     if let Some(id) = ids.iter().find(|id| !join_token::is_token_id(id)) {
         return Err(

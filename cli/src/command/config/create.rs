@@ -24,7 +24,8 @@ pub(crate) struct Create {
 }
 
 impl Create {
-    /// Asks the user about each context of the kubeconfig, and writes the answers to `--output-path` or `default_path`.
+    /// Asks the user about each context of the kubeconfig, and writes the answers to `--output-path` or `default_path`. An
+    /// existing file is replaced as a whole, after the user has consented.
     pub(super) async fn run(self, default_path: PathBuf) -> Result<(), Failure> {
         let path = self.kubeconfig_path.or_else(|| in_home(".kube/config"));
         let path = path.or_fail("there is no home directory to search for a kubeconfig");

@@ -35,7 +35,8 @@ struct Row {
 }
 
 impl Show {
-    /// Finds the workload of the principal or agent, and prints its options with the origin of each value.
+    /// Finds the workload of the principal or agent, and prints its options with the origin of each value. Options that are
+    /// not set anywhere are printed only with `--all`.
     pub(super) async fn run(self, targets: &Targets) -> Result<(), Failure> {
         let targets = &self.namespace.map_or_else(|| targets.clone(), |namespace| targets.within(namespace));
         let part = self.part;

@@ -31,7 +31,8 @@ const RECREATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of Applications that are read or restored concurrently.
 const CONCURRENCY: usize = 16;
 
-/// Returns an Application that is being deleted in the form in which a user would create it.
+/// Returns an Application that is being deleted in the form in which a user would create it: without server-set fields, status,
+/// operation, and the finalizers that Kubernetes and Argo CD add by themselves. The finalizer for a cascading deletion stays.
 ///
 /// The result has no owner, because the owner would delete it again, with its workload. An ApplicationSet adopts the
 /// Application when it generates that name again.
@@ -117,7 +118,10 @@ async fn check_permissions(site: &Site, deleting: &[Object]) -> Result<(), Failu
     Ok(())
 }
 
-/// Restores the Applications of the selected deletions, after the user has consented.
+/// Creates the original Applications of the selected deletions again, after the user has consented. Deletions whose original is
+/// not being deleted any more are skipped, and it fails if none is left. A dry run ends after the check of permissions.
+///
+/// The Applications are first saved in a file in the current directory, which stays if one of them cannot be restored.
 pub(super) async fn cancel(
     site: &Site,
     selected: &[&HeldDeletion],

@@ -16,8 +16,10 @@ use crate::operator::outside_pods::LABEL as ADDRESS;
 pub(super) enum Stage {
     Crd,
     Namespace,
-    /// Applications, AppProjects and rollouts. They must exist before the keys that let agents connect.
+    /// The kinds of Argo CD and Tiphys, such as Applications, AppProjects and rollouts. They must exist before the Secrets with
+    /// the certificates and keys that let agents connect.
     Declared,
+    /// All other kinds, such as Secrets and ConfigMaps.
     Rest,
 }
 
@@ -50,8 +52,10 @@ fn is_local(object: &DynamicObject, name: &str, resource: &ApiResource, stage: S
     }
 }
 
-/// Returns the object without the fields that an API server sets, or `None` if it is not exported. `has_status` is true
-/// if its kind has a status subresource, so that a status could not be created with the object.
+/// Returns the object without the fields that an API server sets, or `None` if it is being deleted or is not exported. An object
+/// of a synchronised kind gets a record of its first UID, so that its copies on the clusters still belong to it.
+///
+/// `has_status` is true if its kind has a status subresource, so that a status could not be created with the object.
 pub(super) fn for_export(
     mut object: DynamicObject,
     resource: &ApiResource,

@@ -105,8 +105,8 @@ impl Item<'_> {
         }
     }
 
-    /// Applies the object unless the cluster has it already, and waits until a CRD is served. The request fails if the
-    /// existing object has changed since the dry run.
+    /// Applies the object unless the dry run has found it unchanged. If it is a CRD, this also waits until the API server serves
+    /// it. The request fails if the existing object has changed since the dry run.
     async fn apply(&self, target: &Target) -> Result<(), Failure> {
         let version = match &self.verdict {
             Verdict::Known(Outcome::Same, _) => return Ok(()),
@@ -125,11 +125,13 @@ impl Item<'_> {
     }
 }
 
-/// Applies all objects after a dry run.
+/// Makes a server-side dry run of all objects, and then applies them unless `--dry-run` is given. If existing objects would
+/// change, the user is asked first.
 ///
 /// # Errors
-/// An object is rejected, a private key would be replaced, or the user declines. Then at most CRDs and
-/// namespaces were created, which the dry run of other objects needs.
+/// The dry run of an object is rejected, a private key would be replaced without `--replace-keys`, or the user declines. Then
+/// at most CRDs and namespaces were applied, which the dry run of other objects needs. If a write fails after its dry run, the
+/// objects before it stay applied.
 pub(super) async fn apply(target: &Target, kinds: &[ExportedKind], options: &Options) -> Result<(), Failure> {
     let mut items = items(kinds);
     dry_run_all(target, &mut items, Prerequisites::Pending).await;

@@ -110,7 +110,8 @@ impl Context {
         conflicts
     }
 
-    /// Adds the context to a kubeconfig, and keeps all other entries and fields.
+    /// Adds the cluster, the user and the context to a kubeconfig, which may be null. It replaces those that are called `name`,
+    /// and keeps all other entries and fields. The context becomes the current one with `make_current`, or if none is current.
     pub(super) fn add_to(&self, kubeconfig: Value, name: &str, make_current: bool) -> Result<Value, Failure> {
         let mut document = match kubeconfig {
             Value::Null => Map::new(),

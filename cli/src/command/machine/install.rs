@@ -1,4 +1,4 @@
-//! `machine install`: installs agent and runner on a machine, in one session of the user's own ssh.
+//! `machine install`: installs agent and runner on a machine without Kubernetes, in one session of the user's own ssh.
 //!
 //! On the machine, `install.sh` prints a line to request each program, and then starts [`setup`](super::setup). Nothing is
 //! sent before it is requested, because `head` may read ahead. The token is sent on stdin, where no other account sees it.
@@ -56,7 +56,8 @@ pub(super) struct Options {
     ssh: Vec<String>,
 }
 
-/// Copies the programs to the machine over ssh, registers it at the control plane, and lets `machine setup` install them.
+/// Copies both binaries to the remote machine over ssh, registers it at the control plane, and lets `machine setup` install
+/// them there.
 pub(super) async fn run(options: Options, targets: &Targets) -> Result<(), Failure> {
     // Mistakes on the command line are reported before anything is copied.
     parse_labels(&options.label)?;
@@ -120,7 +121,7 @@ async fn remote_command(programs: &[PathBuf; 2]) -> Result<String, Failure> {
     shlex::try_join(words.iter().map(String::as_str)).or_fail("cannot quote the command")
 }
 
-/// The facts about an executable file that `install.sh` needs.
+/// The properties of an executable file that `install.sh` needs.
 struct Binary {
     /// The CPU architecture, as `uname -m` names it.
     architecture: &'static str,
@@ -145,7 +146,8 @@ async fn inspect(path: &Path) -> Result<Binary, Failure> {
     }
 }
 
-/// Sends each program when the machine requests it, reads the machine's facts, and answers with the plan.
+/// Talks to the remote machine through ssh's stdin and stdout: sends each binary when it is requested, reads the machine's host
+/// name and join state (`Facts`), registers it at the control plane, and answers with the principal's URL and a token (`Plan`).
 ///
 /// Returns false if the machine has ended the session before it got the plan. It has then said why on stderr.
 async fn converse(
@@ -169,8 +171,8 @@ async fn converse(
     Ok(true)
 }
 
-/// Returns the machine's next line that begins with [`MARK`], without the mark, or `None` at the end of its output. Other
-/// lines are shown to the user.
+/// Returns the remote machine's next line that begins with the prefix [`MARK`], without that prefix, or `None` at the end of its
+/// output. Other lines are shown to the user.
 async fn next_request(lines: &mut Lines<BufReader<ChildStdout>>) -> Result<Option<String>, Failure> {
     while let Some(line) = lines.next_line().await.or_fail("cannot read from ssh")? {
         match line.strip_prefix(MARK) {
@@ -182,7 +184,8 @@ async fn next_request(lines: &mut Lines<BufReader<ChildStdout>>) -> Result<Optio
     Ok(None)
 }
 
-/// Registers the machine at the control plane, and returns its configuration, with a new token if it needs one.
+/// Registers the remote machine at the control plane, and returns the values for its `agent.yaml`, with a new join token if it
+/// needs one.
 async fn plan(options: &Options, site: &Site, facts: Facts) -> Result<Plan, Failure> {
     let labels = parse_labels(&options.label)?;
     let name = choose_name(options, &facts)?;
@@ -202,7 +205,8 @@ async fn plan(options: &Options, site: &Site, facts: Facts) -> Result<Plan, Fail
     Ok(plan)
 }
 
-/// Returns the name for the machine's agent: `--name`, or else the name under which it has joined, or else its host name.
+/// Returns the name for the machine's agent: `--name`, or else the name under which it has joined, or else the first label of
+/// its host name. A machine that has a certificate from elsewhere than a join needs `--name`.
 fn choose_name(options: &Options, facts: &Facts) -> Result<AgentName, Failure> {
     if let Some(name) = &options.name {
         return Ok(name.clone());

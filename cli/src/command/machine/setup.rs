@@ -1,7 +1,8 @@
 //! `machine setup`: the part of `machine install` that runs on the machine, as root, from a temporary directory with both
 //! programs.
 //!
-//! It checks the machine and prints its [`Facts`], and changes nothing before it has read a [`Plan`] from stdin.
+//! It checks the machine and prints its host name and join state ([`Facts`]). It changes nothing before it has read the values
+//! for `agent.yaml` ([`Plan`]) from stdin.
 
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -18,6 +19,7 @@ use crate::{operator, output};
 
 /// The prefix of the lines that are meant for `machine install`. It sets them apart from lines that a login prints.
 pub(super) const MARK: &str = "tiphys-install:";
+/// The binaries to install. `tiphys-keeper` is the runner's command supervisor.
 pub(super) const PROGRAMS: [&str; 2] = ["tiphys", "tiphys-keeper"];
 const RUNNER_UNIT: &str = "tiphys-runner.service";
 const AGENT_UNIT: &str = "tiphys-machine.service";
@@ -45,7 +47,9 @@ pub(super) struct Facts {
 /// The values that `machine install` sends for the machine's `agent.yaml`. Without a URL, the file stays as it is.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Plan {
+    /// The principal's URL.
     pub(super) url: Option<String>,
+    /// A new join token, or `None` if the machine need not join.
     pub(super) token: Option<String>,
 }
 
@@ -54,7 +58,8 @@ pub(super) fn is_installed() -> bool {
     Path::new("/etc/systemd/system").join(AGENT_UNIT).exists()
 }
 
-/// Checks the machine, exchanges facts and plan with `machine install`, installs agent and runner, and waits for the agent.
+/// Checks this machine, prints its state for `machine install`, and reads the principal's URL and a token from stdin. Then it
+/// installs agent and runner, and waits for the agent to connect. If stdin ends first, it succeeds without changing anything.
 pub(super) fn run() -> Result<(), Failure> {
     // The agent's account must be able to enter the new directories.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
@@ -128,7 +133,8 @@ fn move_into_place(new: &Path, path: &Path) -> std::io::Result<()> {
     fs::rename(new, path)
 }
 
-/// Waits until the new agent has connected or failed, and tells the user which.
+/// Waits until the new agent has connected or failed, and tells the user which. With `has_token`, it is also a failure if the
+/// agent could not use the join token that it was just given.
 async fn report(config: Config, has_token: bool) -> Result<(), Failure> {
     let installed = |failure: Failure| failure.after("the agent was installed");
     let status = control::settled(&config.cache_dir, CONNECT_TIMEOUT).await.map_err(installed)?;

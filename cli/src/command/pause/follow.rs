@@ -1,4 +1,4 @@
-//! Watches how the agents follow a pause, a shutdown or a resume.
+//! Watches how the agents follow a pause, a shutdown or a resume. An agent follows a command once it has applied it.
 
 use std::time::Duration;
 
@@ -49,8 +49,8 @@ impl AgentRow {
             || self.ignored_pauses.contains(&command.version)
     }
 
-    /// Returns true if `command` applies to this agent, and the agent does not follow it yet. A disconnected agent counts
-    /// as late, unless `ignore_away` is set.
+    /// Returns true if `command` applies to this agent, and the agent has not applied it yet. A disconnected agent counts as
+    /// late, and after a resume so does one that cannot reach its API server, unless `ignore_away` is set.
     fn is_late(&self, command: &Record, ignore_away: bool) -> bool {
         // An agent that cannot reach its API server cannot remove the sync windows after a resume.
         let is_disconnected =
@@ -58,7 +58,8 @@ impl AgentRow {
         self.is_selected(command) && (self.state == "pausing" || (is_disconnected && !ignore_away))
     }
 
-    /// Returns true if the agent still reports a pause that the log has lost, and that `resume` ends if it selects the agent.
+    /// Returns true if the agent still reports a pause from the fleet's log that `resume` ends, provided that it selects the
+    /// agent. Pauses that were set at the agent itself, with version 0, do not count.
     fn may_be_resumed(&self, resume: &Record) -> bool {
         self.details.agent_pauses.iter().any(|pause| pause.version > 0 && resume.is_end_of(pause))
     }
@@ -71,8 +72,8 @@ impl AgentRow {
     }
 }
 
-/// Waits briefly until all agents that `pause` selects have stopped, and prints their states. It fails only if the pause
-/// selects no agent: late agents and unknown states are no failure, because the pause is stored.
+/// Waits briefly until no agent that `pause` selects is still applying it, and prints the states of all agents. It fails only if
+/// the fleet has agents and the pause selects none: late agents and unknown states are no failure, because the pause is stored.
 pub(super) async fn follow(site: &Site, pause: &Record) -> Result<(), Failure> {
     let began = Instant::now();
     loop {
@@ -148,11 +149,12 @@ fn unselected() -> Failure {
     )
 }
 
-/// Waits until the `selected` agents follow all `commands`. After a success, nothing deploys on the clusters that a pause
-/// among the commands selects.
+/// Waits until the `selected` agents have applied all `commands`. After a success, nothing deploys on the clusters that a pause
+/// among the commands selects, except on those that `--ignore-away` and `--ignore-advisory` leave out.
 ///
 /// # Errors
-/// An agent is late or may keep deploying, or the newest command is a pause that has ended or selects no agent.
+/// An agent has not applied a command in time or may keep deploying, or the newest command is a pause that has ended meanwhile
+/// or does not select the agents.
 pub(super) async fn wait(
     site: &Site,
     commands: &[Record],

@@ -1,5 +1,5 @@
-//! Reads the fleet's log, and adds commands to it. This needs no running principal, except for users who may not write
-//! ConfigMaps.
+//! Reads the fleet's log, the ConfigMaps with the operators' pauses and resumes, and adds commands to it. This needs no running
+//! principal, except for users who may not read or write ConfigMaps.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ pub(super) enum Position {
     End,
 }
 
-/// Returns all commands in the fleet's log, the oldest first.
+/// Returns all commands in the fleet's log, the oldest first. A principal is asked if the user may not list the ConfigMaps.
 pub(super) async fn read_log(site: &Site) -> Result<Vec<Record>, Failure> {
     let records = pause_log::list(&site.api::<ConfigMap>()).await;
     let what = format!("cannot read the fleet's log in namespace {}", site.namespace);
@@ -131,7 +131,8 @@ pub(super) fn refused(invalid: Invalid) -> Failure {
     }
 }
 
-/// Refuses a selector that selects no agent, because the command would have no effect.
+/// Refuses a selector that selects no agent, because the command would have no effect. If the cluster Secrets cannot be listed,
+/// every selector is accepted.
 async fn check_selector(site: &Site, selector: &str) -> Result<(), Failure> {
     let selected = Selector::parse(selector).unwrap_or_default();
     // A selector that matches an empty set of labels may select agents that have no cluster Secret.

@@ -16,7 +16,8 @@ use crate::output::{self, Format, Table};
 /// The version of a pause that was set at the agent itself, and not in the fleet's log.
 const LOCAL: u64 = 0;
 
-/// Prints the pauses in force, the schedules, the exempt Applications, and the states of the `selected` agents.
+/// Prints the pauses in force, the schedules, the exempt Applications, and the states of the `selected` agents. JSON and YAML
+/// have only the pauses in force.
 pub(super) async fn print_status(site: &Site, format: Format, selected: &Selected) -> Result<(), Failure> {
     let now = clock::now();
     let (resumes, mut records): (Vec<Record>, Vec<Record>) = relevant(&read_log(site).await?, now)

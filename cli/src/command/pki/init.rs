@@ -1,4 +1,5 @@
-//! `pki init`: creates the CA. Given the principal's host names, it also creates all other keys of a control plane.
+//! `pki init`: creates the CA. Given the principal's host names, it also creates the certificates of principal and resource proxy
+//! and the JWT signing key.
 
 use clap::{ArgAction, Args};
 use k8s_openapi::api::core::v1::Secret;
@@ -99,6 +100,9 @@ fn servers(namespace: &str, hosts: &[String]) -> [TlsServer; 2] {
 
 /// Creates those of the CA, the servers' certificates and the JWT signing key that do not exist. It replaces nothing, so
 /// that the command can be repeated.
+///
+/// # Errors
+/// The principal's existing certificate lacks one of the `hosts`, or a server's certificate exists without the CA.
 async fn create_missing(site: &Site, options: &Init, hosts: &[String]) -> Result<(), Failure> {
     let mut kept = Vec::new();
     for name in [names::CA, names::PRINCIPAL_TLS, names::PROXY_TLS, names::JWT] {

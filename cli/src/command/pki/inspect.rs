@@ -61,7 +61,7 @@ enum Unreadable {
 }
 
 /// Describes the certificates of the control plane, or with `full` prints them in PEM. If one is unreadable, the command
-/// fails only after it has shown the others.
+/// fails only after it has shown the others. A missing CA fails at once, and another missing certificate is no failure.
 pub(super) async fn run(targets: &Targets, format: Format, full: bool) -> Result<(), Failure> {
     let site = targets.control_plane().await?;
     let mut report = Report::default();

@@ -143,7 +143,7 @@ impl Issue {
 
 impl Agent {
     /// Issues the agent's client certificate with the control plane's CA, and stores it on the agent's cluster, together
-    /// with the CA's certificate.
+    /// with the CA's certificate. Both may be the same cluster only with `--same-context`, and in different namespaces.
     async fn run(self, targets: &Targets) -> Result<(), Failure> {
         let control = targets.control_plane().await?;
         let edge = if self.same_context && !targets.names_agent_cluster() {

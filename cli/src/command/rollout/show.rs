@@ -172,7 +172,8 @@ fn summary(wave: &Wave) -> String {
     parts.join(", ")
 }
 
-/// Describes the clusters of a wave: the number of the pinned ones with their revision, and the name of each scout.
+/// Describes the clusters of a wave: the number of the pinned ones with their revision, and the name of each scout. A scout is
+/// not pinned, and follows the Git branches so that the rollout notices new commits.
 fn describe_clusters(clusters: &[Cluster]) -> String {
     let (scouts, pinned): (Vec<_>, Vec<_>) = clusters.iter().partition(|cluster| cluster.is_scout);
     let revisions = pinned.iter().map(|cluster| cluster.revision.as_str());

@@ -41,8 +41,8 @@ pub(super) fn check(findings: &mut Findings<'_>, control: &ControlPlane, ca: Opt
     }
 }
 
-/// Checks that the agent in a cluster Secret's label is the one in its server URL. Returns that agent, or `None` if the
-/// Secret has no such label or the two differ.
+/// Checks that the agent in a cluster Secret's label, `labelled`, is the one in its server URL, if that names one. Returns that
+/// agent, or `None` if the Secret has no such label or the two differ.
 fn check_agent_label<'a>(
     findings: &mut Findings<'_>,
     name: &str,
@@ -136,8 +136,8 @@ fn has_token(cluster: &Cluster) -> bool {
     cluster.config.contains_key("bearerToken")
 }
 
-/// Checks that the server URL in a cluster Secret leads to the agent, and that the `proxy`'s certificate is valid for its
-/// host. `at` names the Secret in messages.
+/// Checks that the server URL in a cluster Secret leads to the agent. Unless the Secret has a bearer token, the `proxy`'s
+/// certificate must also be valid for its host. `at` names the Secret in messages.
 fn check_server(findings: &mut Findings<'_>, agent: &str, at: &str, cluster: &Cluster, proxy: Option<&[u8]>) {
     let address = format!("`agent reconfigure {agent} --resource-proxy-server HOST:PORT`");
     let server = &cluster.server;

@@ -36,7 +36,7 @@ const PROXY: SecretRemedies = SecretRemedies {
     remake: "`pki issue resource-proxy --dns argocd-agent-resource-proxy --upsert`",
 };
 
-/// Runs all checks of the control plane, and returns their findings.
+/// Runs all checks of the control plane, and returns their findings. It ends early if the principal's namespace does not exist.
 pub(super) fn check(control: &ControlPlane, now: Timestamp) -> Vec<Finding> {
     let facts = &control.facts;
     let mut findings = Findings { side: "control plane", facts, now, all: Vec::new() };
@@ -151,7 +151,8 @@ fn check_clock(findings: &mut Findings<'_>) {
     }
 }
 
-/// Checks the principal's Secrets. Returns the CA certificates that agents' certificates must be signed by.
+/// Checks the principal's Secrets. Returns the CA certificates that agents' certificates must be signed by, in PEM, or `None` if
+/// they are not in a Secret or cannot be read or used.
 fn check_secrets(findings: &mut Findings<'_>, control: &ControlPlane) -> Option<Vec<u8>> {
     let options = &control.options;
     let mut ca = None;
@@ -326,7 +327,8 @@ fn check_agent_projects(
     }
 }
 
-/// Reports Applications in the principal's own namespace, which no agent gets if agents are mapped by namespace.
+/// Reports Applications in the principal's own namespace, which no agent gets if agents are mapped by namespace and none is
+/// named like it.
 fn check_own_namespace(findings: &mut Findings<'_>, control: &ControlPlane) {
     let ControlPlane { facts, options } = control;
     let applications = facts.applications.iter().flatten();
@@ -342,7 +344,8 @@ fn check_own_namespace(findings: &mut Findings<'_>, control: &ControlPlane) {
     }
 }
 
-/// Finds Applications whose destination is an agent, but whose namespace the principal does not serve.
+/// With mapping by destination, reports Applications whose destination is an agent, but whose namespace is not in the principal's
+/// `--allowed-namespaces`.
 fn check_served_namespaces(findings: &mut Findings<'_>, control: &ControlPlane) {
     if !control.options.by_destination {
         return;

@@ -27,8 +27,8 @@ const CA: SecretRemedies = SecretRemedies {
     remake: "`pki propagate --force`, after the control plane's CA is valid",
 };
 
-/// Runs all checks of an agent's cluster, and returns their findings. Checks are skipped if they need a namespace, options
-/// or a certificate that an earlier check has reported as missing.
+/// Runs all checks of an agent's cluster, and returns their findings. It ends early if the agent's namespace does not exist or
+/// its options cannot be loaded. The checks that need the agent's name are skipped unless its certificate is read from a Secret.
 pub(super) fn check(edge: &Edge, control: &ControlPlane, now: Timestamp) -> Vec<Finding> {
     let facts = &edge.facts;
     let mut findings = Findings { side: "agent", facts, now, all: Vec::new() };
@@ -102,7 +102,8 @@ fn check_mapping(findings: &mut Findings<'_>, options: &Settings, control: &Cont
     }
 }
 
-/// Checks the agent's Secrets, and that each side accepts the other's certificate. Returns the agent's certificate.
+/// Checks the agent's Secrets, and that each side accepts the other's certificate. Returns the agent's certificate, or `None` if
+/// that is not in a Secret or cannot be read.
 fn check_secrets(
     findings: &mut Findings<'_>,
     options: &Settings,

@@ -62,7 +62,7 @@ pub(super) async fn control_plane(site: &Site, own: &OwnOptions) -> Result<Contr
 }
 
 /// Reads an agent's cluster, and skips the objects that the user may not read. With `dial`, it also makes a test
-/// connection to the principal, for which these options override the agent's own for the message bus.
+/// connection to the principal from this host. The options in `dial` override the agent's own for NATS.
 ///
 /// # Errors
 /// The API server cannot be reached, or rejects the user's credentials.
@@ -100,7 +100,8 @@ pub(super) async fn edge(site: &Site, own: &OwnOptions, dial: Option<&BusOptions
 }
 
 /// Finds the workload of the principal or agent, unless the user has given its options after `--`. Returns the
-/// installation, and its settings if `validate` accepts its options. Problems are recorded in `facts`.
+/// installation, and its settings if `validate` accepts its options. Problems are recorded in `facts`, except that a file cannot
+/// be read: the settings are then `None` without a finding.
 async fn installation<T: clap::Args, S>(
     site: &Site,
     part: Part,
@@ -356,8 +357,8 @@ async fn clocks(site: &Site) -> Option<(Timestamp, Timestamp)> {
     Some((server_time, clock::now()))
 }
 
-/// Connects to the principal as the agent would, and returns the problem if that fails. It returns `None` without trying
-/// if the agent's credentials cannot be used, because other checks report that.
+/// Connects to the principal as the agent would, and returns the problem if that fails. It returns `None` on success, and also
+/// without trying if the agent uses SPIRE, or if its CA is not in a readable Secret or its credentials cannot be used.
 async fn test_connection(
     facts: &Facts,
     settings: &agent_options::Settings,

@@ -38,7 +38,8 @@ pub(super) struct Trust<'a> {
 const EXPIRY_WARNING_SECONDS: i64 = 14 * 24 * 60 * 60;
 
 /// Checks that the Secret `name` exists, and holds a certificate that is valid now with its matching key. `owner` says in
-/// messages whose certificate it is. Returns the certificate if it can be read.
+/// messages whose certificate it is. Returns the certificate if it can be read, even if it has problems. If the user may not list
+/// Secrets, it reports nothing.
 pub(super) fn check_key_pair(
     findings: &mut Findings<'_>,
     name: &str,
@@ -163,7 +164,8 @@ pub(super) fn check_trusted(
     }
 }
 
-/// Checks the CA certificates in a Secret, and returns them in PEM. While a CA is being replaced, there are several.
+/// Checks the CA certificates in a Secret, and returns them in PEM. While a CA is being replaced, there are several. Returns
+/// `None` if the Secret is missing or has no CA certificate, and without a finding if the user may not list Secrets.
 pub(super) fn check_ca(
     findings: &mut Findings<'_>,
     name: &str,

@@ -15,7 +15,8 @@ fn secret(pair: &KeyPair) -> Option<&String> {
     }
 }
 
-/// Returns the options to assume for a principal whose own cannot be read. They are chosen to cause no further findings.
+/// Returns the options to assume for a principal whose own cannot be read: the default names of Secrets, both proxies, all
+/// namespaces allowed, and mapping by namespace. The checks run with these as if they were the real ones.
 pub(super) fn unknown() -> PrincipalOptions {
     PrincipalOptions {
         allowed: NamePattern::new("*").into_iter().collect(),

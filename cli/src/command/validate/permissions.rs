@@ -93,7 +93,7 @@ pub(in crate::command) fn of_principal_for_kinds(namespace: &str) -> Vec<Need> {
 }
 
 /// Returns the permissions that a principal in `namespace` needs: for Argo CD's kinds, for its own ConfigMaps, and for
-/// the Applications in the namespaces of the `agents`.
+/// the Applications in the namespaces of the first `MAX_AGENTS` of the `agents`.
 pub(super) fn of_principal(namespace: &str, agents: impl Iterator<Item = AgentName>) -> Vec<Need> {
     let own = Some(namespace);
     let mut needs = of_principal_for_kinds(namespace);
@@ -162,7 +162,8 @@ pub(super) fn of_catalog(part: Part) -> Vec<Need> {
     }
 }
 
-/// Asks the API server for each permission, and records missing ones in `facts`.
+/// Asks the API server whether the installation's ServiceAccount has each permission, or the current user if it has no account,
+/// and records missing ones in `facts`. If a review fails, the remaining permissions are not checked.
 pub(super) async fn check(site: &Site, installation: &Installation, needs: Vec<Need>, facts: &mut Facts) {
     let account = installation.service_account.as_ref();
     facts.identity = match account {

@@ -18,10 +18,11 @@ use crate::operator::machine::is_machine;
 /// The name of the ConfigMap with the options of Argo CD's components.
 pub(super) const PARAMS: &str = "argocd-cmd-params-cm";
 
-/// The state of the principal's or the agent's cluster. Unless a field says otherwise, `None` means that the user may not
-/// read it.
+/// Everything that `validate` has read from one cluster, the principal's or the agent's. Unless a field says otherwise, `None`
+/// means that the user may not read it.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Facts {
+    /// The namespace of the principal or agent.
     pub(super) namespace: String,
     /// The names of all namespaces of the cluster.
     pub(super) namespaces: Option<BTreeSet<String>>,
@@ -45,7 +46,7 @@ pub(super) struct Facts {
     pub(super) denied: Vec<String>,
     /// The account whose permissions were checked, in words for a message, such as `the current user`.
     pub(super) identity: String,
-    /// The time of the API server's clock, and that of the local clock at the same moment.
+    /// The time of the API server's clock and that of the local clock at the same moment, or `None` if the server gave no time.
     pub(super) clock: Option<(Timestamp, Timestamp)>,
     /// True if the workload of the principal or agent was found, or if its options were given after `--`.
     pub(super) is_deployed: Option<bool>,
@@ -58,11 +59,15 @@ pub(super) struct Facts {
 /// The principal's options that the checks need.
 #[derive(Debug, Clone, Default)]
 pub(super) struct PrincipalOptions {
+    /// The patterns in `--allowed-namespaces`.
     pub(super) allowed: Vec<NamePattern>,
+    /// True with `--destination-based-mapping`: an Application's destination chooses its agent, and not its namespace.
     pub(super) by_destination: bool,
     pub(super) ignores_destinations: bool,
+    /// True if repository Secrets that name no AppProject are synchronised, too.
     pub(super) syncs_unscoped_repositories: bool,
-    /// The patterns in `--repo-server-agents`, or `None` if the principal's options are unknown.
+    /// The patterns for the agents whose manifests the control plane renders (`--repo-server-agents`), or `None` if the
+    /// principal's options are unknown.
     pub(super) rendered: Option<Vec<NamePattern>>,
     /// The name of the Secret with the principal's certificate, or `None` if that is not in a Secret.
     pub(super) tls: Option<String>,
@@ -74,6 +79,7 @@ pub(super) struct PrincipalOptions {
     pub(super) jwt: Option<String>,
     pub(super) creates_namespaces: bool,
     pub(super) redis_proxy: bool,
+    /// True if the resource proxy is enabled.
     pub(super) proxy: bool,
     /// True if clusters can join with a token.
     pub(super) joins: bool,
@@ -81,6 +87,7 @@ pub(super) struct PrincipalOptions {
     pub(super) registers: bool,
 }
 
+/// The state of the control plane's cluster, with the principal's options.
 #[derive(Debug, Clone)]
 pub(super) struct ControlPlane {
     pub(super) facts: Facts,
@@ -91,7 +98,7 @@ pub(super) struct ControlPlane {
 #[derive(Debug, Clone)]
 pub(super) struct Edge {
     pub(super) facts: Facts,
-    /// The agent's settings, or `None` if its options are invalid.
+    /// The agent's settings, or `None` if its options are invalid or name files that cannot be read on this host.
     pub(super) options: Option<Settings>,
     /// The reason why the test connection to the principal has failed, if it has.
     pub(super) unreachable: Option<Problem>,

@@ -13,7 +13,8 @@ use super::snapshot::{ControlPlane, Facts, PARAMS, is_repository};
 const SERVICE: &str = "argocd-agent-agent-repo-server";
 
 /// Checks that principal and agent agree on whether the control plane renders the manifests of the agent `name`. If it
-/// does, the cluster's Argo CD must get them from the agent, and needs no credentials for Git.
+/// does, the cluster's Argo CD must get them from the agent, and needs no credentials for Git. Nothing is checked for an
+/// autonomous agent, or if the principal's options are unknown.
 pub(super) fn check(
     findings: &mut Findings<'_>,
     name: &AgentName,
