@@ -1,4 +1,5 @@
-//! Processes that run until they are stopped: principal, agent, runner, catalog and the agent of a machine.
+//! Processes that run until they are stopped: principal, agent, runner, catalog, and the agent of a host without Kubernetes
+//! (a "machine").
 
 pub(crate) mod admin;
 pub(crate) mod agent;

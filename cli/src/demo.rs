@@ -58,7 +58,7 @@ pub(crate) fn run(command: &Command, given: &ArgMatches) -> Result<(), Failure> 
     runtime::run(workers, |stop| play(options, levels, stop))
 }
 
-/// Starts the fleet, runs the demo until it ends, a part fails or `stop` is cancelled, and then shuts everything down.
+/// Starts the fleet, runs the demo until it ends, one of its tasks fails or `stop` is cancelled, and then shuts everything down.
 async fn play(options: Options, levels: LevelControl, stop: CancellationToken) -> Result<(), Failure> {
     let begin = Instant::now();
     let ledger = Arc::new(Ledger::new().or_fail("cannot start the measurement")?);
@@ -103,8 +103,8 @@ impl Stopwatch {
     }
 }
 
-/// Waits for the agents and writes the applications. Then it shows the live view or, with `--once`, waits for convergence and
-/// prints a summary. `begin` is when the demo started.
+/// Waits for the agents and writes the applications. Then it shows the live view or, with `--once`, waits for convergence, prints
+/// a summary, and fails if not everything has converged. `begin` is when the demo started.
 async fn deploy_and_show(
     options: &Options,
     fleet: &Fleet,

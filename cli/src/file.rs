@@ -1,4 +1,4 @@
-//! Reads and writes files that hold keys.
+//! Reads and writes files that may hold credentials, such as kubeconfigs.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -18,7 +18,8 @@ pub(crate) fn read(path: &Path) -> Result<Option<String>, Failure> {
     if text.trim().is_empty() { Ok(None) } else { Ok(Some(text)) }
 }
 
-/// Replaces the file atomically. Only its owner can read it. If `path` is a symbolic link, its target is replaced.
+/// Creates or replaces the file atomically, and creates missing directories. Only its owner can read it. If `path` is a symbolic
+/// link, its target is replaced.
 pub(crate) fn replace(path: &Path, text: &str) -> io::Result<()> {
     let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let folder =

@@ -23,8 +23,8 @@ pub(crate) fn registry() -> Result<Registry, Failure> {
     Ok(registry)
 }
 
-/// The listeners for metrics, health checks and profiles. They stay open between calls of [`Self::serve_during`], so that no
-/// other process can take their ports.
+/// The listeners for metrics, health checks and profiles, each `None` if its port is turned off. They stay open between calls
+/// of [`Self::serve_during`], so that no other process can take their ports.
 pub(crate) struct Ports {
     metrics: Option<TcpListener>,
     health: Option<TcpListener>,
@@ -93,7 +93,8 @@ async fn open(option: &str, listen: &Option<ListenAddress>) -> Result<Option<Tcp
     })
 }
 
-/// Returns which local clients may make changes without a login. That depends on whether this process runs in a pod.
+/// Returns which local clients may make changes through the metrics and health ports without a login. In a pod, those are the
+/// clients inside that pod. Elsewhere, they must run as root or under the account of this process.
 pub(crate) fn trusted_clients() -> TrustedClients {
     match std::env::var_os("KUBERNETES_SERVICE_HOST") {
         Some(_) => TrustedClients::Pod,

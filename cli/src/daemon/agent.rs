@@ -63,7 +63,9 @@ pub(crate) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Se
     Ok(Some(Box::new(|| runtime::run(1, |stop| serve(settings, levels, stop)))))
 }
 
-/// Runs the agent until `stop` or a shutdown of the fleet. When such a shutdown is over, a new agent starts in this process.
+/// Runs the agent until `stop` is cancelled or `tiphys fleet shutdown` ends it. In both cases, the process then exits.
+///
+/// A process that is started during such a shutdown waits for its end, and then starts a new agent without exiting.
 async fn serve(settings: Settings, levels: LevelControl, stop: CancellationToken) -> Result<(), Failure> {
     let ports = Ports::open(&settings.metrics, &settings.health, &settings.profiles).await;
     let ports = ports.map_err(Failure::Setup)?;
@@ -88,7 +90,8 @@ async fn serve(settings: Settings, levels: LevelControl, stop: CancellationToken
     }
 }
 
-/// Prepares one agent, and runs it until it ends. Metrics and health checks are served during both steps.
+/// Loads the agent's clients and certificates, runs it, and returns why it has ended. Metrics and health checks are served during
+/// both steps.
 async fn run_agent(
     settings: &Settings,
     levels: &LevelControl,

@@ -1,4 +1,4 @@
-//! `catalog serve`: Consul's API, keys and DNS from this cluster's API server.
+//! `catalog serve`: serves Consul's HTTP API, key-value store and DNS from the API server of one workload cluster.
 
 mod agent_config;
 
@@ -132,8 +132,10 @@ enum When {
 /// The validated options of `catalog serve`.
 struct Checked {
     config: Config,
+    /// The kubeconfig and context of the cluster whose catalog is served.
     cluster: Access,
     logging: Logging,
+    /// The certificate and key of the HTTP API, or `None` for plain HTTP.
     tls: Option<KeyPair>,
     shutdown_delay: Duration,
 }
@@ -214,8 +216,8 @@ struct Reloader {
 }
 
 impl Reloader {
-    /// Returns the settings from the present files. Fails with the text for the client if they are invalid, or if an option has
-    /// changed that is not in [`RELOADED`].
+    /// Reads the options file and the token file again, and returns the settings. Fails with a message for the client that has
+    /// requested the reload if they are invalid, or if an option has changed that is not in [`RELOADED`].
     fn reload(&self) -> Result<Settings, String> {
         let (loaded, _ignored) = load(&self.command, &self.given).map_err(|problems| problems.to_string())?;
         for new in &loaded.settings {

@@ -59,6 +59,7 @@ pub(crate) struct ControlPlane {
     names: Vec<String>,
     /// The Secrets whose certificates are renewed, or `None` if the principal's CA is not in a Secret.
     issued: Option<Issued>,
+    /// The kubeconfig and the CA file in `folder`, with which clients reach the API server.
     access: Arc<ClientFiles>,
     /// Whether all Secrets for the principal existed, or could be created, at the start.
     is_complete: bool,
@@ -67,9 +68,11 @@ pub(crate) struct ControlPlane {
 }
 
 impl ControlPlane {
-    /// Opens the folder, creates missing Secrets for the principal, and starts the API server. The API server starts
-    /// even if a Secret is unusable or the disk is full, because users need it to correct that. `options` are recorded
-    /// for the operators' commands.
+    /// Opens the database in the control plane's directory, prepares it for the principal (see `bootstrap::make`), and starts the
+    /// API server. Then it writes the kubeconfig for users, and prints how to use it.
+    ///
+    /// The API server starts even if a Secret is unusable or the disk is full, because users need it to correct that. `options`
+    /// are the principal's, and are recorded in a ConfigMap for commands such as `tiphys status`.
     pub(crate) async fn start(
         embedded: &EmbeddedSettings,
         settings: &Settings,
@@ -120,8 +123,8 @@ impl ControlPlane {
         Ok(Self { server, folder: folder.clone(), names, issued, access, is_complete, stop, tasks })
     }
 
-    /// Prepares the principal, and retries until that succeeds. Reports problems to `errors`. `stop` ends the tasks
-    /// that reload certificates.
+    /// Loads the principal's configuration from its Secrets, and retries until that succeeds. Missing Secrets are created before
+    /// each retry, and problems are reported to `errors`. `stop` ends only the tasks that reload certificates, not the retries.
     pub(crate) async fn prepare(
         &self,
         settings: &Settings,
@@ -158,6 +161,8 @@ impl ControlPlane {
         tokio::join!(self.report_disk(readiness), self.renew_certificates(readiness));
     }
 
+    /// Renews the principal's certificates forever, and keeps a condition of `readiness` current that says whether they are
+    /// valid. Returns at once if the principal's CA is not in a Secret.
     async fn renew_certificates(&self, readiness: &Readiness) {
         let Some(issued) = &self.issued else { return };
         let condition = readiness.condition("certificates", "");

@@ -1,4 +1,5 @@
-//! `machine start`: the ordinary agent, over an API server inside the process that only stores its certificate and pauses.
+//! `machine start`: the agent of a host without Kubernetes. It is the ordinary agent, over an API server inside the process that
+//! only stores its certificate and pauses.
 
 pub(crate) mod config;
 pub(crate) mod control;
@@ -246,7 +247,7 @@ impl Machine {
         }
     }
 
-    /// Records and logs that the agent does not run, and why.
+    /// Records for the status, and logs, that the agent does not run, and why. This does not sleep.
     fn wait(&self, state: ConnectionState, reason: String) {
         tracing::warn!(state = state.word(), reason, "not connected to the principal");
         *self.phase.lock() = Phase::Waiting(state, Some(reason));
@@ -283,8 +284,9 @@ impl Machine {
         Ok(())
     }
 
-    /// Joins with the configured token, unless that was used before. Returns whether the agent has a certificate afterwards, which
-    /// can also be one from an earlier token.
+    /// Exchanges the configured token for a certificate and stores that, unless the token was used before or must not be sent.
+    /// Returns whether the agent has a certificate afterwards, which can also be one from an earlier token. A refused token is no
+    /// error: the status reports it.
     async fn join(&self, client: &kube::Client) -> Result<bool, Failure> {
         let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
         let stored = secrets.get_opt(CERTIFICATE_SECRET).await.or_fail("cannot read the certificate")?;
@@ -323,7 +325,8 @@ impl Machine {
         if is_used { None } else { Some(token) }
     }
 
-    /// Returns why the token must not be sent: it is for another name, or the systemd unit would lose the key that it makes.
+    /// Returns why the token must not be sent, or `None` if it may be. It is for another name than the machine has, or the
+    /// systemd unit would lose the private key at its next start, and the token works only once.
     fn reason_to_spare_token(&self) -> Option<String> {
         if let Some(what) = self.config.foreign_token() {
             return Some(format!("{what}; rejoin_as in agent.yaml allows another name"));

@@ -107,8 +107,10 @@ async fn open_ports(settings: &Settings) -> Result<Ports, Problems> {
     }
 }
 
-/// Serves agents with a control plane in a cluster. Unusable Secrets end the process, and Kubernetes restarts it. If the principal
-/// has a second site, it goes back to standby after a demotion. `api_server` replaces the one that `settings` name.
+/// Serves agents with a control plane in a cluster. Unusable Secrets end the process, and Kubernetes restarts it.
+///
+/// If a second site is configured for failover, the principal first waits on standby until its own site is the active one, and
+/// goes back to standby after a demotion. `api_server`, if given, replaces the one that `settings` name.
 pub(crate) async fn serve_cluster(
     settings: &Settings,
     api_server: Option<ApiServerAccess>,
@@ -146,8 +148,9 @@ pub(crate) async fn serve_cluster(
     }
 }
 
-/// Serves agents with a control plane in a folder. Except for ports in use, errors do not end the process, because
-/// users need its API server to correct them.
+/// Serves agents with an embedded control plane. Unusable Secrets, and a failure to read or store the control plane's UUID, are
+/// reported and retried, and do not end the process, because users need its API server to correct them. Other errors, such as a
+/// port in use, end it.
 async fn serve_folder(
     settings: &Settings,
     folder: &Path,
@@ -225,7 +228,8 @@ impl Process<'_> {
         result
     }
 
-    /// Waits until this site has to serve agents, and copies the resources of the other one meanwhile.
+    /// Waits until the site of this principal is the active one, or the process stops. Meanwhile it copies the resources of the
+    /// other site.
     async fn stand_by(&self, config: &Config) -> Result<(), Error> {
         let ControlPlaneConfig { client, namespace, registry, .. } = &config.control_plane;
         let serving = Readiness::new();
@@ -238,8 +242,9 @@ impl Process<'_> {
         self.with_recorded_address(client.clone(), namespace, metrics, serve).await
     }
 
-    /// Calls `serve` with the router `metrics`. Outside a pod, the address of the metrics port is recorded in a ConfigMap for as
-    /// long as that runs, so that the operators' commands find this principal.
+    /// Calls `serve` with the router `metrics`. Outside a pod, the address of the metrics port, unless that is turned off, is
+    /// recorded in a ConfigMap for as long as `serve` runs, so that the operators' commands find this principal. The router then
+    /// refuses requests that are meant for another principal.
     async fn with_recorded_address<F: Future>(
         &self,
         client: Client,
@@ -268,7 +273,8 @@ impl Process<'_> {
         self.with_admin_pages_and_healthz(&Readiness::new(), metrics, readiness, work).await
     }
 
-    /// Runs `work` while serving metrics and health checks. `/readyz` reports `readiness`, and `/healthz` reports `serving`.
+    /// Runs `work` while serving metrics and health checks. `/readyz` reports `readiness`, and `/healthz` reports `serving`. With
+    /// an embedded control plane, this also renews the certificates meanwhile.
     ///
     /// As in argocd-agent, `/healthz` says only that the process is up and not on standby, because the load balancers in front of
     /// two sites use it.

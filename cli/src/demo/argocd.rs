@@ -26,9 +26,11 @@ use super::ledger::Ledger;
 use super::scenario::{BROKEN_MESSAGE, BROKEN_RELEASE};
 use super::site::Site;
 
-/// Acts as the application controller on the cluster of `agent`: reports every application as synced at the
-/// revision in its spec, and healthy unless that is a bad commit of [`Git`] or [`BROKEN_RELEASE`].
-/// It ends syncs, refreshes and deletions at once.
+/// Acts as the application controller on the cluster of `agent`, until `stop`. It reports every application as synced at the
+/// revision in its spec, and healthy unless that is a bad commit of [`Git`] or [`BROKEN_RELEASE`]. One that follows the demo's
+/// branch without automated sync is `OutOfSync`. Syncs, refreshes and deletions end at once.
+///
+/// It also records in `ledger` when each revision has arrived on the cluster.
 pub(super) async fn play(
     agent: String,
     client: kube::Client,

@@ -1,4 +1,4 @@
-//! A catalog for each cluster, with an exported Service and a fleet-wide key.
+//! A catalog for each cluster, with a Service that other clusters can look up, and a key-value entry that all clusters get.
 
 use kube::api::{Api, PostParams};
 use prometheus::Registry;
@@ -16,7 +16,7 @@ use crate::failure::{Failure, OrFail as _};
 
 const FAILED: &str = "cannot start a catalog";
 
-/// Creates the catalog's namespace at a control plane, and a ConfigMap with one fleet-wide key.
+/// Creates the catalog's namespace at a control plane, and a ConfigMap with one entry for the key-value stores of all clusters.
 pub(super) async fn at_control_plane(control: &Cluster) -> Result<(), Failure> {
     create_namespace(&control.client, NAMESPACE).await.or_fail(FAILED)?;
     let keys = json!({"metadata": {"name": "web", "labels": {FLEET_KEYS: "true"}}, "data": {"limit": "50"}});

@@ -21,7 +21,7 @@ pub(super) struct Engine {
 }
 
 impl Engine {
-    /// Waits until a part fails or ends unexpectedly.
+    /// Waits until a task of any layer fails or ends unexpectedly.
     pub(super) async fn broken(&mut self) -> Failure {
         tokio::select! {
             failure = self.agents.broken("an agent") => failure,

@@ -55,6 +55,7 @@ pub(super) struct Fleet {
     pub(super) members: Members,
     /// The addresses of the catalogs, in the order of `clusters`. At most [`MAX_CATALOGS`] clusters have one.
     catalogs: Vec<tiphys_catalog::Addresses>,
+    /// The demo's temporary directory.
     folder: PathBuf,
     addresses: Addresses,
 }
@@ -325,7 +326,8 @@ async fn connect_briefly(
     Ok(())
 }
 
-/// Starts the API servers of the control planes: one, or two if the demo has a standby site.
+/// Starts the API servers of the control planes: one, or two if the demo has a standby site. Except with `--once`, they store
+/// their objects below `folder`, and get the catalog's namespace and ConfigMap.
 async fn start_control_planes(
     options: &Options,
     servers: &ApiServerFactory,

@@ -93,8 +93,10 @@ impl InProcess {
         Ok(watched)
     }
 
-    /// Starts an agent, and starts it again whenever it ends by itself. The agent reaches its API server without a socket,
-    /// because one process may not be allowed enough of them for the watches of a thousand agents.
+    /// Starts an agent, and starts it again whenever a shutdown of the fleet ends it. An error of the agent ends the demo.
+    ///
+    /// The agent reaches its API server without a socket, because one process may not be allowed enough of them for the watches
+    /// of a thousand agents.
     pub(super) async fn start_agent(
         &mut self,
         cluster: &Cluster,

@@ -18,8 +18,10 @@ pub(super) struct Ledger {
     unsettled: watch::Sender<usize>,
 }
 
+/// The part of the `Ledger` that its lock protects.
 #[derive(Debug)]
 struct Book {
+    /// The number of the last revision that was written. All applications share this counter.
     last_revision: u64,
     /// The applications that the demo writes, each with the progress of its newest revision.
     applications: BTreeMap<Key, Progress>,
@@ -37,7 +39,9 @@ struct Book {
 struct Progress {
     revision: u64,
     written: Instant,
+    /// Whether the revision has arrived on the cluster.
     delivered: bool,
+    /// Whether its status has arrived at the control plane.
     returned: bool,
 }
 

@@ -63,7 +63,8 @@ impl Members {
         }
     }
 
-    /// Waits until the principals have noticed that this agent was stopped. Nothing waits for it from then on.
+    /// Waits until the principals report the agent `name` as disconnected. Call it after stopping that agent for good. In a demo
+    /// of one process, `connected` no longer waits for it afterwards.
     pub(super) async fn disconnected(&mut self, name: &str) {
         if let Self::InProcess(all) = self {
             all.forget_agent(name);

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use tokio::net::TcpSocket;
 
-/// The number of principals at each site.
+/// The number of principals at each site. With `--once` and without `--distributed`, only one runs.
 pub(super) const REPLICAS: usize = 2;
 
 /// The addresses of the load balancers through which users and agents reach the principals.

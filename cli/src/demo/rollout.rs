@@ -32,7 +32,7 @@ fn rollouts(site: &Cluster) -> Api<Object> {
     Api::namespaced_with(site.client.clone(), NAMESPACE, &kinds::resource(ROLLOUTS))
 }
 
-/// Creates an Application for each cluster, and the rollout once they run.
+/// Creates an Application for each of the first `MAX_CLUSTERS` clusters, and the rollout once all of them have a status.
 pub(super) async fn create(fleet: &Fleet) -> Result<(), Failure> {
     let clusters = fleet.clusters.iter().take(MAX_CLUSTERS);
 

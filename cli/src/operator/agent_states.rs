@@ -14,6 +14,7 @@ use crate::output;
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct AgentRow {
     pub(crate) name: String,
+    /// The state as the principal names it, such as `connected`, `paused`, or `away` for a disconnected agent.
     pub(crate) state: String,
     /// The versions of the pauses that apply to this agent.
     pub(crate) pauses: Vec<u64>,
@@ -36,7 +37,7 @@ pub(crate) fn state_word(state: &str) -> &str {
     if state == "away" { "disconnected" } else { state }
 }
 
-/// Asks the principals of a control plane for the states of all agents.
+/// Asks the principals of a control plane for the states of all agents, and returns the first successful answer.
 pub(crate) async fn agents(site: &Site) -> Result<Vec<AgentRow>, Failure> {
     Ok(ApiClient::of_principals(site).await?.get(AGENTS).await?)
 }

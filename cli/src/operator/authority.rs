@@ -49,8 +49,8 @@ pub(crate) async fn authority(site: &Site) -> Result<Authority, Failure> {
     Ok(Authority { ca, trusted })
 }
 
-/// Issues a certificate that is valid for `wanted` days. It is a client certificate if it has a `purpose`, and otherwise a
-/// server certificate.
+/// Issues a certificate with a new key, valid for `wanted` days. With a `purpose`, it is a client certificate that is restricted
+/// to that use, and otherwise a server certificate. Fails if it would outlive the CA.
 pub(crate) fn issue(
     ca: &Ca,
     wanted: u32,

@@ -20,7 +20,8 @@ pub(crate) async fn read(site: &Site) -> Result<Option<BTreeMap<String, String>>
     Ok(found.map(|map| map.data.unwrap_or_default()))
 }
 
-/// Changes entries of the ConfigMap; `null` removes one. Entries that others add at the same time are kept.
+/// Changes entries of the ConfigMap, which must exist; `null` removes one. Entries that others add at the same time are kept. In
+/// a dry run, the API server only checks the change.
 pub(crate) async fn patch(site: &Site, entries: Value, dry_run: DryRun) -> Result<(), Failure> {
     let params = PatchParams { dry_run: dry_run.dry_run, ..PatchParams::default() };
     let patch = Patch::Merge(json!({"data": entries}));
@@ -39,8 +40,8 @@ pub(crate) fn keys(entries: &BTreeMap<String, String>, is_meant: impl Fn(&Revoke
     keys.filter(|key| Revoked::parse(key).as_ref().is_some_and(&is_meant)).collect()
 }
 
-/// Adds an entry to the blocklist, and creates the ConfigMap if it is missing. If the entry exists, only its reason changes,
-/// and an empty `reason` keeps the present one.
+/// Adds an entry to the blocklist, creates the ConfigMap if it is missing, and tells the user. If the entry exists, only its
+/// reason changes, and an empty `reason` keeps the present one. In a dry run, the API server only checks the change.
 pub(crate) async fn add(
     revoked: &Revoked,
     reason: &str,

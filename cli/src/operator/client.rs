@@ -162,19 +162,20 @@ impl ApiClient {
         if self.is_local() { format!("/{path}") } else { format!("/api/agents/{agent}/{path}") }
     }
 
-    /// Chooses a server, and fails at once if none answers. Only interruptions after this call are waited out.
+    /// Chooses a server, and fails without a retry if none answers. Call it first, so that a wrong address is reported at once,
+    /// while later requests to a web port or runner retry transient failures.
     pub(crate) async fn connect(&self) -> Result<(), Failure> {
         Ok(self.server().await.map(drop)?)
     }
 
-    /// Sends a GET, and parses the JSON answer. Among metrics ports the first answer counts, so all principals must give the
-    /// same one.
+    /// Sends a GET, and parses the JSON answer. Among metrics ports the first successful answer counts, so all principals must
+    /// give the same one.
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ApiError> {
         self.call(Method::GET, path, None::<&()>).await
     }
 
     /// Sends a request with an optional JSON body, and parses the JSON answer. Transient failures of a web port or a runner are
-    /// retried.
+    /// retried, except for a principal's answer that it cannot reach the agent in `path`.
     pub(crate) async fn call<T: DeserializeOwned>(
         &self,
         method: Method,
@@ -231,7 +232,7 @@ impl ApiClient {
         }
     }
 
-    /// Sends a request once, and returns the whole body of the answer.
+    /// Sends a request without retries, and returns the whole body of the answer. A GET for metrics ports goes to all principals.
     pub(super) async fn read_once(
         &self,
         method: Method,

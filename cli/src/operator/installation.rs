@@ -43,8 +43,10 @@ impl Part {
 /// Options and environment of a deployed principal or agent.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Installation {
-    /// The workload, such as `Deployment argocd-agent-principal`; `None` if the options were given after `--`.
+    /// The workload, such as `Deployment argocd-agent-principal`, or a description of a principal outside pods. It is `None` if
+    /// the options were given after `--`.
     pub(crate) workload: Option<String>,
+    /// The service account of the pod, or `None` if the process does not run in a pod.
     pub(crate) service_account: Option<String>,
     pub(crate) image: Option<String>,
     /// The container's arguments that follow the word `principal` or `agent`.
@@ -61,8 +63,8 @@ impl Installation {
         Self { arguments: options.options.clone(), ..Self::default() }
     }
 
-    /// Finds the first Deployment or StatefulSet in the namespace that runs `part`. If no workload runs the principal, this
-    /// looks for one outside pods.
+    /// Finds the first Deployment or StatefulSet in the namespace that runs a principal or an agent, as `part` says. If no
+    /// workload runs the principal, this looks for one outside pods. Returns `None` if nothing is found.
     pub(crate) async fn find(site: &Site, part: Part) -> Result<Option<Self>, Failure> {
         for Workload { kind, name, pod } in workloads(site).await? {
             let Some((container, arguments)) = container_of(&pod, part) else { continue };

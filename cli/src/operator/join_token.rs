@@ -21,7 +21,8 @@ use crate::output;
 use crate::output::failure::Failure;
 
 /// Creates a join token for `agent`, and stores it at the control plane. Returns the token and the time at which it expires.
-/// `ca` is the name of the Secret with the CA.
+/// `ca` is the name of the Secret with the CA. With `dry_run`, the API server only checks the write, so the token admits no
+/// agent.
 pub(crate) async fn issue(
     site: &Site,
     agent: &AgentName,
@@ -114,7 +115,8 @@ async fn authorities(site: &Site, name: &str) -> Result<Vec<u8>, Failure> {
     Ok(pem_bundle(&data, &["ca.crt", "tls.crt"]).unwrap_or_default())
 }
 
-/// Adds a token to the Secret `name`, and removes the expired tokens from it. The Secret is created if it is missing.
+/// Adds a token to the Secret `name`, and removes the expired tokens from it. The Secret is created if it is missing. With
+/// `dry_run`, the API server only checks the write.
 async fn store(
     secrets: &Api<Secret>,
     name: &str,

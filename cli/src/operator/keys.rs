@@ -1,4 +1,4 @@
-//! Options for keys and certificate lifetimes, the same as in argocd-agentctl.
+//! Options for private keys and certificate lifetimes, the same as in argocd-agentctl.
 
 use std::time::Duration;
 
@@ -50,7 +50,8 @@ impl KeyOptions {
         self.key_algorithm.or_else(|| self.key_size.map(|_| Algorithm::Rsa))
     }
 
-    /// Returns the key algorithm that the options choose, by default ECDSA P-256. Fails for an unsupported size of an RSA key.
+    /// Returns the key algorithm that the options choose, by default ECDSA P-256. Fails for an unsupported size of an RSA key,
+    /// and warns if `--key-size` is given for another algorithm.
     pub(crate) fn algorithm(&self) -> Result<KeyAlgorithm, Failure> {
         if self.key_size.is_some() && !self.takes_a_moment() {
             output::say("--key-size has no effect, because the key is not an RSA key");

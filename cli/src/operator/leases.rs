@@ -16,7 +16,7 @@ pub(crate) async fn rows(site: &Site) -> Result<Vec<Principal>, Failure> {
     site.or_ask(rows, &format!("cannot list leases in namespace {}", site.namespace), "/api/principals").await
 }
 
-/// Finds a running principal by its name or address.
+/// Finds a running principal by the name or address in its Lease. Fails unless exactly one matches.
 pub(crate) async fn find_running(site: &Site, wanted: &str) -> Result<Principal, Failure> {
     let mut running = rows(site).await?;
     running.retain(|row| row.state == RUNNING);

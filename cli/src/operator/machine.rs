@@ -1,4 +1,4 @@
-//! Machines without Kubernetes at the control plane.
+//! The control plane's records of machines, which are hosts that run an agent without Kubernetes.
 //!
 //! A machine has a Secret with the name and labels of a cluster Secret, but of a type that Argo CD does not read. So it is listed
 //! and selected like a cluster, joining keeps the Secret, and no ApplicationSet finds it.
@@ -96,7 +96,7 @@ pub(crate) async fn register(
     written.map(drop).or_fail(format!("cannot write Secret {}/{name}", site.namespace))
 }
 
-/// Creates and stores a join token for a machine, and returns it as the machine needs it.
+/// Creates and stores a join token for a machine, and returns it with `TOKEN_PREFIX`. Warns if the agent's name is in use.
 pub(crate) async fn token(site: &Site, agent: &AgentName) -> Result<String, Failure> {
     super::join_token::warn_if_in_use(site, agent).await;
     let dry_run = false;
@@ -104,7 +104,8 @@ pub(crate) async fn token(site: &Site, agent: &AgentName) -> Result<String, Fail
     Ok(format!("{TOKEN_PREFIX}{token}"))
 }
 
-/// Returns the `HOST:PORT` at which agents reach the principal. Fails if the control plane does not show both parts.
+/// Returns the `HOST:PORT` at which agents reach the principal. Fails unless both host and port can be read from the control
+/// plane.
 pub(crate) async fn principal(site: &Site) -> Result<String, Failure> {
     let address = Address::of_principal(site).await;
     if address.complete().is_none() {

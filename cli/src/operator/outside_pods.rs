@@ -34,10 +34,12 @@ pub(super) struct Address {
     pub(super) name: String,
     /// The URL of the principal's metrics port.
     pub(super) url: String,
-    /// The header that requests must carry, so that no other principal at the same port accepts them.
+    /// The header that requests must carry, so that no other principal at the same port accepts them. It is `None` for an earlier
+    /// release, which has recorded only its options.
     pub(super) recipient: Option<(HeaderName, HeaderValue)>,
     /// The principal's options that differ from the defaults, or `None` if they were not recorded with the address.
     pub(super) options: Option<BTreeMap<String, String>>,
+    /// The principal's web port, or `None` if it is turned off or was not recorded.
     pub(super) web: Option<WebPort>,
 }
 
@@ -163,7 +165,9 @@ impl Record {
     }
 }
 
-/// Returns the addresses of the principals that run outside pods. The list is empty if the user may not read ConfigMaps.
+/// Returns the recorded addresses of the principals that run outside pods, without those whose port refuses connections. If none
+/// is left, the address is derived from the options that an embedded control plane has recorded. The list is empty if the user
+/// may not read ConfigMaps.
 pub(super) async fn find(site: &Site) -> Vec<Address> {
     let listed = site.api::<ConfigMap>().list(&ListParams::default().labels(LABEL)).await;
     let maps = listed.map(|list| list.items).unwrap_or_default();

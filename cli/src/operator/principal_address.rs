@@ -58,8 +58,9 @@ impl Address {
         Self::from_facts(settings.as_ref(), is_in_pod, &services, certificate.as_ref())
     }
 
-    /// Chooses host and port. The address of a load balancer is preferred; otherwise the host comes from the certificate, and
-    /// the port is the one on which a principal outside pods listens.
+    /// Chooses host and port. The host is that of the principal's load balancer, unless the certificate lacks it; otherwise it is
+    /// a name from the certificate. The port is that of the load balancer, or else the one on which a principal outside pods
+    /// listens.
     fn from_facts(
         settings: Option<&Settings>,
         is_in_pod: bool,

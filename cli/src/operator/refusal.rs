@@ -1,4 +1,4 @@
-//! Admits a refused agent whose cluster was rebuilt, or has moved here from another control plane.
+//! Admits a refused agent whose cluster was rebuilt, or has moved from another control plane to the one that the command uses.
 
 use tiphys_admin::agent_registry::{self, RefusalReason};
 use tiphys_core::model::AgentName;
@@ -24,7 +24,8 @@ pub(crate) async fn find(site: &Site, agent: &AgentName) -> Result<Option<Approv
     Ok(refusal.other.clone().map(|other| Approvable { reason: refusal.reason, other }))
 }
 
-/// Tells the user the effect of admitting the agent, asks for confirmation, and records the approval in the agent registry.
+/// Tells the user the effect of admitting the agent, asks for confirmation, and records the approval in the agent registry. A dry
+/// run neither asks nor writes. Fails for a kind of refusal that an approval does not lift.
 pub(crate) async fn approve(
     site: &Site,
     agent: &AgentName,

@@ -16,7 +16,8 @@ use tiphys_kube::self_review;
 
 use crate::failure::{Failure, OrFail as _};
 
-/// A client for a namespace of a cluster.
+/// A client for one namespace of one cluster, which is a control plane or an agent's cluster. Despite the name, it need not be
+/// one of the two sites of a failover.
 #[derive(Clone)]
 pub(crate) struct Site {
     pub(crate) client: Client,
@@ -59,7 +60,8 @@ impl Site {
         self.may("create", &ApiResource::erase::<ConfigMap>(&()), &self.namespace).await
     }
 
-    /// Asks the API server whether the user may apply `verb` to a resource in `namespace`. Returns true if it does not tell.
+    /// Asks the API server whether the user may apply `verb` to a resource in `namespace`. If that review fails, this returns
+    /// true.
     pub(crate) async fn may(&self, verb: &str, resource: &ApiResource, namespace: &str) -> bool {
         let attributes = ResourceAttributes {
             verb: Some(verb.to_owned()),
@@ -79,8 +81,8 @@ impl Site {
         self_review::user(&self.client).await
     }
 
-    /// Returns true if both sites are on the same cluster. A cluster can have several URLs, so sites with different URLs are
-    /// compared by the UID of the namespace kube-system, where it is readable.
+    /// Returns true if `self` and `other` lead to the same cluster. A cluster can have several URLs, so with different URLs the
+    /// UIDs of the namespace kube-system are compared. If the user may not read one of them, the clusters count as different.
     ///
     /// # Errors
     /// A cluster cannot be reached.

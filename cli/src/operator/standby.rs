@@ -12,8 +12,8 @@ use crate::output;
 /// How long the other site may be silent before a standby counts as having lost contact with it.
 const CONTACT_TIMEOUT: SignedDuration = SignedDuration::from_secs(30);
 
-/// Returns the status of the site if it is on standby. Returns `None` at an active site, and for users who may not read the
-/// site's role. Their commands go through a principal, which refuses them on standby.
+/// Returns the failover status of the control plane `site` if it is on standby. Returns `None` if it is active or has no second
+/// site, and for users who may not read its role. Their commands go through a principal, which refuses them on standby.
 async fn standby_status(site: &Site) -> Option<site_record::Status> {
     let map = site.api::<ConfigMap>().get_opt(site_record::NAME).await.ok()??;
     if site_record::read(&map)?.role == Role::Active {
@@ -30,8 +30,8 @@ pub(crate) async fn warn_of_standby(site: &Site) {
     }
 }
 
-/// Fails if this site is on standby and the other site is known to be active. If the other site is not, this only warns that
-/// the command reaches no agent before a failover.
+/// Fails if the control plane `site` is on standby and has recently seen the other site active. On a standby that has not, this
+/// only warns that the command reaches no agent before a failover. Commands that change something call this.
 pub(crate) async fn check_role(site: &Site) -> Result<(), Failure> {
     let Some(status) = standby_status(site).await else { return Ok(()) };
     let is_seen = status.other_seen.is_some_and(|seen| clock::now().duration_since(seen) < CONTACT_TIMEOUT);

@@ -17,7 +17,8 @@ use super::site::Site;
 use crate::failure::{Failure, OrFail as _};
 use crate::output::{self, Table, counted, span};
 
-/// Returns a row for each agent, as `status` shows it, and tells the user about principals that do not answer.
+/// Returns a row for each agent, as `status` shows it, and tells the user about principals that do not answer. If none answers,
+/// the list is empty.
 pub(crate) async fn rows(site: &Site) -> Vec<Row> {
     let read = async { read_fleet(&ApiClient::of_principals(site).await?, None, &[]).await };
     let (rows, missing) = match read.await {
@@ -31,7 +32,8 @@ pub(crate) async fn rows(site: &Site) -> Vec<Row> {
 }
 
 /// Asks the principals for the state of the agents in `only`, or of all agents if it is empty. Also returns warnings about
-/// principals whose agents may be missing. If no principal lists its agents, the cluster Secrets of `site` name them.
+/// principals whose agents may be missing. If no principal lists its agents, the cluster Secrets of `site` name them; without a
+/// `site`, only the agents in the metrics get a row.
 pub(crate) async fn read_fleet(
     principals: &ApiClient,
     site: Option<&Site>,
@@ -112,7 +114,7 @@ pub(crate) struct Row {
     connected: bool,
     /// The address of the principal that the agent is connected to. It is absent if only one principal runs.
     pub(crate) principal: Option<String>,
-    /// Why the agent cannot use its API server, if its state is `unreachable`.
+    /// Why the agent cannot use its API server or, on a host without Kubernetes, its runner.
     pub(crate) cluster_problem: Option<String>,
     /// Why the principal refuses the agent, with the remedy, if its state is `refused`.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -194,7 +194,8 @@ impl Targets {
         }
     }
 
-    /// Makes a client for the control plane.
+    /// Makes a client for the control plane. Without `--principal` and `--principal-context`, that is the default principal of
+    /// the local configuration, or else the kubeconfig's current context.
     pub(crate) async fn control_plane(&self) -> Result<Site, Failure> {
         let entry = match (&self.principal, &self.principal_context) {
             (Some(name), _) => Some(self.local()?.entry(Part::Principal, name)?),

@@ -50,7 +50,7 @@ pub(crate) fn secret<const N: usize>(name: &str, kind: &str, data: [(&str, &[u8]
 pub(crate) const TLS: &str = "kubernetes.io/tls";
 pub(crate) const OPAQUE: &str = "Opaque";
 
-/// Reads a Secret in the site's namespace, or returns `None` if it does not exist.
+/// Reads a Secret in the namespace of `site`, or returns `None` if it does not exist.
 pub(crate) async fn read(site: &Site, name: &str) -> Result<Option<Secret>, Failure> {
     let found = site.api::<Secret>().get_opt(name).await;
     found.or_fail(format!("cannot read Secret {}/{name} at {}", site.namespace, site.server))
@@ -63,7 +63,7 @@ pub(crate) async fn read_existing(site: &Site, name: &str, remedy: &str) -> Resu
 }
 
 /// Deletes a Secret after the user's confirmation. For the question, `what` names the Secret's content, and `loss` describes
-/// the consequence of deleting it.
+/// the consequence of deleting it. A dry run neither asks nor deletes, and only prints which Secret would be deleted.
 pub(crate) async fn delete(
     site: &Site,
     found: Secret,
@@ -79,7 +79,8 @@ pub(crate) async fn delete(
     remove(site, &found, dry_run).await
 }
 
-/// Deletes a Secret without asking for confirmation.
+/// Deletes a Secret without asking for confirmation, and tells the user. A dry run only prints which Secret would be deleted, and
+/// sends no request.
 pub(crate) async fn remove(site: &Site, found: &Secret, dry_run: DryRun) -> Result<(), Failure> {
     let at = format!("{}/{}", site.namespace, found.name_any());
     if dry_run.dry_run {
@@ -113,7 +114,8 @@ async fn planned(site: &Site, secrets: Vec<(Secret, IfExists)>) -> Result<Vec<Pl
     Ok(plans)
 }
 
-/// Writes all Secrets to a site after a dry run.
+/// Tries all Secrets in a dry run at the API server, then writes them one by one, and prints a line for each. With `dry_run`,
+/// nothing is written, and the lines say which Secrets would be. After a failed write, the earlier ones stay.
 ///
 /// # Errors
 /// A Secret exists and must not be replaced, a private key would be lost, or an API server rejects a Secret.

@@ -35,7 +35,7 @@ pub(crate) enum Failure {
         what: String,
         /// Advice for the user.
         remedy: Option<String>,
-        /// Exit code: 2 for a wrong command line, 130 for an interruption, otherwise 1.
+        /// Exit code: 2 for a wrong command line, 130 for an interruption, otherwise 1 or the code given to `with_code`.
         code: u8,
     },
 }
@@ -84,7 +84,8 @@ impl Failure {
         }
     }
 
-    /// Sets the advice that is printed after the message. Only [`Self::Work`] has one; other failures stay as they are.
+    /// Sets the advice that is printed after the message, and replaces an earlier one. Only [`Self::Work`] has advice; other
+    /// failures stay as they are.
     pub(crate) fn remedy(mut self, text: impl Into<String>) -> Self {
         if let Self::Work { remedy, .. } = &mut self {
             *remedy = Some(text.into());
@@ -92,7 +93,8 @@ impl Failure {
         self
     }
 
-    /// Uses the exit code `other` in the place of 1. Failures with another code keep it.
+    /// Uses the exit code `other` in the place of 1, for `Work` and `StdoutClosed`. All other failures keep their code, even
+    /// `Setup` with its 1.
     pub(crate) fn with_code(mut self, other: u8) -> Self {
         match &mut self {
             Self::Work { code: code @ 1, .. } => *code = other,

@@ -37,7 +37,8 @@ pub(crate) fn make_folder(folder: &Path) -> Result<(), Failure> {
         .remedy("choose another one with --embedded, or check the permissions of its parent directory")
 }
 
-/// Returns the administrator's token from the directory's kubeconfig, or a new one if that file does not exist.
+/// Returns the administrator's token from the directory's kubeconfig, or a new one if that file is missing or blank. Fails if
+/// the file has other content, but no such token.
 pub(super) fn token(folder: &Path) -> Result<String, Failure> {
     let path = kubeconfig(folder);
     let Some(text) = file::read(&path)? else { return Ok(new_token()) };
@@ -75,12 +76,17 @@ pub(super) fn names(hosts: &[Option<&String>], further: &[String]) -> Vec<String
 /// The kubeconfig and the CA for clients of the API server.
 pub(crate) struct ClientFiles {
     folder: PathBuf,
+    /// The URL of the API server.
     server: String,
+    /// The CA of the API server, in PEM.
     ca: String,
+    /// The kubeconfig with only the entries that Tiphys writes.
     document: Value,
 }
 
 impl ClientFiles {
+    /// Builds the content of both files, and writes nothing. If the API server listens on all interfaces, the kubeconfig names
+    /// loopback.
     pub(crate) fn new(folder: &Path, address: SocketAddr, ca: &[u8], token: &str, namespace: &str) -> Self {
         let host = match address.ip() {
             IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),

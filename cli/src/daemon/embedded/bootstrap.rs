@@ -42,10 +42,13 @@ const KEY_BITS: usize = 4096;
 const CERTIFICATE: &str = "tls.crt";
 const PRIVATE_KEY: &str = "tls.key";
 
-/// Creates the principal's missing Secrets.
+/// Prepares the embedded control plane for the principal. If the principal's namespace is missing, this creates it with the
+/// AppProject `default`. Then it creates the missing Secrets (CA, certificates, JWT signing key), and renews the certificates
+/// that need it. `names` are the host names and IP addresses that the certificates must have.
 ///
 /// # Errors
-/// Returns a problem for every Secret that cannot be created or used, with a command that corrects it.
+/// Returns a problem for every Secret that cannot be created or used, with a command that corrects it. If the namespace or the
+/// AppProject cannot be created, that is the only problem, and no Secret is looked at.
 pub(super) async fn make(
     server: &ApiServer,
     folder: &Path,
@@ -93,11 +96,11 @@ impl Issued {
         Some(Self { namespace: settings.namespace.clone(), authority: authority.clone(), certificates })
     }
 
-    /// Renews the certificates that need it; the principal reloads them by itself. Missing Secrets are not created, because
-    /// somebody may be replacing them.
+    /// Renews the certificates that need it, including that of the CA; the principal reloads them by itself. Missing Secrets are
+    /// not created, because somebody may be replacing them.
     ///
     /// # Errors
-    /// A certificate is not valid now, and cannot be renewed.
+    /// A Secret cannot be read, a certificate cannot be issued, or one is not valid now and was not renewed.
     pub(super) async fn renew(
         &self,
         server: &ApiServer,
@@ -232,7 +235,8 @@ impl Bootstrap<'_> {
         created.map(drop).map_err(|error| refused("cannot create the default project", &error))
     }
 
-    /// Creates the CA if it is missing, and creates or renews each of the principal's certificates for these host `names`.
+    /// Creates the CA if it is missing, and creates or renews each of the principal's certificates for these host `names`. If the
+    /// CA cannot sign, as without its key, this only checks that the Secrets of the certificates exist.
     async fn certificates(&self, issued: &Issued, names: &[String]) -> Result<(), Problems> {
         let Issued { authority, certificates, .. } = issued;
         let mut problems = Problems::default();
@@ -253,8 +257,9 @@ impl Bootstrap<'_> {
         if problems.is_empty() { Ok(()) } else { Err(problems) }
     }
 
-    /// Returns the CA in `secret`. If Tiphys has made that CA to last, and its certificate is not valid now or expires soon, the
-    /// certificate is replaced by a [timeless](TIMELESS) one with the same key.
+    /// Returns the CA in `secret`, and renews its certificate if that is not valid now or expires soon: a [timeless](TIMELESS)
+    /// one with the same key is written into the Secret `name`. A failed write is only logged. Only a CA that has Tiphys' common
+    /// name and a lifetime of at least ten years is renewed.
     async fn authority(&self, name: &str, secret: Secret) -> Result<Ca, UnusableCa> {
         let ca = stored_ca(&secret)?;
         let old = ca.certificate();

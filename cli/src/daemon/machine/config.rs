@@ -79,16 +79,24 @@ const KEYS: &[(&str, &str, &str)] = &[
 /// The validated values of `agent.yaml`.
 pub(crate) struct Config {
     pub(crate) agent: Settings,
+    /// The one-time token with which the machine joins, or `None` if `auth_token` is empty.
     pub(crate) token: Option<JoinToken>,
+    /// The name that a token may give to a machine that has joined under another one. It is empty if none may.
     rejoin_as: String,
     pub(crate) is_offline: bool,
     pub(crate) cache_dir: PathBuf,
     pub(crate) logging: Logging,
+    /// The port of `/health` and `/metrics`, or 0 if they are turned off.
     pub(crate) port: u16,
+    /// Whether that port also serves `/debug/pprof`.
     pub(crate) has_profiles: bool,
+    /// The networks from which other hosts may read `/health` and `/metrics`.
     pub(crate) allowed_ips: Vec<IpNet>,
+    /// How long the runner may take to answer a health check.
     pub(crate) health_timeout: Duration,
+    /// How many further health checks must fail before the runner is reported as not answering.
     pub(crate) health_retries: u32,
+    /// How often a token is sent again after the principal has refused it.
     pub(crate) join_retries: u32,
     /// The command-line arguments for `tiphys runner`.
     pub(crate) runner: Vec<String>,
@@ -437,8 +445,8 @@ impl ConfigFile {
         text
     }
 
-    /// Validates and sets the principal's URL and, if one is given, the token. An empty file first gets all keys with their
-    /// meanings. Nothing is written before [`Self::save`].
+    /// Validates and sets the principal's URL, and the token `given` unless that is `None` or blank. An empty file first gets all
+    /// keys with their meanings. Nothing is written before [`Self::save`].
     pub(crate) fn set_principal(&mut self, url: &str, given: Option<&str>) -> Result<(), Failure> {
         let usage = |invalid: InvalidValue| Failure::usage(invalid.message).remedy(invalid.remedy);
         principal(url).map_err(usage)?;
@@ -490,6 +498,7 @@ impl ConfigFile {
         written.remedy("use sudo, or choose another file with --config")
     }
 
+    /// Does the work of `save`: writes a temporary file with mode 0640, and renames it. A symbolic link is followed.
     fn write(&self) -> io::Result<()> {
         let path = fs::canonicalize(&self.path).or_else(|_| std::path::absolute(&self.path))?;
         let folder = path.parent().unwrap_or(&path);
@@ -617,6 +626,7 @@ fn token(text: &str) -> Result<Option<JoinToken>, InvalidValue> {
     Err(InvalidValue::new(what, "give the whole output of `tiphys agent token create NAME --machine`"))
 }
 
+/// Parses a duration from 10 ms to one week.
 fn time(text: &str) -> Result<Duration, InvalidValue> {
     let time = options::duration(text)?;
     if time < Duration::from_millis(10) || time > Duration::from_hours(24 * 7) {

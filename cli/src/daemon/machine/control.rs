@@ -40,6 +40,7 @@ pub(crate) enum ControlRequest {
 pub(crate) enum ConnectionState {
     /// The agent does not connect, because `offline_mode` is set.
     Offline,
+    /// The agent is exchanging its token for a certificate.
     Joining,
     /// The agent has no certificate, and waits for a new token.
     Unjoined,
@@ -70,19 +71,21 @@ impl ConnectionState {
 /// The agent's answer on the control socket, and the body of `/health`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Status {
-    /// The name under which the machine has joined.
+    /// The name under which the machine has joined, or `None` if it has not joined with a token.
     pub(crate) agent: Option<String>,
     pub(crate) state: ConnectionState,
     /// Why the agent is not connected.
     pub(crate) reason: Option<String>,
+    /// The address of the principal, as `HOST:PORT`.
     pub(crate) principal: String,
     /// Why the configured token was not used, if the agent goes on with an earlier certificate.
     pub(crate) token_problem: Option<String>,
+    /// Why the machine's runner is unhealthy, or `None` if no problem is known.
     pub(crate) runner_problem: Option<String>,
     /// The reason of a pause that is in force.
     pub(crate) pause: Option<String>,
     pub(crate) pid: u32,
-    /// The systemd unit that runs the agent.
+    /// The systemd unit that runs the agent, or `None` if it was started in another way.
     pub(crate) unit: Option<String>,
 }
 
@@ -167,7 +170,8 @@ async fn answer_next(
     Ok((request, stream))
 }
 
-/// Sends a request to the agent whose state is in `folder`, and returns its status, or `None` if no agent runs there.
+/// Sends a request to the agent whose state is in `folder`, and returns its status, or `None` if no agent runs there. For a stop
+/// or a restart, this returns when the agent has ended, with its status from before.
 pub(crate) async fn ask(folder: &Path, request: ControlRequest) -> Result<Option<Status>, Failure> {
     use io::ErrorKind::{BrokenPipe, ConnectionRefused, ConnectionReset, NotFound};
     let path = socket(folder);
@@ -189,7 +193,8 @@ pub(crate) async fn ask(folder: &Path, request: ControlRequest) -> Result<Option
     }
 }
 
-/// Waits until a starting agent has reached its configured state, or at most for `settle_timeout`, and returns its status.
+/// Waits until a starting agent is connected, offline by its configuration, or dormant, and returns its status. After
+/// `settle_timeout`, the status of an agent that is still trying to connect is returned, too.
 ///
 /// # Errors
 /// The agent cannot join, or at the end of the timeout it has not started or is refused by the principal.

@@ -29,7 +29,8 @@ pub(super) struct LogDirectory {
 }
 
 impl LogDirectory {
-    /// Creates and locks the directory, and empties the logs of an earlier run.
+    /// Creates and locks the directory, empties the logs of an earlier demo, and removes that demo's other files. Fails if
+    /// another demo uses the directory, or if it has a kubeconfig that no demo has written.
     pub(super) fn open(path: &Path) -> Result<Self, Failure> {
         let failed = format!("cannot use {} for logs", path.display());
         let lock =

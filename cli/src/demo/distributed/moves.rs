@@ -9,6 +9,7 @@ use super::role::{Role, capitalised};
 #[derive(Default)]
 pub(super) struct Moves(BTreeMap<String, Place>);
 
+/// The principal that an agent was last seen connected to, or since when it has been disconnected.
 enum Place {
     At(Role),
     DisconnectedSince(Instant),

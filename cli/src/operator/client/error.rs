@@ -7,7 +7,7 @@ use crate::failure::Failure;
 /// The error of a request that got no answer, or was refused.
 pub(crate) struct ApiError {
     pub(crate) failure: Failure,
-    /// The HTTP status of the refusal, or `None` if the request got no usable answer.
+    /// The HTTP status of the refusal. It is `None` if the request got no usable answer, or if a metrics port lacks the route.
     pub(crate) status: Option<StatusCode>,
     /// Whether the same request may succeed later.
     pub(crate) is_transient: bool,

@@ -14,7 +14,8 @@ use crate::output;
 /// How long requests are retried before the user is told, so that short interruptions pass unnoticed.
 const SILENT_RETRIES: Duration = Duration::from_secs(3);
 
-/// Decides whether a failed request is tried again, and waits before the next attempt. One value serves one interruption.
+/// Decides whether a failed request is tried again, and waits before the next attempt. Its timeout counts from the first failure,
+/// so callers make a new value after a success.
 pub(crate) struct Retry {
     /// How long after the first failure the attempts are given up.
     timeout: Duration,

@@ -46,6 +46,7 @@ pub(super) enum Port {
     },
     /// The web port of a principal, or the socket of a runner.
     Web {
+        /// Whether requests carry a bearer token. This decides the message for a 401.
         has_token: bool,
         /// The advice for the user if the server cannot be reached.
         remedy: String,
@@ -66,6 +67,8 @@ impl Server {
     }
 
     /// Sends a request once, and returns the body of a successful answer as a stream. The answer has to begin within `timeout`.
+    ///
+    /// If the user may not forward the metrics port of a pod, a GET is sent again through the API server's proxy for pods.
     pub(super) async fn open(
         &self,
         method: Method,
@@ -139,8 +142,8 @@ impl Server {
         })
     }
 
-    /// Turns an answer with an error status into an error, with the remedy that fits the port and the status. `page` is the
-    /// body of the answer.
+    /// Turns an answer with an error status into an error, with the remedy that fits the port and the status. 429 and 502 to 504
+    /// are transient. `page` is the body of the answer, and `is_read` says that the request was a GET.
     fn refusal(&self, is_read: bool, path: &str, status: StatusCode, page: &[u8]) -> ApiError {
         let name = &self.name;
         let message = message_of(status, page);

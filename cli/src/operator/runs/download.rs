@@ -64,7 +64,8 @@ pub(super) fn has_run(outcome: &Outcome) -> bool {
     outcome.started.is_some() || matches!(outcome.state, State::Finished | State::Unknown)
 }
 
-/// The place from which one agent's output in a run is read.
+/// One agent's share of a run: the client that reaches its runner, and the run's latest state. Output is read and input is sent
+/// through it.
 pub(super) struct Source<'a> {
     pub(super) api: &'a ApiClient,
     pub(super) agent: &'a AgentName,
@@ -108,7 +109,8 @@ impl Source<'_> {
     }
 
     /// Copies a stream into `sink`, beginning after the bytes that the sink has. If the outcome is final, success means that
-    /// the sink has all output that the runner has kept.
+    /// the sink has all output that the runner has kept. If the run is no longer followed, and the agent is disconnected or has
+    /// not started the command, this succeeds without the rest.
     pub(super) async fn copy(&self, stream: Stream, sink: &mut Sink) -> Result<(), ApiError> {
         let copied = self.copy_bytes(stream, sink).await;
         sink.end_line().await?;
@@ -153,7 +155,7 @@ impl Source<'_> {
                 (Ok(()), Some(_)) => {}
                 (Ok(()), None) => return Ok(()),
                 (Err(mut error), _) if is_live => {
-                    // A 404 passes, because the principal records a run before the runner hears of it.
+                    // A 404 is retried, because the principal records a run before the runner hears of it.
                     error.is_transient |= error.is(StatusCode::NOT_FOUND);
                     live_retry.back_off(error).await?;
                 }
@@ -213,7 +215,7 @@ impl Source<'_> {
     }
 }
 
-/// The place to which a [`Sink`] writes.
+/// The stream or file of this process to which a [`Sink`] writes.
 #[derive(Clone)]
 pub(super) enum Target {
     Stdout,

@@ -21,7 +21,8 @@ pub(super) const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) enum Until {
     /// Show the present state, and wait for nothing.
     Now,
-    /// Follow until all remaining agents wait for something that can take days, such as an approval or the end of a pause.
+    /// Follow until all remaining agents wait for something that can take days, such as an approval or the end of a pause. If
+    /// only disconnected agents or absent runners hold the run up, following ends after `AGENT_TIMEOUT` without a change.
     Parked,
     /// Follow until every agent has a final outcome.
     Final,
@@ -41,7 +42,8 @@ impl Progress {
     }
 }
 
-/// Keeps the run in `progress` current for as long as `until` says, and then sets `is_over`.
+/// Keeps the run in `progress` current for as long as `until` says, and then sets `is_over`. Fails, without setting it, if the
+/// run cannot be read any more.
 pub(super) async fn follow(
     api: &ApiClient,
     progress: &watch::Sender<Progress>,
@@ -129,7 +131,7 @@ fn timeout_until_parked(view: &View) -> Duration {
     if runs_on_connected_agent {
         Duration::MAX
     } else if runs_on_any_agent {
-        // Disconnected agents can occupy all places of --max-parallel, so that the waiting ones never get their turn.
+        // Disconnected agents can use up --max-parallel, so that the waiting ones never get their turn.
         AGENT_TIMEOUT
     } else if waits_for_turn {
         Duration::MAX

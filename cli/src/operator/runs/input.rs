@@ -134,7 +134,7 @@ async fn put(source: &Source<'_>, from: usize, chunk: &Chunk) -> Result<(), ApiE
                 }
             }
             Err(mut error) => {
-                // A 404 passes, because the principal records a run before the runner hears of it.
+                // A 404 is retried, because the principal records a run before the runner hears of it.
                 error.is_transient |= error.is(StatusCode::NOT_FOUND);
                 retry.back_off(error).await?;
             }

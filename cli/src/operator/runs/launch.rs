@@ -52,7 +52,8 @@ pub(crate) struct Start {
 }
 
 impl Start {
-    /// Adds these options to the request, starts the run, and shows it until it ends.
+    /// Adds these options to the request, starts the run, and shows it until it ends or only waits for something that can take
+    /// days. With `--check`, this only prints whether each agent would start it.
     pub(crate) async fn run(
         self,
         request: Request,
@@ -113,7 +114,8 @@ pub(crate) struct Launch {
 }
 
 impl Launch {
-    /// Starts the run, shows it, and ends with its exit code. Other failures have the exit code [`NOT_RUN`].
+    /// Starts the run, shows it, and ends with its exit code. Other failures have the exit code [`NOT_RUN`] in the place of 1.
+    /// With `is_check`, this only prints whether each agent would start the run.
     ///
     /// `send` sends the request. If its second argument is true, it sends a dry run.
     pub(crate) async fn run(
@@ -124,7 +126,8 @@ impl Launch {
         self.start_and_watch(remote, send).await.map_err(|failure| failure.with_code(NOT_RUN))
     }
 
-    /// Does a dry run if the options need one, then starts the run and shows it.
+    /// Starts the run and shows it. With `asks`, a dry run first finds out whether the user has to confirm. With `is_check`, the
+    /// dry run's verdicts are printed, and nothing starts.
     async fn start_and_watch(
         self,
         remote: &Remote,
@@ -170,7 +173,8 @@ impl Launch {
         watch.run(view).await
     }
 
-    /// Tells the user that the run has started, and warns of input that the command does not get.
+    /// Tells the user that a run for several agents has started, unless the format is JSON or YAML. Warns of input that the
+    /// command does not get.
     fn announce(&self, view: &View) {
         let id = &self.id;
         if !self.is_single && self.format.is_table() {

@@ -14,7 +14,8 @@ use crate::operator::standby::check_role;
 use crate::operator::targets::Targets;
 use crate::runtime;
 
-/// The way to the runners as the options describe it, and the token that a signal cancels.
+/// The options that say how a command reaches runners, through a principal or at the local socket, and the token that SIGINT,
+/// SIGTERM or SIGHUP cancels.
 pub(crate) struct Remote {
     route: Route,
     targets: Targets,

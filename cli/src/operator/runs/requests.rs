@@ -72,7 +72,7 @@ pub(crate) fn unanswered(error: ApiError, id: &Name) -> Failure {
 }
 
 /// Starts a run at the local runner, with the steps that a principal would take: it asks whether the command would start,
-/// starts it, and reads the runner's entry for it.
+/// starts it, and reads the runner's entry for it. With `request.check`, it only asks, and returns the verdict as a view.
 async fn start_locally(api: &ApiClient, id: &Name, mut request: Request) -> Result<View, ApiError> {
     if request.queue_for.is_some() {
         return Err(Failure::usage("a local runner has no queue").remedy("leave out --queue-for").into());

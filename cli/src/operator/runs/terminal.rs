@@ -105,7 +105,7 @@ pub(super) async fn attach(source: &Source<'_>, sink: &mut Sink, is_reattach: bo
 }
 
 /// Opens the WebSocket to the command's terminal, and retries transient failures. Returns `None` if the command ends first.
-/// With `replays`, the output so far is shown before that.
+/// With `replays`, the output so far is first shown without its queries to the terminal.
 async fn connect(
     source: &Source<'_>,
     sink: &mut Sink,
@@ -123,7 +123,7 @@ async fn connect(
             Ok(connection) => return Ok(Some(connection)),
             Err(error) => error,
         };
-        // A 404 passes, because the runner may not have heard of the run yet.
+        // A 404 is retried, because the runner may not have heard of the run yet.
         error.is_transient |= error.is(StatusCode::NOT_FOUND);
         retry.back_off(error).await?;
     }
@@ -238,6 +238,7 @@ async fn relay(
     tokio::select! { end = sending => end, end = receiving => end }
 }
 
+/// The bytes that are read from stdin: keystrokes, or the content of a pipe.
 type Keys = mpsc::Receiver<io::Result<Vec<u8>>>;
 
 /// The standard input of this process, which outlives the connections to the command's terminal.
@@ -245,7 +246,8 @@ struct Input {
     keys: Keys,
     /// Whether stdin is a terminal. Otherwise it is a pipe or a file.
     is_terminal: bool,
-    /// The keys that were typed while no connection was open.
+    /// The keystrokes that were typed while no connection was open. They are sent over the first connection, but dropped at a
+    /// reconnect.
     early: Vec<u8>,
     /// Whether any bytes of a pipe have been sent.
     has_begun: bool,

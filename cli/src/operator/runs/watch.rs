@@ -52,7 +52,9 @@ pub(crate) struct Watch<'a> {
     pub(crate) remote: &'a Remote,
     pub(crate) api: &'a ApiClient,
     pub(crate) shown: Shown,
+    /// The path of `--save`, or `None` if the output goes to stdout.
     pub(crate) save: Option<Template>,
+    /// The stdin of this process, or `None` if the command does not get it, or gets it through a terminal.
     pub(crate) input: Option<Input>,
     pub(crate) format: Format,
     /// Whether the run has one agent, whose output and exit code are passed on unchanged.
@@ -199,7 +201,9 @@ impl Watch<'_> {
     }
 
     /// Sends the input to one agent. If that breaks off in a run with a single agent, the run is cancelled: its command would
-    /// wait for the rest, and must never take the break for the end of the input.
+    /// wait for the rest, and must never take the break for the end of the input. With several agents, the break is only printed.
+    ///
+    /// If the user may not send input (403), this fails, and the run is not cancelled.
     async fn feed(&self, source: &Source<'_>) -> Result<(), Failure> {
         let Some(input) = &self.input else { return Ok(()) };
         let Err(error) = input.send(source, self.remote).await else { return Ok(()) };
@@ -292,7 +296,8 @@ impl Watch<'_> {
         }
     }
 
-    /// Copies one agent's output to stdout or into the file of `--save`, which it notes in `delivery`, and its errors to stderr.
+    /// Copies one agent's output as `shown` says: the command's stdout to stdout or into the file of `--save`, which is noted in
+    /// `delivery`, and its stderr to stderr. For `Shown::Terminal`, this attaches the user's terminal instead.
     async fn copy(
         &self,
         source: &Source<'_>,

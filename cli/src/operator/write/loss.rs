@@ -28,8 +28,9 @@ pub(crate) fn merged(there: &[u8], wanted: &[u8]) -> Result<Vec<u8>, Error> {
     Ok(text)
 }
 
-/// Keeps the trusted CAs of the existing Secret in the new one, and returns notes about them. If the new Secret has no
-/// `ca.crt`, it gets one with the old CAs and its own `tls.crt`.
+/// Keeps the trusted CAs of the existing Secret, `there`, in the new one, `wanted`, and returns notes about them. If the new
+/// Secret has no `ca.crt`, it gets one with the old CAs and its own `tls.crt`. Nothing changes if the existing Secret has no
+/// readable `ca.crt`.
 pub(super) fn extend(there: &Data, wanted: &mut Data) -> Vec<String> {
     let Some(old) = there.get(BUNDLE) else { return Vec::new() };
     let Some(new) = wanted.get(BUNDLE).or_else(|| wanted.get("tls.crt")).cloned() else { return Vec::new() };
