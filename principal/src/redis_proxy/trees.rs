@@ -69,10 +69,7 @@ enum Lookup {
     /// The cached tree is still the one that the cluster has.
     Current(Option<Bytes>),
     /// The tree is being requested from the cluster. `older` is the outdated one in the cache, if any.
-    Requested {
-        request: TreeRequest,
-        older: Option<Bytes>,
-    },
+    Requested { request: TreeRequest, older: Option<Bytes> },
 }
 
 impl CachedTree {
