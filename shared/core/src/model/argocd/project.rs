@@ -50,11 +50,6 @@ impl<'a> SyncWindow<'a> {
         self.0["kind"] == "allow"
     }
 
-    /// Returns true if syncs are denied during the window.
-    pub fn is_deny(self) -> bool {
-        self.0["kind"] == "deny"
-    }
-
     /// Returns the times at which the window begins, in cron's syntax.
     pub fn schedule(self) -> &'a str {
         text(&self.0["schedule"])

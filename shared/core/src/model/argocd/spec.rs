@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::project_or_default;
 use super::source::{Source, Sources};
-use super::view::{object, text, texts, view};
+use super::view::{object, text, view};
 
 view! {
     /// The `spec` of an Application.
@@ -92,11 +92,6 @@ impl<'a> SyncPolicy<'a> {
         object(&self.0["automated"]).map(AutomatedSync)
     }
 
-    /// Returns options such as `CreateNamespace=true`.
-    pub fn sync_options(self) -> impl Iterator<Item = &'a str> + Clone {
-        texts(self.sync_options_json())
-    }
-
     /// Returns the list of sync options, to copy it into an operation. It is `null` if absent.
     pub fn sync_options_json(self) -> &'a Value {
         &self.0["syncOptions"]
@@ -127,10 +122,5 @@ impl AutomatedSync<'_> {
     /// Returns true if a sync may delete all resources of the Application.
     pub fn allows_empty(self) -> bool {
         self.0["allowEmpty"] == true
-    }
-
-    /// Returns true if Argo CD reverts changes that were made on the cluster.
-    pub fn self_heals(self) -> bool {
-        self.0["selfHeal"] == true
     }
 }
