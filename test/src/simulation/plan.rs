@@ -9,12 +9,10 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use tiphys_core::model::argocd::label;
 use tiphys_core::model::{AgentName, Mode};
-use tiphys_principal::routing::{Clusters, Mapping};
 use tiphys_sync::protocol::ownership::MismatchPolicy;
 use tiphys_sync::session::features::{Feature, Features};
 
 use super::mistakes::{self, Mistake, Mistakes, Planned};
-use super::world::NAMESPACE;
 
 /// Modes of the agents in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -71,17 +69,9 @@ impl AgentPlan {
         Some(secret)
     }
 
-    /// Selects the resources that the agent receives in managed mode.
-    pub(crate) fn mapping(&self) -> Mapping {
-        Mapping {
-            namespace: NAMESPACE.to_owned(),
-            allowed: Vec::new(),
-            by_destination: false,
-            ignores_destinations: false,
-            used_urls: None,
-            rendered: Vec::new(),
-            clusters: Clusters::from_secrets(&self.cluster_secret()),
-        }
+    /// The name of the agent's cluster at the control plane. Without a cluster Secret, it is the agent's name.
+    pub(crate) fn cluster_name(&self) -> &str {
+        self.cluster.as_deref().unwrap_or_else(|| self.name.as_str())
     }
 }
 

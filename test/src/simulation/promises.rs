@@ -4,6 +4,7 @@
 
 mod autonomous;
 mod managed;
+pub(super) mod projects;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -9,12 +9,12 @@ use kube::runtime::watcher;
 use tiphys_core::model::argocd::annotation;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Mode, Object, ResourceKey};
-use tiphys_sync::protocol::closed_project;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::journal::short;
 use super::mistakes::Mistake;
+use super::promises::projects::denies_all_sources;
 use super::world::{Place, World};
 
 /// Pause after a failed request. The definition of a kind may be missing.
@@ -116,7 +116,7 @@ fn applied(
         let is_new = old.is_none_or(|old| old.uid() != object.uid());
         let is_ended = ledger.finished.contains(&(place, key.clone(), source.0.clone()));
         // A deleted AppProject that Applications name is replaced by one that deploys nothing, also if its copy has just gone.
-        let is_stand_in = kind == Kind::AppProject && closed_project::is_closed(&object);
+        let is_stand_in = kind == Kind::AppProject && denies_all_sources(&object);
         if is_new && is_ended && !is_stand_in && !may_return(world, place, kind) {
             ledger.violation(format!(
                 "{key} at {name} is back although its original {} has ended and it was deleted",

@@ -1,13 +1,12 @@
 //! Autonomous mode: the control plane mirrors exactly the resources of the cluster.
 
 use serde_json::{Value, json};
-use tiphys_core::model::argocd::{IN_CLUSTER, IN_CLUSTER_SERVER};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object};
-use tiphys_principal::routing::{ClusterNames, translate};
 
 use super::super::plan::AgentPlan;
 use super::super::world::NAMESPACE;
+use super::projects::{self, LOCAL_NAME, LOCAL_SERVER};
 use super::{View, is_ignored, is_in_use, labels, notes, same};
 
 pub(super) fn differences(agent: &AgentPlan, control: &View, cluster: &View, found: &mut Vec<String>) {
@@ -69,32 +68,21 @@ pub(super) fn differences(agent: &AgentPlan, control: &View, cluster: &View, fou
 
 /// Expected spec of the mirrored resource.
 fn spec(original: &Object, kind: Kind, agent: &AgentPlan) -> Value {
+    if kind == Kind::AppProject {
+        return projects::spec_at_control_plane(original, agent);
+    }
     let mut spec = original.field("spec").cloned().unwrap_or(Value::Null);
     let name = agent.name.as_str();
-    if kind == Kind::Application {
-        spec["project"] = json!(format!("{name}-{}", spec["project"].as_str().unwrap_or_default()));
-        if let Some(destination) = spec["destination"].as_object_mut() {
-            // Users deploy to clusters that this one does not know, and copies of a wrong mode to the own one.
-            let server = destination.remove("server");
-            let theirs =
-                destination.get("name").or(server.as_ref()).and_then(Value::as_str).unwrap_or_default();
-            let shown = match theirs {
-                IN_CLUSTER | IN_CLUSTER_SERVER => agent.cluster.as_deref().unwrap_or(name).to_owned(),
-                other => format!("{name}/{other}"),
-            };
-            destination.insert("name".to_owned(), json!(shown));
-        }
-        return spec;
-    }
-    spec["sourceNamespaces"] = json!([name]);
-    if let Some(spec) = spec.as_object_mut() {
-        translate(spec, &ClusterNames::in_cluster(), &agent.mapping().clusters.names(&agent.name));
-    }
-    let project = format!("{name}-{}", original.name());
-    let line = format!("p, proj:{project}:reader, applications, get, {project}/{name}/*, allow");
-    // Projects that came as copies, because of a wrong mode, have no roles.
-    if spec.get("roles").is_some() {
-        spec["roles"] = json!([{"name": "reader", "policies": [line]}]);
+    spec["project"] = json!(format!("{name}-{}", spec["project"].as_str().unwrap_or_default()));
+    if let Some(destination) = spec["destination"].as_object_mut() {
+        // Users deploy to clusters that this one does not know, and copies of a wrong mode to the own one.
+        let server = destination.remove("server");
+        let theirs = destination.get("name").or(server.as_ref()).and_then(Value::as_str).unwrap_or_default();
+        let shown = match theirs {
+            LOCAL_NAME | LOCAL_SERVER => agent.cluster_name().to_owned(),
+            other => format!("{name}/{other}"),
+        };
+        destination.insert("name".to_owned(), json!(shown));
     }
     spec
 }

@@ -1,22 +1,22 @@
 //! Managed mode: the cluster has the resources declared at the control plane, which shows their status.
 
 use serde_json::{Value, json};
-use tiphys_core::model::argocd::IN_CLUSTER_SERVER;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object, ResourceKey};
-use tiphys_principal::routing::{ClusterNames, translate};
 
 use super::super::plan::AgentPlan;
 use super::super::world::NAMESPACE;
+use super::projects::{self, LOCAL_SERVER, is_for_agent};
 use super::{View, finalizers, is_ignored, is_in_use, labels, notes, same};
 
 pub(super) fn differences(agent: &AgentPlan, control: &View, cluster: &View, found: &mut Vec<String>) {
     for (key, original) in &control.objects {
         let concerns = match key.kind {
             Kind::Application => key.namespace == agent.name.as_str() && !is_ignored(original),
-            Kind::AppProject => original.source_uid().is_none() && may_have(original, agent),
-            Kind::Repository => project_of(original, control)
-                .is_some_and(|project| project.source_uid().is_none() && may_have(project, agent)),
+            Kind::AppProject => is_for_agent(original, agent),
+            Kind::Repository => {
+                project_of(original, control).is_some_and(|project| is_for_agent(project, agent))
+            }
             Kind::GpgKey | Kind::FleetKeys | Kind::KnownHosts | Kind::TlsCerts | Kind::Settings => false,
         };
         if !concerns {
@@ -61,9 +61,9 @@ pub(super) fn differences(agent: &AgentPlan, control: &View, cluster: &View, fou
         // If an original is excluded from synchronisation, its copy is kept unchanged.
         let is_wanted = original.is_some_and(|original| match key.kind {
             Kind::Application => original.namespace() == agent.name.as_str(),
-            Kind::AppProject => is_ignored(original) || may_have(original, agent),
+            Kind::AppProject => is_ignored(original) || is_for_agent(original, agent),
             Kind::Repository => project_of(original, control)
-                .is_none_or(|project| is_ignored(project) || may_have(project, agent)),
+                .is_none_or(|project| is_ignored(project) || is_for_agent(project, agent)),
             Kind::GpgKey | Kind::FleetKeys | Kind::KnownHosts | Kind::TlsCerts | Kind::Settings => true,
         });
         if is_wanted {
@@ -102,23 +102,11 @@ fn expected(original: &Object, kind: Kind, agent: &AgentPlan) -> Value {
     match kind {
         Kind::Application => {
             if let Some(destination) = content["destination"].as_object_mut() {
-                destination.insert("server".to_owned(), json!(IN_CLUSTER_SERVER));
+                destination.insert("server".to_owned(), json!(LOCAL_SERVER));
                 destination.remove("name");
             }
         }
-        Kind::AppProject => {
-            // `make rules` checks the translated cluster rules with Argo CD itself.
-            if let Some(spec) = content.as_object_mut() {
-                translate(spec, &agent.mapping().clusters.names(&agent.name), &ClusterNames::in_cluster());
-                spec.remove("roles");
-                spec.remove("sourceNamespaces");
-                let windows = spec.get_mut("syncWindows").and_then(Value::as_array_mut).into_iter().flatten();
-                for clusters in windows.filter_map(|window| window.get_mut("clusters")?.as_array_mut()) {
-                    clusters
-                        .extend(clusters.contains(&json!("in-cluster")).then(|| json!(IN_CLUSTER_SERVER)));
-                }
-            }
-        }
+        Kind::AppProject => return projects::spec_on_cluster(&content, agent),
         Kind::Repository
         | Kind::GpgKey
         | Kind::FleetKeys
@@ -127,11 +115,6 @@ fn expected(original: &Object, kind: Kind, agent: &AgentPlan) -> Value {
         | Kind::Settings => {}
     }
     content
-}
-
-fn may_have(project: &Object, agent: &AgentPlan) -> bool {
-    let (kind, mapping) = (Kind::AppProject, agent.mapping());
-    mapping.rules(kind).iter().all(|rule| mapping.holds(*rule, kind, project, &agent.name, None))
 }
 
 fn project_of<'a>(repository: &Object, control: &'a View) -> Option<&'a Object> {
