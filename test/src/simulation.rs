@@ -45,7 +45,7 @@ use tokio::time::{Instant, sleep};
 pub use self::mistakes::Mistakes;
 use self::plan::Plan;
 pub use self::plan::Selection;
-use self::world::World;
+use self::world::{Principal, World};
 
 /// Limit, in virtual time, for both sides to agree after the faults stop. Agents wait up to a minute before they
 /// reconnect.
@@ -70,6 +70,8 @@ thread_local! {
 pub struct Simulation {
     definitions: Definitions,
     with_rollouts: Definitions,
+    /// Number of tasks that a principal runs after a start without agents, users and faults.
+    idle_tasks: usize,
 }
 
 #[derive(Clone, Debug)]
@@ -90,12 +92,13 @@ pub struct Outcome {
 }
 
 impl Simulation {
-    /// Parses the resource definitions and installs a panic hook.
+    /// Parses the resource definitions, installs a panic hook, and counts the tasks of an idle principal.
     pub fn new() -> anyhow::Result<Self> {
         watch_for_panics();
         let definitions = Definitions::parse(DEFINITIONS).context("the definitions cannot be read")?;
         let with_rollouts = Definitions::parse(&[&[DEFINITIONS][..], &CRDS].concat().join("\n---\n"))?;
-        Ok(Self { definitions, with_rollouts })
+        let idle_tasks = virtual_time()?.block_on(count_idle_tasks(definitions.clone()))?;
+        Ok(Self { definitions, with_rollouts, idle_tasks })
     }
 
     /// Runs one seed on this thread.
@@ -103,7 +106,9 @@ impl Simulation {
     /// # Errors
     /// An error is a fault of the simulation itself; broken promises are in [`Outcome::violations`].
     pub fn run(&self, seed: u64, selection: Selection, mistakes: Mistakes) -> anyhow::Result<Outcome> {
-        run(Plan::draw(seed, selection, mistakes), async |plan| live(plan, self.definitions.clone()).await)
+        run(Plan::draw(seed, selection, mistakes), async |plan| {
+            live(plan, self.definitions.clone(), self.idle_tasks).await
+        })
     }
 
     /// Like [`Self::run`], with a gated rollout in the place of users.
@@ -112,10 +117,27 @@ impl Simulation {
     }
 }
 
+/// Returns a single-threaded runtime whose clock jumps ahead whenever all tasks wait.
+fn virtual_time() -> std::io::Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()
+}
+
+/// Starts a principal alone, and counts its tasks once it is idle. No run may end with more, apart from sessions.
+async fn count_idle_tasks(definitions: Definitions) -> anyhow::Result<usize> {
+    let plan = Plan { agents: Vec::new(), api: 0.0, ..Plan::draw(0, Selection::Any, Mistakes::None) };
+    clock::simulate(world::began());
+    let world = Arc::new(World::new(plan, definitions).await?);
+    sides::start(&world);
+    sleep(REST).await;
+    let tasks = world.principals.first().and_then(Principal::running_tasks);
+    sides::stop(&world);
+    tasks.context("the principal does not start")
+}
+
 fn run(plan: Plan, live: impl AsyncFnOnce(Plan) -> anyhow::Result<Outcome>) -> anyhow::Result<Outcome> {
     fastrand::seed(plan.seed);
     PANICS.with_borrow_mut(Vec::clear);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
+    let runtime = virtual_time()?;
     let description = plan.to_string();
     let mut outcome = runtime.block_on(live(plan))?;
     drop(runtime);
@@ -125,7 +147,7 @@ fn run(plan: Plan, live: impl AsyncFnOnce(Plan) -> anyhow::Result<Outcome>) -> a
     Ok(outcome)
 }
 
-async fn live(plan: Plan, definitions: Definitions) -> anyhow::Result<Outcome> {
+async fn live(plan: Plan, definitions: Definitions, idle_tasks: usize) -> anyhow::Result<Outcome> {
     let seed = plan.seed;
     clock::simulate(world::began());
     let world = Arc::new(World::new(plan, definitions).await?);
@@ -177,7 +199,7 @@ async fn live(plan: Plan, definitions: Definitions) -> anyhow::Result<Outcome> {
     if violations.is_empty() && settled.is_zero() && agreed.is_some_and(|since| since.elapsed() < REST) {
         violations.push("both sides agree for a moment only, again and again".to_owned());
     }
-    violations.extend(promises::of_the_whole_run(&world).await?);
+    violations.extend(promises::of_the_whole_run(&world, idle_tasks));
     always.abort_all();
     sides::stop(&world);
     let (trace, hash) = world.journal.take();

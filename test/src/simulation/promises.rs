@@ -18,7 +18,7 @@ use super::contents::objects;
 use super::deletion::CASCADE;
 use super::mistakes::Mistake;
 use super::witness::denied_operation;
-use super::world::{Declared, NAMESPACE, Place, World};
+use super::world::{Declared, NAMESPACE, Place, Principal, World};
 
 /// Maximum length of an outbox. The few resource names of the users and their requests need less.
 const BOUND: usize = 64;
@@ -225,22 +225,17 @@ pub(crate) async fn keep_watch(world: Arc<World>) {
     }
 }
 
-/// Returns the violations recorded during the run, and tasks that the principal leaked.
-pub(crate) async fn of_the_whole_run(world: &World) -> anyhow::Result<Vec<String>> {
+/// Returns the violations recorded during the run, and tasks that a principal leaked. A principal may have the
+/// `idle_tasks` of a quiet start, and one more for the session of each agent.
+pub(crate) fn of_the_whole_run(world: &World, idle_tasks: usize) -> Vec<String> {
     let mut found = world.ledger.lock().violations.clone();
-    for process in &world.principals {
-        let process = process.process.lock();
-        let Some(principal) = process.as_ref() else { continue };
-        // Seven informers, three other watches, nine workers, and one session per agent.
-        let expected = 19 + world.plan.agents.len();
-        if principal.tasks.running() > expected {
-            found.push(format!(
-                "{} tasks of the principal are left instead of {expected}",
-                principal.tasks.running()
-            ));
+    let expected = idle_tasks + world.plan.agents.len();
+    for running in world.principals.iter().filter_map(Principal::running_tasks) {
+        if running > expected {
+            found.push(format!("{running} tasks of the principal are left instead of {expected}"));
         }
     }
-    Ok(found)
+    found
 }
 
 /// Annotations set by users.

@@ -210,6 +210,13 @@ pub(crate) struct Principal {
     pub(crate) process: Mutex<Option<Incarnation>>,
 }
 
+impl Principal {
+    /// Returns the number of the principal's tasks, or `None` while it is down.
+    pub(crate) fn running_tasks(&self) -> Option<usize> {
+        self.process.lock().as_ref().map(|process| process.tasks.running())
+    }
+}
+
 /// Process options that mistakes can change.
 #[derive(Debug)]
 pub(crate) struct Settings {
