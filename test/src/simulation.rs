@@ -42,7 +42,7 @@ use tiphys_rollouts::CRDS;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-pub use self::mistakes::Mistakes;
+pub use self::mistakes::{MistakeKind, Mistakes};
 use self::plan::Plan;
 pub use self::plan::Selection;
 use self::world::{Principal, World};
@@ -81,6 +81,8 @@ pub struct Outcome {
     pub plan: String,
     /// Broken promises; empty if the run succeeded.
     pub violations: Vec<String>,
+    /// Planned mistakes that were not made, because the run never reached the state that they need.
+    pub skipped_mistakes: Vec<MistakeKind>,
     /// Journal of the run, in order.
     pub trace: Vec<String>,
     /// Hash of the trace, equal for all runs of the same seed.
@@ -99,6 +101,11 @@ impl Simulation {
         let with_rollouts = Definitions::parse(&[&[DEFINITIONS][..], &CRDS].concat().join("\n---\n"))?;
         let idle_tasks = virtual_time()?.block_on(count_idle_tasks(definitions.clone()))?;
         Ok(Self { definitions, with_rollouts, idle_tasks })
+    }
+
+    /// Returns the mistakes that [`Self::run`] plans with these arguments. This is cheap, because nothing runs.
+    pub fn planned_mistakes(seed: u64, selection: Selection, mistakes: Mistakes) -> Vec<MistakeKind> {
+        Plan::draw(seed, selection, mistakes).mistakes.iter().map(|planned| planned.mistake.kind()).collect()
     }
 
     /// Runs one seed on this thread.
@@ -204,7 +211,8 @@ async fn live(plan: Plan, definitions: Definitions, idle_tasks: usize) -> anyhow
     sides::stop(&world);
     let (trace, hash) = world.journal.take();
     let events = trace.len();
-    Ok(Outcome { seed, plan: String::new(), violations, trace, hash, settled, events })
+    let skipped_mistakes = world.ledger.lock().skipped_mistakes.clone();
+    Ok(Outcome { seed, plan: String::new(), violations, skipped_mistakes, trace, hash, settled, events })
 }
 
 /// Records panics as violations: tasks that panic would otherwise end silently.

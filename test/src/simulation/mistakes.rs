@@ -2,6 +2,7 @@
 
 mod definitions;
 mod draw;
+mod kind;
 mod manifests;
 mod mass_deletion;
 mod memories;
@@ -24,6 +25,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 pub(crate) use self::draw::draw;
+pub use self::kind::MistakeKind;
 use super::sides;
 use super::world::{NAMESPACE, OTHER_NAMESPACE, Place, World};
 

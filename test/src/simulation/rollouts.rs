@@ -113,6 +113,7 @@ pub(super) async fn live(plan: Plan, definitions: Definitions) -> anyhow::Result
         seed,
         plan: String::new(),
         violations,
+        skipped_mistakes: Vec::new(),
         events: trace.len(),
         trace,
         hash,

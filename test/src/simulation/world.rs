@@ -19,6 +19,7 @@ use super::api::Trouble;
 use super::deletion::HOOKS;
 use super::journal::Journal;
 use super::losses::Losses;
+use super::mistakes::MistakeKind;
 use super::plan::Plan;
 use super::site::Site;
 use super::wire::{Running, Wire};
@@ -109,6 +110,8 @@ pub(crate) struct Ledger {
     pub(crate) hidden: BTreeSet<(usize, String)>,
     /// Copies that were deleted after their original, and not by a user. They must not come back.
     pub(crate) finished: BTreeSet<(Place, ResourceKey, String)>,
+    /// Planned mistakes that were not made, because the run never reached the state that they need.
+    pub(crate) skipped_mistakes: Vec<MistakeKind>,
     pub(crate) violations: Vec<String>,
     /// Number of changes seen at the API servers.
     pub(crate) changes: u64,

@@ -6,10 +6,17 @@
 use std::ops::Range;
 
 use clap::ValueEnum as _;
-use tiphys_test::simulation::{Mistakes, Selection, Simulation};
+use tiphys_test::simulation::{MistakeKind, Mistakes, Outcome, Selection, Simulation};
+
+/// The seeds in which the tests look for runs with certain mistakes. They always take the first ones that fit.
+const SEEDS_WITH_MISTAKES: Range<u64> = 2_000_000..2_005_000;
+/// Number of runs that are tried for one kind of mistake. A run skips a mistake if it never reaches the state for it.
+const TRIES: usize = 5;
+/// Number of runs that combine several mistakes.
+const COMBINED_RUNS: usize = 16;
 
 #[track_caller]
-fn hold(simulation: &Simulation, seed: u64, selection: Selection, mistakes: Mistakes) {
+fn hold(simulation: &Simulation, seed: u64, selection: Selection, mistakes: Mistakes) -> Outcome {
     let outcome = simulation.run(seed, selection, mistakes).unwrap();
     let (mode, mistakes) = (selection.to_possible_value().unwrap(), mistakes.to_possible_value().unwrap());
     assert!(
@@ -20,6 +27,7 @@ fn hold(simulation: &Simulation, seed: u64, selection: Selection, mistakes: Mist
         mistakes.get_name(),
         mode.get_name(),
     );
+    outcome
 }
 
 #[track_caller]
@@ -30,10 +38,25 @@ fn hold_all(seeds: Range<u64>, mistakes: Mistakes) {
     }
 }
 
-/// All kinds but those that have tests of their own.
-fn kinds_of_mistakes() -> impl Iterator<Item = Mistakes> {
-    let all = Mistakes::value_variants().iter().copied();
-    all.filter(|mistakes| !matches!(mistakes, Mistakes::None | Mistakes::Principals))
+/// The mistakes that `bench simulate` plans for a seed.
+fn planned_mistakes(seed: u64) -> Vec<MistakeKind> {
+    Simulation::planned_mistakes(seed, Selection::Any, Mistakes::of_seed(seed))
+}
+
+/// The seeds that plan this mistake and no other.
+fn seeds_with_only(kind: MistakeKind) -> impl Iterator<Item = u64> {
+    SEEDS_WITH_MISTAKES.filter(move |seed| planned_mistakes(*seed) == [kind])
+}
+
+/// Runs the first seed that really makes this mistake.
+fn hold_with_mistake(simulation: &Simulation, kind: MistakeKind) {
+    for seed in seeds_with_only(kind).take(TRIES) {
+        let outcome = hold(simulation, seed, Selection::Any, Mistakes::of_seed(seed));
+        if outcome.skipped_mistakes.is_empty() {
+            return;
+        }
+    }
+    panic!("no run makes the mistake {kind:?}");
 }
 
 #[test]
@@ -59,14 +82,33 @@ fn two_principals_converge_with_more_seeds() {
 }
 
 #[test]
+fn deletions_of_all_kinds_converge() {
+    hold_all(2_000_000..2_000_002, Mistakes::Deletions);
+}
+
+#[test]
+fn seeds_draw_each_kind_of_mistake() {
+    for kind in MistakeKind::value_variants() {
+        assert!(seeds_with_only(*kind).next().is_some(), "no seed draws {kind:?}");
+    }
+}
+
+#[test]
 fn mistakes_delete_no_workloads() {
-    kinds_of_mistakes().for_each(|mistakes| hold_all(2_000_000..2_000_001, mistakes));
+    let simulation = Simulation::new().unwrap();
+    for kind in MistakeKind::value_variants() {
+        hold_with_mistake(&simulation, *kind);
+    }
 }
 
 #[test]
 #[ignore = "slow"]
-fn mistakes_delete_no_workloads_with_more_seeds() {
-    kinds_of_mistakes().for_each(|mistakes| hold_all(2_000_001..2_000_003, mistakes));
+fn combined_mistakes_delete_no_workloads() {
+    let simulation = Simulation::new().unwrap();
+    let seeds = SEEDS_WITH_MISTAKES.filter(|seed| planned_mistakes(*seed).len() > 1);
+    for seed in seeds.take(COMBINED_RUNS) {
+        hold(&simulation, seed, Selection::Any, Mistakes::of_seed(seed));
+    }
 }
 
 #[test]

@@ -114,6 +114,7 @@ pub(super) async fn wait_until_known(world: &World, mistake: &Mistake, limit: Du
     while !is_known(world, mistake).await {
         if Instant::now() >= end {
             world.journal.note("people", format_args!("do not make the mistake {mistake:?}"));
+            world.ledger.lock().skipped_mistakes.push(mistake.kind());
             return false;
         }
         sleep(Duration::from_secs(1)).await;
