@@ -19,6 +19,7 @@ mod heard;
 mod journal;
 mod losses;
 mod mistakes;
+mod operations;
 pub(crate) mod operators;
 mod plan;
 mod promises;

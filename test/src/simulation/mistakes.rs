@@ -22,10 +22,11 @@ use tiphys_admin::pause_log;
 use tiphys_core::model::{AgentName, Kind, Mode};
 use tiphys_sync::pause::{Command, Record};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 pub(crate) use self::draw::draw;
 pub use self::kind::MistakeKind;
+use super::operations::Excuse;
 use super::sides;
 use super::world::{NAMESPACE, OTHER_NAMESPACE, Place, World};
 
@@ -182,11 +183,9 @@ async fn make(world: Arc<World>, planned: Planned, mut rng: Rng) {
         Mistake::Names => names::take(&world, lasts, &mut rng).await,
         Mistake::MassDeletion => mass_deletion::delete_all(&world, lasts, &mut rng).await,
         Mistake::Pause => {
-            world.ledger.lock().excuse_all();
             command(&world, Command::Pause).await;
             sleep(lasts).await;
             command(&world, Command::Running).await;
-            world.ledger.lock().excuse_all();
         }
         mistake => {
             let needs_identity = matches!(mistake, Mistake::Namespace(_) | Mistake::Certificate(..));
@@ -194,13 +193,31 @@ async fn make(world: Arc<World>, planned: Planned, mut rng: Rng) {
                 return;
             }
             world.journal.note("people", format_args!("mistake: {mistake:?}"));
-            world.ledger.lock().excuse_all();
+            let began = Instant::now();
             apply(&world, &mistake, true, &mut rng);
             sleep(lasts).await;
             world.journal.note("people", format_args!("put right: {mistake:?}"));
             apply(&world, &mistake, false, &mut rng);
-            world.ledger.lock().excuse_all();
+            excuse_operations(&world, &mistake, began);
         }
+    }
+}
+
+/// Excuses the operations that a wrong option may have lost since it `began`. Most wrong options only delay them.
+fn excuse_operations(world: &World, mistake: &Mistake, began: Instant) {
+    for (index, agent) in world.plan.agents.iter().enumerate() {
+        let excuse = match mistake {
+            Mistake::PrincipalMapping => Excuse::InvalidDestination,
+            Mistake::AgentMapping(wrong) if *wrong == index && agent.mode == Mode::Autonomous => {
+                Excuse::WrongMapping
+            }
+            Mistake::Mode(wrong) if *wrong == index => Excuse::WrongMode,
+            Mistake::Certificate(wrong, name) if *wrong == index || *name == agent.name => {
+                Excuse::WrongCluster
+            }
+            _ => continue,
+        };
+        world.operations.lock().excuse_agent(index, began, excuse);
     }
 }
 

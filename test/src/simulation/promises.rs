@@ -108,7 +108,7 @@ pub(crate) async fn differences(world: &World) -> anyhow::Result<Vec<String>> {
         let there = |cluster: &str, name: &str| names.contains(&(cluster.to_owned(), name.to_owned()));
         found.extend(world.ledger.lock().workloads.left_behind(there));
     }
-    operations(world, &control, &mut found).await?;
+    operations(world, &control, &mut found);
     for principal in &world.principals {
         let Some(principal) = principal.running.lock().clone() else {
             found.push("a principal does not run".to_owned());
@@ -173,32 +173,31 @@ fn status_is_argocds(world: &World, index: usize, cluster: &View, found: &mut Ve
 }
 
 /// Each operation must start exactly once, unless it is excused or its Application is gone.
-async fn operations(world: &World, control: &View, found: &mut Vec<String>) -> anyhow::Result<()> {
+fn operations(world: &World, control: &View, found: &mut Vec<String>) {
     let ledger = world.ledger.lock();
-    for operation in &ledger.operations {
+    for operation in world.operations.lock().all() {
         let Some(agent) = world.plan.agents.get(operation.agent) else { continue };
         let started = ledger.started.get(&(operation.agent, operation.id.clone())).copied().unwrap_or(0);
         // For an autonomous agent, this is the mirrored Application.
         let there = control.get(Kind::Application, agent.name.as_str(), &operation.name);
         let lives = there.is_some_and(|object| object.origin_uid().0 == operation.uid);
         let is_denied = ledger.denied.contains(&(operation.agent, operation.id.clone()));
-        if lives && !operation.excused && !is_denied && started == 0 {
+        if lives && !operation.may_be_lost() && !is_denied && started == 0 {
             found.push(format!("{} on {} was never started", operation.id, operation.name));
         }
         // The others take the principal for argocd-agent's, and hide their operations from it.
         if agent.compares()
             && started > 0
-            && !operation.excused
+            && !operation.may_be_lost()
             && ledger.ended_early.contains(&(operation.agent, operation.id.clone()))
         {
             found
                 .push(format!("{} on {} was shown as ended before it started", operation.id, operation.name));
         }
-        if started > 1 && !operation.excused {
+        if started > 1 && !operation.may_repeat() {
             found.push(format!("{} on {} was started {started} times", operation.id, operation.name));
         }
     }
-    Ok(())
 }
 
 /// Checks the length of all outboxes during the whole run.

@@ -15,9 +15,10 @@ use tokio::time::{Instant, sleep};
 
 use super::deletion::Way;
 use super::journal::short;
+use super::operations::Excuse;
 use super::operators::FOREIGN;
 use super::plan::pause;
-use super::world::{NAMESPACE, Operation, Place, World};
+use super::world::{NAMESPACE, Place, World};
 
 /// Only a few names, so that names of deleted resources are used again.
 const APPLICATIONS: [&str; 4] = ["shop", "blog", "mail", "wiki"];
@@ -140,7 +141,7 @@ impl Person {
             0..9 => self.own(spot, Self::application).await,
             9..14 => self.request(&spot, index).await,
             _ => {
-                self.excuse(&spot, index);
+                self.excuse(&spot, index, Excuse::Ignored);
                 self.world.ledger.lock().hidden.insert((index, spot.name.clone()));
                 self.change(&spot, "toggles ignore-sync", true, |object| {
                     let labels = object.metadata.labels.get_or_insert_default();
@@ -214,13 +215,15 @@ impl Person {
                     true
                 });
                 if let Some(object) = changed.await {
-                    self.world.ledger.lock().operations.push(Operation {
-                        id: id.clone(),
-                        agent: index,
-                        name: spot.name.clone(),
-                        uid: object.origin_uid().0,
-                        excused: object.label(label::IGNORE_SYNC) == Some("true"),
-                    });
+                    self.world.operations.lock().request(
+                        id.clone(),
+                        index,
+                        spot.name.clone(),
+                        object.origin_uid().0,
+                    );
+                    if object.label(label::IGNORE_SYNC) == Some("true") {
+                        self.excuse(spot, index, Excuse::Ignored);
+                    }
                 }
             }
             0..=6 => {
@@ -243,7 +246,7 @@ impl Person {
                     true
                 });
                 if changed.await.is_some() {
-                    self.excuse(spot, index);
+                    self.excuse(spot, index, Excuse::Terminated);
                 }
             }
         }
@@ -282,7 +285,7 @@ impl Person {
             }
             5 => self.scribble_status(spot).await,
             _ => {
-                self.excuse(spot, index);
+                self.excuse(spot, index, Excuse::ApplicationDeleted);
                 self.delete(spot, false).await;
             }
         }
@@ -298,9 +301,10 @@ impl Person {
         }
     }
 
-    fn excuse(&self, spot: &Spot, index: usize) {
+    /// Excuses the unfinished operations of the resource, if it is an Application.
+    fn excuse(&self, spot: &Spot, index: usize, excuse: Excuse) {
         if spot.kind == Kind::Application {
-            self.world.ledger.lock().excuse(index, &spot.name);
+            self.world.operations.lock().excuse_application(index, &spot.name, excuse);
         }
     }
 

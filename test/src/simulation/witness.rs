@@ -14,6 +14,7 @@ use tokio::time::sleep;
 
 use super::journal::short;
 use super::mistakes::Mistake;
+use super::operations::Excuse;
 use super::promises::projects::denies_all_sources;
 use super::world::{Place, World};
 
@@ -104,9 +105,12 @@ fn applied(
         && object.field("operation").is_none()
         && let Some(id) = old.and_then(|old| old.at(&["operation", "sync", "revision"])?.as_str())
         && let Some(agent) = world.plan.agents.iter().position(|it| it.name.as_str() == object.namespace())
-        && !ledger.started.contains_key(&(agent, id.to_owned()))
     {
-        ledger.ended_early.insert((agent, id.to_owned()));
+        if ledger.started.contains_key(&(agent, id.to_owned())) {
+            world.operations.lock().finish(id);
+        } else {
+            ledger.ended_early.insert((agent, id.to_owned()));
+        }
     }
     if let (Place::Cluster(agent), Some(id)) = (place, denied_operation(&object)) {
         ledger.denied.insert((agent, id.to_owned()));
@@ -179,11 +183,11 @@ fn vanished(world: &World, place: Place, name: &str, kind: Kind, object: &Object
     if let (Place::Control, Kind::Application, Some(agent)) = (place, kind, of)
         && ledger.hidden.remove(&(agent, object.name().to_owned()))
     {
-        ledger.excuse(agent, object.name());
+        world.operations.lock().excuse_application(agent, object.name(), Excuse::Ignored);
     }
     // A pending operation may start on the next Application of this name, or never.
     if let (Place::Cluster(agent), Kind::Application, None) = (place, kind, object.source_uid()) {
-        ledger.excuse(agent, object.name());
+        world.operations.lock().excuse_application(agent, object.name(), Excuse::ApplicationDeleted);
     }
     if let Some(source) = object.source_uid().filter(|_| is_copy(world, place, kind, object)) {
         // A copy may come back if a user deleted it, or if neither side knew yet that its original was deleted.

@@ -20,6 +20,7 @@ use super::deletion::HOOKS;
 use super::journal::Journal;
 use super::losses::Losses;
 use super::mistakes::MistakeKind;
+use super::operations::{Excuse, Operations};
 use super::plan::Plan;
 use super::site::Site;
 use super::wire::{Running, Wire};
@@ -69,18 +70,6 @@ impl Declared {
     }
 }
 
-/// Operation of Argo CD that a user started.
-#[derive(Clone, Debug)]
-pub(crate) struct Operation {
-    pub(crate) id: String,
-    pub(crate) agent: usize,
-    /// Name of the Application, and the UID of its original.
-    pub(crate) name: String,
-    pub(crate) uid: String,
-    /// A later event may have prevented or repeated the operation.
-    pub(crate) excused: bool,
-}
-
 /// Records of the whole run, for checking the promises.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
@@ -89,7 +78,6 @@ pub(crate) struct Ledger {
     names: BTreeSet<(Place, ResourceKey)>,
     pub(crate) workloads: Workloads,
     pub(crate) losses: Losses,
-    pub(crate) operations: Vec<Operation>,
     /// Number of starts, by cluster and operation.
     pub(crate) started: BTreeMap<(usize, String), u32>,
     /// Operations that the agent has failed instead of starting them, by cluster.
@@ -181,20 +169,6 @@ impl Ledger {
         }
         lost
     }
-
-    /// Allows all operations requested so far to start never or repeatedly.
-    pub(crate) fn excuse_all(&mut self) {
-        for operation in &mut self.operations {
-            operation.excused = true;
-        }
-    }
-
-    /// Allows operations requested so far on this Application to start never or repeatedly.
-    pub(crate) fn excuse(&mut self, agent: usize, name: &str) {
-        for operation in &mut self.operations {
-            operation.excused |= operation.agent == agent && operation.name == name;
-        }
-    }
 }
 
 /// A running principal or agent.
@@ -272,6 +246,7 @@ pub(crate) struct World {
     pub(crate) principals: Vec<Principal>,
     pub(crate) agents: Vec<Mutex<Option<Incarnation>>>,
     pub(crate) ledger: Mutex<Ledger>,
+    pub(crate) operations: Mutex<Operations>,
     /// True during the acting phase, while users and faults are active.
     pub(crate) acting: Mutex<bool>,
 }
@@ -307,6 +282,7 @@ impl World {
             settings: Mutex::new(Settings::right(&plan)),
             definitions,
             began: Instant::now(),
+            operations: Mutex::new(Operations::new(Arc::clone(&journal))),
             plan,
             journal,
             control,
@@ -343,6 +319,16 @@ impl World {
         }
         ledger.names.insert((place, key.clone()));
         ledger.declared.insert((place, key.clone()), Declared::of(key.kind, written));
+    }
+
+    /// Excuses the operations that an API server has had unfinished at some time between `since` and now. A cluster has
+    /// those of its agent, and the control plane those of all agents.
+    pub(crate) fn excuse_operations_at(&self, place: Place, since: Instant, excuse: Excuse) {
+        for agent in 0..self.plan.agents.len() {
+            if place == Place::Control || place == Place::Cluster(agent) {
+                self.operations.lock().excuse_agent(agent, since, excuse);
+            }
+        }
     }
 
     pub(crate) fn site(&self, place: Place) -> Option<&Site> {

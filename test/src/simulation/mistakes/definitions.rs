@@ -8,8 +8,9 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use kube::Api;
 use kube::api::{DeleteParams, ListParams, PostParams};
 use tiphys_core::model::Kind;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
+use super::super::operations::Excuse;
 use super::super::sides;
 use super::super::world::{Place, World};
 use super::manifests;
@@ -24,7 +25,9 @@ pub(super) async fn delete(world: &Arc<World>, kind: Kind, lasts: Duration, rng:
     let Ok(mut definition) = definitions.get(&name).await else { return };
     let answer = definitions.delete(&name, &DeleteParams::default()).await.map(drop);
     world.journal.note("people", format_args!("delete the definition {name}: {answer:?}"));
-    world.ledger.lock().excuse_all();
+    if kind == Kind::Application {
+        world.excuse_operations_at(Place::Control, Instant::now(), Excuse::ApplicationsLost);
+    }
     let first = lasts.mul_f64(rng.f64());
     sleep(first).await;
     if rng.bool() {
@@ -51,5 +54,4 @@ pub(super) async fn delete(world: &Arc<World>, kind: Kind, lasts: Duration, rng:
     let answer = definitions.create(&PostParams::default(), &definition).await.map(drop);
     world.journal.note("people", format_args!("install the definition {name}: {answer:?}"));
     manifests::apply_all(world, Place::Control, lost, Duration::from_millis(rng.u64(0..10_000))).await;
-    world.ledger.lock().excuse_all();
 }

@@ -61,7 +61,6 @@ pub(super) async fn delete_all(world: &Arc<World>, lasts: Duration, rng: &mut Rn
         }
     }
     manifests::apply_all(world, Place::Control, deleted, Duration::from_millis(rng.u64(0..3_000))).await;
-    world.ledger.lock().excuse_all();
 }
 
 /// The principal may also lose one of its memories.

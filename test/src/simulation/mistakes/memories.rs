@@ -45,7 +45,6 @@ pub(super) async fn lose(world: &Arc<World>, config_map: &str, restart: bool, rn
         sleep(NOTICED).await;
         restore::end_refusals(world, rng).await;
     }
-    world.ledger.lock().excuse_all();
 }
 
 /// Refuses access to a ConfigMap for `lasts`, during which the principal may restart.
@@ -60,5 +59,4 @@ pub(super) async fn forbid(world: &Arc<World>, config_map: &'static str, lasts: 
     sleep(lasts - first).await;
     world.control.trouble.forbid(None);
     world.journal.note("people", format_args!("allow ConfigMap {config_map}"));
-    world.ledger.lock().excuse_all();
 }

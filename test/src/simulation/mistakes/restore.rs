@@ -14,8 +14,9 @@ use tiphys_apiserver::{ApiServer, Backup, Options};
 use tiphys_core::model::ResourceKey;
 use tiphys_core::model::argocd::{PRINCIPAL_IDENTITY, annotation};
 use tiphys_core::model::object::ObjectExt as _;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
+use super::super::operations::Excuse;
 use super::super::workloads::Workload;
 use super::super::world::{Declared, NAMESPACE, Place, World, furnish};
 use super::super::{contents, sides};
@@ -27,6 +28,7 @@ const BUMP: u64 = 1_000_000;
 /// Backup of one place: the objects of its API server and the deployed workloads.
 pub(super) struct Copy {
     place: Place,
+    taken: Instant,
     backup: Backup,
     workloads: BTreeMap<String, Workload>,
 }
@@ -36,7 +38,7 @@ pub(super) fn take(world: &World, place: Place) -> Option<Copy> {
     world.journal.note(&world.name_of(place), format_args!("is backed up"));
     let ledger = world.ledger.lock();
     let workloads = ledger.workloads.of_cluster(&world.name_of(place));
-    Some(Copy { place, backup: site.slot.server().backup(), workloads })
+    Some(Copy { place, taken: Instant::now(), backup: site.slot.server().backup(), workloads })
 }
 
 /// Replaces the current state with a backup. Users apply some of the lost resources again.
@@ -47,12 +49,13 @@ pub(super) async fn restore(
     bump: bool,
     rng: &mut Rng,
 ) {
-    let Some(Copy { place, backup, workloads }) = copy else { return };
+    let Some(Copy { place, taken, backup, workloads }) = copy else { return };
     let Some(site) = world.site(place) else { return };
     let first_revision = if bump { site.slot.server().revision() + BUMP } else { 1 };
     let options = Options { start: Some(world.now()), first_revision, ..Options::default() };
     let server = ApiServer::restored(options, &backup);
     let lost = replace(world, place, server, workloads).await;
+    world.excuse_operations_at(place, taken, Excuse::Restored);
     let away = Duration::from_millis(rng.u64(0..8_000));
     site.trouble.go_away(away);
     if restart {
@@ -64,7 +67,6 @@ pub(super) async fn restore(
             _ = manifests::apply(world, place, &key, &declared).await;
         }
     }
-    world.ledger.lock().excuse_all();
 }
 
 /// Replaces the control plane with an empty one. Users apply all lost resources again after `delay`. If agents are refused,
@@ -76,10 +78,10 @@ pub(super) async fn rebuild(world: &Arc<World>, delay: Duration, rng: &mut Rng) 
         return;
     }
     let lost = replace(world, Place::Control, server, BTreeMap::new()).await;
+    world.excuse_operations_at(Place::Control, Instant::now(), Excuse::ApplicationsLost);
     sides::crash_principal(world, rng);
     manifests::apply_all(world, Place::Control, lost, delay).await;
     end_refusals(world, rng).await;
-    world.ledger.lock().excuse_all();
 }
 
 /// Agents are refused while copies on their clusters name another control plane.
@@ -167,7 +169,5 @@ async fn replace(
     let mut ledger = world.ledger.lock();
     site.slot.replace(server);
     world.journal.note(&world.name_of(place), format_args!("is another one, with {} objects", objects.len()));
-    let lost = ledger.restore(place, &world.name_of(place), &objects, workloads);
-    ledger.excuse_all();
-    lost
+    ledger.restore(place, &world.name_of(place), &objects, workloads)
 }

@@ -60,7 +60,6 @@ async fn run_beside(
     rng: &mut Rng,
 ) {
     let Some(settings) = world.settings.lock().agents.get(agent).cloned() else { return };
-    world.ledger.lock().excuse_all();
     let Some(process) = sides::run_agent(world, agent, settings, site, suffix) else { return };
     let first = lasts.mul_f64(rng.f64());
     sleep(first).await;
@@ -71,7 +70,6 @@ async fn run_beside(
     }
     sleep(lasts - first).await;
     sides::kill_agent(world, agent, &process, suffix);
-    world.ledger.lock().excuse_all();
 }
 
 pub(super) async fn prepare(world: &Arc<World>) {
@@ -98,14 +96,12 @@ pub(super) async fn change_control_plane(world: &Arc<World>, lasts: Duration, rn
         }
     };
     world.journal.note("people", format_args!("start the principal at another control plane"));
-    world.ledger.lock().excuse_all();
     *world.other_control.lock() = Some(Arc::new(site));
     sides::crash_principal(world, rng);
     sleep(lasts).await;
     world.journal.note("people", format_args!("start the principal at the right control plane"));
     *world.other_control.lock() = None;
     sides::crash_principal(world, rng);
-    world.ledger.lock().excuse_all();
 }
 
 /// Waits until the mistake can be recognised. Returns false if that takes longer than `limit`.
