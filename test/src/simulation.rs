@@ -16,6 +16,7 @@ mod contents;
 pub(crate) mod deletion;
 mod faults;
 mod heard;
+mod history;
 mod journal;
 mod losses;
 mod mistakes;
@@ -53,7 +54,7 @@ use self::world::{Principal, World};
 const PATIENCE: Duration = Duration::from_secs(900);
 /// Interval at which agents of earlier releases are restarted while the two sides still differ.
 const RESTARTS: Duration = Duration::from_secs(150);
-/// Held deletions are confirmed this long after the faults stop, to give automatic recovery time to finish.
+/// The operator begins to confirm held deletions this long after the faults stop, when automatic recovery has finished.
 const CONFIRMS: Duration = Duration::from_secs(240);
 /// Interval between two comparisons of both sides.
 const LOOK: Duration = Duration::from_secs(5);
@@ -187,7 +188,7 @@ async fn live(plan: Plan, definitions: Definitions, idle_tasks: usize) -> anyhow
             sides::restart_agents_that_do_not_compare(&world);
         }
         if calm.elapsed() >= CONFIRMS {
-            operators::confirm_all(&world).await?;
+            operators::confirm_wanted(&world).await?;
         }
         differences = promises::differences(&world).await?;
         if differences.is_empty() {

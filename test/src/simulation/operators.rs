@@ -7,7 +7,8 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use serde_json::json;
-use tiphys_admin::held_deletion::{CONFIG_MAP, CONFIRMED, HeldDeletion, LISTING, Listing};
+use tiphys_admin::held_deletion::{self, CONFIG_MAP, CONFIRMED, HeldDeletion, LISTING, Listing, Reason};
+use tiphys_admin::held_deletions;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object};
 use tokio::task::JoinSet;
@@ -15,6 +16,7 @@ use tokio::time::sleep;
 
 use super::deletion::{APPROVED, waits_for_a_person};
 use super::plan::pause;
+use super::promises::holds::{self, Hold, Verdict};
 use super::world::{NAMESPACE, Place, World};
 
 /// Finalizer of a controller unrelated to Argo CD, which runs only where users set the finalizer.
@@ -89,17 +91,38 @@ fn was_just_approved(application: &Object, now: jiff::Timestamp) -> bool {
     approved.is_some_and(|approved| now.as_second() - approved.as_second() < AGAIN)
 }
 
-pub(crate) async fn confirm_all(world: &World) -> anyhow::Result<()> {
-    let listed = held(&world.control.client).await?;
-    for held in &listed {
-        let HeldDeletion { namespace, name, reason, .. } = held;
-        let what = format_args!("confirm the deletion of {namespace}/{name} ({reason})");
-        world.journal.note("people", what);
-        let mut ledger = world.ledger.lock();
-        ledger.losses.confirm(&held.uid.0);
-        ledger.workloads.confirm(&held.uid.0);
+/// Confirms the held deletions that users asked for, and releases stray copies. A confirmation gives no permission to remove
+/// a workload: only the user's own deletion does.
+pub(crate) async fn confirm_wanted(world: &World) -> anyhow::Result<()> {
+    let mut wanted = Vec::new();
+    for Hold { listed, verdict } in holds::judge(world).await? {
+        if !matches!(verdict, Verdict::Confirm | Verdict::Release) {
+            continue;
+        }
+        let HeldDeletion { agent, namespace, name, reason, uid, .. } = &listed;
+        world
+            .journal
+            .note("people", format_args!("confirm the deletion of {namespace}/{name} at {agent} ({reason})"));
+        if verdict == Verdict::Confirm {
+            let mut ledger = world.ledger.lock();
+            ledger.losses.confirm(&uid.0);
+            // For all other reasons, the manual does not promise that the workload goes as requested.
+            if !matches!(reason, Reason::TooMany | Reason::Unrecorded | Reason::DefinitionDeleted) {
+                ledger.workloads.keep(&uid.0);
+            }
+        }
+        wanted.push(listed);
     }
-    confirm(&world.control.client, &listed).await
+    if wanted.is_empty() {
+        return Ok(());
+    }
+
+    let maps = Api::namespaced(world.control.client.clone(), NAMESPACE);
+    match held_deletions::confirm(&maps, &held_deletion::shown(&wanted), false).await {
+        // The operator looks at the new list next time.
+        Ok(()) | Err(held_deletions::Error::Changed) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Deletions that need confirmation, as listed by `tiphys deletions`.

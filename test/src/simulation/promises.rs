@@ -3,6 +3,7 @@
 //! The checks follow the documented behaviour, not the code that implements it.
 
 mod autonomous;
+pub(super) mod holds;
 mod managed;
 pub(super) mod projects;
 
@@ -10,12 +11,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use tiphys_admin::held_deletion::HeldDeletion;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Mode, Object, ResourceKey};
 use tokio::time::sleep;
 
+use self::holds::{Hold, Verdict};
 use super::contents::objects;
 use super::deletion::CASCADE;
+use super::journal::short;
 use super::mistakes::Mistake;
 use super::witness::denied_operation;
 use super::world::{Declared, NAMESPACE, Place, Principal, World};
@@ -53,6 +57,11 @@ impl View {
     fn get(&self, kind: Kind, namespace: &str, name: &str) -> Option<&Object> {
         self.objects.get(&ResourceKey::new(kind, namespace, name))
     }
+
+    /// Finds the copy of the original that has this UID.
+    fn copy_of(&self, original: &str) -> Option<&Object> {
+        self.objects.values().find(|object| object.source_uid().is_some_and(|source| source.0 == original))
+    }
 }
 
 async fn view(world: &World, place: Place) -> anyhow::Result<View> {
@@ -67,11 +76,12 @@ pub(crate) async fn differences(world: &World) -> anyhow::Result<Vec<String>> {
     let mut found = Vec::new();
     let control = view(world, Place::Control).await?;
     let changes = world.ledger.lock().changes;
+    let kept = kept_holds(world, &mut found).await?;
     let mut names = BTreeSet::new();
     for (index, agent) in world.plan.agents.iter().enumerate() {
         let cluster = view(world, Place::Cluster(index)).await?;
         match agent.mode {
-            Mode::Managed => managed::differences(agent, &control, &cluster, &mut found),
+            Mode::Managed => managed::differences(agent, &control, &cluster, &kept, &mut found),
             Mode::Autonomous => autonomous::differences(agent, &control, &cluster, &mut found),
         }
         for (key, _) in cluster.of(Kind::Application).chain(cluster.of(Kind::AppProject)) {
@@ -126,6 +136,24 @@ pub(crate) async fn differences(world: &World) -> anyhow::Result<Vec<String>> {
         found.push("things change while they are looked at".to_owned());
     }
     Ok(found)
+}
+
+/// Returns the held deletions that may stay held, and reports all others.
+async fn kept_holds(world: &World, found: &mut Vec<String>) -> anyhow::Result<Vec<HeldDeletion>> {
+    let mut kept = Vec::new();
+    for Hold { listed, verdict } in holds::judge(world).await? {
+        let HeldDeletion { agent, kind, namespace, name, reason, uid, .. } = &listed;
+        let hold =
+            format!("{kind} {namespace}/{name} {} of agent {agent} is held as {reason}", short(&uid.0));
+        match verdict {
+            Verdict::Keep => kept.push(listed),
+            Verdict::Confirm | Verdict::Release => {
+                found.push(format!("{hold}, and its confirmation has no effect"))
+            }
+            Verdict::Needless => found.push(format!("{hold} without such a cause")),
+        }
+    }
+    Ok(kept)
 }
 
 /// Checks that the resources declared by users exist and are unchanged.
@@ -263,6 +291,15 @@ fn is_in_use(key: &ResourceKey, view: &View) -> bool {
         && view
             .of(Kind::Application)
             .any(|(_, application)| application.at(&["spec", "project"]) == Some(&name))
+}
+
+/// Finds the AppProject that a repository Secret names.
+fn project_of_repository<'a>(repository: &Object, control: &'a View) -> Option<&'a Object> {
+    use base64::Engine as _;
+
+    let encoded = repository.at(&["data", "project"])?.as_str()?;
+    let name = base64::engine::general_purpose::STANDARD.decode(encoded).ok()?;
+    control.get(Kind::AppProject, NAMESPACE, std::str::from_utf8(&name).ok()?)
 }
 
 fn is_ignored(object: &Object) -> bool {

@@ -87,6 +87,7 @@ async fn lead(
             Ok(Some(control_plane)) => {
                 if !dead.is_cancelled() {
                     world.journal.note(NAMES[index], format_args!("is ready"));
+                    world.ledger.lock().history.principal_is_ready();
                     for other in &world.principals {
                         let other = other.running.lock().clone();
                         for (agent, mode, session) in other.iter().flat_map(|other| other.sessions()) {
@@ -137,6 +138,7 @@ pub(crate) fn crash_principal(world: &Arc<World>, rng: &mut Rng) {
     let principal = &world.principals[index];
     let Some(old) = principal.process.lock().take() else { return };
     world.journal.note(NAMES[index], format_args!("crashes"));
+    world.ledger.lock().history.principal_crashed();
     old.dead.cancel();
     principal.running.lock().take();
     for wire in &world.wires {

@@ -112,6 +112,9 @@ fn applied(
             ledger.ended_early.insert((agent, id.to_owned()));
         }
     }
+    if place == Place::Control && kind == Kind::Application && object.is_deleting() {
+        ledger.history.deleting(&object);
+    }
     if let (Place::Cluster(agent), Some(id)) = (place, denied_operation(&object)) {
         ledger.denied.insert((agent, id.to_owned()));
     }
@@ -130,6 +133,7 @@ fn applied(
         if ledger.foreign.contains(&source.0) && !ledger.is_of_other_installation(&object) {
             ledger.violation(format!("{key} at {name} is a copy from a site that was connected by mistake"));
         }
+        ledger.history.copied(&source.0);
         ledger.copies.entry(copy).or_default().insert(object.uid().to_owned());
     }
     drop(ledger);
@@ -175,6 +179,9 @@ fn vanished(world: &World, place: Place, name: &str, kind: Kind, object: &Object
     let leads_nowhere = place == Place::Control && world.settings.lock().destination_based_mapping;
     let mut ledger = world.ledger.lock();
     ledger.changes += 1;
+    if place == Place::Control && kind == Kind::Repository {
+        ledger.history.counted_deletions.insert(object.uid().to_owned());
+    }
     // Like Argo CD, the principal ends a deletion with an invalid destination without touching the workload.
     if leads_nowhere {
         ledger.workloads.keep(object.uid());

@@ -65,6 +65,11 @@ impl Workloads {
         self.touched.insert(origin.to_owned());
     }
 
+    /// True if users deleted the Application that has this UID with its resources.
+    pub(crate) fn is_deleted_with_resources(&self, uid: &str) -> bool {
+        self.cascaded.contains(uid)
+    }
+
     /// True if an Application of this name has deployed something on the cluster.
     pub(crate) fn is_running(&self, cluster: &str, name: &str) -> bool {
         self.running.contains_key(&(cluster.to_owned(), name.to_owned()))

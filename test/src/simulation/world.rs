@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::api::Trouble;
 use super::deletion::HOOKS;
+use super::history::History;
 use super::journal::Journal;
 use super::losses::Losses;
 use super::mistakes::MistakeKind;
@@ -78,6 +79,7 @@ pub(crate) struct Ledger {
     names: BTreeSet<(Place, ResourceKey)>,
     pub(crate) workloads: Workloads,
     pub(crate) losses: Losses,
+    pub(crate) history: History,
     /// Number of starts, by cluster and operation.
     pub(crate) started: BTreeMap<(usize, String), u32>,
     /// Operations that the agent has failed instead of starting them, by cluster.
@@ -159,6 +161,12 @@ impl Ledger {
             }
         }
         self.finished.retain(|(at, _, _)| *at != place);
+        if place == Place::Control {
+            self.history.is_record_lost = true;
+            // A principal that keeps running cannot tell these from deleted ones.
+            let repositories = lost.iter().filter(|(key, _)| key.kind == Kind::Repository);
+            self.history.counted_deletions.extend(repositories.map(|(_, declared)| declared.uid.clone()));
+        }
         if let Place::Cluster(index) = place {
             self.workloads.restore(name, workloads);
             self.status.retain(|(at, _), _| *at != index);

@@ -25,6 +25,7 @@ pub(super) async fn delete(world: &Arc<World>, kind: Kind, lasts: Duration, rng:
     let Ok(mut definition) = definitions.get(&name).await else { return };
     let answer = definitions.delete(&name, &DeleteParams::default()).await.map(drop);
     world.journal.note("people", format_args!("delete the definition {name}: {answer:?}"));
+    world.ledger.lock().history.is_definition_deleted = true;
     if kind == Kind::Application {
         world.excuse_operations_at(Place::Control, Instant::now(), Excuse::ApplicationsLost);
     }

@@ -38,6 +38,7 @@ pub(super) async fn lose(world: &Arc<World>, config_map: &str, restart: bool, rn
     {
         is_gone |= maps.delete(&name, &DeleteParams::default()).await.is_ok();
     }
+    note_loss(world, config_map);
     let what = if is_gone { "delete" } else { "miss" };
     world.journal.note("people", format_args!("{what} ConfigMap {config_map}"));
     if config_map == PRINCIPAL_IDENTITY {
@@ -50,6 +51,7 @@ pub(super) async fn lose(world: &Arc<World>, config_map: &str, restart: bool, rn
 /// Refuses access to a ConfigMap for `lasts`, during which the principal may restart.
 pub(super) async fn forbid(world: &Arc<World>, config_map: &'static str, lasts: Duration, rng: &mut Rng) {
     world.journal.note("people", format_args!("forbid ConfigMap {config_map}"));
+    note_loss(world, config_map);
     world.control.trouble.forbid(Some(config_map));
     let first = lasts.mul_f64(rng.f64());
     sleep(first).await;
@@ -59,4 +61,11 @@ pub(super) async fn forbid(world: &Arc<World>, config_map: &'static str, lasts: 
     sleep(lasts - first).await;
     world.control.trouble.forbid(None);
     world.journal.note("people", format_args!("allow ConfigMap {config_map}"));
+}
+
+/// Tells the checker if the principal has to do without its record, because it may then hold deletions.
+fn note_loss(world: &World, config_map: &str) {
+    if config_map == held_deletion::KNOWN_ORIGINALS {
+        world.ledger.lock().history.is_record_lost = true;
+    }
 }

@@ -1,21 +1,29 @@
 //! Managed mode: the cluster has the resources declared at the control plane, which shows their status.
 
 use serde_json::{Value, json};
+use tiphys_admin::held_deletion::HeldDeletion;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object, ResourceKey};
 
 use super::super::plan::AgentPlan;
 use super::super::world::NAMESPACE;
 use super::projects::{self, LOCAL_SERVER, is_for_agent};
-use super::{View, finalizers, is_ignored, is_in_use, labels, notes, same};
+use super::{View, finalizers, is_ignored, is_in_use, labels, notes, project_of_repository, same};
 
-pub(super) fn differences(agent: &AgentPlan, control: &View, cluster: &View, found: &mut Vec<String>) {
+/// Compares a managed cluster with the control plane. `kept` are the holds that have a cause and that nobody confirms.
+pub(super) fn differences(
+    agent: &AgentPlan,
+    control: &View,
+    cluster: &View,
+    kept: &[HeldDeletion],
+    found: &mut Vec<String>,
+) {
     for (key, original) in &control.objects {
         let concerns = match key.kind {
             Kind::Application => key.namespace == agent.name.as_str() && !is_ignored(original),
             Kind::AppProject => is_for_agent(original, agent),
             Kind::Repository => {
-                project_of(original, control).is_some_and(|project| is_for_agent(project, agent))
+                project_of_repository(original, control).is_some_and(|project| is_for_agent(project, agent))
             }
             Kind::GpgKey | Kind::FleetKeys | Kind::KnownHosts | Kind::TlsCerts | Kind::Settings => false,
         };
@@ -62,7 +70,7 @@ pub(super) fn differences(agent: &AgentPlan, control: &View, cluster: &View, fou
         let is_wanted = original.is_some_and(|original| match key.kind {
             Kind::Application => original.namespace() == agent.name.as_str(),
             Kind::AppProject => is_ignored(original) || is_for_agent(original, agent),
-            Kind::Repository => project_of(original, control)
+            Kind::Repository => project_of_repository(original, control)
                 .is_none_or(|project| is_ignored(project) || is_for_agent(project, agent)),
             Kind::GpgKey | Kind::FleetKeys | Kind::KnownHosts | Kind::TlsCerts | Kind::Settings => true,
         });
@@ -79,6 +87,9 @@ pub(super) fn differences(agent: &AgentPlan, control: &View, cluster: &View, fou
                 let destinations = copy.at(&["spec", "destinations"]);
                 same("the destinations", key, Some(&json!([])), destinations, found);
             }
+            continue;
+        }
+        if kept.iter().any(|held| held.agent == agent.name && held.uid == source) {
             continue;
         }
         found.push(format!("{key} at agent {} is a copy of nothing that it should have", agent.name));
@@ -115,12 +126,4 @@ fn expected(original: &Object, kind: Kind, agent: &AgentPlan) -> Value {
         | Kind::Settings => {}
     }
     content
-}
-
-fn project_of<'a>(repository: &Object, control: &'a View) -> Option<&'a Object> {
-    use base64::Engine as _;
-
-    let encoded = repository.at(&["data", "project"])?.as_str()?;
-    let name = base64::engine::general_purpose::STANDARD.decode(encoded).ok()?;
-    control.get(Kind::AppProject, NAMESPACE, std::str::from_utf8(&name).ok()?)
 }

@@ -1,0 +1,69 @@
+//! The events of a run that can make the principal hold a deletion. The checker accepts no hold without such a cause.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use tiphys_core::model::Object;
+use tiphys_core::model::object::ObjectExt as _;
+use tokio::time::Instant;
+
+use super::deletion::cascades;
+
+/// The principal records a new original within a second. While its API server fails, it retries for up to this long.
+const RECORDING_TIME: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Default)]
+pub(crate) struct History {
+    /// UIDs of the deleted originals that count towards the deletion limit: repositories, and Applications with Argo CD's
+    /// finalizer.
+    pub(crate) counted_deletions: BTreeSet<String>,
+    /// One of Argo CD's CRDs was deleted at the control plane. The principal then holds deletions of all kinds.
+    pub(crate) is_definition_deleted: bool,
+    /// The principal's record of originals and deletions was deleted, forbidden, or replaced with the control plane.
+    pub(crate) is_record_lost: bool,
+    /// A principal has been ready, so the record of deletions has begun.
+    has_record: bool,
+    /// UIDs of the Applications whose deletion began before that.
+    early_deletions: BTreeSet<String>,
+    /// When a principal was killed.
+    principal_crashes: Vec<Instant>,
+    /// When the first copy of each original appeared, by the original's UID.
+    first_copies: BTreeMap<String, Instant>,
+}
+
+impl History {
+    pub(crate) fn principal_is_ready(&mut self) {
+        self.has_record = true;
+    }
+
+    /// Records that an Application at the control plane is being deleted.
+    pub(crate) fn deleting(&mut self, application: &Object) {
+        if cascades(application) {
+            self.counted_deletions.insert(application.uid().to_owned());
+        }
+        if !self.has_record {
+            self.early_deletions.insert(application.uid().to_owned());
+        }
+    }
+
+    /// True if the deletion of this original may be older than the principal's present record.
+    pub(crate) fn may_be_unrecorded(&self, original: &str) -> bool {
+        self.is_record_lost || self.early_deletions.contains(original)
+    }
+
+    pub(crate) fn principal_crashed(&mut self) {
+        self.principal_crashes.push(Instant::now());
+    }
+
+    /// Records that the original with this UID has a copy.
+    pub(crate) fn copied(&mut self, original: &str) {
+        self.first_copies.entry(original.to_owned()).or_insert_with(Instant::now);
+    }
+
+    /// True if a principal may have been killed after it sent this original, and before it recorded it. The copy can appear
+    /// after the crash, because messages are delayed.
+    pub(crate) fn crashed_before_recording(&self, original: &str) -> bool {
+        let Some(&copied) = self.first_copies.get(original) else { return false };
+        self.principal_crashes.iter().any(|&crash| crash.max(copied) - crash.min(copied) < RECORDING_TIME)
+    }
+}
