@@ -56,6 +56,8 @@ const PATIENCE: Duration = Duration::from_secs(900);
 const RESTARTS: Duration = Duration::from_secs(150);
 /// The operator begins to confirm held deletions this long after the faults stop, when automatic recovery has finished.
 const CONFIRMS: Duration = Duration::from_secs(240);
+/// Interval at which the operator repairs by hand, from then on, while the two sides still differ.
+const REPAIRS: Duration = Duration::from_secs(90);
 /// Interval between two comparisons of both sides.
 const LOOK: Duration = Duration::from_secs(5);
 /// Both sides must agree for this long: more than two resync intervals.
@@ -180,6 +182,7 @@ async fn live(plan: Plan, definitions: Definitions, idle_tasks: usize) -> anyhow
     let mut differences;
     let mut settled = Duration::ZERO;
     let mut restart = calm + RESTARTS;
+    let mut repair = calm + CONFIRMS;
     loop {
         sleep(LOOK).await;
         // Agents of earlier releases compare only when they start.
@@ -189,6 +192,10 @@ async fn live(plan: Plan, definitions: Definitions, idle_tasks: usize) -> anyhow
         }
         if calm.elapsed() >= CONFIRMS {
             operators::confirm_wanted(&world).await?;
+        }
+        if Instant::now() >= repair && agreed.is_none() {
+            repair += REPAIRS;
+            mistakes::repair::by_hand(&world).await?;
         }
         differences = promises::differences(&world).await?;
         if differences.is_empty() {

@@ -7,13 +7,17 @@ use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object, ResourceKey};
 use tiphys_kube::kinds;
 
-/// All objects of an API server that are synchronised, or could be.
+/// All objects of an API server that are synchronised, or could be. A kind whose CRD is missing has none.
 pub(crate) async fn objects(client: &kube::Client) -> anyhow::Result<BTreeMap<ResourceKey, Object>> {
     let mut objects = BTreeMap::new();
     for kind in Kind::of_argocd() {
         let (label_selector, field_selector) = kinds::selectors(kind, None);
         let selectors = ListParams { label_selector, field_selector, ..ListParams::default() };
-        for object in kinds::api(client, kind, None).list(&selectors).await?.items {
+        let listed = match kinds::api(client, kind, None).list(&selectors).await {
+            Err(kube::Error::Api(status)) if status.code == 404 => continue,
+            listed => listed?,
+        };
+        for object in listed {
             objects.insert(object.key(kind), object);
         }
     }

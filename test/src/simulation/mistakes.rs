@@ -7,6 +7,7 @@ mod manifests;
 mod mass_deletion;
 mod memories;
 mod names;
+pub(super) mod repair;
 mod restore;
 mod strangers;
 
@@ -136,6 +137,18 @@ pub(crate) enum Mistake {
 }
 
 impl Mistake {
+    /// True if the principal may lose entries of its registry of agents.
+    pub(crate) fn loses_registry(&self) -> bool {
+        match self {
+            Self::Restore { place, .. } => *place == Place::Control,
+            Self::LostMemory { config_map, .. } | Self::LostRights(config_map) => {
+                *config_map == memories::REGISTRY
+            }
+            Self::Rebuild => true,
+            _ => false,
+        }
+    }
+
     pub(crate) fn wrong_mode(&self) -> Option<usize> {
         match self {
             Self::Mode(index) => Some(*index),

@@ -13,6 +13,7 @@ use tiphys_sync::protocol::ownership::MismatchPolicy;
 use tiphys_sync::session::features::{Feature, Features};
 
 use super::mistakes::{self, Mistake, Mistakes, Planned};
+use super::world::Place;
 
 /// Modes of the agents in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -181,6 +182,20 @@ impl Plan {
     /// True if an agent connects with the certificate of another.
     pub(crate) fn has_impostor(&self) -> bool {
         self.makes(|mistake| matches!(mistake, Mistake::Certificate(..)))
+    }
+
+    /// True if nothing may tell a stranger from the right cluster or control plane, because of a second mistake. Resources
+    /// can then reach the stranger, or come from it.
+    pub(crate) fn may_admit_strangers(&self) -> bool {
+        let has_other_cluster = self.makes(|mistake| matches!(mistake, Mistake::OtherCluster(_)));
+        let has_other_control_plane = self.makes(|mistake| matches!(mistake, Mistake::OtherControlPlane));
+        // The control plane recognises a cluster by its registry of agents, which has only the names that have connected.
+        let forgets_clusters =
+            self.makes(Mistake::loses_registry) || self.has_impostor() || has_other_control_plane;
+        // A cluster recognises its control plane by its copies.
+        let forgets_control_plane =
+            self.makes(|mistake| matches!(mistake, Mistake::Restore { place: Place::Cluster(_), .. }));
+        (has_other_cluster && forgets_clusters) || (has_other_control_plane && forgets_control_plane)
     }
 
     pub(crate) fn makes(&self, is_meant: impl Fn(&Mistake) -> bool) -> bool {

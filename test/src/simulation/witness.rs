@@ -130,7 +130,8 @@ fn applied(
                 short(&source.0)
             ));
         }
-        if ledger.foreign.contains(&source.0) && !ledger.is_of_other_installation(&object) {
+        let is_foreign = ledger.foreign.contains(&source.0) && !ledger.is_of_other_installation(&object);
+        if is_foreign && !world.plan.may_admit_strangers() {
             ledger.violation(format!("{key} at {name} is a copy from a site that was connected by mistake"));
         }
         ledger.history.copied(&source.0);

@@ -92,6 +92,8 @@ pub(crate) struct Ledger {
     pub(crate) copies: BTreeMap<(Place, String), BTreeSet<String>>,
     /// UIDs of resources at control planes and clusters that are connected by mistake.
     pub(crate) foreign: BTreeSet<String>,
+    /// UIDs of originals that were created by mistake, with the names of the clusters' own resources.
+    pub(crate) namesakes: BTreeSet<String>,
     /// UIDs of deleted originals.
     pub(crate) ended: BTreeSet<String>,
     pub(crate) deleted_by_users: BTreeSet<String>,
@@ -358,6 +360,13 @@ impl World {
                 self.plan.agents.get(index).map_or_else(String::new, |agent| format!("@{}", agent.name))
             }
         }
+    }
+
+    /// True if the agent runs and has a session with a principal.
+    pub(crate) fn is_connected(&self, agent: usize) -> bool {
+        let process = self.agents[agent].lock();
+        let handle = process.as_ref().and_then(|process| process.handle.as_ref());
+        handle.is_some_and(tiphys_agent::Handle::is_connected)
     }
 
     pub(crate) fn is_acting(&self) -> bool {

@@ -7,6 +7,7 @@ use fastrand::Rng;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::Api;
 use kube::api::{DeleteParams, ListParams, PostParams};
+use tiphys_apiserver::ApiServer;
 use tiphys_core::model::Kind;
 use tokio::time::{Instant, sleep};
 
@@ -19,10 +20,11 @@ use super::manifests;
 /// install the definition again and apply their manifests.
 pub(super) async fn delete(world: &Arc<World>, kind: Kind, lasts: Duration, rng: &mut Rng) {
     let definitions: Api<CustomResourceDefinition> = Api::all(world.control.client.clone());
-    let (group, _, _, plural) = kind.info().api;
-    let name = format!("{plural}.{group}");
+    let name = definition_name(kind);
     // Another mistake of the run may have deleted it already.
-    let Ok(mut definition) = definitions.get(&name).await else { return };
+    if definitions.get(&name).await.is_err() {
+        return;
+    }
     let answer = definitions.delete(&name, &DeleteParams::default()).await.map(drop);
     world.journal.note("people", format_args!("delete the definition {name}: {answer:?}"));
     world.ledger.lock().history.is_definition_deleted = true;
@@ -35,10 +37,16 @@ pub(super) async fn delete(world: &Arc<World>, kind: Kind, lasts: Duration, rng:
         sides::crash_principal(world, rng);
     }
     sleep(lasts - first).await;
+    install_again(world, kind, rng).await;
+}
 
+/// Does nothing if the control plane has the definition. Otherwise, finishes its deletion, installs it again, and applies
+/// the manifests of its resources.
+pub(super) async fn install_again(world: &World, kind: Kind, rng: &mut Rng) {
+    let definitions: Api<CustomResourceDefinition> = Api::all(world.control.client.clone());
+    let name = definition_name(kind);
     while let Ok(Some(present)) = definitions.get_opt(&name).await {
         if present.metadata.deletion_timestamp.is_none() {
-            // The control plane was replaced meanwhile.
             return;
         }
         let hanging = world.control.everywhere(kind).list(&ListParams::default()).await;
@@ -47,6 +55,13 @@ pub(super) async fn delete(world: &Arc<World>, kind: Kind, lasts: Duration, rng:
         }
         sleep(Duration::from_secs(1)).await;
     }
+
+    // A new API server has the definition as it was installed.
+    let installed: Api<CustomResourceDefinition> = Api::all(ApiServer::new(world.options()).client());
+    let Ok(mut definition) = installed.get(&name).await else {
+        world.ledger.lock().violation(format!("the simulation does not have the definition {name}"));
+        return;
+    };
     let lost = world.ledger.lock().lose(Place::Control, kind);
     definition.metadata.uid = None;
     definition.metadata.resource_version = None;
@@ -55,4 +70,9 @@ pub(super) async fn delete(world: &Arc<World>, kind: Kind, lasts: Duration, rng:
     let answer = definitions.create(&PostParams::default(), &definition).await.map(drop);
     world.journal.note("people", format_args!("install the definition {name}: {answer:?}"));
     manifests::apply_all(world, Place::Control, lost, Duration::from_millis(rng.u64(0..10_000))).await;
+}
+
+fn definition_name(kind: Kind) -> String {
+    let (group, _, _, plural) = kind.info().api;
+    format!("{plural}.{group}")
 }

@@ -51,64 +51,7 @@ pub(crate) fn draw(
         let lasts = (acting - after).mul_f64(0.2 + 0.6 * rng.f64());
         planned.push(Planned { mistake: draw_one(rng, mistakes, agents), after, lasts });
     }
-    remove_combinations(&mut planned, agents);
     planned
-}
-
-/// Removes mistakes that people have to put right by hand if they are combined with another one of the run.
-fn remove_combinations(planned: &mut Vec<Planned>, agents: &[AgentPlan]) {
-    // A wrong certificate can bring another agent's copies to a cluster undetected.
-    let is_alone = planned.len() == 1;
-    let in_wrong_mode: Vec<usize> = planned.iter().filter_map(|it| it.mistake.wrong_mode()).collect();
-    planned.retain(|it| match &it.mistake {
-        Mistake::Certificate(index, _) => {
-            let is_managed = agents.get(*index).is_some_and(|agent| agent.mode == Mode::Managed);
-            is_alone || !is_managed && !in_wrong_mode.contains(index)
-        }
-        _ => true,
-    });
-    let has = |planned: &[Planned], is: fn(&Mistake) -> bool| planned.iter().any(|it| is(&it.mistake));
-    // Clusters, control planes and their copies are told apart by what the control plane remembers.
-    let is_recognised = |it: &Mistake| {
-        let is_identity = matches!(it, Mistake::OtherCluster(_) | Mistake::OtherControlPlane);
-        is_identity || matches!(it, Mistake::Certificate(..) | Mistake::Namespace(_))
-    };
-    if has(planned, is_recognised) {
-        planned.retain(|it| {
-            let forgets = matches!(
-                it.mistake,
-                Mistake::LostMemory { .. }
-                    | Mistake::LostRights(_)
-                    | Mistake::Restore { .. }
-                    | Mistake::Rebuild
-            );
-            !forgets
-        });
-    }
-    // Another control plane knows no cluster, so it cannot refuse the wrong one.
-    if has(planned, |it| matches!(it, Mistake::OtherControlPlane)) {
-        planned.retain(|it| !matches!(it.mistake, Mistake::OtherCluster(_)));
-    }
-    // The other cluster would also connect with the certificate of an agent that does not exist.
-    if has(planned, |it| matches!(it, Mistake::OtherCluster(_))) {
-        planned.retain(|it| !matches!(it.mistake, Mistake::Certificate(..)));
-    }
-    // The backup may lack the definition.
-    if has(planned, |it| matches!(it, Mistake::Definition(_))) {
-        planned.retain(|it| !matches!(it.mistake, Mistake::Restore { place: Place::Control, .. }));
-    }
-    // The backup may have the identity of the control plane before.
-    if has(planned, |it| matches!(it, Mistake::Rebuild)) {
-        planned.retain(|it| !matches!(it.mistake, Mistake::Restore { place: Place::Control, .. }));
-    }
-    // With destination-based mapping, an agent has copies in every namespace.
-    if has(planned, |it| matches!(it, Mistake::Namespace(_))) {
-        planned.retain(|it| !matches!(it.mistake, Mistake::AgentMapping(_) | Mistake::PrincipalMapping));
-    }
-    // The backup may have the originals that were made by mistake, or those that people make again.
-    if has(planned, |it| matches!(it, Mistake::Names)) {
-        planned.retain(|it| !matches!(it.mistake, Mistake::Restore { .. } | Mistake::Rebuild));
-    }
 }
 
 fn draw_one(rng: &mut Rng, mistakes: Mistakes, agents: &[AgentPlan]) -> Mistake {

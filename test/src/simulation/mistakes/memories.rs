@@ -19,7 +19,7 @@ use super::restore;
 const NOTICED: Duration = Duration::from_secs(20);
 
 /// Stands for all ConfigMaps of the registry of agents.
-const REGISTRY: &str = "tiphys-agents-";
+pub(super) const REGISTRY: &str = "tiphys-agents-";
 /// ConfigMaps with the state that outlives the principal.
 pub(super) const CONFIG_MAPS: [&str; 4] =
     [held_deletion::KNOWN_ORIGINALS, held_deletion::CONFIG_MAP, PRINCIPAL_IDENTITY, REGISTRY];

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use kube::api::PostParams;
+use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Mode};
 use tokio::time::sleep;
 
@@ -14,10 +15,7 @@ use super::manifests;
 
 /// Creates the resources for all managed agents, and deletes them after `lasts`.
 pub(super) async fn take(world: &Arc<World>, lasts: Duration, rng: &mut Rng) {
-    let managed = world.plan.agents.iter().filter(|agent| agent.mode == Mode::Managed);
-    let mut wanted: Vec<(Kind, &str)> =
-        managed.map(|agent| (Kind::Application, agent.name.as_str())).collect();
-    wanted.extend([Kind::AppProject, Kind::Repository, Kind::GpgKey].map(|kind| (kind, NAMESPACE)));
+    let mut wanted = namesakes(world);
     rng.shuffle(&mut wanted);
     for (kind, namespace) in &wanted {
         let mut object = belongings::resource(*kind, "control-plane");
@@ -25,7 +23,11 @@ pub(super) async fn take(world: &Arc<World>, lasts: Duration, rng: &mut Rng) {
             object.metadata.finalizers = None;
         }
         let api = world.control.api(*kind, namespace);
-        let answer = api.create(&PostParams::default(), &object).await.map(drop);
+        let created = api.create(&PostParams::default(), &object).await;
+        if let Ok(created) = &created {
+            world.ledger.lock().namesakes.insert(created.uid().to_owned());
+        }
+        let answer = created.map(drop);
         world.journal.note(
             "people",
             format_args!("create {kind} {namespace}/{}: {answer:?}", belongings::name(*kind)),
@@ -41,8 +43,30 @@ pub(super) async fn take(world: &Arc<World>, lasts: Duration, rng: &mut Rng) {
     rng.shuffle(&mut wanted);
     for (kind, namespace) in wanted {
         sleep(Duration::from_millis(rng.u64(0..3_000))).await;
-        if let Ok(Some(object)) = world.control.api(kind, namespace).get_opt(belongings::name(kind)).await {
-            manifests::delete(world, kind, &object).await;
-        }
+        delete(world, kind, namespace).await;
+    }
+}
+
+/// Deletes the resources again if a restore has brought them back. Those that were lost with a backup or a CRD count as deleted
+/// too, so that the operator confirms their held deletions.
+pub(super) async fn delete_remaining(world: &World) {
+    for (kind, namespace) in namesakes(world) {
+        delete(world, kind, namespace).await;
+    }
+    let ledger = &mut *world.ledger.lock();
+    ledger.deleted_by_users.extend(ledger.namesakes.iter().cloned());
+}
+
+/// The kinds and namespaces of the resources at the control plane.
+fn namesakes(world: &World) -> Vec<(Kind, &str)> {
+    let managed = world.plan.agents.iter().filter(|agent| agent.mode == Mode::Managed);
+    let applications = managed.map(|agent| (Kind::Application, agent.name.as_str()));
+    let others = [Kind::AppProject, Kind::Repository, Kind::GpgKey].map(|kind| (kind, NAMESPACE));
+    applications.chain(others).collect()
+}
+
+async fn delete(world: &World, kind: Kind, namespace: &str) {
+    if let Ok(Some(object)) = world.control.api(kind, namespace).get_opt(belongings::name(kind)).await {
+        manifests::delete(world, kind, &object).await;
     }
 }

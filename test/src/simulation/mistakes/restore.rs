@@ -11,16 +11,16 @@ use kube::api::{Patch, PatchParams};
 use serde_json::json;
 use tiphys_admin::agent_registry::{self, Entry};
 use tiphys_apiserver::{ApiServer, Backup, Options};
-use tiphys_core::model::ResourceKey;
 use tiphys_core::model::argocd::{PRINCIPAL_IDENTITY, annotation};
 use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, ResourceKey};
 use tokio::time::{Instant, sleep};
 
 use super::super::operations::Excuse;
 use super::super::workloads::Workload;
 use super::super::world::{Declared, NAMESPACE, Place, World, furnish};
 use super::super::{contents, sides};
-use super::manifests;
+use super::{Mistake, definitions, manifests};
 
 /// Increase of resource versions by `--bump-revision`.
 const BUMP: u64 = 1_000_000;
@@ -56,12 +56,22 @@ pub(super) async fn restore(
     let server = ApiServer::restored(options, &backup);
     let lost = replace(world, place, server, workloads).await;
     world.excuse_operations_at(place, taken, Excuse::Restored);
+    if place == Place::Control && world.plan.makes(|mistake| matches!(mistake, Mistake::Rebuild)) {
+        // The backup may be from before the rebuild. To a running principal, its CRDs then look like replaced ones.
+        world.ledger.lock().history.is_definition_deleted = true;
+    }
     let away = Duration::from_millis(rng.u64(0..8_000));
     site.trouble.go_away(away);
     if restart {
         restart_side(world, place, rng);
     }
     sleep(away + Duration::from_millis(rng.u64(0..20_000))).await;
+    if place == Place::Control {
+        // The backup may be from a time when a definition was deleted.
+        for kind in [Kind::AppProject, Kind::Application] {
+            definitions::install_again(world, kind, rng).await;
+        }
+    }
     for (key, declared) in lost {
         if rng.bool() {
             _ = manifests::apply(world, place, &key, &declared).await;

@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use super::super::api::Trouble;
 use super::super::deletion::CASCADE;
+use super::super::operations::Excuse;
 use super::super::plan::AgentPlan;
 use super::super::site::Site;
 use super::super::world::{Declared, NAMESPACE, Place, World, furnish};
@@ -43,7 +44,12 @@ pub(super) async fn run_elsewhere(world: &Arc<World>, agent: usize, lasts: Durat
             return world.ledger.lock().violation(violation);
         }
     };
+    let began = Instant::now();
     run_beside(world, agent, &site, " (other cluster)", lasts, rng).await;
+    if world.plan.may_admit_strangers() {
+        world.operations.lock().excuse_agent(agent, began, Excuse::WrongCluster);
+        return;
+    }
     let copies = contents::objects(&site.client).await.unwrap_or_default();
     for key in copies.iter().filter(|(_, object)| object.source_uid().is_some()).map(|(key, _)| key) {
         let name = world.name_of(Place::Cluster(agent));
