@@ -23,6 +23,9 @@ pub(crate) struct Options {
     /// Mistakes of operators, which are corrected during the run; if not given, all kinds, by the seed.
     #[arg(long, value_enum)]
     mistakes: Option<Mistakes>,
+    /// Run only seeds that combine several mistakes.
+    #[arg(long, conflicts_with_all = ["mistakes", "rollouts"])]
+    combined: bool,
     /// Simulate a gated rollout with commits, restores and deletions instead.
     #[arg(long, conflicts_with_all = ["mode", "mistakes"])]
     rollouts: bool,
@@ -63,6 +66,7 @@ pub(crate) fn main(options: &Options) -> anyhow::Result<()> {
         println!("1 seeds, {} violations", u64::from(!outcome.violations.is_empty()));
         return verdict(outcome.violations.is_empty());
     }
+    let seeds = seeds(options);
     let threads = options.threads.or_else(|| std::thread::available_parallelism().ok().map(Into::into));
     let (next, violations) = (AtomicU64::new(0), AtomicU64::new(0));
     let (failure, slowest) = (Mutex::new(None), Mutex::new(std::time::Duration::ZERO));
@@ -75,7 +79,7 @@ pub(crate) fn main(options: &Options) -> anyhow::Result<()> {
                     if index >= options.seeds || failure.lock().is_some() {
                         return;
                     }
-                    let seed = options.first + index;
+                    let seed = seeds[index as usize];
                     let outcome = match run(seed) {
                         Ok(outcome) => outcome,
                         Err(error) => {
@@ -124,6 +128,14 @@ pub(crate) fn main(options: &Options) -> anyhow::Result<()> {
     println!("slowest agreement after the faults stopped: {:.0?} of virtual time", slowest.into_inner());
     println!("{} seeds, {violations} violations", options.seeds);
     verdict(violations == 0)
+}
+
+/// Returns the seeds to run, in order.
+fn seeds(options: &Options) -> Vec<u64> {
+    let is_combined =
+        |seed| Simulation::planned_mistakes(seed, options.mode, Mistakes::of_seed(seed)).len() > 1;
+    let selected = (options.first..).filter(|seed| !options.combined || is_combined(*seed));
+    selected.take(options.seeds as usize).collect()
 }
 
 fn verdict(is_good: bool) -> anyhow::Result<()> {
