@@ -12,8 +12,10 @@ use kube::core::DynamicObject;
 use parking_lot::Mutex;
 use serde_json::json;
 use tempfile::TempDir;
+use tiphys_admin::held_deletions;
 use tiphys_apiserver::ApiServer;
 use tiphys_core::model::Kind;
+use tiphys_core::model::argocd::label;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_kube::informer::{Change, Informer, Scope};
 use tiphys_test::installation::{resources, with_definitions};
@@ -229,4 +231,38 @@ async fn principal_follows_restored_control_plane() {
     Fleet::until_is(&here, "changed", "the restored state", |app| revision(app) == "one").await;
     merge(&there, "changed", to_revision("three")).await;
     Fleet::until_is(&here, "changed", "the next change", |app| revision(app) == "three").await;
+}
+
+/// Waits until the control plane lists this many held deletions.
+async fn until_held(control: &Restorable, namespace: &str, count: usize) {
+    let maps = Api::namespaced(control.client(), namespace);
+    Fleet::until(&format!("{count} held deletions"), async || {
+        let (_, listing) = held_deletions::read(&maps).await.ok()?;
+        (listing.total == count).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restored_list_of_held_deletions_is_corrected() {
+    let control = Restorable::start().await;
+    let clusters = [("edge".to_owned(), Cluster::embedded())].into();
+    let mut fleet = Fleet::prepare(Cluster::Embedded(control.server()), clusters, &[], 16 << 20).await;
+    let connect = control.clone();
+    fleet.as_principal = Some(Arc::new(move || connect.client()));
+    fleet.start_all().await;
+    let there = control.applications("edge");
+    create(&there, "shop").await;
+    Fleet::until_is(&fleet.at_cluster(Kind::Application, "edge"), "shop", "the copy", |_| true).await;
+    merge(&there, "shop", json!({"metadata": {"labels": {label::IGNORE_SYNC: "true"}}})).await;
+    until_held(&control, &fleet.namespace, 1).await;
+    fleet.until_quiet().await;
+    control.back_up().await;
+    delete(&there, "shop").await;
+    until_held(&control, &fleet.namespace, 0).await;
+    fleet.until_quiet().await;
+
+    // The backup lists a copy that the cluster no longer has.
+    control.replace(control.restored().await);
+    until_held(&control, &fleet.namespace, 0).await;
 }

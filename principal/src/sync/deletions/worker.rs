@@ -57,7 +57,9 @@ impl Deletions {
     /// Answers questions about missing originals, and deletes or holds copies, until cancelled. Then it tries once more to
     /// write the record of deletions.
     pub(super) async fn work(&self, cancel: CancellationToken) {
-        let mut confirmations = Reflector::one(self.store.maps(), CONFIG_MAP);
+        // A restored API server has the held deletions of its backup, so they are published again after each relist.
+        let mut confirmations = Reflector::one(self.store.maps(), CONFIG_MAP)
+            .before_list(|| self.removals.with(|state| state.rules.held.is_changed = true));
         let mut warned = LoggedProblems::default();
         let mut reported = Reported::default();
         let mut schedule = WorkSchedule::new(new_backoff(), new_backoff());
