@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 use tempfile::TempDir;
 use tiphys_core::process::clock;
-use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::timeout;
 
@@ -169,6 +169,14 @@ impl Going {
             }
         };
         timeout(PATIENCE, found).await.expect("the line comes")
+    }
+
+    /// Reads exactly this many bytes of the output.
+    pub(super) async fn read(&mut self, length: usize) -> Vec<u8> {
+        let mut bytes = vec![0; length];
+        let read = timeout(PATIENCE, self.lines.get_mut().read_exact(&mut bytes)).await;
+        read.expect("the output comes").expect("the command goes on");
+        bytes
     }
 
     pub(super) async fn kill(mut self) {

@@ -134,14 +134,15 @@ async fn exec_has_three_streams_and_exit_code() {
         let said = kubectl.ask(&interactive(&["sh", "-c", "wc -c; exit 3"]), &input).await;
         assert_eq!((said.code, said.text().trim()), (3, "8388608"), "{}", said.err);
 
-        let output = kubectl.ask(&exec(&["seq", "3000000"]), b"").await;
+        // Kubernetes can lose the end of a long output if the command ends before kubectl has read it, also without Tiphys:
+        // https://github.com/kubernetes/kubernetes/issues/124571. So this command waits for the end of its input.
+        let mut counting = kubectl.begin(&interactive(&["sh", "-c", "seq 3000000; cat"]));
+        let input = counting.stdin();
         let expected: String = (1..=3_000_000).map(|number| format!("{number}\n")).collect();
-        assert!(
-            output.code == 0 && output.out == expected.as_bytes(),
-            "{} bytes: {}",
-            output.out.len(),
-            output.err
-        );
+        assert!(counting.read(expected.len()).await == expected.as_bytes(), "the output differs");
+        drop(input);
+        let (code, complaint) = counting.end().await;
+        assert_eq!(code, 0, "{complaint}");
     })
     .await;
 }
