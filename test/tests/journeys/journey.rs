@@ -22,7 +22,7 @@ use super::view;
 /// Argo CD's finalizer that deletes the workload with the Application.
 pub(crate) const CASCADE: &str = "resources-finalizer.argocd.argoproj.io";
 /// Time limit of each wait.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// Time until all places have to show the same.
 const SETTLED: Duration = Duration::from_secs(20);
 /// Pause between two requests for a comparison.

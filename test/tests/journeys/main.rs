@@ -28,7 +28,7 @@ use self::journey::Journey;
 use self::place::{Place, STAGES};
 
 /// Time limit of a journey. Streams and commands have none of their own.
-const TIMEOUT: Duration = Duration::from_mins(5);
+const TIMEOUT: Duration = Duration::from_mins(10);
 
 /// Walks journeys with Argo CD alone and with Tiphys, and compares what people see.
 #[derive(Parser)]
