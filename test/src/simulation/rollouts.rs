@@ -87,7 +87,9 @@ pub(super) async fn live(plan: Plan, definitions: Definitions) -> anyhow::Result
     let rollout = rollouts::rollout(NAME, spec);
     let scene = Arc::new(Scene { world: Arc::clone(&world), rollout, rolls_back, history: Mutex::default() });
     let mut controllers = JoinSet::new();
-    (0..AGENTS.len()).for_each(|index| _ = controllers.spawn(Arc::clone(&scene).control(index)));
+    for index in 0..AGENTS.len() {
+        controllers.spawn(Arc::clone(&scene).control(index));
+    }
     sides::start(&world);
     scene.begin().await?;
 

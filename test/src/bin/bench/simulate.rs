@@ -51,11 +51,12 @@ pub(crate) fn main(options: &Options) -> anyhow::Result<()> {
         tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     }
     let simulation = Simulation::new()?;
-    let run = |seed| match options.rollouts {
-        true => simulation.run_rollout(seed),
-        false => {
-            simulation.run(seed, options.mode, options.mistakes.unwrap_or_else(|| Mistakes::of_seed(seed)))
+    let run = |seed| {
+        if options.rollouts {
+            return simulation.run_rollout(seed);
         }
+        let mistakes = options.mistakes.unwrap_or_else(|| Mistakes::of_seed(seed));
+        simulation.run(seed, options.mode, mistakes)
     };
     if let Some(seed) = options.trace {
         let outcome = run(seed)?;
