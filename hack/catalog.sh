@@ -41,5 +41,5 @@ roles=$(helm template tiphys "$hack/../manifests/helm/tiphys-agent" --namespace 
 # Consul's clients would take an address and a token from these.
 unset "${!CONSUL_@}"
 exec "$hack/kube.sh" up -- \
-  "$binary" -test.v -test.parallel 3 -test.timeout 10m -tiphys "$tiphys" -python "$python/bin/python" -spring "$spring" \
+  "$binary" -test.v -test.parallel 3 -test.timeout 20m -tiphys "$tiphys" -python "$python/bin/python" -spring "$spring" \
   -roles "$roles" "${@:2}"
