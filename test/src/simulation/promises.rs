@@ -148,7 +148,7 @@ async fn kept_holds(world: &World, found: &mut Vec<String>) -> anyhow::Result<Ve
         match verdict {
             Verdict::Keep => kept.push(listed),
             Verdict::Confirm | Verdict::Release => {
-                found.push(format!("{hold}, and its confirmation has no effect"))
+                found.push(format!("{hold}, and its confirmation has no effect"));
             }
             Verdict::Needless => found.push(format!("{hold} without such a cause")),
         }
