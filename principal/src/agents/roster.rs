@@ -86,7 +86,7 @@ pub(crate) struct Dormant {
 
 /// One row of the roster: an agent that the registry lists, with its connection and its pauses.
 #[derive(Debug)]
-pub(crate) struct Entry {
+pub(crate) struct ListedAgent {
     pub(crate) name: AgentName,
     /// The agent's connection and outbox, or `None` if it has not connected since this process started.
     pub(crate) status: Option<AgentStatus>,
@@ -98,7 +98,7 @@ pub(crate) struct Entry {
     pub(crate) refusal: Option<String>,
 }
 
-impl Entry {
+impl ListedAgent {
     /// Returns the word for the agent's state.
     ///
     /// A disconnected agent is `refused`, else `dormant` if it has shut down, else `away`. A connected one is `unreachable`
@@ -176,7 +176,7 @@ mod tests {
         let (agents, session) = connected();
         let name = session.agent.name.clone();
         let state = |part| {
-            Entry {
+            ListedAgent {
                 name: name.clone(),
                 status: agents.status().pop(),
                 part,

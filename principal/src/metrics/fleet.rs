@@ -5,13 +5,13 @@ use prometheus::{GaugeVec, Opts};
 use tiphys_core::process::metrics::{Error, Register, ScrapedGauges};
 
 use super::AGENT;
-use crate::agents::roster::Entry;
+use crate::agents::roster::ListedAgent;
 
 /// Registers the gauges about each agent's state, connection, certificate and outbox. At each scrape, they are filled
 /// from the result of `roster`.
 pub(crate) fn register_roster(
     registry: &impl Register,
-    roster: impl Fn() -> Vec<Entry> + Send + Sync + 'static,
+    roster: impl Fn() -> Vec<ListedAgent> + Send + Sync + 'static,
 ) -> Result<(), Error> {
     let state = Opts::new(
         "tiphys_principal_agent_state",

@@ -6,13 +6,13 @@ use tiphys_core::process::clock;
 use tiphys_sync::pause::in_force;
 
 use super::PauseController;
-use crate::agents::roster::Entry;
+use crate::agents::roster::ListedAgent;
 use crate::pause::agent_pauses::Pauses;
 
 impl PauseController {
     /// Returns a row with the connection, the pauses and the refusal of each agent that is shown to users, sorted by
     /// name.
-    pub(crate) fn roster(&self) -> Vec<Entry> {
+    pub(crate) fn roster(&self) -> Vec<ListedAgent> {
         let now = clock::now();
         let statuses = self.agents.status().into_iter();
         let mut statuses: BTreeMap<_, _> = statuses.map(|status| (status.name.clone(), status)).collect();
@@ -21,7 +21,7 @@ impl PauseController {
                 Some(agent) => agent.state::<Pauses>().get(),
                 None => in_force(&self.pauses(&name, now), now),
             };
-            Entry {
+            ListedAgent {
                 refusal: self.registry.refusal(&name),
                 status: statuses.remove(&name),
                 name,

@@ -18,7 +18,7 @@ use super::applications::{self, ApplicationCounts};
 use super::history::Samples;
 use crate::agents::Agents;
 use crate::agents::recent_errors::RecentError;
-use crate::agents::roster::{AgentState, Entry};
+use crate::agents::roster::{AgentState, ListedAgent};
 use crate::catalog::Catalog;
 use crate::earlier_releases;
 use crate::endpoint::Parts;
@@ -205,7 +205,7 @@ pub(super) fn snapshot(parts: &Parts, controller: &PauseController, page: &Page,
 }
 
 /// Returns each pause that is in force for any agent once, including those that other principals report for their agents.
-fn distinct_pauses(agents: &Agents, roster: &[Entry]) -> Vec<Record> {
+fn distinct_pauses(agents: &Agents, roster: &[ListedAgent]) -> Vec<Record> {
     let elsewhere = agents.all().into_iter().filter(|agent| agent.remote_session().is_some());
     let reported = elsewhere.flat_map(|agent| details(&agent).agent_pauses);
     let known_here = roster.iter().flat_map(|entry| entry.pauses.clone());
@@ -221,7 +221,7 @@ fn distinct_pauses(agents: &Agents, roster: &[Entry]) -> Vec<Record> {
 impl Agent {
     /// Builds the page's view of an agent from its entry in the roster, the list of all known agents. The fields about its
     /// connection are empty if it has not connected since this process started.
-    pub(super) fn new(entry: Entry, applications: ApplicationCounts, principal: &Principal) -> Self {
+    pub(super) fn new(entry: ListedAgent, applications: ApplicationCounts, principal: &Principal) -> Self {
         let status = entry.status.as_ref();
         Self {
             state: entry.state(),
