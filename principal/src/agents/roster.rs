@@ -41,18 +41,18 @@ impl Delivery {
 #[serde(rename_all = "lowercase")]
 pub(crate) enum AgentState {
     Running,
-    /// It still has changes from before the pause, or its Argo CD still deploys.
+    /// The agent still has changes from before the pause, or its Argo CD still deploys.
     Pausing,
     Paused,
-    /// An argocd-agent: it gets no changes, and reverts local ones.
+    /// The agent is an argocd-agent. It gets no changes, and reverts local ones.
     Held,
-    /// An autonomous cluster that lets its Argo CD go on: only requests from the control plane wait.
+    /// The agent is autonomous, and lets its Argo CD go on. Only requests from the control plane wait.
     Advisory,
-    /// It is not connected. During a pause, it pauses when it is back.
+    /// The agent is not connected. During a pause, it pauses when it is back.
     Away,
-    /// It has shut down, and waits for the end of the shutdown.
+    /// The agent has shut down, and waits for the end of the shutdown.
     Dormant,
-    /// Pauses do not concern it.
+    /// The agent has opted out of pauses.
     #[serde(rename = "opted-out")]
     OptedOut,
 }
