@@ -22,6 +22,7 @@ use tiphys_kube::client::api_message;
 use tiphys_net::body;
 use tokio::sync::mpsc;
 
+use crate::agents::other_principals::NoAnswer;
 use crate::component::{Component, Components};
 use crate::servers::Principal;
 
@@ -74,6 +75,12 @@ impl IntoResponse for Refused {
 impl From<kube::Error> for Refused {
     fn from(error: kube::Error) -> Self {
         Self(StatusCode::SERVICE_UNAVAILABLE, format!("the control plane: {}", api_message(&error)))
+    }
+}
+
+impl From<NoAnswer> for Refused {
+    fn from(error: NoAnswer) -> Self {
+        Self(StatusCode::SERVICE_UNAVAILABLE, error.to_string())
     }
 }
 

@@ -106,17 +106,25 @@ impl Agents {
     /// Sends a GET request to the operator API of each other principal, and returns their answers.
     ///
     /// # Errors
-    /// Returns a message for users about the first principal that gives no usable answer.
-    pub(crate) async fn ask_principals<T: DeserializeOwned>(&self, uri: &Uri) -> Result<Vec<T>, String> {
+    /// [`NoAnswer`] names the first principal that gives no usable answer.
+    pub(crate) async fn ask_principals<T: DeserializeOwned>(&self, uri: &Uri) -> Result<Vec<T>, NoAnswer> {
         let reachable = |other: &Connection| Some((Arc::clone(&other.address), other.requester.clone()?));
         let others: Vec<_> = self.principals.connections.lock().iter().filter_map(reachable).collect();
         let questions = others.into_iter().map(|(address, requester)| async move {
             let answer = tokio::time::timeout(TIMEOUT, ask(&requester, uri)).await;
             let answer = answer.unwrap_or(Err(AskError::TimedOut));
-            answer.map_err(|error| format!("the principal at {address} cannot be asked: {error}"))
+            answer.map_err(|reason| NoAnswer { address, reason })
         });
         try_join_all(questions).await
     }
+}
+
+/// The error for another principal that gave no usable answer. Its text is meant for users.
+#[derive(Debug, thiserror::Error)]
+#[error("the principal at {address} cannot be asked: {reason}")]
+pub(crate) struct NoAnswer {
+    address: Arc<str>,
+    reason: AskError,
 }
 
 /// The reason why another principal gave no usable answer.
@@ -128,8 +136,8 @@ enum AskError {
     Request(#[from] http::Error),
     #[error(transparent)]
     Send(#[from] hyper::Error),
-    #[error("{0}")]
-    Read(String),
+    #[error(transparent)]
+    Read(#[from] body::ReadError),
     #[error("{status}: {body}")]
     Refused { status: StatusCode, body: String },
     #[error(transparent)]
@@ -142,8 +150,7 @@ async fn ask<T: DeserializeOwned>(requester: &Requester, uri: &Uri) -> Result<T,
     let response = requester.send(request).await?;
 
     let status = response.status();
-    let answer = body::read_limited(body::boxed(response.into_body()), MAX_ANSWER).await;
-    let answer = answer.map_err(|error| AskError::Read(error.to_string()))?;
+    let answer = body::read_limited(body::boxed(response.into_body()), MAX_ANSWER).await?;
     if status != StatusCode::OK {
         return Err(AskError::Refused { status, body: String::from_utf8_lossy(&answer).into_owned() });
     }

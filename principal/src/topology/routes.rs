@@ -2,7 +2,7 @@
 
 use axum::extract::{Query, State};
 use axum::{Extension, Json};
-use http::{StatusCode, Uri};
+use http::Uri;
 use serde::Deserialize;
 use tiphys_admin::topology::Topology as Answer;
 
@@ -28,8 +28,7 @@ async fn show(
 ) -> Result<Json<Answer>, Refused> {
     let mut edges = topology.edges(all);
     if other.is_none() {
-        let others = parts.principal.agents.ask_principals::<Answer>(&uri).await;
-        let others = others.map_err(|why| Refused(StatusCode::SERVICE_UNAVAILABLE, why))?;
+        let others = parts.principal.agents.ask_principals::<Answer>(&uri).await?;
         edges.extend(others.into_iter().flat_map(|other| other.edges));
     }
     // Two principals can both remember a disconnected agent. Of equal edges, the one that was used last comes first and stays.

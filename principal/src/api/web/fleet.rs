@@ -141,7 +141,7 @@ pub(super) async fn ask_others<T: DeserializeOwned>(
 ) -> Vec<T> {
     let error = match tokio::time::timeout(TIMEOUT, agents.ask_principals(uri)).await {
         Ok(Ok(answers)) => return answers,
-        Ok(Err(error)) => error,
+        Ok(Err(error)) => error.to_string(),
         Err(_) => "a principal does not answer in time".to_owned(),
     };
     let what = format!("queues and certificates of agents at other principals are not shown: {error}");

@@ -513,7 +513,7 @@ pub(super) async fn preview(
         operations: held.values().map(|held| held.operations).sum(),
     };
     if other.is_none() {
-        let others = fleet.agents.ask_principals::<Preview>(&uri).await.map_err(unavailable)?;
+        let others = fleet.agents.ask_principals::<Preview>(&uri).await?;
         for Preview { agents, changes, deletions, deleted, operations } in others {
             preview.agents += agents;
             preview.changes += changes;
