@@ -13,6 +13,7 @@ use tiphys_sync::session::features::Features;
 use tokio_util::sync::CancellationToken;
 
 use super::roster::Delivery;
+use super::session::opens_tunnel;
 use super::{Agent, Agents};
 use crate::agents::roster::{AgentState, Dormant};
 
@@ -116,7 +117,7 @@ impl RemoteSession {
             pauses: report.pauses.clone(),
             delivery: report.delivery,
             details: report.details.clone(),
-            has_tunnel: features.as_ref().is_some_and(super::opens_tunnel),
+            has_tunnel: features.as_ref().is_some_and(opens_tunnel),
             requester: requester.for_agent(&report.agent),
             cancel: CancellationToken::new(),
         }

@@ -1,6 +1,10 @@
+use tiphys_core::model::cluster_claims::ClusterClaims;
+use tiphys_core::process::clock;
 use tiphys_sync::protocol::outbox::Outbox;
 use tiphys_sync::session::pump::Outgoing;
+use tokio_util::sync::CancellationToken;
 
+use super::session::RUNS_TWICE;
 use super::*;
 
 fn session(number: u64) -> ClusterClaims {
