@@ -39,7 +39,7 @@ use crate::agents::other_principals::OtherPrincipals;
 use crate::agents::recent_errors::RecentErrors;
 use crate::agents::roster::Delivery;
 use crate::agents::session::Session;
-pub(crate) use crate::agents::session::{SessionHandle, Unavailable};
+pub(crate) use crate::agents::session::{SessionHandle, SessionHealth, Unavailable};
 
 /// How long an agent's gRPC call on a second connection waits until this principal knows of the agent's session.
 const SESSION_WAIT: Duration = Duration::from_secs(2);
@@ -63,9 +63,9 @@ pub(crate) struct Agent {
     tunnel_opened: Notify,
     lag: Mutex<Lag>,
     /// The properties that the agent last reported of its cluster, such as the version of Kubernetes.
-    pub(crate) facts: Mutex<ClusterFacts>,
+    facts: Mutex<ClusterFacts>,
     /// The role and capabilities that the agent declared in its last session with this principal.
-    pub(crate) profile: Mutex<Profile>,
+    profile: Mutex<Profile>,
     session: Mutex<Session>,
     /// The state that features keep about this agent, one value for each type: see [`Self::state`].
     state: Mutex<HashMap<TypeId, Arc<dyn Any + Send + Sync>>>,
@@ -98,6 +98,25 @@ impl Agent {
     /// Returns the longest lag since the last call, or zero if the agent has acknowledged no change since then.
     pub(crate) fn take_slowest_lag(&self) -> Duration {
         std::mem::take(&mut self.lag.lock().slowest)
+    }
+
+    /// Returns the properties that the agent last reported of its cluster. They are empty before its first report.
+    pub(crate) fn facts(&self) -> ClusterFacts {
+        self.facts.lock().clone()
+    }
+
+    pub(crate) fn set_facts(&self, facts: ClusterFacts) {
+        *self.facts.lock() = facts;
+    }
+
+    /// Returns the version of Kubernetes from [`Self::facts`], without copying the others.
+    pub(crate) fn kubernetes_version(&self) -> Option<String> {
+        self.facts.lock().kubernetes_version.clone()
+    }
+
+    /// Returns the role and capabilities that the agent declared in its last session with this principal.
+    pub(crate) fn profile(&self) -> Profile {
+        self.profile.lock().clone()
     }
 
     /// Records the protocol features of the agent's new session. Pass `None` for an argocd-agent, which negotiates none.
@@ -242,7 +261,7 @@ pub(crate) struct Agents {
     /// The agents that have shut down, and wait at this principal for the end of the shutdown.
     dormant: Mutex<BTreeMap<AgentName, roster::Dormant>>,
     /// The address at which other principals reach this one. It is not set without `--peer-host`.
-    pub(crate) own_address: OnceLock<Arc<str>>,
+    own_address: OnceLock<Arc<str>>,
 }
 
 impl Agents {

@@ -25,7 +25,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
-use crate::agents::{Agents, SessionHandle};
+use crate::agents::{Agents, SessionHandle, SessionHealth};
 use crate::component::Component;
 use crate::routing::clusters::Clusters;
 
@@ -72,7 +72,7 @@ pub(crate) struct ClusterInfoTopic {
     pub(crate) agent: AgentName,
     pub(crate) agents: Arc<Agents>,
     /// The health of the cluster, which this topic shares with the agent's session.
-    pub(crate) health: Arc<Mutex<Health>>,
+    pub(crate) health: SessionHealth,
     /// The view that is told of changes, or `None` if Argo CD's cluster view is not updated.
     pub(crate) view: Option<Arc<ClusterView>>,
 }
@@ -101,7 +101,7 @@ impl ClusterInfoTopic {
     /// Stores the problem that the agent reports, or that it has none. Warns if the agent had no problem before.
     fn set_health(&self, Health { problem }: Health) {
         let problem = problem.as_deref().map(shortened);
-        let former = std::mem::replace(&mut self.health.lock().problem, problem.clone());
+        let former = self.health.replace_problem(problem.clone());
         if former.is_none()
             && let Some(problem) = problem
         {
@@ -162,7 +162,7 @@ impl Component for ClusterReports {
         Some(Arc::new(ClusterInfoTopic {
             agent: session.agent.name.clone(),
             agents: Arc::clone(&self.agents),
-            health: Arc::clone(&session.health),
+            health: session.health(),
             view: self.view(),
         }))
     }
@@ -237,8 +237,7 @@ impl ClusterViewWriter {
         }
 
         let problem = known.as_ref().and_then(|agent| agent.cluster_problem());
-        let kubernetes_version =
-            known.as_ref().and_then(|agent| agent.facts.lock().kubernetes_version.clone());
+        let kubernetes_version = known.as_ref().and_then(|agent| agent.kubernetes_version());
         let connection = match known {
             Some(agent) => agent.connected_since().map_or(Connection::Ended, Connection::OpenSince),
             None => Connection::NeverSeen,

@@ -126,7 +126,7 @@ impl Component for Kafka {
         if let Some(agent) = self.agents.get(name).filter(|agent| agent.joined().is_none())
             && self.running.get().is_some_and(|stop| !stop.is_cancelled())
         {
-            self.feed.push(&Record::agent(name, Presence::AgentLeft, &agent.profile.lock()));
+            self.feed.push(&Record::agent(name, Presence::AgentLeft, &agent.profile()));
         }
     }
 

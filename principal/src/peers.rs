@@ -104,8 +104,7 @@ impl Server for PeersConfig {
     /// principal stops. Then it deletes the Lease.
     async fn run(self: Box<Self>, listener: TcpListener, principal: Arc<Principal>) {
         let address = listener.local_addr().unwrap_or(self.listen);
-        // The address cannot be set already, because a principal has only one such port.
-        let _ = principal.agents.own_address.set(address.to_string().into());
+        principal.agents.set_own_address(address.to_string().into());
         let identity = Identity { name: self.name.clone(), address, ca: self.ca };
         let leases: Api<Lease> = Api::namespaced(self.client, &principal.namespace);
         let discovery = Discovery::new(leases.clone(), identity, Arc::clone(&principal));

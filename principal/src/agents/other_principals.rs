@@ -61,6 +61,16 @@ impl OtherPrincipals {
 }
 
 impl Agents {
+    /// Returns the address at which other principals reach this one, or `None` if it runs without `--peer-host`.
+    pub(crate) fn own_address(&self) -> Option<Arc<str>> {
+        self.own_address.get().cloned()
+    }
+
+    /// Records the address of the port for other principals. Only the first call counts, because a principal has one such port.
+    pub(crate) fn set_own_address(&self, address: Arc<str>) {
+        self.own_address.get_or_init(|| address);
+    }
+
     pub(crate) fn set_running_principals(&self, others: usize) {
         self.principals.running.store(others, Ordering::Relaxed);
     }

@@ -124,7 +124,23 @@ pub(super) struct ActiveSession {
     pub(super) number: u64,
     pub(super) cancel: CancellationToken,
     pub(super) since: Timestamp,
-    health: Arc<Mutex<Health>>,
+    health: SessionHealth,
+}
+
+/// The health of its cluster, as an agent last reported it in one session. Clones share the value. Each session has its own, so
+/// a late report on an old stream does not change the health in a newer session.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SessionHealth(Arc<Mutex<Health>>);
+
+impl SessionHealth {
+    /// Records the problem that the agent reports, or that it has none. Returns the problem that it had before.
+    pub(crate) fn replace_problem(&self, problem: Option<String>) -> Option<String> {
+        std::mem::replace(&mut self.0.lock().problem, problem)
+    }
+
+    fn problem(&self) -> Option<String> {
+        self.0.lock().problem.clone()
+    }
 }
 
 #[derive(Debug)]
@@ -154,12 +170,16 @@ pub(crate) struct SessionHandle {
     /// This is the agent's first session here since this process started, or since the agent was connected to another
     /// principal. So this principal does not know yet which resources the agent has.
     pub(crate) is_first: bool,
-    /// The health of its cluster, as the agent last reported it in this session.
-    pub(crate) health: Arc<Mutex<Health>>,
+    health: SessionHealth,
     generation: u64,
 }
 
 impl SessionHandle {
+    /// Returns the place in which the agent's reports about its cluster's health are recorded during this session.
+    pub(crate) fn health(&self) -> SessionHealth {
+        self.health.clone()
+    }
+
     /// Ends the session and marks the agent as disconnected. Returns false, and leaves the agent connected, if a newer
     /// session has replaced this one.
     pub(crate) fn end(self, now: Timestamp) -> bool {
@@ -196,7 +216,7 @@ impl Agent {
     pub(crate) fn cluster_problem(&self) -> Option<String> {
         let session = self.session.lock();
         match &session.active {
-            Some(live) => live.health.lock().problem.clone(),
+            Some(live) => live.health.problem(),
             None => session.remote.as_ref()?.details.cluster_problem.clone(),
         }
     }
@@ -332,8 +352,8 @@ impl Agents {
         session.is_elsewhere = false;
         session.set_instance(claims.and_then(|claims| claims.instance.as_deref()));
 
-        let health = Arc::default();
-        let live = ActiveSession { number, cancel: cancel.clone(), since: now, health: Arc::clone(&health) };
+        let health = SessionHealth::default();
+        let live = ActiveSession { number, cancel: cancel.clone(), since: now, health: health.clone() };
         let older = session.active.replace(live);
         if let Some(older) = older.filter(|older| !older.cancel.is_cancelled()) {
             tracing::info!(agent = %name, since = %older.since, "a new connection replaced an open one");

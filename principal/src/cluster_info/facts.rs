@@ -50,7 +50,7 @@ impl Topic for FactsTopic {
     fn handle(&self, event: Event) -> BoxFuture<'_, Outcome> {
         let accept = |mut facts: ClusterFacts| {
             facts.drop_invalid();
-            *self.agent.facts.lock() = facts;
+            self.agent.set_facts(facts);
             self.secrets.check(&self.agent.name);
             if let Some(view) = &self.secrets.view {
                 view.mark(&self.agent.name);
@@ -178,9 +178,7 @@ impl ClusterSecrets {
         let Some(agent) = self.agents.get(agent).filter(|agent| agent.connected_since().is_some()) else {
             return Reported::default();
         };
-        let facts = agent.facts.lock().clone();
-        let profile = agent.profile.lock().clone();
-        Reported { facts, profile: Some(profile) }
+        Reported { facts: agent.facts(), profile: Some(agent.profile()) }
     }
 
     /// Queues an update of each of the agent's cluster Secrets whose metadata differs from the agent's report.

@@ -94,7 +94,7 @@ fn set_clusters(
         }
         let names = applications.mapping.clusters.names(&name);
         if let Some(server) = &names.server {
-            let version = agent.as_ref().and_then(|agent| agent.facts.lock().kubernetes_version.clone());
+            let version = agent.as_ref().and_then(|agent| agent.kubernetes_version());
             let version = version.unwrap_or_default();
             let works = connected.is_some_and(|agent| agent.cluster_problem().is_none());
             cluster.with_label_values(&[server, &version, names.name()]).set(1.0);

@@ -12,7 +12,7 @@ use crate::endpoint::{FLEET, Parts, Refused};
 
 async fn list(State(parts): State<Parts>) -> Result<Json<Vec<Principal>>, Refused> {
     // A principal that runs alone has no Lease, and no permission to list them.
-    if parts.principal.agents.own_address.get().is_none() {
+    if parts.principal.agents.own_address().is_none() {
         return Ok(Json(Vec::new()));
     }
     let leases = parts.api::<Lease>().list(&ListParams::default().labels(LABEL)).await?;

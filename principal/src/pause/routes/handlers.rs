@@ -405,7 +405,7 @@ pub(super) async fn agents(Running(fleet): Running<PauseController>) -> Json<Vec
         if let Some(status) = statuses.get(&name) {
             row.disconnected_since = status.disconnected_since;
             if status.connected_since.is_some() {
-                row.principal = status.principal.clone().or_else(|| fleet.agents.own_address.get().cloned());
+                row.principal = status.principal.clone().or_else(|| fleet.agents.own_address());
             }
         }
         if dormant.get(&name).is_some_and(|agent| agent.may_deploy) {
