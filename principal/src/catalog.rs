@@ -12,6 +12,7 @@
 //! The ConfigMap of an agent that stays disconnected keeps its exports, and gets an annotation that marks them as outdated.
 
 mod config_map;
+pub(crate) mod metrics;
 pub(crate) mod options;
 mod outages;
 pub(crate) mod routes;
@@ -42,11 +43,11 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use self::config_map::Decision;
+use self::metrics::CatalogMetrics;
 use self::outages::Outages;
 use self::summary::Summary;
 use crate::agents::{Agent, Agents, SessionHandle};
 use crate::component::{Component, Components};
-use crate::metrics::Metrics;
 
 /// The shortest time between two writes of one agent's exports. It limits the load, because each write goes to all
 /// clusters.
@@ -66,7 +67,7 @@ pub(crate) struct Catalog {
     agents: Arc<Agents>,
     write_permits: Semaphore,
     tasks: Tasks,
-    metrics: Arc<Metrics>,
+    metrics: Arc<CatalogMetrics>,
     stored: Mutex<BTreeMap<AgentName, StoredExports>>,
     /// Tells whether the watch has read the ConfigMaps.
     status: ReadStatus,
@@ -155,7 +156,7 @@ impl Catalog {
     pub(crate) fn new(
         client: kube::Client,
         agents: Arc<Agents>,
-        metrics: Arc<Metrics>,
+        metrics: Arc<CatalogMetrics>,
         tasks: Tasks,
     ) -> Self {
         Self {
@@ -322,7 +323,7 @@ impl Catalog {
 /// agent sends them again in each session.
 pub(crate) struct ExportsTopic {
     received: watch::Sender<Option<Exports>>,
-    metrics: Arc<Metrics>,
+    metrics: Arc<CatalogMetrics>,
 }
 
 impl Drop for ExportsTopic {

@@ -10,6 +10,7 @@
 mod access;
 mod encoding;
 mod health;
+pub(crate) mod metrics;
 pub(crate) mod options;
 mod publisher;
 mod queue;
@@ -31,12 +32,12 @@ use tokio_util::sync::CancellationToken;
 pub use self::access::{Access, Login, Mechanism, Password, Tls};
 use self::encoding::Topic;
 use self::health::Health;
+use self::metrics::KafkaMetrics;
 pub(crate) use self::queue::FeedQueue;
 pub(crate) use self::requests::States;
 use crate::agents::{Agents, SessionHandle};
 use crate::component::{Component, ResourceChange};
 use crate::feed::{ApplicationStatus, Feed as _, Presence, Record};
-use crate::metrics::Metrics;
 use crate::routing::applications::AgentApplications;
 
 /// How long a stopping principal goes on publishing the records that are still queued.
@@ -84,7 +85,7 @@ pub(crate) struct Kafka {
     agents: Arc<Agents>,
     applications: Arc<AgentApplications>,
     rollouts: Arc<dyn Steering>,
-    metrics: Arc<Metrics>,
+    metrics: Arc<KafkaMetrics>,
     /// The token that stops `run`. It is unset while the Applications are read for the first time, so that this first
     /// read is not published as changes.
     running: OnceLock<CancellationToken>,
@@ -146,7 +147,7 @@ impl Kafka {
         agents: Arc<Agents>,
         applications: Arc<AgentApplications>,
         rollouts: Arc<dyn Steering>,
-        metrics: Arc<Metrics>,
+        metrics: Arc<KafkaMetrics>,
     ) -> Arc<Self> {
         let running = OnceLock::new();
         let kafka = Arc::new(Self { config, feed, agents, applications, rollouts, metrics, running });

@@ -1,4 +1,8 @@
 //! Metrics of the principal, with the names that argocd-agent uses. Additional ones begin with `tiphys_`.
+//!
+//! A feature has its own metrics in its `metrics.rs`. [`Metrics`] has those of the port for agents and of synchronisation, those
+//! with a series for each agent, which are dropped together with the agent, and those of the other servers, which get
+//! nothing but the `Principal`.
 
 mod argocd;
 mod fleet;
@@ -59,18 +63,6 @@ metrics_table! {
         /// 1 if the broker can be used, by broker: nats accepts agents, kafka takes records, kafka-votes is read. Absent
         /// without its options
         pub(crate) broker_up: IntGaugeVec = "tiphys_principal_broker_up" ["broker"],
-        /// Number of records by topic and outcome: published to Kafka or dropped; read from it and taken, repeated or ignored
-        pub(crate) kafka_records: IntCounterVec = "tiphys_principal_kafka_records_total" ["topic", "outcome"],
-        /// Number of records that Kafka has not acknowledged yet; above 10,000 the oldest are dropped
-        pub(crate) kafka_waiting: IntGauge = "tiphys_principal_kafka_waiting_records",
-        /// Number of connected agents that have --catalog
-        pub(crate) catalog_agents: IntGauge = "tiphys_server_connected_agents",
-        /// Number of states of their exports that these agents have sent
-        pub(crate) catalog_sync_requests: IntCounter = "tiphys_server_agent_sync_requests_total",
-        /// Seconds that it took to store the exports of an agent
-        pub(crate) catalog_sync_duration: Histogram = "tiphys_server_agent_sync_duration_seconds" in LAG_BUCKETS,
-        /// Number of certificate requests, by kind (join, renewal, or cluster for those of Argo CD) and outcome
-        pub(crate) enrolments: IntCounterVec = "tiphys_principal_enrolments_total" ["kind", "outcome"],
         /// Number of agents that were refused when they authenticated, by cause
         pub(crate) authentication_failures: IntCounterVec = "tiphys_principal_authentication_failures_total" ["cause"],
         /// Seconds from a request to the api of an agent's cluster to the beginning of its answer, by class of the answer
@@ -102,14 +94,6 @@ metrics_table! {
         held_deletions: IntGaugeVec = "tiphys_principal_held_deletions" [AGENT, "reason"],
         /// Number of GPG keys sent to agents, which verify commits with them
         gpg_keys: IntGauge = "argocd_principal_gpg_keys_count",
-        /// 1 for the command that the fleet follows (running, pause or shutdown), else 0
-        pub(crate) cluster_state: IntGaugeVec = "agent_cluster_state" ["command"],
-        /// Version of the fleet's newest command
-        pub(crate) cluster_version: IntGauge = "agent_cluster_version",
-        /// Number of agents by their part in a pause of the fleet
-        pub(crate) fleet_agents: IntGaugeVec = "tiphys_fleet_agents" ["state"],
-        /// Number of writes of the records of rollouts
-        pub(crate) rollout_writes: IntCounter = "tiphys_rollout_record_writes_total",
         /// Number of other principals that this one is connected to
         pub(crate) peers: IntGauge = "tiphys_principal_peers",
         /// Number of requests to the api of a cluster that were forwarded to the principal that has its agent

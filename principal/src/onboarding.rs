@@ -13,6 +13,7 @@ pub(crate) mod cluster_certificates;
 mod join;
 mod join_tokens;
 pub(crate) mod login;
+pub(crate) mod metrics;
 pub(crate) mod options;
 mod refusal;
 pub(crate) mod registration;
@@ -36,9 +37,9 @@ use tonic::service::Routes;
 use self::authority::Authority;
 use self::cluster_certificates::ClusterCertificates;
 use self::join_tokens::JoinTokens;
+use self::metrics::OnboardingMetrics;
 use self::registration::Registration;
 use crate::component::Component;
-use crate::metrics::Metrics;
 
 /// A connection without a client certificate is closed after this time, so that strangers cannot occupy the port.
 const MAX_CONNECTION_AGE: Duration = Duration::from_secs(60);
@@ -138,10 +139,10 @@ impl Enrolment {
         config: EnrolmentConfig,
         rule: AuthRule,
         blocklist: Blocklist,
-        metrics: &Arc<Metrics>,
+        metrics: OnboardingMetrics,
     ) -> Self {
         let join_tokens = JoinTokens::new(config.reader.secrets());
-        let authority = Authority { config, rule, blocklist, metrics: Arc::clone(metrics) };
+        let authority = Authority { config, rule, blocklist, metrics };
         Self { authority: Arc::new(authority), join_tokens }
     }
 

@@ -8,6 +8,7 @@
 //! even if the log loses them, as after a restore from a backup; they are then called *unlogged*.
 
 pub(crate) mod agent_pauses;
+pub(crate) mod metrics;
 mod roster;
 pub(crate) mod routes;
 pub(crate) mod service;
@@ -36,11 +37,11 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use self::agent_pauses::{FleetPauses, Pauses, details, state_of};
+use self::metrics::PauseMetrics;
 use self::topic::PauseTopic;
 use crate::agents::roster::AgentState;
 use crate::agents::{Agent, Agents, SessionHandle};
 use crate::component::{Component, Components, Stage, WaitingFor};
-use crate::metrics::Metrics;
 use crate::registry::AgentRegistry;
 use crate::routing::clusters::Clusters;
 
@@ -82,7 +83,7 @@ pub(crate) struct PauseController {
     agents: Arc<Agents>,
     registry: Arc<AgentRegistry>,
     clusters: Clusters,
-    metrics: Arc<Metrics>,
+    metrics: PauseMetrics,
     /// Sends an agent its AppProjects again.
     send_projects: Box<dyn Fn(&AgentName) + Send + Sync>,
 }
@@ -122,7 +123,7 @@ impl PauseController {
         client: kube::Client,
         namespace: &str,
         registry: Arc<AgentRegistry>,
-        metrics: Arc<Metrics>,
+        metrics: PauseMetrics,
         send_projects: impl Fn(&AgentName) + Send + Sync + 'static,
     ) -> Self {
         let maps = Api::namespaced(client, namespace);

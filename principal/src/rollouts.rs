@@ -38,12 +38,12 @@ use tokio::sync::watch::Sender;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::holds::HoldState;
+use self::metrics::RolloutMetrics;
 use self::objects::{ProgressiveRollout, RolloutRecord};
 use self::watch::Crds;
 use crate::agents::Agents;
 use crate::component::{Component, Components, ResourceChange, Stage, WaitingFor};
 use crate::feed::Feed;
-use crate::metrics::Metrics;
 use crate::pause::PauseController;
 use crate::routing::applications::AgentApplications;
 use crate::routing::holds::{Hold, Holds as _};
@@ -59,7 +59,7 @@ pub(crate) struct Rollouts {
     agents: Arc<Agents>,
     pauses: Arc<PauseController>,
     feed: Option<Arc<dyn Feed>>,
-    metrics: Arc<Metrics>,
+    metrics: RolloutMetrics,
     crds: Sender<Crds>,
     /// Whether the `ProgressiveRollout`s have been read.
     rollouts_status: ReadStatus,
@@ -127,7 +127,7 @@ impl Rollouts {
         agents: Arc<Agents>,
         pauses: Arc<PauseController>,
         feed: Option<Arc<dyn Feed>>,
-        metrics: Arc<Metrics>,
+        metrics: RolloutMetrics,
     ) -> Self {
         let namespace = applications.mapping.namespace.as_str();
         Self {

@@ -27,6 +27,7 @@ use crate::app::site_login::{MAX_LOGIN, SiteLogin};
 use crate::app::version::VersionService;
 use crate::onboarding::cluster_certificates::ClusterCertificates;
 use crate::onboarding::login::AuthService;
+use crate::onboarding::metrics::OnboardingMetrics;
 use crate::onboarding::registration::{Registration, RegistrationConfig};
 use crate::onboarding::{Enrolment, EnrolmentConfig, Onboarding, OnboardingServices};
 use crate::options::Connections;
@@ -82,15 +83,14 @@ impl AgentPort {
         &mut self,
         principal: &Principal,
         cluster_certificates: ClusterCertificates,
+        metrics: OnboardingMetrics,
         tasks: Tasks,
     ) -> (Onboarding, OnboardingServices) {
         let registration =
             self.registration.take().map(|config| Registration { issuer: principal.issuer.clone(), config });
         let blocklist = self.tls.as_ref().map(|tls| tls.blocklist().clone()).unwrap_or_default();
-        let enrolment = self
-            .enrolment
-            .take()
-            .map(|config| Enrolment::new(config, self.auth.clone(), blocklist, &principal.metrics));
+        let enrolment =
+            self.enrolment.take().map(|config| Enrolment::new(config, self.auth.clone(), blocklist, metrics));
         Onboarding::new(registration, enrolment, cluster_certificates, tasks)
     }
 

@@ -2,16 +2,40 @@
 
 use std::sync::Arc;
 
-use tiphys_core::process::metrics::{Catalogue, Description, Error, register_certificate_expiry};
+use tiphys_core::process::metrics::{Catalogue, Description, Error, Register, register_certificate_expiry};
 use tiphys_kube::client::RequestMetrics;
 use tiphys_kube::{credentials, event_recorder};
 
 use crate::agents::blocklist;
+use crate::catalog::metrics::CatalogMetrics;
 use crate::commands::metrics::register_runs;
+use crate::kafka::metrics::KafkaMetrics;
 use crate::metrics::{Metrics, register_argocd, register_roster};
-use crate::rollouts::metrics::register_rollouts;
+use crate::onboarding::metrics::OnboardingMetrics;
+use crate::pause::metrics::PauseMetrics;
+use crate::rollouts::metrics::{RolloutMetrics, register_rollouts};
 use crate::site::metrics::SiteMetrics;
 use crate::topology::metrics::register_topology;
+
+/// The metrics of the control plane's components. Those of a feature that is turned off are registered too, so that every
+/// principal serves the same ones.
+pub(super) struct FeatureMetrics {
+    pub(super) pauses: PauseMetrics,
+    pub(super) rollouts: RolloutMetrics,
+    pub(super) catalog: Arc<CatalogMetrics>,
+    pub(super) kafka: Arc<KafkaMetrics>,
+}
+
+impl FeatureMetrics {
+    pub(super) fn new(registry: &impl Register, common: &Metrics) -> Result<Self, Error> {
+        Ok(Self {
+            pauses: PauseMetrics::new(registry)?,
+            rollouts: RolloutMetrics::new(registry)?,
+            catalog: Arc::new(CatalogMetrics::new(registry)?),
+            kafka: Arc::new(KafkaMetrics::new(registry, common.broker_up.clone())?),
+        })
+    }
+}
 
 /// Describes every metric of a principal, for the reference page.
 ///
@@ -19,7 +43,9 @@ use crate::topology::metrics::register_topology;
 /// [`Error`] if a metric is invalid.
 pub fn describe() -> Result<Vec<Description>, Error> {
     let catalogue = Catalogue::default();
-    Metrics::new(&catalogue)?;
+    let common = Metrics::new(&catalogue)?;
+    FeatureMetrics::new(&catalogue, &common)?;
+    OnboardingMetrics::new(&catalogue)?;
     register_roster(&catalogue, Vec::new)?;
     register_argocd(&catalogue, None)?;
     register_runs(&catalogue, Vec::new)?;

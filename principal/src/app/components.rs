@@ -9,6 +9,7 @@ use tiphys_kube::informer::{Informer, Stores};
 use tiphys_sync::session::features::Feature;
 use tiphys_sync::session::topic::Heartbeat;
 
+use super::all_metrics::FeatureMetrics;
 use super::fleet_metrics;
 use crate::agents::Agents;
 use crate::catalog::Catalog;
@@ -77,6 +78,7 @@ pub(super) fn assemble(
     principal_uid: String,
     agents: &Arc<Agents>,
     metrics: &Arc<Metrics>,
+    feature_metrics: FeatureMetrics,
     tasks: &Tasks,
 ) -> Assembly {
     let ControlPlaneConfig { client, namespace, catalog, .. } = config;
@@ -90,11 +92,11 @@ pub(super) fn assemble(
         client.clone(),
         namespace,
         registry.clone(),
-        metrics.clone(),
+        feature_metrics.pauses,
         sync.project_sender(),
     ));
 
-    let queue = config.kafka.as_ref().map(|_| Arc::new(FeedQueue::new(metrics.clone())));
+    let queue = config.kafka.as_ref().map(|_| Arc::new(FeedQueue::new(feature_metrics.kafka.clone())));
     let feed = queue.clone().map(|queue| queue as Arc<dyn Feed>);
     let rollouts = Arc::new(Rollouts::new(
         client,
@@ -103,7 +105,7 @@ pub(super) fn assemble(
         agents.clone(),
         pauses.clone(),
         feed.clone(),
-        metrics.clone(),
+        feature_metrics.rollouts,
     ));
     let redis = config.cluster_view.as_ref().map(|view| view.redis.clone());
     let topology = Arc::new(Topology::new(registry.clone(), redis, feed, *catalog, tasks.clone()));
@@ -119,7 +121,12 @@ pub(super) fn assemble(
     list.push(Arc::new(PlainTopic(|agent| Arc::new(ApiAnswers(agent)))));
     list.push(Arc::new(PlainTopic(|_| Arc::new(Heartbeat))));
     if *catalog {
-        list.push(Arc::new(Catalog::new(client.clone(), agents.clone(), metrics.clone(), tasks.clone())));
+        list.push(Arc::new(Catalog::new(
+            client.clone(),
+            agents.clone(),
+            feature_metrics.catalog,
+            tasks.clone(),
+        )));
     }
     if let Some((config, queue)) = config.kafka.clone().zip(queue) {
         list.push(Kafka::new(
@@ -128,7 +135,7 @@ pub(super) fn assemble(
             agents.clone(),
             inventory.applications(),
             rollouts.clone(),
-            metrics.clone(),
+            feature_metrics.kafka,
         ));
     }
     let components = Components::new(list);

@@ -25,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::Error;
 use crate::agents::{AgentStatus, Agents, SessionHandle};
+use crate::app::all_metrics::FeatureMetrics;
 use crate::app::catch_up::ApplicationVersions;
 use crate::app::components::{Assembly, assemble};
 use crate::app::monitor::AgentMonitor;
@@ -128,6 +129,7 @@ impl ControlPlane {
         waiting_for: impl Fn(&str) + Sync,
     ) -> Result<Option<Arc<Self>>, Error> {
         let metrics = Arc::new(Metrics::new(&config.registry)?);
+        let feature_metrics = FeatureMetrics::new(&config.registry, &metrics)?;
         let principal_uid = identity::ensure(&config.client, &config.namespace, None).await;
         let principal_uid = principal_uid.map_err(|source| Error::Identity {
             name: PRINCIPAL_IDENTITY,
@@ -136,7 +138,7 @@ impl ControlPlane {
         })?;
 
         let Assembly { components, inventory, registry, admission, pauses, rollouts, topology } =
-            assemble(&config, principal_uid, &agents, &metrics, &tasks);
+            assemble(&config, principal_uid, &agents, &metrics, feature_metrics, &tasks);
         let listed = Arc::clone(&pauses);
         metrics::register_roster(&config.registry, move || listed.roster())?;
         register_rollouts(&config.registry, move || rollouts.reports())?;

@@ -28,6 +28,7 @@ use crate::app::control_plane::{ControlPlane, ControlPlaneConfig};
 use crate::endpoint::Parts;
 use crate::endpoint::access::{Access, WithoutLogin};
 use crate::onboarding::cluster_certificates::ClusterCertificates;
+use crate::onboarding::metrics::OnboardingMetrics;
 use crate::servers::{self, BoundServer, OperatorApi, Principal, Server};
 use crate::site::SharedSite;
 use crate::{Error, api, commands, redis_proxy, resource_proxy};
@@ -294,8 +295,9 @@ impl Bound {
 
         // Start the operator API, and the components that belong to the ports.
         let mut port = config.agents;
+        let onboarding_metrics = OnboardingMetrics::new(&registry)?;
         let (onboarding, onboarding_services) =
-            port.take_onboarding(&principal, self.cluster_certificates, tasks.clone());
+            port.take_onboarding(&principal, self.cluster_certificates, onboarding_metrics, tasks.clone());
         let serving = assemble_serving(
             &control_plane,
             &principal,

@@ -8,7 +8,7 @@ use tiphys_core::process::backoff::Schedule;
 use tokio::time::Instant;
 
 use super::encoding::Topic;
-use crate::metrics::Metrics;
+use super::metrics::KafkaMetrics;
 
 /// The delays before a publisher or a reader connects again after a failure.
 pub(super) const BACKOFF: Schedule = Schedule::between(Duration::from_millis(250), Duration::from_secs(4));
@@ -17,7 +17,7 @@ const REPEAT_AFTER: Duration = Duration::from_secs(60);
 
 /// Tracks which topics are failing, either for publishing or for reading. The metric is 1 while none of them is.
 pub(super) struct Health<'a> {
-    metrics: &'a Metrics,
+    metrics: &'a KafkaMetrics,
     broker: &'static str,
     /// The remedy that was last logged for each failing topic, and when.
     failing: Mutex<BTreeMap<Topic, (&'static str, Instant)>>,
@@ -25,7 +25,7 @@ pub(super) struct Health<'a> {
 
 impl<'a> Health<'a> {
     /// `broker` is the value of the metric's label. The series appears only after the first success or failure.
-    pub(super) fn new(metrics: &'a Metrics, broker: &'static str) -> Self {
+    pub(super) fn new(metrics: &'a KafkaMetrics, broker: &'static str) -> Self {
         Self { metrics, broker, failing: Mutex::default() }
     }
 
@@ -33,7 +33,7 @@ impl<'a> Health<'a> {
     pub(super) fn succeeded(&self, topic: Topic) -> bool {
         let mut failing = self.failing.lock();
         let has_failed = failing.remove(&topic).is_some();
-        self.metrics.broker_up.with_label_values(&[self.broker]).set(failing.is_empty().into());
+        self.metrics.set_broker_up(self.broker, failing.is_empty());
         has_failed
     }
 
@@ -41,7 +41,7 @@ impl<'a> Health<'a> {
     /// than the last one, or was last logged more than [`REPEAT_AFTER`] ago.
     pub(super) fn failed(&self, topic: Topic, remedy: &'static str) -> bool {
         let mut failing = self.failing.lock();
-        self.metrics.broker_up.with_label_values(&[self.broker]).set(0);
+        self.metrics.set_broker_up(self.broker, false);
         let is_known =
             failing.get(&topic).is_some_and(|(known, at)| *known == remedy && at.elapsed() < REPEAT_AFTER);
         if !is_known {

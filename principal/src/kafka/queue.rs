@@ -8,8 +8,8 @@ use tiphys_core::process::clock;
 use tokio::sync::watch;
 
 use super::encoding::{Encoded, Topic};
+use super::metrics::KafkaMetrics;
 use crate::feed::{Feed, Record};
-use crate::metrics::Metrics;
 
 /// The number of records that may be queued in all topics together, not counting those that are being written. Beyond
 /// that, the oldest are dropped.
@@ -17,7 +17,7 @@ const CAPACITY: usize = 10_000;
 
 pub(crate) struct FeedQueue {
     queues: watch::Sender<Queues>,
-    metrics: Arc<Metrics>,
+    metrics: Arc<KafkaMetrics>,
 }
 
 #[derive(Default)]
@@ -59,7 +59,7 @@ impl Feed for FeedQueue {
 }
 
 impl FeedQueue {
-    pub(crate) fn new(metrics: Arc<Metrics>) -> Self {
+    pub(crate) fn new(metrics: Arc<KafkaMetrics>) -> Self {
         // The counters of drops start at zero. An alert on their increase would otherwise miss the drops that happen
         // before the first scrape.
         for topic in Topic::iter() {
@@ -140,10 +140,13 @@ mod tests {
 
     use super::*;
     use crate::feed::Presence;
+    use crate::metrics::Metrics;
 
     #[test]
     fn full_feed_drops_oldest_of_longest_topic() {
-        let feed = FeedQueue::new(Arc::new(Metrics::new(&prometheus::Registry::new()).unwrap()));
+        let registry = prometheus::Registry::new();
+        let broker_up = Metrics::new(&registry).unwrap().broker_up;
+        let feed = FeedQueue::new(Arc::new(KafkaMetrics::new(&registry, broker_up).unwrap()));
         let agent = &"a".parse().unwrap();
         let push = |count| feed.push(&Record::Uses { from: agent, to: agent, count });
         feed.push(&Record::agent(agent, Presence::AgentJoined, &Profile::default()));

@@ -1,6 +1,5 @@
 //! The CA that signs the agents' client certificates.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use tiphys_core::model::AgentName;
@@ -13,15 +12,15 @@ use tiphys_core::security::tls::TlsCredentials;
 use tiphys_kube::credentials::CredentialSources;
 
 use super::EnrolmentConfig;
+use super::metrics::OnboardingMetrics;
 use super::refusal::Refusal;
-use crate::metrics::Metrics;
 
 /// Signs client certificates with the CA from its Secret, for agents and for Argo CD.
 pub(crate) struct Authority {
     pub(super) config: EnrolmentConfig,
     pub(super) rule: AuthRule,
     pub(super) blocklist: Blocklist,
-    pub(super) metrics: Arc<Metrics>,
+    pub(super) metrics: OnboardingMetrics,
 }
 
 impl Authority {

@@ -1,12 +1,26 @@
-//! The metrics of gated rollouts, computed when they are collected.
+//! The metrics of gated rollouts. The gauges are computed when they are collected.
 
 use std::sync::Arc;
 
 use prometheus::{GaugeVec, Opts};
+use tiphys_core::metrics_table;
 use tiphys_core::process::metrics::{Error, Register, ScrapedGauges};
 use tiphys_rollouts::report::{Report, Vote};
 
 const ROLLOUT: &str = "rollout";
+
+metrics_table! {
+    pub(crate) struct RolloutMetrics {
+        /// Number of writes of the records of rollouts
+        pub(super) rollout_writes: IntCounter = "tiphys_rollout_record_writes_total",
+    }
+}
+
+impl RolloutMetrics {
+    pub(crate) fn new(registry: &impl Register) -> Result<Self, Error> {
+        Self::register(registry)
+    }
+}
 
 /// Registers the gauges about rollouts. At each scrape, they are filled from the result of `reports`.
 pub(crate) fn register_rollouts(
