@@ -32,7 +32,7 @@ use tiphys_net::body::Body;
 use tokio::sync::Mutex;
 
 pub(crate) use self::error::ApiError;
-pub(crate) use self::metrics_port::Metrics;
+use self::metrics_port::Metrics;
 pub(crate) use self::retry::Retry;
 pub(crate) use self::server::whole;
 use self::server::{LONG_TIMEOUT, Server};
@@ -142,6 +142,17 @@ impl ApiClient {
     /// even while it serves no agents.
     pub(crate) fn with_probe(self, probe_path: &'static str) -> Self {
         Self { probe_path, ..self }
+    }
+
+    /// Returns a client for each of this client's servers. Use it where principals give different answers, and all are needed.
+    pub(crate) async fn split(&self) -> Result<Vec<Self>, Failure> {
+        let of_server = |server| Self {
+            probe_path: self.probe_path,
+            get_timeout: self.get_timeout,
+            metrics_path: self.metrics_path.clone(),
+            ..Self::new(self.port, Servers::Known(vec![server]))
+        };
+        Ok(self.all_servers().await?.into_iter().map(of_server).collect())
     }
 
     /// Returns true if the client talks to the runner of this machine, and not to a principal.

@@ -1,8 +1,9 @@
 //! Builds the table of agents from the principal's metrics, for `status`, `top` and `agent list`.
 
 use std::cmp::{Ordering, Reverse};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use futures::future::join_all;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use serde::Serialize;
@@ -10,7 +11,7 @@ use tiphys_core::process::clock;
 use tiphys_kube::cluster_secret::{Summary, selection};
 
 use super::agent_states::{AgentRow, state_word};
-use super::client::{ApiClient, Metrics};
+use super::client::ApiClient;
 use super::scrape::Sample;
 use super::selection::AGENTS;
 use super::site::Site;
@@ -34,53 +35,73 @@ pub(crate) async fn rows(site: &Site) -> Vec<Row> {
 /// Asks the principals for the state of the agents in `only`, or of all agents if it is empty. Also returns warnings about
 /// principals whose agents may be missing. If no principal lists its agents, the cluster Secrets of `site` name them; without a
 /// `site`, only the agents in the metrics get a row.
+///
+/// # Errors
+/// No principal answers, or the cluster Secrets are needed and cannot be listed.
 pub(crate) async fn read_fleet(
     principals: &ApiClient,
     site: Option<&Site>,
     only: &[String],
 ) -> Result<(Fleet, Vec<String>), Failure> {
-    let (metrics, agents) = tokio::join!(principals.metrics(), principals.get::<Vec<AgentRow>>(AGENTS));
-    let mut metrics = metrics?;
-
-    // A principal of argocd-agent has no list of agents, and others may refuse it.
-    let mut known: Vec<String> = match (&agents, site) {
-        (Ok(agents), _) => agents.iter().map(|agent| agent.name.clone()).collect(),
-        (Err(_), Some(site)) => {
-            let secrets = site.api::<Secret>().list(&selection("")).await;
-            let secrets = secrets.or_fail(format!("cannot list Secrets in namespace {}", site.namespace))?;
-            secrets.iter().map(|secret| Summary::new(secret).name).collect()
-        }
-        (Err(_), None) => Vec::new(),
-    };
-
-    let is_wanted = |name: &str| only.is_empty() || only.iter().any(|wanted| wanted == name);
-    known.retain(|name| is_wanted(name));
-    metrics.samples.retain(|sample| sample.label("agent_name").is_none_or(is_wanted));
-    let mut fleet = Fleet::of(&metrics.samples, &known, clock::now());
-    fleet.add_details(agents.unwrap_or_default());
-    Ok((fleet, warnings(principals, &metrics)))
-}
-
-/// Returns a line for each principal that has not answered or whose pod is stuck, and one if the site is on standby.
-fn warnings(principals: &ApiClient, metrics: &Metrics) -> Vec<String> {
+    let each = principals.split().await?;
+    let mut reports = Vec::new();
     let mut warnings = Vec::new();
-    for error in &metrics.missing {
-        warnings.push(format!("{error}: its agents may be missing here"));
+    let mut last_failure = Failure::new("there is no principal");
+    for outcome in join_all(each.iter().map(|principal| scrape(principal, only))).await {
+        match outcome {
+            Ok(report) => reports.push(report),
+            Err(failure) => {
+                warnings.push(format!("{}: its agents may be missing here", failure.what()));
+                last_failure = failure;
+            }
+        }
     }
+    if reports.is_empty() {
+        return Err(last_failure);
+    }
+
     for pod in &principals.stuck_pods {
         warnings.push(output::visible(&format!("{pod}; {}", pod.remedy())).into_owned());
     }
-    let is_standby = metrics.samples.iter().any(|sample| {
-        sample.name == "argocd_agent_ha_state"
-            && sample.label("state") == Some("standby")
-            && sample.value > 0.0
-    });
-    if is_standby {
+    if reports.iter().any(|report| report.is_standby) {
         warnings.push(
             "this site is on standby and serves no agents: choose the other one with --context".to_owned(),
         );
     }
-    warnings
+
+    let mut known = known_agents(&reports, site).await?;
+    known.retain(|name| is_wanted(name, only));
+    Ok((Fleet::of(reports, &known, clock::now()), warnings))
+}
+
+/// Returns the names of the agents that the principals list or, if none has a list, of those with a cluster Secret at `site`.
+async fn known_agents(reports: &[Report], site: Option<&Site>) -> Result<BTreeSet<String>, Failure> {
+    if let Some(site) = site
+        && reports.iter().all(|report| report.listed.is_none())
+    {
+        let secrets = site.api::<Secret>().list(&selection("")).await;
+        let secrets = secrets.or_fail(format!("cannot list Secrets in namespace {}", site.namespace))?;
+        return Ok(secrets.iter().map(|secret| Summary::new(secret).name).collect());
+    }
+    Ok(reports.iter().filter_map(|report| report.listed.clone()).flatten().collect())
+}
+
+fn is_wanted(agent: &str, only: &[String]) -> bool {
+    only.is_empty() || only.iter().any(|wanted| wanted == agent)
+}
+
+/// One principal's view of the wanted agents.
+#[derive(Debug, Default)]
+struct Report {
+    /// A row for each agent that the principal says anything about.
+    rows: Vec<Row>,
+    /// The names in the principal's list of agents. A principal of argocd-agent has no such list, and others may refuse it.
+    listed: Option<Vec<String>>,
+    /// The number of connected agents at a principal of argocd-agent, which reports no states. It is `None` for other principals.
+    connected_without_states: Option<u64>,
+    resync_rounds: u64,
+    resync_repaired: u64,
+    is_standby: bool,
 }
 
 /// The state of all agents at one moment.
@@ -137,61 +158,41 @@ pub(crate) struct Row {
 }
 
 impl Fleet {
-    /// Builds the state of the fleet from the metrics of all principals. The agents in `known` get a row even if no metric
-    /// names them.
-    pub(crate) fn of(samples: &[Sample], known: &[String], now: Timestamp) -> Self {
-        let mut rows: BTreeMap<&str, Row> =
-            known.iter().map(|name| (name.as_str(), Row::new(name, UNKNOWN))).collect();
-        for sample in samples {
-            let Some(agent) = sample.label("agent_name").filter(|agent| !agent.is_empty()) else { continue };
-            let row = rows.entry(agent).or_insert_with(|| Row::new(agent, UNKNOWN));
-            row.add_sample(sample, now.as_second() as f64);
-        }
-        let mut agents: Vec<Row> = rows.into_values().collect();
+    /// Combines the reports of all principals. The agents in `known` get a row even if no report has one.
+    fn of(reports: Vec<Report>, known: &BTreeSet<String>, now: Timestamp) -> Self {
+        let has_states = reports.iter().any(|report| report.connected_without_states.is_none());
+        let mut connected: u64 = reports.iter().filter_map(|report| report.connected_without_states).sum();
+        let resync_rounds = reports.iter().map(|report| report.resync_rounds).sum();
+        let resync_repaired = reports.iter().map(|report| report.resync_repaired).sum();
 
-        // A principal of argocd-agent reports no states of agents, only how many are connected.
-        let has_states = samples.iter().any(|sample| sample.name.starts_with("tiphys_"));
-        let connected = if has_states {
+        let mut rows = BTreeMap::<String, Row>::new();
+        for mut row in reports.into_iter().flat_map(|report| report.rows) {
+            if let Some(earlier) = rows.remove(&row.agent) {
+                row = earlier.merge(row);
+            }
+            rows.insert(row.agent.clone(), row);
+        }
+        for name in known {
+            rows.entry(name.clone()).or_insert_with(|| Row::new(name, UNKNOWN));
+        }
+
+        let mut agents: Vec<Row> = rows.into_values().collect();
+        if has_states {
             // The counters of a removed agent stay for some seconds, and must not bring its row back.
             agents.retain(|row| {
                 row.state != UNKNOWN || row.held_deletions.is_some() || known.contains(&row.agent)
             });
-            agents.iter().filter(|row| row.connected).count() as u64
-        } else {
-            sum_of(samples, "argocd_principal_connected_agents")
-        };
-
-        Self {
-            connected,
-            resync_rounds: sum_of(samples, "tiphys_principal_resync_rounds_total"),
-            resync_repaired: sum_of(samples, "tiphys_principal_resync_repaired_total"),
-            agents,
-            at: now,
+            connected = agents.iter().filter(|row| row.connected).count() as u64;
         }
+        Self { connected, resync_rounds, resync_repaired, agents, at: now }
     }
 
-    /// Adds each agent's principal and problems from the principals' list of agents. An agent that is connected to a principal
-    /// whose metrics were not read also gets its state from that list.
-    pub(crate) fn add_details(&mut self, agents: Vec<AgentRow>) {
-        for agent in agents {
-            let Ok(index) = self.agents.binary_search_by(|row| row.agent.cmp(&agent.name)) else { continue };
-            let row = &mut self.agents[index];
-            row.refusal = agent.refusal;
-            row.principal = agent.principal;
-            row.cluster_problem = agent.details.cluster_problem;
-
-            if row.state == UNKNOWN && row.principal.is_some() {
-                row.state = if row.cluster_problem.is_some() {
-                    "unreachable".to_owned()
-                } else if agent.pauses.is_empty() {
-                    "connected".to_owned()
-                } else {
-                    agent.state
-                };
-                row.connected = true;
-                self.connected += 1;
-            }
-        }
+    /// Builds the state of the fleet from one page of metrics for each principal.
+    #[cfg(test)]
+    pub(crate) fn of_pages(pages: &[&str], known: &[&str], now: Timestamp) -> Self {
+        let report = |page: &&str| Report::of_samples(&super::scrape::parse(page), None, now);
+        let known = known.iter().map(|name| (*name).to_owned()).collect();
+        Self::of(pages.iter().map(report).collect(), &known, now)
     }
 
     pub(crate) fn row(&self, agent: &str) -> Option<&Row> {
@@ -240,11 +241,6 @@ impl Fleet {
     }
 }
 
-/// Returns the sum over all series of a metric.
-fn sum_of(samples: &[Sample], metric: &str) -> u64 {
-    samples.iter().filter(|sample| sample.name == metric).map(|sample| sample.value).sum::<f64>() as u64
-}
-
 fn descending(one: Option<f64>, other: Option<f64>) -> Ordering {
     other.unwrap_or_default().total_cmp(&one.unwrap_or_default())
 }
@@ -268,22 +264,128 @@ pub(crate) fn table<'a>(rows: impl IntoIterator<Item = &'a Row>, is_wide: bool) 
     table
 }
 
+/// How well a principal knows an agent, judged by its row. Values are compared field by field, and the greater one knows more.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Authority {
+    /// Only the principal that has the agent's session reports its age. Of two sessions, the younger one has replaced the other.
+    session_age: Option<Reverse<u64>>,
+    is_connected: bool,
+    /// The result of [`rank_of`].
+    state: usize,
+    /// The changes for a disconnected agent wait at the principal that had its last session.
+    outbox: Option<u64>,
+    events_sent: Option<u64>,
+}
+
+/// Returns a higher number for a more specific state. Principals can disagree, because each reports an agent as `away` if it
+/// knows no session of it.
+fn rank_of(state: &str) -> usize {
+    // The least specific state comes first. Any other state, such as `paused`, outranks these.
+    const RANKED: [&str; 4] = [UNKNOWN, "away", "refused", "connected"];
+    RANKED.iter().position(|ranked| *ranked == state).unwrap_or(usize::MAX)
+}
+
 impl Row {
     fn new(agent: &str, state: &str) -> Self {
         Self { agent: agent.to_owned(), state: state.to_owned(), ..Self::default() }
     }
 
-    /// Takes the state that a principal reports, unless another principal has reported a more specific one. Principals disagree
-    /// because each reports an agent as `away` if it knows no session of it.
-    fn set_state(&mut self, state: &str) {
-        // The least specific state comes first. Any other state, such as `paused`, outranks these.
-        const RANKED: [&str; 4] = [UNKNOWN, "away", "refused", "connected"];
-        let rank = |state: &str| RANKED.iter().position(|ranked| *ranked == state).unwrap_or(usize::MAX);
-        if rank(state) > rank(&self.state) {
-            state.clone_into(&mut self.state);
+    /// Combines the rows that two principals have for one agent. The result is the row with the higher [`Authority`], except for
+    /// the numbers that do not belong to a session.
+    fn merge(self, other: Self) -> Self {
+        // Any principal can get a request for the agent's cluster, and only that one counts it.
+        let proxy_requests = match (self.proxy_requests, other.proxy_requests) {
+            (Some(one), Some(other)) => Some(one + other),
+            (one, other) => one.or(other),
+        };
+        // All principals that have not seen the agent since their start count the same stored deletions.
+        let held_deletions = self.held_deletions.max(other.held_deletions);
+        let best = if other.authority() > self.authority() { other } else { self };
+        Self { held_deletions, proxy_requests, ..best }
+    }
+
+    fn authority(&self) -> Authority {
+        Authority {
+            session_age: self.connected_seconds.map(|seconds| Reverse(seconds as u64)),
+            is_connected: self.connected,
+            state: rank_of(&self.state),
+            outbox: self.outbox,
+            events_sent: self.events_sent,
         }
     }
 
+    /// Returns the cells of this row in the order of [`HEADER`], with a dash for each missing value.
+    fn cells(&self) -> [String; 12] {
+        let number = |value: Option<u64>| value.map_or_else(|| "-".to_owned(), |value| value.to_string());
+        let time = |value: Option<f64>| value.map_or_else(|| "-".to_owned(), span);
+        [
+            self.agent.clone(),
+            state_word(&self.state).to_owned(),
+            self.mode.clone().unwrap_or_else(|| "-".to_owned()),
+            time(self.connected_seconds),
+            number(self.outbox),
+            time(self.oldest_seconds),
+            time(self.lag_seconds),
+            number(self.held_deletions),
+            number(self.events_sent),
+            number(self.events_received),
+            number(self.proxy_requests),
+            time(self.certificate_seconds),
+        ]
+    }
+}
+
+/// Reads a principal's report about the agents in `only` from its metrics and, if it gives one, its list of agents.
+async fn scrape(principal: &ApiClient, only: &[String]) -> Result<Report, Failure> {
+    let (metrics, agents) = tokio::join!(principal.metrics(), principal.get::<Vec<AgentRow>>(AGENTS));
+    let mut samples = metrics?.samples;
+    samples.retain(|sample| sample.label("agent_name").is_none_or(|name| is_wanted(name, only)));
+    let mut agents = agents.ok();
+    if let Some(agents) = &mut agents {
+        agents.retain(|agent| is_wanted(&agent.name, only));
+    }
+    Ok(Report::of_samples(&samples, agents, clock::now()))
+}
+
+impl Report {
+    /// Builds a report from the metrics of one principal, and from its list of `agents` if it has given one.
+    fn of_samples(samples: &[Sample], agents: Option<Vec<AgentRow>>, now: Timestamp) -> Self {
+        let mut rows = BTreeMap::<String, Row>::new();
+        for sample in samples {
+            let Some(agent) = sample.label("agent_name").filter(|agent| !agent.is_empty()) else { continue };
+            let row = rows.entry(agent.to_owned()).or_insert_with(|| Row::new(agent, UNKNOWN));
+            row.add_sample(sample, now.as_second() as f64);
+        }
+        let listed = agents.as_ref().map(|agents| agents.iter().map(|agent| agent.name.clone()).collect());
+        for agent in agents.unwrap_or_default() {
+            let row = rows.entry(agent.name.clone()).or_insert_with(|| Row::new(&agent.name, UNKNOWN));
+            row.add_details(agent);
+        }
+
+        let is_argocd_agent = !samples.iter().any(|sample| sample.name.starts_with("tiphys_"));
+        let is_standby = samples.iter().any(|sample| {
+            sample.name == "argocd_agent_ha_state"
+                && sample.label("state") == Some("standby")
+                && sample.value > 0.0
+        });
+        Self {
+            rows: rows.into_values().collect(),
+            listed,
+            connected_without_states: is_argocd_agent
+                .then(|| sum_of(samples, "argocd_principal_connected_agents")),
+            resync_rounds: sum_of(samples, "tiphys_principal_resync_rounds_total"),
+            resync_repaired: sum_of(samples, "tiphys_principal_resync_repaired_total"),
+            is_standby,
+        }
+    }
+}
+
+/// Returns the sum over all series of a metric.
+fn sum_of(samples: &[Sample], metric: &str) -> u64 {
+    samples.iter().filter(|sample| sample.name == metric).map(|sample| sample.value).sum::<f64>() as u64
+}
+
+impl Row {
     /// Fills the field that a sample about this agent belongs to. `now` is in seconds since 1970.
     fn add_sample(&mut self, sample: &Sample, now: f64) {
         let value = sample.value;
@@ -320,109 +422,32 @@ impl Row {
         }
     }
 
-    /// Returns the cells of this row in the order of [`HEADER`], with a dash for each missing value.
-    fn cells(&self) -> [String; 12] {
-        let number = |value: Option<u64>| value.map_or_else(|| "-".to_owned(), |value| value.to_string());
-        let time = |value: Option<f64>| value.map_or_else(|| "-".to_owned(), span);
-        [
-            self.agent.clone(),
-            state_word(&self.state).to_owned(),
-            self.mode.clone().unwrap_or_else(|| "-".to_owned()),
-            time(self.connected_seconds),
-            number(self.outbox),
-            time(self.oldest_seconds),
-            time(self.lag_seconds),
-            number(self.held_deletions),
-            number(self.events_sent),
-            number(self.events_received),
-            number(self.proxy_requests),
-            time(self.certificate_seconds),
-        ]
+    /// Takes the state that one metric implies, unless another metric has given a more specific one.
+    fn set_state(&mut self, state: &str) {
+        if rank_of(state) > rank_of(&self.state) {
+            state.clone_into(&mut self.state);
+        }
+    }
+
+    /// Adds the agent's principal and problems from the list of agents. An agent that is connected to another principal has no
+    /// state in this one's metrics, so it gets that from the list, too.
+    fn add_details(&mut self, agent: AgentRow) {
+        self.refusal = agent.refusal;
+        self.principal = agent.principal;
+        self.cluster_problem = agent.details.cluster_problem;
+
+        if self.state == UNKNOWN && self.principal.is_some() {
+            self.state = if self.cluster_problem.is_some() {
+                "unreachable".to_owned()
+            } else if agent.pauses.is_empty() {
+                "connected".to_owned()
+            } else {
+                agent.state
+            };
+            self.connected = true;
+        }
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::operator::scrape::parse;
-
-    const TEXT: &str = "\
-argocd_principal_connected_agents 1
-tiphys_principal_agent_connected{agent_name=\"edge-1\",mode=\"managed\"} 1
-tiphys_principal_agent_connected{agent_name=\"edge-2\",mode=\"autonomous\"} 0
-tiphys_principal_agent_connection_start_timestamp_seconds{agent_name=\"edge-1\"} 1000
-tiphys_principal_outbox_entries{agent_name=\"edge-1\"} 3
-tiphys_principal_outbox_oldest_seconds{agent_name=\"edge-1\"} 0.25
-tiphys_principal_agent_last_lag_seconds{agent_name=\"edge-1\"} 0.5
-tiphys_principal_held_deletions{agent_name=\"edge-1\",reason=\"not-served\"} 2
-tiphys_principal_held_deletions{agent_name=\"edge-1\",reason=\"too-many\"} 5
-tiphys_principal_resync_rounds_total 4
-";
-
-    fn at(seconds: i64) -> Timestamp {
-        Timestamp::from_second(seconds).unwrap()
-    }
-
-    #[test]
-    fn disconnected_agents_are_sorted_first() {
-        let fleet = Fleet::of(&parse(TEXT), &["edge-3".to_owned()], at(1090));
-        let states: Vec<_> =
-            fleet.agents.iter().map(|row| (row.agent.as_str(), row.state.as_str())).collect();
-        assert_eq!(states, [("edge-1", "connected"), ("edge-2", "away"), ("edge-3", "unknown")]);
-        let cells = fleet.agents[0].cells();
-        assert_eq!(cells[..8], ["edge-1", "connected", "managed", "90s", "3", "250ms", "500ms", "7"]);
-        assert_eq!(fleet.held_deletions(), 7);
-        assert_eq!(fleet.worst_first()[2].agent, "edge-1");
-        assert!(fleet.headline().starts_with("1 of 3 agents connected, 3 changes queued, 4 resyncs"));
-    }
-
-    #[test]
-    fn agents_at_other_principals_are_connected() {
-        let known = ["edge-2", "edge-3", "edge-4", "edge-5"].map(str::to_owned);
-        let mut fleet = Fleet::of(&parse(TEXT), &known, at(1090));
-        let agents = serde_json::json!([
-            {"name": "edge-1", "state": "running", "pauses": [], "principal": "10.0.0.1:8005"},
-            {"name": "edge-3", "state": "running", "pauses": [], "principal": "10.0.0.2:8005"},
-            {"name": "edge-4", "state": "away", "pauses": []},
-            {"name": "edge-5", "state": "running", "pauses": [], "principal": "10.0.0.2:8005", "cluster_problem": "refused"},
-        ]);
-        fleet.add_details(serde_json::from_value(agents).unwrap());
-        let states: Vec<_> = fleet.agents.iter().map(|row| row.state.as_str()).collect();
-        assert_eq!(states, ["connected", "away", "connected", "unknown", "unreachable"]);
-        assert!(fleet.headline().starts_with("3 of 5 agents connected"));
-    }
-
-    #[test]
-    fn principal_that_has_the_agent_decides_its_state() {
-        let page = |state: &str, connected: u8| {
-            format!(
-                "tiphys_principal_agent_connected{{agent_name=\"a\",mode=\"\"}} {connected}\n\
-                 tiphys_principal_agent_state{{agent_name=\"a\",state=\"{state}\"}} 1\n"
-            )
-        };
-        for (state, connected) in [("paused", 1), ("connected", 1), ("dormant", 0)] {
-            let (own, other) = (page(state, connected), page("away", 0));
-            for pages in [format!("{own}{other}"), format!("{other}{own}")] {
-                let fleet = Fleet::of(&parse(&pages), &[], at(0));
-                assert_eq!((fleet.agents[0].state.as_str(), fleet.connected), (state, u64::from(connected)));
-            }
-        }
-    }
-
-    #[test]
-    fn changes_are_new_states_and_removed_agents() {
-        let before = Fleet::of(&parse(TEXT), &["edge-3".to_owned()], at(1090));
-        let text =
-            format!("{TEXT}tiphys_principal_agent_state{{agent_name=\"edge-1\",state=\"paused\"}} 1\n");
-        let text = format!("{text}tiphys_principal_agent_events_sent_total{{agent_name=\"edge-3\"}} 1\n");
-        let changed = Fleet::of(&parse(&text), &[], at(1091)).changed_since(&before);
-        let states: Vec<_> = changed.iter().map(|row| (row.agent.as_str(), row.state.as_str())).collect();
-        assert_eq!(states, [("edge-1", "paused"), ("edge-3", "removed")]);
-    }
-
-    #[test]
-    fn durations_are_short() {
-        let texts: Vec<String> = [-1.0, 0.0042, 1.5, 60.0, 600.0, 7200.0, 400_000.0].map(span).into();
-        assert_eq!(texts, ["over", "4ms", "1.5s", "60s", "10m", "2h", "4d"]);
-    }
-}
+mod tests;

@@ -25,13 +25,12 @@ mod tests {
     use jiff::Timestamp;
 
     use super::*;
-    use crate::operator::scrape::parse;
 
     fn fleet(agents: usize) -> Fleet {
         let lines: Vec<String> = (0..agents)
             .map(|n| format!("tiphys_principal_agent_connected{{agent_name=\"a{n}\",mode=\"managed\"}} 1\n"))
             .collect();
-        Fleet::of(&parse(&lines.concat()), &[], Timestamp::UNIX_EPOCH)
+        Fleet::of_pages(&[lines.concat().as_str()], &[], Timestamp::UNIX_EPOCH)
     }
 
     #[test]
