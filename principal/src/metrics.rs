@@ -5,6 +5,7 @@
 //! nothing but the `Principal`.
 
 mod argocd;
+mod counters;
 mod fleet;
 mod resources;
 
@@ -19,6 +20,7 @@ use tiphys_core::process::metrics::build_info::register_build_info;
 use tiphys_core::process::metrics::{Error, LAG_BUCKETS, Register, remove_series};
 
 pub(crate) use self::argocd::register_argocd;
+pub(crate) use self::counters::Counters;
 pub(crate) use self::fleet::register_roster;
 pub(crate) use self::resources::Verb;
 
@@ -157,11 +159,6 @@ impl Metrics {
 
     pub(crate) fn count_repaired(&self, agent: &AgentName) {
         self.resync_repaired.with_label_values(&[agent.as_str()]).inc();
-    }
-
-    /// Returns how many resources resyncs have found to differ at the agent since this process started.
-    pub(crate) fn repaired(&self, agent: &AgentName) -> u64 {
-        self.resync_repaired.with_label_values(&[agent.as_str()]).get()
     }
 
     pub(crate) fn set_held_deletions(&self, counts: &BTreeMap<(AgentName, Reason), usize>) {

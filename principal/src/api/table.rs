@@ -25,7 +25,8 @@ pub(super) fn rows() -> Vec<Row> {
 /// Returns the rows that show the fleet's agents and Applications.
 fn fleet_rows() -> Vec<Row> {
     vec![
-        Row::get("/api/fleet", FLEET, "All agents with their queues and problems", web::fleet),
+        Row::get("/api/fleet", FLEET, "All agents with their queues and problems", web::fleet)
+            .takes(&[("own", FLAG, "Do not ask other principals for their agents' queues and counters")]),
         Row::get("/api/agents/{agent}", FLEET, "One agent with its Applications", web::agent),
         Row::get("/api/agents", FLEET, "The agents that are registered with Argo CD", agents::list)
             .takes(&[SELECTOR]),

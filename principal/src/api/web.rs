@@ -14,13 +14,14 @@ pub(super) mod search;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use axum::extract::{Path, State};
+use axum::extract::{Path, Query, State};
 use axum::middleware::{from_fn, from_fn_with_state, map_response};
 use axum::response::Response;
 use axum::{Extension, Json, Router};
 use http::header::{self, HeaderName, HeaderValue};
 use http::{StatusCode, Uri};
 use ipnet::IpNet;
+use serde::Deserialize;
 use tiphys_core::model::AgentName;
 use tiphys_core::security::tls::ServerTls;
 use tiphys_net::http::server::HttpServer;
@@ -110,7 +111,16 @@ pub fn local_web_page(api: Router) -> Router {
 /// Extracts the [`Page`] of a request, which is `None` at any other port than that of the web page.
 type OfPort = Option<Extension<Arc<Page>>>;
 
-/// Answers with the overview of all agents. Other principals are asked about their agents, unless the request comes from one.
+/// The query parameters of the overview.
+#[derive(Debug, Deserialize)]
+pub(super) struct FleetOptions {
+    /// True if the client asks each principal itself, so that this one need not ask the others.
+    #[serde(default)]
+    own: bool,
+}
+
+/// Answers with the overview of all agents. Other principals are asked about their agents, unless the request comes from one or
+/// has `own=true`.
 pub(super) async fn fleet(
     State(parts): State<Parts>,
     Running(pauses): Running<PauseController>,
@@ -118,10 +128,11 @@ pub(super) async fn fleet(
     page: OfPort,
     uri: Uri,
     other: Option<Extension<OtherPrincipal>>,
+    Query(FleetOptions { own }): Query<FleetOptions>,
 ) -> Json<Fleet> {
     let runs = if page.is_some() { runs.newest(SHOWN_RUNS) } else { Vec::new() };
     let mut fleet = fleet::snapshot(&parts, &pauses, &page.unwrap_or_default(), runs);
-    if other.is_none() {
+    if other.is_none() && !own {
         fleet.add_remote_sessions(&parts.principal.agents, &uri).await;
     }
     Json(fleet)

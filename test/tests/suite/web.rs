@@ -246,12 +246,20 @@ async fn page_shows_queue_of_agent_at_other_principal() {
     Fleet::until("the held change", async || {
         let all = ask(&fleet, "GET", "/api/fleet", "").await.json();
         let one = ask(&fleet, "GET", "/api/agents/edge", "").await.json();
-        let is_whole = |it: &Value| it["outbox"].as_u64() > Some(0) && it["certificate_expiry"].is_string();
+        let is_whole = |it: &Value| {
+            it["outbox"].as_u64() > Some(0)
+                && it["certificate_expiry"].is_string()
+                && it["events_sent"].is_number()
+        };
         let is_listed = one["waiting"].to_string().contains("guestbook");
         (is_whole(&all["agents"][0]) && is_whole(&one["agent"]) && is_listed).then_some(())
     })
     .await;
     assert_eq!(ask(&fleet, "GET", "/api/applications", "").await.json()["items"][0]["connected"], true);
+
+    let own = ask(&fleet, "GET", "/api/fleet?own=true", "").await.json();
+    let edge = &own["agents"][0];
+    assert!(edge["principal"].is_string() && edge["events_sent"].is_null(), "{edge}");
 }
 
 async fn register(fleet: &Fleet, agent: &str) -> Api<Secret> {

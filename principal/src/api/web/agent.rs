@@ -79,7 +79,7 @@ pub(super) fn snapshot(
     Some(AgentDetails {
         now: clock::now(),
         principal: PrincipalInfo::new(principal, page),
-        agent: Agent::new(entry, counts, principal),
+        agent: Agent::new(entry, counts, &principal.metrics.counters(), principal),
         applications: applications::worst_first(applications, MAX_APPLICATIONS),
         waiting,
         problems,

@@ -1,6 +1,7 @@
-//! The data about all agents, which the web page gets as JSON.
+//! The data about all agents, which the web page and `tiphys status` get as JSON.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::Uri;
@@ -22,6 +23,7 @@ use crate::agents::roster::{AgentState, ListedAgent};
 use crate::catalog::Catalog;
 use crate::earlier_releases;
 use crate::endpoint::Parts;
+use crate::metrics::Counters;
 use crate::pause::PauseController;
 use crate::pause::agent_pauses::details;
 use crate::rollouts::Rollouts;
@@ -35,6 +37,8 @@ pub(in crate::api) struct Fleet {
     now: Timestamp,
     principal: PrincipalInfo,
     agents: Vec<Agent>,
+    /// The number of held deletions, by the name of each agent that has any. That can be an agent which is no longer listed.
+    held_deletions: BTreeMap<String, u64>,
     certificates: Vec<Certificate>,
     /// The pauses that are in force for at least one agent.
     pauses: Vec<Record>,
@@ -87,6 +91,8 @@ pub(super) struct Agent {
     version: String,
     /// True if the agent is connected to another principal.
     pub(super) is_elsewhere: bool,
+    /// The address of the principal that the agent is connected to, if there are several principals.
+    principal: Option<Arc<str>>,
     #[serde(flatten)]
     pub(super) session: Session,
     /// How far the agent has carried out the pauses of the fleet.
@@ -98,7 +104,7 @@ pub(super) struct Agent {
     labels: BTreeMap<String, String>,
 }
 
-/// The facts that only the principal with an agent's session has.
+/// The facts that only the principal with an agent's session has. Its counters begin when that principal starts.
 #[derive(Debug, Serialize, Deserialize, schemars::JsonSchema)]
 pub(super) struct Session {
     /// The time from the last change that the agent has acknowledged to that acknowledgement.
@@ -108,6 +114,15 @@ pub(super) struct Session {
     behind_seconds: f64,
     /// The number of resources that resyncs have found to differ at the agent, and that were sent again.
     repaired: u64,
+    /// The number of resyncs with the agent.
+    #[serde(default)]
+    resyncs: u64,
+    /// The number of events that were sent to the agent. It is null before the first one.
+    events_sent: Option<u64>,
+    /// The number of events that were received from the agent. It is null before the first one.
+    events_received: Option<u64>,
+    /// The number of requests for the agent's cluster at that principal's resource proxy. It is null before the first one.
+    proxy_requests: Option<u64>,
     certificate_expiry: Option<Timestamp>,
     certificate_due: Option<Timestamp>,
 }
@@ -150,15 +165,24 @@ pub(super) async fn ask_others<T: DeserializeOwned>(
 }
 
 impl Fleet {
-    /// Asks the other principals for the queues and certificates of the agents that are connected to them, and fills them in.
+    /// Asks the other principals for the sessions and held deletions of their agents, and fills them in.
     pub(super) async fn add_remote_sessions(&mut self, agents: &Agents, uri: &Uri) {
         #[derive(Deserialize)]
         struct Answer {
             agents: Vec<Reported>,
+            #[serde(default)]
+            held_deletions: BTreeMap<String, u64>,
         }
         let answers: Vec<Answer> = ask_others(agents, uri, &mut self.problems).await;
-        let mut sessions: BTreeMap<_, _> =
-            answers.into_iter().flat_map(|answer| answer.agents).filter_map(Reported::into_session).collect();
+        let mut sessions = BTreeMap::<AgentName, Session>::new();
+        for answer in answers {
+            sessions.extend(answer.agents.into_iter().filter_map(Reported::into_session));
+            for (agent, there) in answer.held_deletions {
+                // All principals that have not seen an agent since their start count the same stored deletions.
+                let held = self.held_deletions.entry(agent).or_default();
+                *held = there.max(*held);
+            }
+        }
         for agent in self.agents.iter_mut().filter(|agent| agent.is_elsewhere) {
             if let Some(session) = sessions.remove(&agent.name) {
                 agent.session = session;
@@ -183,16 +207,18 @@ pub(super) fn snapshot(parts: &Parts, controller: &PauseController, page: &Page,
     let roster = controller.roster();
     let pauses = distinct_pauses(&principal.agents, &roster);
 
+    let counters = principal.metrics.counters();
     let mut agents = Vec::new();
     for entry in roster {
         let counts = applications.remove(&entry.name).unwrap_or_default();
-        agents.push(Agent::new(entry, counts, principal));
+        agents.push(Agent::new(entry, counts, &counters, principal));
     }
     let rollouts = parts.components.get::<Rollouts>().map(|rollouts| rollouts.reports().to_vec());
     Fleet {
         now: clock::now(),
         principal: PrincipalInfo::new(principal, page),
         agents,
+        held_deletions: principal.metrics.held_deletions(),
         certificates: certificates.map(|(name, expiry, due)| Certificate { name, expiry, due }).collect(),
         pauses,
         rollouts: rollouts.unwrap_or_default(),
@@ -221,8 +247,15 @@ fn distinct_pauses(agents: &Agents, roster: &[ListedAgent]) -> Vec<Record> {
 impl Agent {
     /// Builds the page's view of an agent from its entry in the roster, the list of all known agents. The fields about its
     /// connection are empty if it has not connected since this process started.
-    pub(super) fn new(entry: ListedAgent, applications: ApplicationCounts, principal: &Principal) -> Self {
+    pub(super) fn new(
+        entry: ListedAgent,
+        applications: ApplicationCounts,
+        counters: &Counters,
+        principal: &Principal,
+    ) -> Self {
         let status = entry.status.as_ref();
+        let counters = counters.of(&entry.name);
+        let connected = status.filter(|status| status.connected_since.is_some());
         Self {
             state: entry.state(),
             refusal: entry.refusal.clone(),
@@ -232,11 +265,17 @@ impl Agent {
             disconnected_since: status.and_then(|status| status.disconnected_since),
             version: status.map(|status| status.version.clone()).unwrap_or_default(),
             is_elsewhere: status.is_some_and(|status| status.principal.is_some()),
+            principal: connected
+                .and_then(|status| status.principal.clone().or_else(|| principal.agents.own_address())),
             session: Session {
                 lag_seconds: status.and_then(|status| status.lag).map(|lag| lag.as_secs_f64()),
                 outbox: status.map_or(0, |status| status.outbox),
                 behind_seconds: status.map_or(0.0, |status| status.behind.as_secs_f64()),
-                repaired: status.map_or(0, |status| principal.metrics.repaired(&status.name)),
+                repaired: counters.repaired.unwrap_or_default(),
+                resyncs: counters.resyncs.unwrap_or_default(),
+                events_sent: counters.events_sent,
+                events_received: counters.events_received,
+                proxy_requests: counters.proxy_requests,
                 certificate_expiry: status.and_then(|status| status.certificate_expiry),
                 certificate_due: status.and_then(|status| status.certificate_due),
             },
