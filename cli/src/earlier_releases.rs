@@ -6,6 +6,8 @@
 //! - `ignored_pauses` of `operator::agent_states::AgentRow` has a default, because principals of c12f8e6 do not send it.
 //! - `command::explain::find_answer` computes the answer itself if no principal gives one. Principals of c12f8e6 lack
 //!   `/api/explain`.
+//! - `operator::status::read_report` reads a principal's metrics if its `/api/fleet` lacks the counters, as that of c79e909e
+//!   does. argocd-agent and a standby need this, too.
 //! - `operator::status::known_agents` takes the names of agents from cluster Secrets if no principal lists them. Principals of
 //!   70f95f1 lack that list, as do those of argocd-agent.
 //! - `command::validate::permissions::of_principal` requires access to the ConfigMap `tiphys-clusters`, in which principals of

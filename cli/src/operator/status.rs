@@ -1,5 +1,8 @@
-//! Builds the table of agents from the principal's metrics, for `status`, `top` and `agent list`.
+//! Builds the table of agents for `status`, `top` and `agent list`.
+//!
+//! Each principal gives a [`Report`], through the operator [`api`] or else through its [`metrics`]. The reports are then merged.
 
+mod api;
 mod metrics;
 
 use std::cmp::{Ordering, Reverse};
@@ -47,7 +50,7 @@ pub(crate) async fn read_fleet(
     let mut reports = Vec::new();
     let mut warnings = Vec::new();
     let mut last_failure = Failure::new("there is no principal");
-    for outcome in join_all(each.iter().map(|principal| metrics::scrape(principal, only))).await {
+    for outcome in join_all(each.iter().map(|principal| read_report(principal, only))).await {
         match outcome {
             Ok(report) => reports.push(report),
             Err(failure) => {
@@ -72,6 +75,15 @@ pub(crate) async fn read_fleet(
     let mut known = known_agents(&reports, site).await?;
     known.retain(|name| is_wanted(name, only));
     Ok((Fleet::of(reports, &known, clock::now()), warnings))
+}
+
+/// Reads one principal's report about the agents in `only`. If both sources fail, the error is that of the metrics, which every
+/// principal has.
+async fn read_report(principal: &ApiClient, only: &[String]) -> Result<Report, Failure> {
+    match api::ask(principal, only).await {
+        Some(report) => Ok(report),
+        None => metrics::scrape(principal, only).await,
+    }
 }
 
 /// Returns the names of the agents that the principals list or, if none has a list, of those with a cluster Secret at `site`.
@@ -116,15 +128,15 @@ pub(crate) struct Fleet {
     pub(crate) resync_repaired: u64,
     /// The agents, sorted by name.
     pub(crate) agents: Vec<Row>,
-    /// When the metrics were read.
+    /// When the principals were asked.
     #[serde(skip)]
     at: Timestamp,
 }
 
-/// The state of an agent about which the metrics say nothing.
+/// The state of an agent for which no principal reports one.
 const UNKNOWN: &str = "unknown";
 
-/// One agent's row in the table of `status`. A field is `None` if the principals have no metric for it.
+/// One agent's row in the table of `status`. A field is `None` if no principal has a value for it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Row {

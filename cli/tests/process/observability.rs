@@ -22,9 +22,9 @@ use tiphys_rollouts::{RECORDS, ROLLOUTS};
 
 use self::query::Query;
 use self::scrape::{Scrape, get};
-use crate::free_port;
 use crate::serve::{DAY, Process, Stage, stage};
-use crate::wait::DEADLINE;
+use crate::wait::{DEADLINE, until};
+use crate::{free_port, run};
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
@@ -111,6 +111,25 @@ fn alarms_and_runbooks_match() {
         assert_eq!(alarm["annotations"]["runbook_url"], anchor.as_str(), "{name}");
         assert!(["critical", "warning"].contains(&alarm["labels"]["severity"].as_str().unwrap()), "{name}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_without_page_of_metrics_shows_counters() {
+    let stage = stage().await;
+    let port = free_port();
+    let metrics_port = format!("--metrics-port={port}");
+    let (_principal, for_agents) = stage.control.principal_with(&[&metrics_port, "--healthz-port=0"]);
+    let _agent = stage.edge.agent_with(&for_agents, "mtls:any", &["--metrics-port=0", "--healthz-port=0"]);
+    // The path leads to no metrics, so only the operator API can answer.
+    let url = format!("--metrics-url=http://127.0.0.1:{port}/missing");
+    until("the agent's counters", async || {
+        let shown = tokio::task::block_in_place(|| run(&["status", &url, "-o", "json"]));
+        let fleet: Value = serde_json::from_str(&shown.stdout).unwrap_or_default();
+        let agent = &fleet["agents"][0];
+        let counters = [&fleet["resyncRounds"], &agent["eventsSent"], &agent["eventsReceived"]];
+        counters.iter().all(|counter| counter.as_u64() > Some(0)) && agent["certificateSeconds"].is_number()
+    })
+    .await;
 }
 
 fn application() -> Value {

@@ -1,4 +1,7 @@
-//! Reads a principal's report from its metrics.
+//! Reads a principal's report from its metrics, if `/api/fleet` gives none.
+//!
+//! That is the case for argocd-agent, for earlier releases of Tiphys, for a standby, for a principal that has not read the control
+//! plane yet, and for users who may only read metrics. New fields of a row belong in the API, and stay empty here.
 
 use std::collections::BTreeMap;
 

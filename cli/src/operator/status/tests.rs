@@ -1,4 +1,6 @@
-use serde_json::json;
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpListener;
 
 use super::*;
 use crate::operator::scrape::parse;
@@ -33,6 +35,112 @@ fn merged_row(one: &str, other: &str) -> Row {
     assert_eq!(fleet, Fleet::of_pages(&[other, one], &[], at(1090)));
     assert_eq!(fleet.agents.len(), 1);
     fleet.agents.remove(0)
+}
+
+/// Returns an answer of `/api/fleet` with four agents: one connected, one at another principal, one that has never connected, and
+/// one of which only held deletions are left.
+fn fleet_answer() -> Value {
+    json!({
+        "held_deletions": {"here": 7, "removed": 2},
+        "agents": [
+            {
+                "name": "here", "state": "slow", "mode": "managed", "is_elsewhere": false, "principal": "10.0.0.1:8005",
+                "connected_since": "1970-01-01T00:16:40.5Z", "certificate_expiry": "1970-01-01T01:00:00Z",
+                "outbox": 3, "behind_seconds": 12.25, "lag_seconds": 0.5, "resyncs": 4, "repaired": 1,
+                "events_sent": 10, "events_received": 11, "proxy_requests": 12,
+            },
+            {
+                "name": "new", "state": "refused", "refusal": "wrong mode", "mode": "", "is_elsewhere": false,
+                "outbox": 0, "behind_seconds": 0.0, "resyncs": 0, "repaired": 0,
+            },
+            {
+                "name": "there", "state": "connected", "mode": "managed", "is_elsewhere": true, "principal": "10.0.0.2:8005",
+                "connected_since": "1970-01-01T00:00:01Z", "outbox": 0, "behind_seconds": 0.0, "resyncs": 2, "repaired": 0,
+            },
+        ],
+    })
+}
+
+/// The metrics of the principal that gives [`fleet_answer`].
+const SAME_AS_METRICS: &str = r#"
+tiphys_principal_agent_connected{agent_name="here",mode="managed"} 1
+tiphys_principal_agent_connected{agent_name="new",mode=""} 0
+tiphys_principal_agent_state{agent_name="here",state="slow"} 1
+tiphys_principal_agent_state{agent_name="new",state="refused"} 1
+tiphys_principal_agent_connection_start_timestamp_seconds{agent_name="here"} 1000.5
+tiphys_principal_agent_certificate_expiry_timestamp_seconds{agent_name="here"} 3600
+tiphys_principal_outbox_entries{agent_name="here"} 3
+tiphys_principal_outbox_oldest_seconds{agent_name="here"} 12.25
+tiphys_principal_agent_last_lag_seconds{agent_name="here"} 0.5
+tiphys_principal_held_deletions{agent_name="here",reason="too-many"} 7
+tiphys_principal_held_deletions{agent_name="removed",reason="not-served"} 2
+tiphys_principal_agent_events_sent_total{agent_name="here"} 10
+tiphys_principal_agent_events_received_total{agent_name="here"} 11
+argocd_principal_resource_proxy_requests_total{agent_name="here"} 12
+tiphys_principal_resync_rounds_total{agent_name="here"} 4
+tiphys_principal_resync_rounds_total{agent_name="there"} 2
+tiphys_principal_resync_repaired_total{agent_name="here"} 1
+"#;
+
+/// Starts a principal that answers `/api/fleet` with `status` and `body`, serves [`TEXT`] as its metrics, and has no other page.
+async fn principal_answering(status: u16, body: String) -> ApiClient {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    tokio::spawn(async move {
+        loop {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let mut head = String::new();
+            while !head.ends_with("\r\n\r\n") {
+                head.push(char::from(stream.read_u8().await.unwrap()));
+            }
+            let (status, body) = match head.split(' ').nth(1).unwrap() {
+                api::OWN_FLEET => (status, body.as_str()),
+                "/metrics" => (200, TEXT),
+                _ => (404, ""),
+            };
+            let length = body.len();
+            let answer =
+                format!("HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}");
+            stream.write_all(answer.as_bytes()).await.unwrap();
+        }
+    });
+    ApiClient::at_metrics_url(&url).unwrap()
+}
+
+#[test]
+fn api_and_metrics_give_the_same_fleet() {
+    let answer: api::Answer = serde_json::from_value(fleet_answer()).unwrap();
+    let from_api = Fleet::of(vec![answer.into_report(&[], at(1090))], &BTreeSet::new(), at(1090));
+    let agents = json!([
+        {"name": "here", "state": "running", "pauses": [], "principal": "10.0.0.1:8005"},
+        {"name": "new", "state": "away", "pauses": [], "refusal": "wrong mode"},
+        {"name": "there", "state": "running", "pauses": [], "principal": "10.0.0.2:8005"},
+    ]);
+    let agents = serde_json::from_value(agents).unwrap();
+    let scraped = Report::of_samples(&parse(SAME_AS_METRICS), Some(agents), at(1090));
+    assert_eq!(from_api, Fleet::of(vec![scraped], &BTreeSet::new(), at(1090)));
+    assert!(
+        from_api.headline().starts_with("2 of 4 agents connected, 3 changes queued, 6 resyncs, 1 repair,")
+    );
+}
+
+#[tokio::test]
+async fn named_agent_is_read_from_the_api_with_its_totals() {
+    let principal = principal_answering(200, fleet_answer().to_string()).await;
+    let (fleet, _) = read_fleet(&principal, None, &["here".to_owned()]).await.unwrap();
+    assert!(fleet.headline().starts_with("1 of 1 agent connected, 3 changes queued, 4 resyncs"));
+    assert_eq!(fleet.held_deletions(), 7);
+}
+
+#[tokio::test]
+async fn principal_without_usable_api_is_scraped() {
+    let of_earlier_release = r#"{"agents": []}"#;
+    for (status, body) in [(200, of_earlier_release), (401, "{}"), (403, "{}"), (404, ""), (503, "{}")] {
+        let principal = principal_answering(status, body.to_owned()).await;
+        let (fleet, warnings) = read_fleet(&principal, None, &[]).await.unwrap();
+        assert!(fleet.headline().starts_with("1 of 2 agents connected"), "{status}: {fleet:?}");
+        assert!(warnings.is_empty(), "{status}: {warnings:?}");
+    }
 }
 
 #[test]
