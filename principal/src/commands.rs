@@ -64,7 +64,7 @@ pub(crate) struct Runs {
     store: Store,
     agents: Arc<Agents>,
     registry: Arc<AgentRegistry>,
-    /// Checks again and again that users still have the permission for their waiting runs and followed output.
+    /// Checks again and again that users still have the permission for their waiting runs, followed output and terminals.
     reviews: Reviews,
     /// Whether the principal offers remote commands to agents. Otherwise it delivers no runs.
     is_offered: bool,

@@ -1,4 +1,4 @@
-//! Notices when a user loses the permission for work that outlasts its request: a queued run, or followed output.
+//! Notices when a user loses the permission for work that outlasts its request: a queued run, followed output, or a terminal.
 //!
 //! The user's token may expire long before, so the principal asks with a SubjectAccessReview of its own.
 

@@ -112,7 +112,7 @@ fn runner_rows() -> Vec<Row> {
             "The last runs in the journal of its runner",
             Vec::<Entry>::json_schema,
         ),
-        checked(GET, "/api/agents/{agent}/runs/{id}/output", READ, "The output of a run; a broken download ends with an error, and `from` continues it", runners::read_run)
+        checked(GET, "/api/agents/{agent}/runs/{id}/output", READ, "The output of a run; a broken download ends with an error, and `from` continues it", runners::read_output)
             .takes(&[
                 ("stream", STREAM, "stdout if not given; cast is the recording of a terminal"),
                 FROM,
@@ -126,7 +126,7 @@ fn runner_rows() -> Vec<Row> {
             "/api/agents/{agent}/runs/{id}/terminal",
             READ,
             "The terminal of a run, as a WebSocket like that of kubectl exec; its author needs post, too",
-            runners::read_run,
+            runners::open_terminal,
         )
         .takes(&[FROM])
         .gives_media("application/octet-stream")

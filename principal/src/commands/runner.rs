@@ -7,11 +7,12 @@ use http::header::CONTENT_TYPE;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
+use hyper::upgrade::OnUpgrade;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tiphys_core::model::AgentName;
 use tiphys_net::body::{self, Body};
-use tiphys_net::http::proxy_answer::relay;
+use tiphys_net::http::proxy_answer::{join_upgraded, relay};
 use tiphys_net::http::refusal::Refusal;
 use tiphys_net::transport::tunnel::{Requester, StrictBody};
 use tiphys_runs::runner::{Caller, Entry, HOST, Start, StartError, Verdict};
@@ -125,6 +126,15 @@ impl Runner {
     pub(crate) async fn send(&self, request: Request<Body>) -> Result<Response<Body>, Failure> {
         self.require_runner()?;
         self.send_through(self.agent.tunnel().await, request).await
+    }
+
+    /// Copies data between the upgraded connections to a client and to this runner, until they or the agent's session end.
+    /// Dropping the future closes both.
+    pub(super) async fn join(&self, client_end: OnUpgrade, runner_end: OnUpgrade) {
+        let Some(session) = self.agent.session_token() else { return };
+        if let Err(error) = join_upgraded(client_end, runner_end, session).await {
+            tracing::debug!(%error, "an upgraded connection broke");
+        }
     }
 
     /// Fails, with a remedy, if the agent has not announced a runner.

@@ -15,6 +15,7 @@ use futures::{AsyncBufReadExt as _, TryStreamExt as _};
 use k8s_openapi::api::core::v1::ServiceAccount;
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding};
 use kube::api::PostParams;
+use kube::client::Connection;
 use kube::{Api, Client, Config};
 use serde_json::{Value, from_value, json};
 use tempfile::TempDir;
@@ -98,6 +99,13 @@ impl Operator {
     /// Starts a run, and waits for its end.
     pub async fn run(&self, request: &Value) -> anyhow::Result<View> {
         self.follow(self.start(request).await?.id.as_str(), View::is_final).await
+    }
+
+    /// Opens the WebSocket to the terminal of a run on an agent.
+    pub async fn terminal(&self, agent: &str, id: &str) -> anyhow::Result<Connection> {
+        let request =
+            http::Request::get(format!("/api/agents/{agent}/runs/{id}/terminal")).body(Vec::new())?;
+        Ok(self.client.connect(request).await?)
     }
 
     /// `tiphys run` with these arguments.

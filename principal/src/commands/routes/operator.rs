@@ -51,29 +51,46 @@ impl Operator {
         Err(Refused(StatusCode::FORBIDDEN, why))
     }
 
-    /// Reviews the user's [`READ`] permission for a command on an agent periodically, and returns when it has been revoked.
-    pub(super) async fn until_output_is_denied(&self, reviews: &Reviews, command: &Name, agent: &AgentName) {
-        let url = format!("{RUN_URL}/{command}/{agent}");
-        let mut grant = Grant::default();
+    /// Reviews the user's `permissions` for a command on an agent periodically, and returns when one has been revoked.
+    pub(super) async fn until_revoked(
+        &self,
+        permissions: &[CommandPermission],
+        reviews: &Reviews,
+        command: &Name,
+        agent: &AgentName,
+    ) {
+        let mut grants = vec![Grant::default(); permissions.len()];
         loop {
-            let is_lost = grant.record(self.review_read(reviews, &url).await);
-            if is_lost {
-                break;
+            for (permission, grant) in permissions.iter().zip(&mut grants) {
+                let is_lost = grant.record(self.review(*permission, reviews, command, agent).await);
+                if is_lost {
+                    tracing::info!(target: "audit", stage = "revoked", user = self.name(), %command, %agent);
+                    return;
+                }
             }
             tokio::time::sleep(revocation::INTERVAL).await;
         }
-        tracing::info!(target: "audit", stage = "revoked", user = self.name(), %command, %agent);
     }
 
-    /// Returns whether the user has [`READ`] on `url`, or `None` if the API server does not tell. This asks with the
-    /// principal's credentials, because the user's token may have expired.
-    async fn review_read(&self, reviews: &Reviews, url: &str) -> Option<bool> {
+    /// Answers the same question as [`Self::has`], but asks with the principal's credentials, because the user's token may
+    /// have expired. Returns `None` if the API server does not tell.
+    async fn review(
+        &self,
+        permission: CommandPermission,
+        reviews: &Reviews,
+        command: &Name,
+        agent: &AgentName,
+    ) -> Option<bool> {
         let Identity { name, groups } = &self.identity;
-        if reviews.may(name, groups, READ.verb, url).await? {
+        let url = format!("{}/{command}/{agent}", permission.url);
+        if reviews.may(name, groups, permission.verb, &url).await? {
             return Some(true);
         }
+        if permission.verb != READ.verb {
+            return Some(false);
+        }
         Some(
-            reviews.may(name, groups, "get", url).await?
+            reviews.may(name, groups, "get", &url).await?
                 && !reviews.may(name, groups, "get", ANY_URL).await?,
         )
     }

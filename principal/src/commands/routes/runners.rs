@@ -15,6 +15,7 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode, request};
 use serde::Deserialize;
 use serde_json::json;
 use tiphys_core::model::AgentName;
+use tiphys_core::process::tasks;
 use tiphys_net::body::{self, Body};
 use tiphys_net::http::audit::User;
 use tiphys_net::transport::tunnel::upgrade;
@@ -97,6 +98,8 @@ impl Target {
     /// Forwards a request to the runner, and returns its response. Only a few harmless headers pass in either direction.
     /// `command` is the command for which the user's permission was checked, so that the runner can refuse any other. It is
     /// `None` for a request that needs no such check by the runner.
+    ///
+    /// If the runner opens a terminal, the response has the status 101, and the caller has to join the two connections.
     async fn forward(
         &self,
         head: request::Parts,
@@ -120,8 +123,6 @@ impl Target {
                     forwarded.headers.append(&name, value.clone());
                 }
             }
-            // The extensions have the handle for upgrading the client's connection.
-            forwarded.extensions = head.extensions;
             upgrade::pack(&mut forwarded, "websocket");
         }
 
@@ -179,9 +180,9 @@ pub(super) async fn show(
     target.forward(head, body::empty(), caller, None).await
 }
 
-/// Serves the output or the terminal of a run to a user who may read it. Output that is requested with `follow` breaks off if
-/// the user loses that permission. For an open terminal, the permission is not checked again.
-pub(super) async fn read_run(
+/// Serves the output of a run to a user who may read it. Output that is requested with `follow` breaks off if the user loses
+/// that permission.
+pub(super) async fn read_output(
     Running(runs): Running<Runs>,
     Extension(operator): Extension<Operator>,
     names: Names,
@@ -189,12 +190,8 @@ pub(super) async fn read_run(
 ) -> Result<Response, Refused> {
     let target = Target::new(&runs, names)?;
     let (head, _) = request.into_parts();
-    let (command, author) = target.command_and_author(&operator).await?;
+    let (command, _author) = target.command_and_author(&operator).await?;
     operator.require(READ, &command, vec![&target.agent]).await?;
-    // The runner lets only the author type into a terminal, so the author needs the permission to start the command, too.
-    if head.uri.path().ends_with("/terminal") && author == operator.name() {
-        operator.require(START, &command, vec![&target.agent]).await?;
-    }
 
     let follows = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes())
         .any(|(name, _)| name == "follow");
@@ -203,8 +200,42 @@ pub(super) async fn read_run(
         return Ok(answer);
     }
     let revoked =
-        async move { operator.until_output_is_denied(&target.runs.reviews, &command, &target.agent).await };
+        async move { operator.until_revoked(&[READ], &runs.reviews, &command, &target.agent).await };
     Ok(answer.map(|output| axum::body::Body::new(body::break_at(body::boxed(output), revoked))))
+}
+
+/// Connects a user who may read a run's output to its terminal. The connection is closed if the user loses a permission that
+/// opening it has needed. The command then keeps running.
+pub(super) async fn open_terminal(
+    Running(runs): Running<Runs>,
+    Extension(operator): Extension<Operator>,
+    names: Names,
+    mut request: Request,
+) -> Result<Response, Refused> {
+    let target = Target::new(&runs, names)?;
+    let client_end = hyper::upgrade::on(&mut request);
+    let (head, _) = request.into_parts();
+    let (command, author) = target.command_and_author(&operator).await?;
+    // The runner lets only the author type into a terminal, so the author needs the permission to start the command, too.
+    let permissions = if author == operator.name() { vec![READ, START] } else { vec![READ] };
+    for permission in &permissions {
+        operator.require(*permission, &command, vec![&target.agent]).await?;
+    }
+
+    let mut answer = target.forward(head, body::empty(), operator.caller(), Some(&command)).await?;
+    if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
+        return Ok(answer);
+    }
+    let runner = target.runner()?;
+    let runner_end = hyper::upgrade::on(&mut answer);
+    tasks::spawn(async move {
+        tokio::select! {
+            biased;
+            () = operator.until_revoked(&permissions, &runs.reviews, &command, &target.agent) => {}
+            () = runner.join(client_end, runner_end) => {}
+        }
+    });
+    Ok(answer)
 }
 
 /// Forwards a piece of a run's standard input to the runner, if the user may start the run's command.

@@ -1,9 +1,12 @@
 //! Remote commands with the RBAC of a real API server, and a runner in a pod.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::ConfigMap;
-use kube::api::{Api, Patch, PatchParams};
+use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
+use kube::api::{Api, DeleteParams, Patch, PatchParams};
 use kube::config::AuthInfo;
 use serde_json::{Value, json};
 use tiphys_runs::runner::PORT;
@@ -73,6 +76,7 @@ async fn rights_approval_and_pause_decide_about_runs() {
         "hello": {"argv": ["echo", "hello"], "readOnly": true},
         "change": {"argv": ["true"]},
         "risky": {"argv": ["true"], "approval": true},
+        "ticks": {"argv": ["sh", "-c", "while sleep 2; do echo tick; done"], "terminal": true, "timeout": "10m"},
     });
     start_runner(&Kubectl::operator(&fleet, &eu), &files).await;
 
@@ -84,6 +88,7 @@ async fn rights_approval_and_pause_decide_about_runs() {
     let regional = login("regional", &["post"], &["/tiphys/run/hello/eu-*"]).await;
     let viewer = login("viewer", &["get"], &["/tiphys/fleet"]).await;
     let approver = login("approver", &["post"], &["/tiphys/approve/risky/*"]).await;
+    let typist = login("typist", &["post", "read-output"], &["/tiphys/run/ticks/*"]).await;
     let admin = login("admin", &["get", "post"], &["/tiphys/*"]).await;
     let on_eu = |command: &str| json!({"command": command, "agents": [eu]});
     let check = json!({"command": "hello", "agents": [eu], "check": true});
@@ -162,6 +167,24 @@ async fn rights_approval_and_pause_decide_about_runs() {
     admin.follow(queued.as_str(), waits(Wait::Pause)).await.unwrap();
     assert_eq!(admin.ask("POST", "/api/cluster/resume", &Value::Null).await.unwrap().0, 200);
     assert!(only(admin.follow(queued.as_str(), View::is_final).await.unwrap()).is_ok());
+
+    // The removal of a binding closes the user's terminal, and the command keeps running.
+    let in_terminal = json!({"command": "ticks", "agents": [eu], "terminal": [80, 24]});
+    let ticks = typist.start(&in_terminal).await.unwrap().id;
+    let terminal =
+        Fleet::until("the terminal", async || typist.terminal(&eu, ticks.as_str()).await.ok()).await;
+    let mut terminal = terminal.into_stream();
+    // By the first tick, the principal has reviewed the permission once. It cannot notice a loss before that.
+    let mut screen = Vec::new();
+    while !String::from_utf8_lossy(&screen).contains("tick") {
+        screen.extend_from_slice(&terminal.next().await.unwrap().unwrap().into_data());
+    }
+    let bindings: Api<ClusterRoleBinding> = Api::all(control.clone());
+    bindings.delete(&format!("{namespace}-typist"), &DeleteParams::default()).await.unwrap();
+    let closed = async { while let Some(Ok(_)) = terminal.next().await {} };
+    tokio::time::timeout(Duration::from_secs(90), closed).await.expect("the terminal stays open");
+    assert!(!admin.follow(ticks.as_str(), |_| true).await.unwrap().is_final());
+    assert_eq!(admin.ask("DELETE", &format!("/api/runs/{ticks}"), &Value::Null).await.unwrap().0, 200);
 
     // The runner believes whoever reaches its port.
     let forward = format!("/api/v1/namespaces/{namespace}/pods/runner/portforward");
