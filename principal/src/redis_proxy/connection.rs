@@ -24,9 +24,11 @@ use crate::agents::pending_requests::NoAnswer;
 /// How many bytes are read from a socket at once.
 const CHUNK: usize = 32 * 1024;
 /// Limit on the markers that one connection awaits: byte strings by which the reply to an intercepted command is found among
-/// the replies of Redis. At the limit, no more commands are read from the client until a marker arrives.
+/// the replies of Redis. After a command has exceeded the limit, the next one waits until enough markers have arrived.
+///
+/// Redis answers a transaction only at its end, so one with more markers than this gets stuck.
 const MAX_MARKERS: usize = 128;
-/// A connection that stays at [`MAX_MARKERS`] for this long is closed.
+/// A connection that stays above [`MAX_MARKERS`] for this long is closed.
 const MARKER_LIMIT: Duration = Duration::from_secs(60);
 /// Limit on the channels of clusters that one connection may subscribe to. Further subscriptions succeed at the control plane's
 /// Redis, but get no messages from a cluster.
@@ -211,9 +213,16 @@ impl ClientConnection<'_> {
                     Ok(Step::Command { len, words }) => {
                         let command = arrived.split_to(len);
                         let words: Vec<&[u8]> = words.into_iter().map(|word| &command[word]).collect();
-                        match self.intercept(&words).await? {
+                        match self.intercept(&words) {
                             Some(replacement) => outgoing.extend_from_slice(&replacement),
                             None => outgoing.extend_from_slice(&command),
+                        }
+                        if self.has_too_many_markers() {
+                            // A marker can arrive only after Redis has got its command.
+                            redis.write_all(&outgoing).await?;
+                            redis.flush().await?;
+                            outgoing.clear();
+                            self.wait_for_markers().await?;
                         }
                     }
                     Err(malformed) => break Err(malformed),
@@ -227,16 +236,16 @@ impl ClientConnection<'_> {
 
     /// Takes note of a command that concerns agents, subscriptions or the protocol version. Returns the command that Redis
     /// gets in its place, or `None` if it is forwarded unchanged.
-    async fn intercept(&self, words: &[&[u8]]) -> Result<Option<Vec<u8>>, ConnectionError> {
-        let Some((verb, arguments)) = words.split_first() else { return Ok(None) };
+    fn intercept(&self, words: &[&[u8]]) -> Option<Vec<u8>> {
+        let (verb, arguments) = words.split_first()?;
         match (verb.to_ascii_uppercase().as_slice(), arguments) {
-            (b"GET", [key]) => return self.intercept_get(key).await,
+            (b"GET", [key]) => return self.intercept_get(key),
             (b"SUBSCRIBE", channels) => {
                 for channel in channels.iter().filter_map(|channel| std::str::from_utf8(channel).ok()) {
                     if CacheKey::parse(channel).is_some() {
                         // Redis confirms each subscription with these two strings.
                         let strings = [b"subscribe".as_slice(), channel.as_bytes()].map(Markers::bulk_string);
-                        self.expect(strings.concat(), MarkerAction::Follow(channel.to_owned())).await?;
+                        self.expect(strings.concat(), MarkerAction::Follow(channel.to_owned()));
                     }
                 }
             }
@@ -251,37 +260,44 @@ impl ClientConnection<'_> {
             (b"HELLO", [version @ (b"2" | b"3"), ..]) => {
                 // If Redis accepts the version, its reply has it in the field `proto`.
                 let marker = [b"$5\r\nproto\r\n:".as_slice(), version, b"\r\n"].concat();
-                self.expect(marker, MarkerAction::Version3(*version == b"3")).await?;
+                self.expect(marker, MarkerAction::Version3(*version == b"3"));
             }
             _ => {}
         }
-        Ok(None)
+        None
     }
 
     /// Returns an `ECHO` of a new marker to replace the `GET` of a key that is on an agent's cluster. Returns `None` for
     /// any other key.
-    async fn intercept_get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ConnectionError> {
-        let Ok(key) = std::str::from_utf8(key) else { return Ok(None) };
-        let Some(cache_key) = CacheKey::parse(key) else { return Ok(None) };
-        let Some(agent) = agent_of(&self.shared.principal, &cache_key) else { return Ok(None) };
+    fn intercept_get(&self, key: &[u8]) -> Option<Vec<u8>> {
+        let key = std::str::from_utf8(key).ok()?;
+        let cache_key = CacheKey::parse(key)?;
+        let agent = agent_of(&self.shared.principal, &cache_key)?;
 
         // The marker is random, so that no value in Redis can contain it.
         let marker = Markers::bulk_string(uuid::Uuid::new_v4().to_string().as_bytes());
         let echo = [b"*2\r\n$4\r\nECHO\r\n".as_slice(), &marker].concat();
-        self.expect(marker, MarkerAction::Ask { agent, key: key.to_owned() }).await?;
-        Ok(Some(echo))
+        self.expect(marker, MarkerAction::Ask { agent, key: key.to_owned() });
+        Some(echo)
     }
 
-    /// Registers a marker to look for in the replies. If too many are awaited already, this first waits for one to arrive.
-    async fn expect(&self, marker: Vec<u8>, action: MarkerAction) -> Result<(), ConnectionError> {
+    /// Registers a marker to look for in the replies.
+    fn expect(&self, marker: Vec<u8>, action: MarkerAction) {
+        self.markers.lock().expect_marker(marker, action);
+    }
+
+    fn has_too_many_markers(&self) -> bool {
+        self.markers.lock().len() > MAX_MARKERS
+    }
+
+    /// Waits until at most [`MAX_MARKERS`] are still awaited. Fails if that takes longer than [`MARKER_LIMIT`].
+    async fn wait_for_markers(&self) -> Result<(), ConnectionError> {
         let room = async {
-            while self.markers.lock().len() >= MAX_MARKERS {
+            while self.has_too_many_markers() {
                 self.marker_found.notified().await;
             }
         };
-        tokio::time::timeout(MARKER_LIMIT, room).await.map_err(|_| ConnectionError::Stuck)?;
-        self.markers.lock().expect_marker(marker, action);
-        Ok(())
+        tokio::time::timeout(MARKER_LIMIT, room).await.map_err(|_| ConnectionError::Stuck)
     }
 
     /// Forwards the replies of Redis to the client, and acts on each marker in them, until Redis closes the connection.

@@ -164,6 +164,24 @@ async fn replies_keep_order_in_pipelines_and_transactions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn long_pipeline_for_an_agent_is_answered() {
+    let stage = Stage::managed().await;
+    stage.create("shop").await;
+    let key = tree("edge_shop");
+    stage.cluster.keep(&tree("shop"), b"far".into());
+    let mut connection = stage.connection().await;
+    until_there(&mut connection, &key).await;
+
+    // The proxy gets these commands in one read, and awaits at most 128 answers of agents at a time.
+    let mut pipeline = redis::pipe();
+    for _ in 0..200 {
+        pipeline.get(&key);
+    }
+    let replies: Vec<String> = pipeline.query_async(&mut connection).await.unwrap();
+    assert_eq!(replies, ["far"; 200]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn too_large_value_fails_and_blocks_nothing() {
     let fleet = Fleet::with_messages_of(&["edge"], 256 * 1024).await;
     let stage = Stage::of(fleet, |_| {}).await;
