@@ -94,6 +94,12 @@ impl RunIndex {
         self.runs.remove(id);
     }
 
+    /// Returns true unless a run with this ID would be a new one, and [`KEPT`] runs are unfinished already.
+    fn has_room_for(&self, id: &Name) -> bool {
+        let unfinished = self.runs.values().filter(|entry| entry.open.is_some()).count();
+        unfinished < KEPT || self.runs.contains_key(id)
+    }
+
     /// Copies the summary of a recent run to `deleted`, and drops the entries there that are no longer recent.
     fn keep_last(&mut self, id: &Name) {
         let is_recent = |summary: &View| clock::now().duration_since(summary.created) < 2 * RESTORED_AFTER;
@@ -382,11 +388,10 @@ impl Store {
     /// Records a new run, and creates the namespace for runs if that is missing. If a run with the same ID, request and author
     /// exists, returns that one, so that clients can safely repeat their request.
     ///
-    /// Fails if another run has the ID. While too many runs are unfinished, it fails even for a repeated request.
+    /// Fails if another run has the ID, or if the run is new and too many are unfinished.
     pub(crate) async fn create(&self, run: &Run) -> Result<Arc<RunRecord>, Error> {
         self.until_listed().await?;
-        let unfinished = self.known.lock().runs.values().filter(|entry| entry.open.is_some()).count();
-        if unfinished >= KEPT {
+        if !self.known.lock().has_room_for(&run.id) {
             return Err(Error::TooMany);
         }
 
@@ -518,19 +523,39 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
-    async fn cancelled_run_stays_so_whatever_becomes_of_its_record() {
+    fn store_without_api_server() -> Store {
         let unused = async |_| {
             Err::<http::Response<kube::client::Body>, _>(io::Error::other("no request is expected"))
         };
         let client = Client::new(tower::service_fn(unused), "runs");
-        let store = Store::new(client, "runs".to_owned(), Issuer::generate(2048).unwrap().0);
+        Store::new(client, "runs".to_owned(), Issuer::generate(2048).unwrap().0)
+    }
+
+    fn waiting_run() -> Run {
+        let plan = Request { command: "hello".parse().ok(), all: true, ..Request::default() }.plan().unwrap();
+        let agents = [(AgentName::new("a").unwrap(), true)];
+        Run::new(Name::random(), plan, ("alice".to_owned(), Vec::new()), agents, clock::now())
+    }
+
+    #[tokio::test]
+    async fn limit_of_unfinished_runs_spares_repeated_request() {
+        let store = store_without_api_server();
+        store.listed.send_replace(Some(Ok(())));
+        let runs: Vec<Run> = (0..KEPT).map(|_| waiting_run()).collect();
+        for run in &runs {
+            let record = RunRecord { run: run.clone(), is_outdated: false, metadata: ObjectMeta::default() };
+            store.publish(&mut store.known.lock(), record);
+        }
+        assert!(matches!(store.create(&waiting_run()).await, Err(Error::TooMany)));
+        // The repeated request passes the limit, and gets as far as the missing API server.
+        assert!(matches!(store.create(&runs[0]).await, Err(Error::Unavailable(_))));
+    }
+
+    #[tokio::test]
+    async fn cancelled_run_stays_so_whatever_becomes_of_its_record() {
+        let store = store_without_api_server();
         for (is_deleted, is_id_reused) in [(true, false), (false, false), (true, true)] {
-            let plan =
-                Request { command: "hello".parse().ok(), all: true, ..Request::default() }.plan().unwrap();
-            let agents = [(AgentName::new("a").unwrap(), true)];
-            let waiting =
-                Run::new(Name::random(), plan, ("alice".to_owned(), Vec::new()), agents, clock::now());
+            let waiting = waiting_run();
             let mut cancelled = waiting.clone();
             cancelled.cancel("alice", clock::now());
             let map = |run: &Run, version: u8| {
