@@ -52,7 +52,8 @@ pub(crate) enum Excuse {
     Restored,
     /// The principal mapped by destination, for which the destinations of simulated users are invalid. Such syncs fail.
     InvalidDestination,
-    /// An autonomous agent mapped by destination. The principal accepts it, and it refuses all requests.
+    /// An autonomous agent mapped by destination, and so refused all requests. Only the simulation has such an agent, because
+    /// it skips the check of the options. A real one refuses to start.
     WrongMapping,
     /// The agent ran in the wrong mode, so Applications may have been replaced by copies from the other side.
     WrongMode,
