@@ -312,7 +312,7 @@ fn verdicts(
 
     let subject = Subject { mapping, kind, object, agent, project };
     for &rule in mapping.rules(kind) {
-        let holds = mapping.holds(rule, kind, object, agent, project);
+        let holds = mapping.rule_allows(rule, kind, object, agent, project);
         verdicts.push(Verdict { rule: title(rule).to_owned(), holds, because: subject.reason(rule, holds) });
     }
     verdicts

@@ -249,7 +249,10 @@ impl Rule<'_> {
 
         let agent = self.agent;
         let rules = [mapping::Rule::Destination, mapping::Rule::NotDenied, mapping::Rule::Original];
-        if !rules.into_iter().all(|rule| self.mapping.holds(rule, Kind::AppProject, project, agent, None)) {
+        if !rules
+            .into_iter()
+            .all(|rule| self.mapping.rule_allows(rule, Kind::AppProject, project, agent, None))
+        {
             return Err(refuse(format!(
                 "at the control plane has no destination that permits the cluster of agent {agent}"
             )));

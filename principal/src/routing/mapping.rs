@@ -92,7 +92,7 @@ impl Mapping {
 
     /// Returns true if one rule allows sending `object` to the agent. For a repository, `project` is its AppProject if that
     /// exists.
-    pub fn holds(
+    pub fn rule_allows(
         &self,
         rule: Rule,
         kind: Kind,
@@ -213,7 +213,7 @@ impl Mapping {
     }
 
     /// Returns true if a managed agent must have a copy of an object. `project` looks up an AppProject by its name.
-    pub(crate) fn concerns(
+    pub(crate) fn belongs_to(
         &self,
         kind: Kind,
         object: &Object,
@@ -225,7 +225,7 @@ impl Mapping {
             Kind::AppProject => self.project_matches(object, agent),
             Kind::Repository => self.repository_matches(object, agent, project),
             Kind::GpgKey | Kind::FleetKeys | Kind::KnownHosts | Kind::TlsCerts | Kind::Settings => {
-                self.rules(kind).iter().all(|rule| self.holds(*rule, kind, object, agent, None))
+                self.rules(kind).iter().all(|rule| self.rule_allows(*rule, kind, object, agent, None))
             }
         }
     }
@@ -357,7 +357,7 @@ impl Mapping {
     /// Returns true if the agent may have this AppProject.
     pub(crate) fn project_matches(&self, project: &Object, agent: &AgentName) -> bool {
         let kind = Kind::AppProject;
-        self.rules(kind).iter().all(|rule| self.holds(*rule, kind, project, agent, None))
+        self.rules(kind).iter().all(|rule| self.rule_allows(*rule, kind, project, agent, None))
     }
 
     /// Returns true if a repository is sent to no agent only because it names no AppProject.
@@ -379,7 +379,7 @@ impl Mapping {
             return false;
         }
         let project = project_of_repository(repository).and_then(|name| project(&name));
-        self.holds(Rule::ProjectOfRepository, Kind::Repository, repository, agent, project.as_deref())
+        self.rule_allows(Rule::ProjectOfRepository, Kind::Repository, repository, agent, project.as_deref())
     }
 }
 
@@ -658,7 +658,7 @@ mod tests {
             let metadata = json!({"name": "shop", "namespace": namespace});
             let spec = json!({"destination": {"name": "edge"}});
             let application = serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap();
-            mapping.holds(Rule::NamesAgent, Kind::Application, &application, &agent, None)
+            mapping.rule_allows(Rule::NamesAgent, Kind::Application, &application, &agent, None)
         };
         assert_eq!(["argocd", "team-y", "team-x"].map(is_its), [true, true, false]);
     }

@@ -129,7 +129,7 @@ impl Deletions {
             Kind::Repository => {
                 let mut listed = self.destinations.registry.listed().into_iter();
                 let found = listed
-                    .find(|(name, agent)| agent.is_none() && self.inventory.concerns(kind, original, name));
+                    .find(|(name, agent)| agent.is_none() && self.inventory.belongs_to(kind, original, name));
                 found.map(|(name, _)| name)
             }
             Kind::AppProject => {

@@ -161,8 +161,8 @@ impl Inventory {
     ///
     /// Besides the mapping's rules, this excludes repositories for an agent that gets rendered manifests, and catalog
     /// exports for which the agent has recently had no room.
-    pub(crate) fn concerns(&self, kind: Kind, object: &Object, agent: &AgentName) -> bool {
-        if !self.mapping.concerns(kind, object, agent, |name| self.project(name)) {
+    pub(crate) fn belongs_to(&self, kind: Kind, object: &Object, agent: &AgentName) -> bool {
+        if !self.mapping.belongs_to(kind, object, agent, |name| self.project(name)) {
             return false;
         }
         if kind == Kind::Repository {
@@ -195,7 +195,7 @@ impl Inventory {
         for object in &mut originals {
             *object = self.as_restricted(kind, object);
         }
-        originals.retain(|object| self.concerns(kind, object, agent));
+        originals.retain(|object| self.belongs_to(kind, object, agent));
         originals
     }
 
@@ -212,7 +212,7 @@ impl Inventory {
     /// Returns the original with this key if it exists and the agent must have a copy of it.
     pub(crate) fn original_for(&self, agent: &Agent, key: &ResourceKey) -> Option<Arc<Object>> {
         let original = self.as_restricted(key.kind, &self.stores.of(key.kind).get(key)?);
-        (agent.knows(key.kind) && self.concerns(key.kind, &original, &agent.name)).then_some(original)
+        (agent.knows(key.kind) && self.belongs_to(key.kind, &original, &agent.name)).then_some(original)
     }
 
     /// Returns true if the agent must have a copy of the original with this key, unless that is an Application that is
@@ -230,7 +230,7 @@ impl Inventory {
         let project = project_of_repository(original).and_then(|name| self.project(&name));
         let mut rules = self.mapping.rules(kind).iter().copied();
         let missing =
-            rules.find(|rule| !self.mapping.holds(*rule, kind, original, agent, project.as_deref()))?;
+            rules.find(|rule| !self.mapping.rule_allows(*rule, kind, original, agent, project.as_deref()))?;
         match project {
             Some(project) if missing == Rule::ProjectOfRepository => {
                 self.missing_rule(Kind::AppProject, &project, agent)

@@ -134,8 +134,8 @@ impl Outbound {
             self.inventory.agents().event_recorder.repository_without_project(new);
         }
         for agent in self.receivers(kind) {
-            let before = old.filter(|old| self.inventory.concerns(kind, old, &agent.name));
-            let after = self.inventory.concerns(kind, new, &agent.name).then_some(new);
+            let before = old.filter(|old| self.inventory.belongs_to(kind, old, &agent.name));
+            let after = self.inventory.belongs_to(kind, new, &agent.name).then_some(new);
             self.send_change(&agent, kind, before, after);
         }
         self.metrics.count(kind, if old.is_some() { Verb::Updated } else { Verb::Created });
@@ -199,7 +199,7 @@ impl Outbound {
         let Some(agent) = self.managed_owner(change.object()) else { return };
         for repository in self.inventory.store(Kind::Repository).all() {
             if used_urls::is_for_any(&repository, urls.iter())
-                && self.inventory.concerns(Kind::Repository, &repository, &agent.name)
+                && self.inventory.belongs_to(Kind::Repository, &repository, &agent.name)
             {
                 self.send(&agent, Kind::Repository, &repository, SendAs::Create);
             }
@@ -231,7 +231,7 @@ impl Outbound {
                 None => self.destinations.former_agents(object),
             };
         }
-        self.receivers(kind).filter(|agent| self.inventory.concerns(kind, object, &agent.name)).collect()
+        self.receivers(kind).filter(|agent| self.inventory.belongs_to(kind, object, &agent.name)).collect()
     }
 
     /// Returns the agents whose clusters get copies of this kind.

@@ -299,7 +299,7 @@ fn check_agent_projects(
     projects: &[Object],
     agent: &AgentName,
 ) {
-    let holds = |project, rule| mapping.holds(rule, Kind::AppProject, project, agent, None);
+    let holds = |project, rule| mapping.rule_allows(rule, Kind::AppProject, project, agent, None);
     let rules = mapping.rules(Kind::AppProject);
     let gets_one = projects.iter().any(|project| rules.iter().all(|rule| holds(project, *rule)));
     if gets_one || projects.is_empty() {
@@ -358,7 +358,7 @@ fn check_served_namespaces(findings: &mut Findings<'_>, control: &ControlPlane) 
         if let Destination::Agent(agent) = mapping.destination(application)
             && agents.contains(&agent)
             && application.source_uid().is_none()
-            && !mapping.holds(Rule::Served, Kind::Application, application, &agent, None)
+            && !mapping.rule_allows(Rule::Served, Kind::Application, application, &agent, None)
         {
             *left_out.entry(application.namespace()).or_default() += 1;
         }
@@ -421,7 +421,7 @@ fn destination_problems(control: &ControlPlane, mapping: &Mapping) -> Destinatio
             }
             Destination::Agent(_) | Destination::Other | Destination::Unread => continue,
         };
-        if !mapping.holds(Rule::Served, Kind::Application, application, &agent, None) {
+        if !mapping.rule_allows(Rule::Served, Kind::Application, application, &agent, None) {
             continue;
         }
         if application.namespace() == control.facts.namespace {

@@ -191,7 +191,7 @@ fn check_mode(findings: &mut Findings<'_>, name: &AgentName, mode: Mode, control
     for application in control.facts.applications.iter().flatten() {
         if application.source_uid().is_some() {
             has_copies_from_agent |= application.namespace() == name.as_str();
-        } else if mapping.holds(Rule::NamesAgent, Kind::Application, application, name, None) {
+        } else if mapping.rule_allows(Rule::NamesAgent, Kind::Application, application, name, None) {
             originals.extend(application.metadata.uid.as_deref());
         }
     }

@@ -60,7 +60,7 @@ impl Observations for QuestionedCopy<'_> {
             Fact::NameDiffers => original.is_some_and(|original| original.name() != key.name),
             Fact::KeyDiffers => original.is_some_and(|original| original.key(key.kind) != *key),
             Fact::BelongsToAgent => {
-                original.is_some_and(|original| inventory.concerns(key.kind, original, &agent.name))
+                original.is_some_and(|original| inventory.belongs_to(key.kind, original, &agent.name))
             }
             Fact::InNamespaceOfOtherAgent => {
                 !inventory.mapping().by_destination
@@ -123,13 +123,13 @@ impl Deletions {
             self.removals.with(|state| state.cluster_names.mappings(agent, self.inventory.mapping()));
         former
             .iter()
-            .any(|mapping| mapping.concerns(kind, original, agent, |name| self.inventory.project(name)))
+            .any(|mapping| mapping.belongs_to(kind, original, agent, |name| self.inventory.project(name)))
     }
 
     /// Returns true if this AppProject, or the AppProject of this repository, denies the agent's cluster.
     fn is_denied_by_project(&self, kind: Kind, original: &Object, agent: &AgentName) -> bool {
         let denies = |project: &Object| {
-            !self.inventory.mapping().holds(Rule::NotDenied, Kind::AppProject, project, agent, None)
+            !self.inventory.mapping().rule_allows(Rule::NotDenied, Kind::AppProject, project, agent, None)
         };
         match kind {
             Kind::AppProject => denies(original),

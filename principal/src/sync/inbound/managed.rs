@@ -49,10 +49,10 @@ impl SyncTopic {
 
         let by_destination = inventory.mapping().by_destination;
         let may_write = match inventory.application_store().get(&key) {
-            Some(original) if by_destination => inventory.concerns(Kind::Application, &original, agent),
+            Some(original) if by_destination => inventory.belongs_to(Kind::Application, &original, agent),
             // In the agent's own namespace, an Application gets its status even if it is no longer sent.
             Some(original) => {
-                inventory.mapping().holds(Rule::NamesAgent, Kind::Application, &original, agent, None)
+                inventory.mapping().rule_allows(Rule::NamesAgent, Kind::Application, &original, agent, None)
             }
             None => !by_destination,
         };

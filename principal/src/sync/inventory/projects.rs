@@ -99,7 +99,7 @@ impl Inventory {
         let all = if self.mapping.by_destination { store.all() } else { store.in_namespace(agent.as_str()) };
         all.iter().any(|application| {
             project_of(application) == project
-                && self.mapping.holds(Rule::NamesAgent, Kind::Application, application, agent, None)
+                && self.mapping.rule_allows(Rule::NamesAgent, Kind::Application, application, agent, None)
         })
     }
 }

@@ -57,7 +57,7 @@ impl Outbound {
             && names_in_cluster(new)
             && !old.is_some_and(is_same)
             && let Some(project) = self.inventory.project(project_of(new))
-            && self.inventory.concerns(Kind::AppProject, &project, &agent.name)
+            && self.inventory.belongs_to(Kind::AppProject, &project, &agent.name)
         {
             self.send(agent, Kind::AppProject, &project, SendAs::Update);
         }

@@ -159,7 +159,7 @@ mod tests {
         .unwrap();
         let edge = AgentName::new("edge").unwrap();
         let mappings = known.mappings(&edge, &present);
-        mappings.iter().any(|mapping| mapping.concerns(Kind::AppProject, &project, &edge, |_| None))
+        mappings.iter().any(|mapping| mapping.belongs_to(Kind::AppProject, &project, &edge, |_| None))
     }
 
     #[test]

@@ -121,7 +121,7 @@ fn to_cluster(number: u64, rng: &mut Rng) -> anyhow::Result<Value> {
         serde_json::from_value(json!({"metadata": {"name": "shop", "namespace": "argocd"}, "spec": &here}))?;
     let is_sent = [Rule::Destination, Rule::NotDenied]
         .iter()
-        .all(|rule| mapping.holds(*rule, Kind::AppProject, &object, &agent, None));
+        .all(|rule| mapping.rule_allows(*rule, Kind::AppProject, &object, &agent, None));
     let mut there = here.clone();
     translate(&mut there, &names, &ClusterNames::in_cluster());
     Ok(json!({
