@@ -88,11 +88,23 @@ pub async fn list(maps: &Api<ConfigMap>) -> Result<Vec<Record>, kube::Error> {
     Ok(records)
 }
 
+/// The place in the log at which a command may be added.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Position {
+    /// The command must directly follow the one that it was decided on, and is refused if another has come between.
+    Next,
+    /// The command follows whichever one is the last.
+    End,
+}
+
 /// Adds a command to the log, with the version after that of `record`. If another writer has taken that version, the command gets
-/// the next free one; but with `is_next`, this fails with the code 409 instead.
-pub async fn append(maps: &Api<ConfigMap>, record: Record, is_next: bool) -> Result<Record, kube::Error> {
-    let if_taken = if is_next { IfVersionTaken::Fail } else { IfVersionTaken::TryNext };
-    create(maps, record, if_taken, None).await
+/// the next free one; but with [`Position::Next`], this fails with the code 409 instead.
+pub async fn append(
+    maps: &Api<ConfigMap>,
+    record: Record,
+    position: Position,
+) -> Result<Record, kube::Error> {
+    create(maps, record, position, None).await
 }
 
 /// Saves a pause whose ConfigMap, `replaced`, has to give way because the other site has used its version for a different
@@ -109,13 +121,7 @@ pub async fn keep_pause(maps: &Api<ConfigMap>, replaced: &ConfigMap) -> Result<O
         return Ok(None);
     }
     let created = pause.timestamp;
-    create(maps, pause, IfVersionTaken::TryNext, Some(created)).await.map(Some)
-}
-
-#[derive(Clone, Copy, PartialEq)]
-enum IfVersionTaken {
-    Fail,
-    TryNext,
+    create(maps, pause, Position::End, Some(created)).await.map(Some)
 }
 
 /// Creates the ConfigMap for `record` under the next version, and returns the record as it is stored. `time` is when the command
@@ -123,7 +129,7 @@ enum IfVersionTaken {
 async fn create(
     maps: &Api<ConfigMap>,
     mut record: Record,
-    if_taken: IfVersionTaken,
+    position: Position,
     mut time: Option<Timestamp>,
 ) -> Result<Record, kube::Error> {
     loop {
@@ -136,7 +142,7 @@ async fn create(
         }
         map.metadata.annotations = time.map(|time| [(CREATED.to_owned(), time.to_string())].into());
         match maps.create(&PostParams::default(), &map).await {
-            Err(error) if if_taken == IfVersionTaken::TryNext && is_conflict(&error) => {}
+            Err(error) if position == Position::End && is_conflict(&error) => {}
             created => return created.map(|map| read(&map).unwrap_or(record)),
         }
     }

@@ -121,7 +121,7 @@ impl Commands {
             updated_by: "load".to_owned(),
             ..Record::new(command, clock::now())
         };
-        self.newest = pause_log::append(&self.maps, record, false).await?.version;
+        self.newest = pause_log::append(&self.maps, record, pause_log::Position::End).await?.version;
         Ok((self.newest, Instant::now()))
     }
 }

@@ -238,7 +238,7 @@ fn excuse_operations(world: &World, mistake: &Mistake, began: Instant) {
 async fn command(world: &World, command: Command) {
     let maps: Api<ConfigMap> = Api::namespaced(world.control.client.clone(), NAMESPACE);
     let record = Record { updated_by: "people".to_owned(), ..Record::new(command, world.now()) };
-    while let Err(error) = pause_log::append(&maps, record.clone(), false).await {
+    while let Err(error) = pause_log::append(&maps, record.clone(), pause_log::Position::End).await {
         world.journal.note("people", format_args!("cannot command the fleet: {error}"));
         sleep(Duration::from_secs(1)).await;
     }

@@ -178,7 +178,7 @@ impl<'a> Journey<'a> {
     pub(crate) async fn command(&self, command: Command, state: &str) -> anyhow::Result<()> {
         self.each(async |place| {
             let log = Api::namespaced(place.control.clone(), ARGOCD);
-            pause_log::append(&log, Record::new(command, clock::now()), false).await?;
+            pause_log::append(&log, Record::new(command, clock::now()), pause_log::Position::End).await?;
             until(state, async || place.are_agents(state)).await
         })
         .await

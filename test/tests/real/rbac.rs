@@ -128,7 +128,7 @@ async fn managed_agent_needs_exactly_its_roles() {
     what_argo_cd_keeps_is_made_changed_and_removed(&fleet, &name).await;
     for (order, state) in [(Command::Pause, "paused"), (Command::Running, "running")] {
         let log = Api::namespaced(fleet.control_client(), &namespace);
-        pause_log::append(&log, Record::new(order, clock::now()), false).await.unwrap();
+        pause_log::append(&log, Record::new(order, clock::now()), pause_log::Position::End).await.unwrap();
         let has_followed = || figure(&fleet.figures, "tiphys_fleet_agents", &[("state", state)]) >= 2.0;
         Fleet::until(state, async || has_followed().then_some(())).await;
     }

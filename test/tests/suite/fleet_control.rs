@@ -30,7 +30,7 @@ use super::proxy::client_of;
 /// Adds a command to the fleet's log.
 async fn issue(fleet: &Fleet, record: Record) -> Record {
     let maps: Api<ConfigMap> = Api::namespaced(fleet.control_client(), fleet.namespace());
-    pause_log::append(&maps, record, false).await.unwrap()
+    pause_log::append(&maps, record, pause_log::Position::End).await.unwrap()
 }
 
 pub(super) async fn command(fleet: &Fleet, command: Command) -> Record {
@@ -350,7 +350,7 @@ async fn command_from_clock_ahead_gets_time_of_server() {
     let (day, hour) = (std::time::Duration::from_hours(24), std::time::Duration::from_hours(1));
     let ahead = clock::now() + day;
     let pause = Record { until: Some(ahead + hour), ..Record::new(Command::Pause, ahead) };
-    pause_log::append(&maps, pause, false).await.unwrap();
+    pause_log::append(&maps, pause, pause_log::Position::End).await.unwrap();
     let read = pause_log::list(&maps).await.unwrap().remove(0);
     assert!(read.is_paused(clock::now()) && !read.is_paused(clock::now() + 2 * hour), "{read:?}");
 }
@@ -362,7 +362,9 @@ async fn newly_labelled_cluster_is_paused_without_timer() {
     let config = ControlPlaneConfig::new(client.clone(), "default");
     let (figures, stop) = (config.registry.clone(), CancellationToken::new());
     let pause = Record { selector: "env=prod".to_owned(), ..Record::new(Command::Pause, clock::now()) };
-    pause_log::append(&Api::namespaced(client.clone(), "default"), pause, false).await.unwrap();
+    pause_log::append(&Api::namespaced(client.clone(), "default"), pause, pause_log::Position::End)
+        .await
+        .unwrap();
     let plane = ControlPlane::start(config, Tasks::default(), stop).await.unwrap().unwrap();
     let subject = Subject { agent: AgentName::new("edge").unwrap(), mode: Mode::Managed };
     let _stream = plane.connect(&subject, None, None, futures::stream::pending()).unwrap();

@@ -337,7 +337,10 @@ async fn fleet_commands_of_both_sites_are_merged() {
     for (site, reason) in [(&first, "of the active site"), (&second, "of the standby")] {
         let request = Request { reason: reason.to_owned(), ..Request::default() };
         let record = request.check(Command::Pause, &[], clock::now()).unwrap();
-        assert_eq!(pause_log::append(&site.maps(), record, false).await.unwrap().version, 1);
+        assert_eq!(
+            pause_log::append(&site.maps(), record, pause_log::Position::End).await.unwrap().version,
+            1
+        );
     }
     let (_active, _standby) = (first.start(), second.start());
     let reasons = Fleet::until("both commands", async || {

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::ResourceExt as _;
 use kube::api::ListParams;
 use serde_json::Value;
-use tiphys_admin::pause_log;
+use tiphys_admin::pause_log::{self, Position};
 use tiphys_core::model::argocd::{PRINCIPAL_IDENTITY, label};
 use tiphys_core::model::selector::Selector;
 use tiphys_core::process::clock;
@@ -20,15 +20,6 @@ use crate::operator::selection::listed;
 use crate::operator::standby::check_role;
 use crate::operator::{ApiClient, Site, with_query};
 use crate::output;
-
-/// The place in the fleet's log at which a record may be appended.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Position {
-    /// The record must directly follow the command that it was decided on, and is refused if another has come between.
-    Next,
-    /// The record follows whichever command is the last.
-    End,
-}
 
 /// Returns all commands in the fleet's log, the oldest first. A principal is asked if the user may not list the ConfigMaps.
 pub(super) async fn read_log(site: &Site) -> Result<Vec<Record>, Failure> {
@@ -163,8 +154,7 @@ pub(super) async fn append(site: &Site, mut record: Record, position: Position) 
     record.updated_by =
         if user.is_empty() { std::env::var("USER").unwrap_or_default() } else { user.clone() };
     record.authenticated_as = user;
-    let is_next = position == Position::Next;
-    let written = pause_log::append(&site.api::<ConfigMap>(), record, is_next).await;
+    let written = pause_log::append(&site.api::<ConfigMap>(), record, position).await;
     written.or_fail(format!("cannot write to the fleet's log in namespace {}", site.namespace))
 }
 

@@ -12,7 +12,7 @@ use http::{StatusCode, Uri};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tiphys_admin::pass;
-use tiphys_admin::pause_log;
+use tiphys_admin::pause_log::{self, Position};
 use tiphys_core::model::{AgentName, Kind, ResourceKey};
 use tiphys_core::process::clock;
 use tiphys_kube::client::is_conflict;
@@ -66,15 +66,6 @@ impl From<Invalid> for Refused {
 type Parameters = Result<Query<Request>, QueryRejection>;
 type Answering = BoxFuture<'static, Answer>;
 
-/// Whether a command may be stored if another one has been stored since the log was read.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Version {
-    /// The command must get the very next version, and is refused if another command has taken that.
-    MustBeNext,
-    /// The command gets the first version that is free.
-    FirstFree,
-}
-
 /// Returns the handler that gives `command` to the fleet, with the parameters in the request's query.
 pub(super) fn command(
     command: Command,
@@ -108,7 +99,7 @@ async fn check_and_issue(
     // Agents can be under pauses that the log lacks, and a command may name those, too.
     let unlogged = fleet.agents.all().into_iter().flat_map(|agent| details(&agent).unlogged_pauses);
     request.unlogged = unlogged.map(|pause| pause.name).collect();
-    let version = if request.if_version.is_some() { Version::MustBeNext } else { Version::FirstFree };
+    let position = if request.if_version.is_some() { Position::Next } else { Position::End };
 
     let record = request.check(command, &fleet.log(), clock::now())?;
     check_target(fleet, &record).await?;
@@ -119,7 +110,7 @@ async fn check_and_issue(
     if relevant(&fleet.log(), clock::now()).iter().any(|older| record.may_replace(older)) {
         credentials.require("/tiphys/fleet/resume").await?;
     }
-    issue(fleet, record, version, user).await
+    issue(fleet, record, position, user).await
 }
 
 /// Fails unless the Application `name` (`NAMESPACE/NAME`) is on a paused cluster. An exemption from a pause also syncs the
@@ -196,8 +187,8 @@ pub(super) async fn undo_last(
             record.reason.clone_from(&reason);
         }
         // The first command is refused if the log has got a newer one than the one that is being undone.
-        let version = if last_issued.is_none() { Version::MustBeNext } else { Version::FirstFree };
-        last_issued = Some(issue(&fleet, record, version, user.clone()).await?);
+        let position = if last_issued.is_none() { Position::Next } else { Position::End };
+        last_issued = Some(issue(&fleet, record, position, user.clone()).await?);
     }
     let nothing = "the last command cannot be undone: it is no pause and no resume, or an undo itself";
     last_issued.ok_or_else(|| Refused(StatusCode::NOT_FOUND, nothing.to_owned()))
@@ -208,7 +199,7 @@ pub(super) async fn undo_last(
 async fn issue(
     fleet: &PauseController,
     mut record: Record,
-    version: Version,
+    position: Position,
     user: Option<Extension<User>>,
 ) -> Answer {
     if !fleet.status.is_current() {
@@ -220,7 +211,7 @@ async fn issue(
         record.updated_by.clone_from(&record.authenticated_as);
     }
 
-    let record = match pause_log::append(&fleet.maps, record, version == Version::MustBeNext).await {
+    let record = match pause_log::append(&fleet.maps, record, position).await {
         Ok(record) => record,
         Err(error) if is_conflict(&error) => {
             let message = "somebody else was faster: look at the history";

@@ -49,14 +49,19 @@ async fn command_needs_right_to_its_path() {
     };
     // The policy and the role take effect after a moment.
     let refusal = Fleet::until("the refusal of a resume", async || {
-        let refusal = pause_log::append(&maps, command(Command::Running, &user), false).await.err()?;
+        let refusal = pause_log::append(&maps, command(Command::Running, &user), pause_log::Position::End)
+            .await
+            .err()?;
         refusal.to_string().contains("/tiphys/fleet/resume").then_some(refusal)
     })
     .await;
     assert!(refusal.to_string().contains("you need permission to post"), "{refusal}");
-    let paused = pause_log::append(&maps, command(Command::Pause, &user), false).await.unwrap();
+    let paused =
+        pause_log::append(&maps, command(Command::Pause, &user), pause_log::Position::End).await.unwrap();
     assert_eq!(paused.command, Command::Pause);
-    let forged = pause_log::append(&maps, command(Command::Pause, "somebody-else"), false).await.unwrap_err();
+    let forged = pause_log::append(&maps, command(Command::Pause, "somebody-else"), pause_log::Position::End)
+        .await
+        .unwrap_err();
     assert!(forged.to_string().contains("does not name you"), "{forged}");
     // Without its label, and deleted, the pause would be over.
     let name = "tiphys-fleet-0000000001";
@@ -70,9 +75,13 @@ async fn command_needs_right_to_its_path() {
         Some(format!("system:serviceaccount:{namespace}:argocd-agent-principal"));
     let maps_of_principal: Api<ConfigMap> =
         Api::namespaced(Client::try_from(as_principal).unwrap(), &namespace);
-    pause_log::append(&maps_of_principal, command(Command::Running, "alice"), false).await.unwrap();
+    pause_log::append(&maps_of_principal, command(Command::Running, "alice"), pause_log::Position::End)
+        .await
+        .unwrap();
     let unnamed =
-        pause_log::append(&maps_of_principal, command(Command::Running, ""), false).await.unwrap_err();
+        pause_log::append(&maps_of_principal, command(Command::Running, ""), pause_log::Position::End)
+            .await
+            .unwrap_err();
     assert!(unnamed.to_string().contains("/tiphys/fleet/resume"), "{unnamed}");
     let other = serde_json::from_value(json!({"metadata": {"name": "other"}})).unwrap();
     maps.create(&PostParams::default(), &other).await.unwrap();

@@ -154,7 +154,9 @@ async fn demotion_names_agents_that_miss_the_standby() {
 /// Starts both sites during a shutdown of the fleet, and waits until the agent `edge` is dormant.
 async fn start_shut_down(network: &Network) -> ([Process; 2], RunningAgent) {
     let Network { first, second, .. } = network;
-    pause_log::append(&first.maps(), Record::new(Command::Shutdown, clock::now()), false).await.unwrap();
+    pause_log::append(&first.maps(), Record::new(Command::Shutdown, clock::now()), pause_log::Position::End)
+        .await
+        .unwrap();
     let (sites, agent) = ([first.start(), second.start()], network.start_agent("edge"));
     Fleet::until("the agent to be dormant", async || {
         let mut reasons = agent.handle.readiness().reasons().into_iter();
@@ -167,7 +169,9 @@ async fn start_shut_down(network: &Network) -> ([Process; 2], RunningAgent) {
 
 /// Ends the shutdown at this site, and waits until the agent has heard of it.
 async fn wake_up(site: &Place, agent: RunningAgent) {
-    pause_log::append(&site.maps(), Record::new(Command::Running, clock::now()), false).await.unwrap();
+    pause_log::append(&site.maps(), Record::new(Command::Running, clock::now()), pause_log::Position::End)
+        .await
+        .unwrap();
     Fleet::until("the agent to wake up", async || agent.end.is_finished().then_some(())).await;
     assert_eq!(agent.end.await.unwrap(), End::Resumed);
 }
