@@ -69,9 +69,8 @@ principal_common=(
   lib              # the public names of the crate
   metrics          # the counters that every principal exports, whichever features are on
   options          # lists the options of all features, and checks them against each other
-  pause            # which agents are paused; every feature that changes a cluster has to obey that
   registry         # which agents exist, and which cluster owns each name
-  routing          # which agent gets which resource, and the interface by which rollouts hold a spec
+  routing          # which agent gets which resource, and the interfaces by which rollouts and pauses hold it back
   servers          # the interface of a feature with a port, and the principal as such a feature sees it
 )
 agent_common=(

@@ -39,6 +39,7 @@ use self::store::{Store, WriteMode};
 use crate::agents::Agents;
 use crate::component::Component;
 use crate::registry::AgentRegistry;
+use crate::routing::pauses::PauseStatus;
 use crate::servers::Principal;
 
 /// How many runners are asked at the same time when a request concerns many agents.
@@ -63,6 +64,7 @@ pub(crate) enum SelectionError {
 pub(crate) struct Runs {
     store: Store,
     agents: Arc<Agents>,
+    pauses: Arc<dyn PauseStatus>,
     registry: Arc<AgentRegistry>,
     /// Checks again and again that users still have the permission for their waiting runs, followed output and terminals.
     reviews: Reviews,
@@ -94,6 +96,7 @@ impl Runs {
         Arc::new_cyclic(|this| Self {
             store: Store::new(client.clone(), namespace, principal.issuer.clone()),
             agents: Arc::clone(&principal.agents),
+            pauses: Arc::clone(&principal.pauses),
             registry,
             reviews: Reviews::new(client),
             is_offered: principal.features.has(Feature::Runner),
@@ -216,7 +219,7 @@ impl Runs {
     /// Asks the runner of each connected agent of a run whether it would start the command.
     async fn ask_for_verdicts(&self, run: &Run) -> Vec<(AgentName, Report)> {
         let ask = async |name: AgentName| {
-            let runner = Runner::find(&self.agents, &name).ok()?;
+            let runner = self.runner(&name).ok()?;
             let report = runner.check(run).await.unwrap_or_else(|failure| {
                 Report::Hindered(StartError { waits_for: Some(Wait::Away), message: failure.to_string() })
             });
@@ -269,7 +272,7 @@ impl Runs {
     /// Tells the runner of each agent whose outcome is unknown to cancel the run.
     async fn cancel_where_unknown(&self, run: &Run, caller: &Caller) -> Cancellations {
         let ask = async |name: AgentName| {
-            let answer = match Runner::find(&self.agents, &name) {
+            let answer = match self.runner(&name) {
                 Ok(runner) => runner.cancel(run, caller.clone()).await,
                 Err(failure) => Err(failure),
             };
@@ -342,13 +345,19 @@ impl Runs {
         offered
     }
 
+    /// Returns the client for the runner of an agent. Fails if the agent is connected to no principal.
+    fn runner(&self, name: &AgentName) -> Result<Runner, runner::Failure> {
+        let agent = self.agents.get_connected(name).ok_or_else(runner::Failure::disconnected)?;
+        Ok(Runner::of(agent, &self.pauses))
+    }
+
     /// Sends a GET request to the runner of an agent, on behalf of no particular user.
     async fn get_from_runner<T: DeserializeOwned>(
         &self,
         agent: &AgentName,
         path: &str,
     ) -> Result<T, runner::Failure> {
-        let runner = Runner::find(&self.agents, agent)?;
+        let runner = self.runner(agent)?;
         runner.get(path, Caller::default()).await
     }
 }

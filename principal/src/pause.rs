@@ -8,6 +8,7 @@
 //! even if the log loses them, as after a restore from a backup; they are then called *unlogged*.
 
 pub(crate) mod agent_pauses;
+mod interfaces;
 pub(crate) mod metrics;
 mod roster;
 pub(crate) mod routes;
@@ -37,6 +38,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use self::agent_pauses::{FleetPauses, Pauses, details, state_of};
+pub(crate) use self::interfaces::AgentWindows;
 use self::metrics::PauseMetrics;
 use self::topic::PauseTopic;
 use crate::agents::roster::AgentState;
@@ -207,15 +209,6 @@ impl PauseController {
     /// Returns the pauses that the log has for an agent, including those whose schedule has not begun.
     pub(crate) fn pauses(&self, agent: &AgentName, now: Timestamp) -> Vec<Record> {
         self.pauses_after(&self.log.read().relevant, agent, now)
-    }
-
-    /// Returns true if a pause holds back the agent's changes. `connected` is the agent if it has a session. Its own
-    /// state decides then, and otherwise the log does.
-    pub(crate) fn is_paused(&self, name: &AgentName, connected: Option<&Agent>, now: Timestamp) -> bool {
-        match connected {
-            Some(agent) => !matches!(state_of(agent), AgentState::Running | AgentState::OptedOut),
-            None => !pause::in_force(&self.pauses(name, now), now).is_empty(),
-        }
     }
 
     /// Returns the fleet's pauses for an agent: those in the log, and those that only the agent remembers. `witnessed`

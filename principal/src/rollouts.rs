@@ -44,9 +44,9 @@ use self::watch::Crds;
 use crate::agents::Agents;
 use crate::component::{Component, Components, ResourceChange, Stage, WaitingFor};
 use crate::feed::Feed;
-use crate::pause::PauseController;
 use crate::routing::applications::AgentApplications;
 use crate::routing::holds::{Hold, Holds as _};
+use crate::routing::pauses::PauseStatus;
 
 /// The component that watches gated rollouts, plans their steps, and takes users' commands for them.
 pub(crate) struct Rollouts {
@@ -57,7 +57,7 @@ pub(crate) struct Rollouts {
     holds: Arc<HoldState>,
     applications: Arc<AgentApplications>,
     agents: Arc<Agents>,
-    pauses: Arc<PauseController>,
+    pauses: Arc<dyn PauseStatus>,
     feed: Option<Arc<dyn Feed>>,
     metrics: RolloutMetrics,
     crds: Sender<Crds>,
@@ -125,7 +125,7 @@ impl Rollouts {
         holds: Arc<HoldState>,
         applications: Arc<AgentApplications>,
         agents: Arc<Agents>,
-        pauses: Arc<PauseController>,
+        pauses: Arc<dyn PauseStatus>,
         feed: Option<Arc<dyn Feed>>,
         metrics: RolloutMetrics,
     ) -> Self {

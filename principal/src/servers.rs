@@ -26,6 +26,7 @@ use crate::Error;
 use crate::agents::{Agent, Agents};
 use crate::metrics::Metrics;
 use crate::routing::applications::AgentApplications;
+use crate::routing::pauses::PauseStatus;
 
 /// The settings of a port that a [`Server`] listens on.
 pub struct Port {
@@ -108,6 +109,7 @@ pub struct Principal {
     pub(crate) namespace: String,
     pub(crate) agents: Arc<Agents>,
     pub(crate) applications: Arc<AgentApplications>,
+    pub(crate) pauses: Arc<dyn PauseStatus>,
     pub(crate) issuer: Issuer,
     /// The certificates whose expiry is reported, each with the name of its server.
     pub(crate) certificates: Vec<(&'static str, ServerTls)>,

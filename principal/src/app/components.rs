@@ -22,7 +22,7 @@ use crate::feed::Feed;
 use crate::kafka::{FeedQueue, Kafka};
 use crate::metrics::Metrics;
 use crate::onboarding::Onboarding;
-use crate::pause::PauseController;
+use crate::pause::{AgentWindows, PauseController};
 use crate::redis_proxy::remote::RedisTopic;
 use crate::registry::AgentRegistry;
 use crate::repo_server::{Originals, RepoServer};
@@ -68,7 +68,8 @@ fn inventory(
         clusters: Clusters::unread(),
     };
     let namespaces = sync.namespace_creation.clone();
-    (Inventory::new(client.clone(), stores, mapping, namespaces, agents, holds), informers)
+    let windows = Arc::new(AgentWindows);
+    (Inventory::new(client.clone(), stores, mapping, namespaces, agents, holds, windows), informers)
 }
 
 /// Creates all components of a principal, and connects them with each other. Nothing is started yet. `principal_uid`

@@ -277,6 +277,7 @@ impl Bound {
             namespace,
             agents,
             applications: control_plane.inventory.applications(),
+            pauses: control_plane.pauses.clone(),
             issuer: config.issuer,
             certificates: self.certificates,
             shared_options,

@@ -328,9 +328,10 @@ impl Delivery {
         let name = name.clone();
         if outcome.state == State::Running {
             self.asked.insert(name.clone(), round.now);
+            let runner = Runner::of(Arc::clone(&agent), &self.runs.pauses);
             let record = self.record.clone();
             self.requests.spawn(async move {
-                let outcome = wait_for_outcome(agent, record).await;
+                let outcome = wait_for_outcome(&runner, &agent, record).await;
                 (name, outcome.map(Report::Ended))
             });
             return;
@@ -340,7 +341,7 @@ impl Delivery {
             return;
         }
 
-        let runner = Runner::of(agent);
+        let runner = Runner::of(agent, &self.runs.pauses);
         if round.admit_check(&record.run, &name, outcome.waits_for, &runner) {
             self.asked.insert(name.clone(), round.now);
             let record = Arc::clone(record);
@@ -421,8 +422,7 @@ async fn check(runs: &Runs, runner: &Runner, run: &Run, agent: &AgentName) -> Op
 ///
 /// Returns the outcome, which is unknown if the runner keeps failing for [`GRACE`]. Returns `None` if the agent disconnects
 /// first, or if the record no longer has it as running.
-async fn wait_for_outcome(agent: Arc<Agent>, mut followed: Followed) -> Option<Outcome> {
-    let runner = Runner::of(Arc::clone(&agent));
+async fn wait_for_outcome(runner: &Runner, agent: &Agent, mut followed: Followed) -> Option<Outcome> {
     let mut backoff = Backoff::random(BACKOFF);
     let mut failing_since = None;
     while agent.connected_since().is_some() {

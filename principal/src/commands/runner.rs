@@ -10,7 +10,6 @@ use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tiphys_core::model::AgentName;
 use tiphys_net::body::{self, Body};
 use tiphys_net::http::proxy_answer::{join_upgraded, relay};
 use tiphys_net::http::refusal::Refusal;
@@ -19,9 +18,9 @@ use tiphys_runs::runner::{Caller, Entry, HOST, Start, StartError, Verdict};
 use tiphys_runs::{Outcome, Report, Run, Wait};
 use tiphys_sync::session::features::Feature;
 
-use crate::agents::{Agent, Agents, Unavailable};
-use crate::pause::agent_pauses::Pauses;
-use crate::servers::ForwardedHandler;
+use crate::agents::{Agent, Unavailable};
+use crate::routing::pauses::PauseStatus;
+use crate::servers::{ForwardedHandler, Principal};
 
 /// Time limit for a runner's JSON answer. It applies neither to the request that waits until a command has ended, nor to the
 /// requests of users that are only forwarded.
@@ -30,14 +29,15 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_ANSWER: usize = 1 << 20;
 
 /// Handles a request for a runner that another principal has forwarded, because the agent is connected to this one.
-pub(crate) const HANDLER: (&str, ForwardedHandler) = (HOST, |_, agent, request: Request<Incoming>| {
-    Box::pin(async move {
-        let request = request.map(|incoming| body::boxed(StrictBody::from(incoming)));
-        let runner = Runner::of(agent);
-        let sent = runner.send_through(runner.agent.own_tunnel().await, request).await;
-        sent.map_err(|failure| Refusal::new(failure.status(), "runner", failure.to_string()))
-    })
-});
+pub(crate) const HANDLER: (&str, ForwardedHandler) =
+    (HOST, |principal: Arc<Principal>, agent, request: Request<Incoming>| {
+        Box::pin(async move {
+            let request = request.map(|incoming| body::boxed(StrictBody::from(incoming)));
+            let runner = Runner::of(agent, &principal.pauses);
+            let sent = runner.send_through(runner.agent.own_tunnel().await, request).await;
+            sent.map_err(|failure| Refusal::new(failure.status(), "runner", failure.to_string()))
+        })
+    });
 
 /// The reason why a request to a runner has failed. The messages do not name the agent, so that agents with the same
 /// failure can be grouped.
@@ -68,7 +68,7 @@ impl Failure {
         }
     }
 
-    fn disconnected() -> Self {
+    pub(super) fn disconnected() -> Self {
         Self::Link("the agent is not connected".to_owned())
     }
 
@@ -84,16 +84,12 @@ impl Failure {
 /// A client for the runner of one agent.
 pub(crate) struct Runner {
     agent: Arc<Agent>,
+    pauses: Arc<dyn PauseStatus>,
 }
 
 impl Runner {
-    pub(super) fn of(agent: Arc<Agent>) -> Self {
-        Self { agent }
-    }
-
-    /// Returns the client for the runner of an agent. Fails if the agent is connected to no principal.
-    pub(crate) fn find(agents: &Agents, name: &AgentName) -> Result<Self, Failure> {
-        agents.get_connected(name).map(Self::of).ok_or_else(Failure::disconnected)
+    pub(super) fn of(agent: Arc<Agent>, pauses: &Arc<dyn PauseStatus>) -> Self {
+        Self { agent, pauses: Arc::clone(pauses) }
     }
 
     /// Builds a request with headers that name the caller and the pause in force, if any. The principal sends the pause
@@ -115,11 +111,7 @@ impl Runner {
 
     /// Returns the reason of a pause that applies to the agent, or `None` if it is not paused or has opted out of pauses.
     pub(super) fn pause(&self) -> Option<String> {
-        let pause = self.agent.state::<Pauses>().get().pop()?;
-        if self.agent.has(Feature::NoControl) {
-            return None;
-        }
-        Some(pause.reason)
+        self.pauses.reason(&self.agent)
     }
 
     /// Sends a request through the agent's tunnel, and returns the response even if its status is an error.

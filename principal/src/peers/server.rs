@@ -28,7 +28,7 @@ use crate::agents::other_principals::{OPERATOR_HOST, OtherPrincipal};
 use crate::agents::remote_sessions::{DormantReport, Report, SessionReport, TunnelReport};
 use crate::agents::{Agent, Agents};
 use crate::endpoint::access::Access;
-use crate::pause::agent_pauses;
+use crate::routing::pauses::PauseStatus;
 use crate::servers::Principal;
 
 /// The shortest time between two reports to another principal, in which changes gather. Each report compares all
@@ -132,13 +132,14 @@ impl PeerServer {
     fn list_agents(&self, with_dormant: bool) -> Body {
         let (sender, lines) = mpsc::channel(1);
         let agents = Arc::clone(&self.principal.agents);
+        let pauses = Arc::clone(&self.principal.pauses);
         let stop = self.principal.stop.clone();
         let mut changes = agents.routing_changes();
         let report = async move {
             let mut sent = AgentReports::default();
             loop {
                 changes.borrow_and_update();
-                let present = AgentReports::of(&agents);
+                let present = AgentReports::of(&agents, &*pauses);
                 let lines = present.lines_since(&sent, with_dormant);
                 sent = present;
                 if !lines.is_empty() && sender.send(Bytes::from(lines)).await.is_err() {
@@ -167,12 +168,8 @@ struct AgentReports {
 }
 
 impl AgentReports {
-    fn of(agents: &Agents) -> Self {
-        Self {
-            sessions: agents.sessions(agent_pauses::report),
-            tunnels: agents.tunnels(),
-            dormant: agents.own_dormant(),
-        }
+    fn of(agents: &Agents, pauses: &dyn PauseStatus) -> Self {
+        Self { sessions: pauses.session_reports(), tunnels: agents.tunnels(), dormant: agents.own_dormant() }
     }
 
     /// Returns the lines of JSON that bring a principal that knows `before` up to date.

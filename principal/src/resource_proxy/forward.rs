@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use super::caller::{Caller, UnverifiedRequest};
 use super::{Proxy, bad_request};
 use crate::agents::{Agent, Unavailable};
-use crate::pause::agent_pauses::Pauses;
+use crate::routing::pauses::PauseStatus;
 
 /// How long a cluster's API server may take to begin its answer, except to long-running requests. This is a little more
 /// than its own limit of 60 seconds.
@@ -94,7 +94,7 @@ impl Proxy {
         let Some(agent) = agent else {
             return Err(unavailable(&caller.agent, Unavailable::Disconnected { since: None }));
         };
-        check_pause(&agent, &asked)?;
+        check_pause(&*self.principal.pauses, &agent, &asked)?;
         let tunnel = agent.tunnel().await;
         // This check follows the wait for the tunnel, during which the agent may have been replaced by another version.
         check_impersonation(&agent, &parts.headers)?;
@@ -286,8 +286,12 @@ fn append_header(headers: &mut HeaderMap, name: HeaderName, text: &str) -> Resul
 }
 
 /// Refuses a request that could change the cluster while its agent is under a strict pause.
-pub(super) fn check_pause(agent: &Agent, asked: &ApiRequest) -> Result<(), Refusal> {
-    if asked.is_read_only() || !agent.state::<Pauses>().is_strict() {
+pub(super) fn check_pause(
+    pauses: &dyn PauseStatus,
+    agent: &Agent,
+    asked: &ApiRequest,
+) -> Result<(), Refusal> {
+    if asked.is_read_only() || !pauses.is_strict(agent) {
         return Ok(());
     }
     let message = format!("the fleet is paused, and {} is read-only: tiphys fleet status", agent.name);

@@ -38,7 +38,7 @@ async fn answer(
     record.agent = agent.name.to_string();
     let asked = ApiRequest::parse(&parts.method, parts.uri.path(), parts.uri.query())?;
     record.verb = asked.verb;
-    check_pause(&agent, &asked)?;
+    check_pause(&*proxy.principal.pauses, &agent, &asked)?;
 
     let answer = match agent.own_tunnel().await {
         Ok(requester) => {

@@ -27,11 +27,11 @@ use tiphys_sync::session::features::Feature;
 
 use super::{SyncState, projection};
 use crate::agents::{Agent, Agents};
-use crate::pause::agent_pauses::Pauses;
 use crate::routing::applications::AgentApplications;
 use crate::routing::global_projects::GlobalProjects;
 use crate::routing::holds::{Hold, Holds};
 use crate::routing::mapping::{Mapping, Rule, project_of_repository};
+use crate::routing::pauses::PauseWindows;
 
 /// How long the reconciler waits before it restores a missing copy. Within this time, a principal learns whether the
 /// agent has a session with another principal, which may have deleted the copy on purpose.
@@ -56,6 +56,8 @@ pub(crate) struct Inventory {
     tracking: RwLock<Tracking>,
     /// The gated rollouts, which may give an agent another spec of an Application than the original's.
     holds: Arc<dyn Holds>,
+    /// The sync windows that pauses add to the AppProjects of an agent.
+    windows: Arc<dyn PauseWindows>,
     agents: Arc<Agents>,
     /// Writes resources to the API server, and remembers the desired state of the copies from autonomous agents.
     reconciler: Reconciler,
@@ -72,6 +74,7 @@ impl Inventory {
         namespaces: Option<NamespaceCreation>,
         agents: Arc<Agents>,
         holds: Arc<dyn Holds>,
+        windows: Arc<dyn PauseWindows>,
     ) -> Self {
         let rules = Rules {
             scope: Scope::Whole,
@@ -90,6 +93,7 @@ impl Inventory {
             global_projects: GlobalProjects::default(),
             tracking: RwLock::default(),
             holds,
+            windows,
             agents,
             digests: DigestCache::default(),
         }
@@ -125,6 +129,10 @@ impl Inventory {
 
     pub(super) fn holds(&self) -> &dyn Holds {
         &*self.holds
+    }
+
+    pub(super) fn windows(&self) -> &dyn PauseWindows {
+        &*self.windows
     }
 
     pub(super) fn global_projects(&self) -> &GlobalProjects {
@@ -258,8 +266,8 @@ impl Inventory {
         let is_called_in_cluster =
             kind == Kind::AppProject && self.is_called_in_cluster(agent, object.name());
         let mut seen = projection::visible_to(kind, object, &agent.name, &self.mapping, is_called_in_cluster);
-        if kind == Kind::AppProject && !agent.has(Feature::OwnWindows) {
-            agent.state::<Pauses>().close_windows(&mut seen, agent.has(Feature::PauseWitness));
+        if kind == Kind::AppProject {
+            self.windows.add_to(agent, &mut seen);
         }
         if kind == Kind::AppProject && self.mapping.renders_for(&agent.name) {
             self.add_scoped_repositories(&mut seen);

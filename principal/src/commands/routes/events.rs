@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::commands::Runs;
 use crate::endpoint::{Parts, Running, streamed};
-use crate::pause::PauseController;
+use crate::routing::pauses::PauseStatus;
 
 /// How often the agents are checked for a change of their state. It is also the shortest delay between two polls of the runners.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -44,13 +44,13 @@ struct SessionEvent<'a> {
 pub(super) async fn serve(
     State(parts): State<Parts>,
     Running(runs): Running<Runs>,
-    Running(fleet): Running<PauseController>,
     RawQuery(query): RawQuery,
 ) -> Response {
     let mut parameters = form_urlencoded::parse(query.as_deref().unwrap_or_default().as_bytes());
     let wants_sessions = parameters.any(|(name, value)| name == "sessions" && value != "false");
     let mut session_events = Box::pin(session_events(Arc::clone(&runs)));
     let mut run_changes = runs.store.changes();
+    let pauses = Arc::clone(&runs.pauses);
 
     streamed(&parts, "text/event-stream", |client| async move {
         let mut agent_states = BTreeMap::new();
@@ -60,7 +60,7 @@ pub(super) async fn serve(
             let mut text = ":\n\n".to_owned();
             tokio::select! {
                 biased;
-                _ = ticks.tick() => text += &agent_events(&fleet, &mut agent_states),
+                _ = ticks.tick() => text += &agent_events(&*pauses, &mut agent_states),
                 Some(events) = session_events.next(), if wants_sessions => text += &events,
                 run = run_changes.recv() => match run {
                     Ok(run) => text = event("run", &run),
@@ -81,13 +81,12 @@ fn event(kind: &str, data: &impl Serialize) -> String {
 }
 
 /// Returns an event for each agent whose state differs from that in `known`, and updates `known`.
-fn agent_events(fleet: &PauseController, known: &mut BTreeMap<AgentName, &'static str>) -> String {
+fn agent_events(pauses: &dyn PauseStatus, known: &mut BTreeMap<AgentName, &'static str>) -> String {
     let mut events = String::new();
-    for entry in fleet.roster() {
-        let state = entry.state();
-        let previous = known.insert(entry.name.clone(), state);
+    for (name, state) in pauses.shown_states() {
+        let previous = known.insert(name.clone(), state);
         if previous != Some(state) {
-            events += &event("agent", &AgentEvent { name: &entry.name, state });
+            events += &event("agent", &AgentEvent { name: &name, state });
         }
     }
     events

@@ -66,7 +66,7 @@ impl Target {
         self.runs
             .require_known([&self.agent])
             .map_err(|error| Refused(StatusCode::NOT_FOUND, error.to_string()))?;
-        Runner::find(&self.runs.agents, &self.agent).map_err(|failure| refusal(&self.agent, &failure))
+        self.runs.runner(&self.agent).map_err(|failure| refusal(&self.agent, &failure))
     }
 
     /// Reads the named run, session or service from the runner. `kind` is `runs`, `sessions` or `services`.

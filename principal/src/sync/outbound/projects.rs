@@ -13,7 +13,6 @@ use tiphys_sync::session::features::Feature;
 use super::{Outbound, SendAs};
 use crate::agents::Agent;
 use crate::metrics::Verb;
-use crate::pause::agent_pauses::Pauses;
 use crate::routing::global_projects::Setting;
 use crate::routing::mapping::{Rule, project_of_repository};
 use crate::sync::SyncState;
@@ -177,13 +176,13 @@ impl Outbound {
         }
 
         // A pause cannot reach Applications through a project that is not sent, so it is told of those projects.
-        let pauses = agent.state::<Pauses>();
-        if pauses.may_have_unsent() {
+        let windows = self.inventory.windows();
+        if windows.needs_unsent(&agent) {
             let applications = self.inventory.originals_of_kind(Kind::Application, name);
             let mut unsent: BTreeSet<&str> =
                 applications.iter().map(|application| project_of(application)).collect();
             unsent.retain(|used| projects.iter().all(|project| project.name() != *used));
-            pauses.set_unsent(unsent);
+            windows.set_unsent(&agent, unsent);
         }
     }
 
