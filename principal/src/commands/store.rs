@@ -68,6 +68,15 @@ pub(crate) enum WriteMode {
     Always,
 }
 
+/// How far the store is with listing the ConfigMaps of runs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum ListState {
+    Awaited,
+    /// The API server has forbidden the list for this reason.
+    Forbidden(String),
+    Done,
+}
+
 /// The entry of one run in the index in memory.
 struct IndexedRun {
     summary: View,
@@ -133,8 +142,7 @@ pub(crate) struct Store {
     /// When this process began to watch runs. It cannot know whether older runs were restored from a backup.
     pub(super) started: Timestamp,
     known: Mutex<RunIndex>,
-    /// Whether the runs have been listed, or why that is forbidden. It is `None` while a list is awaited.
-    listed: watch::Sender<Option<Result<(), String>>>,
+    listed: watch::Sender<ListState>,
     /// Notified when a request needs the runs, so that a forbidden list is tried again at once.
     is_wanted: Notify,
     /// Notified when an unfinished run is found that needs a delivery.
@@ -164,7 +172,7 @@ impl Store {
             issuer,
             started: clock::now(),
             known: Mutex::default(),
-            listed: watch::Sender::new(None),
+            listed: watch::Sender::new(ListState::Awaited),
             is_wanted: Notify::new(),
             has_opened: Notify::new(),
             changes: broadcast::Sender::new(256),
@@ -186,7 +194,7 @@ impl Store {
                 _ = rotations.changed() => continue,
                 cause = self.watch() => {
                     tracing::debug!(namespace = self.namespace, cause, "runs of remote commands cannot be read");
-                    self.listed.send_replace(Some(Err(cause)));
+                    self.listed.send_replace(ListState::Forbidden(cause));
                 }
             }
             // The next attempt follows whether the delay has passed or a request needs the runs.
@@ -223,8 +231,8 @@ impl Store {
                     // Runs still at version 0 are gone: this process wrote them, and the list lacks them.
                     self.known.lock().runs.retain(|_, entry| entry.version > 0);
                     self.listed.send_if_modified(|listed| {
-                        let previous = listed.replace(Ok(()));
-                        previous != Some(Ok(()))
+                        let previous = std::mem::replace(listed, ListState::Done);
+                        previous != ListState::Done
                     });
                 }
                 Err(failure) if failure.is_forbidden => return failure.to_string(),
@@ -314,22 +322,26 @@ impl Store {
     /// earlier is tried again first. New runs need this, because a principal that cannot watch them would deliver none.
     pub(super) async fn until_listed(&self) -> Result<(), Error> {
         let had_failed = self.listed.send_if_modified(|listed| {
-            let failure = listed.take_if(|result| result.is_err());
-            failure.is_some()
+            let has_failed = matches!(listed, ListState::Forbidden(_));
+            if has_failed {
+                *listed = ListState::Awaited;
+            }
+            has_failed
         });
         if had_failed {
             self.is_wanted.notify_one();
         }
 
         let mut listed = self.listed.subscribe();
-        let result = match tokio::time::timeout(TIMEOUT, listed.wait_for(Option::is_some)).await {
-            Ok(Ok(result)) => result.clone(),
-            Ok(Err(_)) | Err(_) => None,
+        let answered = listed.wait_for(|state| *state != ListState::Awaited);
+        let state = match tokio::time::timeout(TIMEOUT, answered).await {
+            Ok(Ok(state)) => state.clone(),
+            Ok(Err(_)) | Err(_) => ListState::Awaited,
         };
-        match result {
-            Some(Ok(())) => Ok(()),
-            Some(Err(cause)) => Err(Error::Forbidden { namespace: self.namespace.clone(), cause }),
-            None => Err(Error::Unavailable("the runs have not been read yet".to_owned())),
+        match state {
+            ListState::Done => Ok(()),
+            ListState::Forbidden(cause) => Err(Error::Forbidden { namespace: self.namespace.clone(), cause }),
+            ListState::Awaited => Err(Error::Unavailable("the runs have not been read yet".to_owned())),
         }
     }
 
@@ -540,7 +552,7 @@ mod tests {
     #[tokio::test]
     async fn limit_of_unfinished_runs_spares_repeated_request() {
         let store = store_without_api_server();
-        store.listed.send_replace(Some(Ok(())));
+        store.listed.send_replace(ListState::Done);
         let runs: Vec<Run> = (0..KEPT).map(|_| waiting_run()).collect();
         for run in &runs {
             let record = RunRecord { run: run.clone(), is_outdated: false, metadata: ObjectMeta::default() };

@@ -119,8 +119,16 @@ fn normalize(value: Value, fields: &[&str]) -> Value {
     }
 }
 
-/// Whether the setting has been read. The error is the reason why not, which is empty until the first attempt.
-pub(crate) type IsRead = Result<(), String>;
+/// How far this process is with reading the setting for the first time.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum FirstRead {
+    /// The first attempt has not ended yet.
+    Awaited,
+    /// The last attempt has failed for this reason.
+    Failed(String),
+    /// The setting has been read. Later failures do not change this state.
+    Done,
+}
 
 impl Setting {
     /// Parses the setting as leniently as Argo CD does. For example, the last of repeated keys counts.
@@ -245,7 +253,7 @@ impl GlobalProjects {
         &self,
         maps: Api<ConfigMap>,
         projects: Api<Object>,
-        is_read: &watch::Sender<IsRead>,
+        first_read: &watch::Sender<FirstRead>,
         on_map: impl Fn(&ConfigMap),
         on_change: impl Fn(&Setting, &Setting),
         on_problem: impl Fn(&str),
@@ -255,7 +263,11 @@ impl GlobalProjects {
             let map = match states.next_state().await {
                 Ok(map) => map,
                 Err(error) => {
-                    report_unread(format!("the global projects are unknown: {error}"), is_read, &on_problem);
+                    report_unread(
+                        format!("the global projects are unknown: {error}"),
+                        first_read,
+                        &on_problem,
+                    );
                     continue;
                 }
             };
@@ -265,7 +277,7 @@ impl GlobalProjects {
                 match Setting::parse(text_of(map)) {
                     Ok(setting) => {
                         self.replace(setting, &on_change);
-                        set_read(is_read);
+                        set_read(first_read);
                         remember_or_warn(&maps, text_of(map), &on_problem).await;
                         continue;
                     }
@@ -277,7 +289,7 @@ impl GlobalProjects {
             };
 
             // The setting is unusable. A process that has just started takes the last valid one from its own ConfigMap.
-            if is_read.borrow().is_err() {
+            if *first_read.borrow() != FirstRead::Done {
                 match recall(&maps).await {
                     Ok(Some(last)) => self.replace(last, &on_change),
                     // A control plane without projects may be new.
@@ -289,7 +301,7 @@ impl GlobalProjects {
                     Err(error) => {
                         let problem =
                             format!("{problem}; cannot read the last valid state in {LAST_VALID}: {error}");
-                        report_unread(problem, is_read, &on_problem);
+                        report_unread(problem, first_read, &on_problem);
                         tokio::time::sleep(RETRY_DELAY).await;
                         // A new reflector reports the present state again, which repeats this attempt.
                         states = Reflector::one(maps.clone(), SETTINGS);
@@ -303,7 +315,7 @@ impl GlobalProjects {
             if !names.is_empty() {
                 on_problem(&format!("{problem}; the last valid global projects stay in force: {names:?}"));
             }
-            set_read(is_read);
+            set_read(first_read);
         }
     }
 
@@ -315,17 +327,18 @@ impl GlobalProjects {
     }
 }
 
-fn set_read(is_read: &watch::Sender<IsRead>) {
-    is_read.send_modify(|state| *state = Ok(()));
+fn set_read(first_read: &watch::Sender<FirstRead>) {
+    first_read.send_replace(FirstRead::Done);
 }
 
 /// Reports why the setting cannot be read. If it has never been read, this also becomes the reason for not being ready.
-fn report_unread(problem: String, is_read: &watch::Sender<IsRead>, on_problem: impl Fn(&str)) {
+fn report_unread(problem: String, first_read: &watch::Sender<FirstRead>, on_problem: impl Fn(&str)) {
     on_problem(&problem);
-    is_read.send_if_modified(|known| {
-        let is_new = known.as_ref().is_err_and(|known| *known != problem);
+    first_read.send_if_modified(|known| {
+        let failed = FirstRead::Failed(problem);
+        let is_new = *known != FirstRead::Done && *known != failed;
         if is_new {
-            *known = Err(problem);
+            *known = failed;
         }
         is_new
     });
@@ -377,14 +390,14 @@ async fn remember(maps: &Api<ConfigMap>, setting: &str) -> Result<(), kube::Erro
 
 /// Waits until the setting was read: without it, AppProjects would be sent without their restrictions. `note` gets the
 /// reason for the wait.
-pub(crate) async fn wait_until_read(mut is_read: watch::Receiver<IsRead>, note: impl Fn(&str)) {
+pub(crate) async fn wait_until_read(mut first_read: watch::Receiver<FirstRead>, note: impl Fn(&str)) {
     loop {
-        match &*is_read.borrow_and_update() {
-            Ok(()) => return,
-            Err(reason) if !reason.is_empty() => note(reason),
-            Err(_) => {}
+        match &*first_read.borrow_and_update() {
+            FirstRead::Done => return,
+            FirstRead::Failed(reason) => note(reason),
+            FirstRead::Awaited => {}
         }
-        if is_read.changed().await.is_err() {
+        if first_read.changed().await.is_err() {
             return;
         }
     }

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::component::{Component, Components, ResourceChange, Stage, WaitingFor};
 use crate::routing::clusters::{self, ClusterSecret, MACHINE};
-use crate::routing::global_projects::{self, IsRead, Setting};
+use crate::routing::global_projects::{self, FirstRead, Setting};
 use crate::sync::inventory::Inventory;
 use crate::sync::mirrors::Mirrors;
 use crate::sync::outbound::Outbound;
@@ -74,12 +74,12 @@ impl Component for ResourceWatch {
 pub(crate) struct SettingsWatch {
     client: kube::Client,
     outbound: Arc<Outbound>,
-    is_read: watch::Sender<IsRead>,
+    first_read: watch::Sender<FirstRead>,
 }
 
 impl SettingsWatch {
     pub(crate) fn new(client: kube::Client, outbound: Arc<Outbound>) -> Self {
-        Self { client, outbound, is_read: watch::Sender::new(Err(String::new())) }
+        Self { client, outbound, first_read: watch::Sender::new(FirstRead::Awaited) }
     }
 }
 
@@ -105,12 +105,12 @@ impl Component for SettingsWatch {
         };
         inventory
             .global_projects()
-            .follow(maps, projects, &self.is_read, update_tracking, send_projects, warn)
+            .follow(maps, projects, &self.first_read, update_tracking, send_projects, warn)
             .await;
     }
 
     async fn ready(&self, waiting_for: WaitingFor<'_>) {
-        global_projects::wait_until_read(self.is_read.subscribe(), waiting_for).await;
+        global_projects::wait_until_read(self.first_read.subscribe(), waiting_for).await;
     }
 }
 

@@ -146,20 +146,20 @@ async fn lost_setting_is_reported_if_there_are_projects() {
             }
         };
         let client = kube::Client::new(tower::service_fn(answer), "argocd");
-        let (is_read, mut read) = watch::channel(Err(String::new()));
+        let (first_read, mut read) = watch::channel(FirstRead::Awaited);
         let problems = parking_lot::Mutex::new(Vec::new());
         let global_projects = GlobalProjects::default();
         let follow = global_projects.follow(
             Api::default_namespaced(client.clone()),
             kinds::api(&client, Kind::AppProject, Some("argocd")),
-            &is_read,
+            &first_read,
             |_| {},
             |_, _| {},
             |problem| problems.lock().push(problem.to_owned()),
         );
         tokio::select! {
             () = follow => panic!("it ended"),
-            read = read.wait_for(Result::is_ok) => assert!(read.is_ok()),
+            read = read.wait_for(|state| *state == FirstRead::Done) => assert!(read.is_ok()),
         }
         let problems = problems.into_inner();
         assert_eq!(problems.len(), usize::from(has_projects), "{problems:?}");
