@@ -59,7 +59,8 @@ pub(crate) struct Registration {
 
 impl Registration {
     /// Creates an agent's cluster Secret, or brings its certificate and token up to date. Secrets that users created are
-    /// not changed. After a conflict with another writer, it starts again, at most [`ATTEMPTS`] times in all.
+    /// not changed. After a conflict with another writer, it starts again, at most [`ATTEMPTS`] times in all. This is not
+    /// `compare_and_swap::update`, because computing the change needs requests of its own, which can fail.
     pub(crate) async fn register(&self, agent: &AgentName) -> Result<(), Error> {
         let secrets = self.secrets();
         let name = cluster_secret::name(agent);

@@ -37,7 +37,8 @@ pub async fn read(maps: &Api<ConfigMap>) -> Result<(Option<ConfigMap>, Listing),
 }
 
 /// Confirms the deletions that were `shown` to a user. After a conflict with another writer, the list is read and checked
-/// again. With `dry_run`, the API server checks the write, but stores nothing.
+/// again. With `dry_run`, the API server checks the write, but stores nothing. This is not `compare_and_swap::update`,
+/// which has no dry run, and cannot fall back to a patch.
 ///
 /// # Errors
 /// [`Error::Changed`] if they are no longer listed with the same reasons, because a confirmation would then have another effect.

@@ -89,7 +89,8 @@ pub fn add_entry(id: &str, entry: &ByteString, gone: &[String]) -> Patch<Value> 
 }
 
 /// Removes a token if it is still stored as `entry`, and returns true if this call has removed it. Of several concurrent callers
-/// only one gets true, so a token is used only once.
+/// only one gets true, so a token is used only once. This is not `compare_and_swap::update`, because the principal may only
+/// patch these Secrets.
 ///
 /// # Errors
 /// If the API server is unavailable or refuses, or with a conflict (409) if others keep writing to the Secret.
