@@ -74,7 +74,7 @@ fn changes_fleet(path: &[&str]) -> bool {
     matches!(
         path,
         ["fleet", "pause" | "resume" | "shutdown" | "wait" | "undo" | "pass"]
-            | ["deletions", "confirm"]
+            | ["deletions", "confirm" | "cancel"]
             | ["rollout", "vote" | "propose" | "rollback" | "release"]
     )
 }
@@ -196,6 +196,10 @@ mod tests {
                 assert_eq!(meaning(&path).is_some(), has(AGENT, "agent"), "{path:?}");
                 let has_labels = command.get_arguments().any(|arg| arg.get_short() == Some('l'));
                 assert!(has_labels || meaning(&path) != Some(Meaning::Selection), "{path:?} lacks -l");
+                let asks_consent = command.get_arguments().any(|arg| arg.get_long() == Some("yes"));
+                if asks_consent && meaning(&path) == Some(Meaning::Selection) {
+                    assert!(changes_fleet(&path), "{path:?} would change all agents after a mere warning");
+                }
             }
         }
     }

@@ -83,6 +83,8 @@ async fn only_selected_deletions_are_confirmed() {
         ("deletions confirm edge-1/other --yes", "edge-1/other"),
         ("deletions confirm shop --yes", "NAMESPACE/NAME"),
         ("deletions confirm --reason never --yes", "too-many"),
+        ("deletions confirm --agent-context edge-1 --yes", "does not select agents"),
+        ("deletions cancel --agent-context edge-1 --yes", "does not select agents"),
         ("deletions list --agent", "--agent"),
     ] {
         let run = operator.run(line).await;
