@@ -100,8 +100,7 @@ pub(super) async fn edge(site: &Site, own: &OwnOptions, dial: Option<&BusOptions
 }
 
 /// Finds the workload of the principal or agent, unless the user has given its options after `--`. Returns the
-/// installation, and its settings if `validate` accepts its options. Problems are recorded in `facts`, except that a file cannot
-/// be read: the settings are then `None` without a finding.
+/// installation, and its settings if `validate` accepts its options. Otherwise the reason is recorded in `facts`.
 async fn installation<T: clap::Args, S>(
     site: &Site,
     part: Part,
@@ -132,17 +131,33 @@ async fn installation<T: clap::Args, S>(
     let settings = match installation.load(part, site, validate) {
         Ok(loaded) => Some(loaded.value),
         Err(problems) => {
-            // A file that cannot be read is no problem of the installation: a pod's files are not on this machine.
-            let is_about_files = |problem: &Problem| problem.message.contains(" cannot be read: ");
+            // The options of a workload that is missing or unreadable are empty, so their problems mean nothing.
             if facts.is_deployed == Some(true) {
-                facts
-                    .option_problems
-                    .extend(problems.0.into_iter().filter(|problem| !is_about_files(problem)));
+                record_option_problems(part, problems, facts);
             }
             None
         }
     };
     (installation, settings)
+}
+
+/// Records why the options of the principal or agent were not accepted. A file that cannot be read only limits the checks, and
+/// is no mistake of the installation, because a pod's files are not on this machine.
+fn record_option_problems(part: Part, problems: Problems, facts: &mut Facts) {
+    let part = part.name();
+    for problem in problems.0 {
+        if problem.message.contains(" cannot be read: ") {
+            facts.unseen.push(Problem::new(
+                format!(
+                    "the checks that need the options of the {part} are skipped or assume defaults: {}",
+                    problem.message
+                ),
+                format!("copy the file here, and give the options in `tiphys validate {part} -- OPTIONS`"),
+            ));
+        } else {
+            facts.option_problems.push(problem);
+        }
+    }
 }
 
 /// Returns the name of the workload's ServiceAccount if that does not exist, and `None` if it exists or is not known.

@@ -2,6 +2,7 @@
 
 mod bundles;
 mod permissions;
+mod pod_files;
 mod pods;
 mod remedies;
 mod without_git;
