@@ -91,6 +91,10 @@ fn check_components(findings: &mut Findings<'_>) {
 
 /// Checks that agent and principal agree on `--destination-based-mapping`.
 fn check_mapping(findings: &mut Findings<'_>, options: &Settings, control: &ControlPlane) {
+    // If the principal's mapping is unknown, the control plane's findings say why.
+    if !control.options.is_mapping_known {
+        return;
+    }
     let word = |is_on: bool| if is_on { "on" } else { "off" };
     let here = word(options.sync.destination_based_mapping);
     let there = word(control.options.by_destination);

@@ -28,7 +28,7 @@ use tiphys_net::transport::{self, DialOptions};
 use tiphys_principal::options as principal_options;
 use tiphys_principal::routing::restrict;
 
-use super::snapshot::{ControlPlane, Edge, Facts};
+use super::snapshot::{ControlPlane, Edge, Facts, PrincipalOptions};
 use super::{options, permissions};
 use crate::failure::{Failure, error_chain};
 use crate::operator::Site;
@@ -49,7 +49,11 @@ pub(super) async fn control_plane(site: &Site, own: &OwnOptions) -> Result<Contr
     let mut facts = facts(site).await?;
     let validate = principal_options::Options::validate;
     let (installation, settings) = installation(site, Part::Principal, own, validate, &mut facts).await;
-    let options = settings.as_ref().map_or_else(options::unknown, options::principal);
+    let options = match &settings {
+        Some(settings) => options::principal(settings),
+        None if facts.is_deployed == Some(true) => unvalidated_options(site, &installation),
+        None => options::unknown(),
+    };
 
     let mut control = ControlPlane { facts, options };
     let mut needs = permissions::of_principal(&site.namespace, control.agents().into_iter());
@@ -59,6 +63,14 @@ pub(super) async fn control_plane(site: &Site, own: &OwnOptions) -> Result<Contr
     }
     permissions::check(site, &installation, needs, &mut control.facts).await;
     Ok(control)
+}
+
+/// Returns the options to assume for a principal that was found, but whose options were not accepted.
+fn unvalidated_options(site: &Site, principal: &Installation) -> PrincipalOptions {
+    match principal.load(Part::Principal, site, |_: principal_options::Options| Ok(())) {
+        Ok(loaded) => options::unvalidated(&loaded.settings),
+        Err(_) => options::unknown(),
+    }
 }
 
 /// Reads an agent's cluster, and skips the objects that the user may not read. With `dial`, it also makes a test

@@ -1,7 +1,7 @@
 //! Extracts the options that the checks need.
 
 use tiphys_agent::options as agent_options;
-use tiphys_core::process::options::{KeyPair, NamePattern};
+use tiphys_core::process::options::{KeyPair, NamePattern, Setting, boolean};
 use tiphys_principal::options as principal_options;
 
 use super::snapshot::PrincipalOptions;
@@ -16,7 +16,7 @@ fn secret(pair: &KeyPair) -> Option<&String> {
 }
 
 /// Returns the options to assume for a principal whose own cannot be read: the default names of Secrets, both proxies, all
-/// namespaces allowed, and mapping by namespace. The checks run with these as if they were the real ones.
+/// namespaces allowed, and mapping by namespace. The checks run with these, but the agent's mapping is not compared with them.
 pub(super) fn unknown() -> PrincipalOptions {
     PrincipalOptions {
         allowed: NamePattern::new("*").into_iter().collect(),
@@ -28,6 +28,16 @@ pub(super) fn unknown() -> PrincipalOptions {
         proxy: true,
         syncs_unscoped_repositories: true,
         ..PrincipalOptions::default()
+    }
+}
+
+/// Returns the options to assume for a principal whose `values` can be read but not validated, for example because they name a
+/// file in its pod. They are those of [`unknown`] with the real mapping, on which many checks depend.
+pub(super) fn unvalidated(values: &[Setting]) -> PrincipalOptions {
+    let mapping = values.iter().find(|setting| setting.key == "destination-based-mapping");
+    match mapping.and_then(|setting| boolean(&setting.value).ok()) {
+        Some(by_destination) => PrincipalOptions { by_destination, is_mapping_known: true, ..unknown() },
+        None => unknown(),
     }
 }
 
@@ -51,6 +61,7 @@ pub(super) fn principal(settings: &principal_options::Settings) -> PrincipalOpti
     PrincipalOptions {
         allowed: settings.sync.allowed_namespaces.clone(),
         by_destination: settings.sync.destination_based_mapping,
+        is_mapping_known: true,
         ignores_destinations: settings.sync.ignore_destinations,
         syncs_unscoped_repositories: settings.sync.unscoped_repositories,
         rendered: Some(

@@ -63,6 +63,8 @@ pub(super) struct PrincipalOptions {
     pub(super) allowed: Vec<NamePattern>,
     /// True with `--destination-based-mapping`: an Application's destination chooses its agent, and not its namespace.
     pub(super) by_destination: bool,
+    /// True if `by_destination` was read from the principal's options, and false if it is only assumed.
+    pub(super) is_mapping_known: bool,
     pub(super) ignores_destinations: bool,
     /// True if repository Secrets that name no AppProject are synchronised, too.
     pub(super) syncs_unscoped_repositories: bool,
