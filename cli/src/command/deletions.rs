@@ -112,6 +112,7 @@ pub(super) async fn run(options: Options, targets: &Targets) -> Result<(), Failu
         Some(Verb::Confirm(_) | Verb::Cancel(_)) => check_role(&site).await?,
         Some(Verb::List(_)) | None => warn_of_standby(&site).await,
     }
+    let listing = required_listing(&site).await?;
 
     // `confirm --agent NAME` admits a refused agent that has no held deletions. Users expect that, because the same
     // command admits an agent that was renamed, by deleting its copies.
@@ -119,7 +120,7 @@ pub(super) async fn run(options: Options, targets: &Targets) -> Result<(), Failu
         && let Some(agent) = selection.only_name()
         && verb.names.is_empty()
         && verb.selection.reason.is_none()
-        && !has_held_deletions(&site, agent).await?
+        && !has_held_deletions(&listing, agent)
     {
         let found = match refusal::find(&site, agent).await {
             Err(error) if is_forbidden(&error) => None,
@@ -132,34 +133,33 @@ pub(super) async fn run(options: Options, targets: &Targets) -> Result<(), Failu
 
     // An unknown name is no mistake if it has held deletions: the agent was refused or removed.
     if let Some(name) = selection.unknown_name(&site).await
-        && !has_held_deletions(&site, name).await?
+        && !has_held_deletions(&listing, name)
     {
         return Err(no_such_agent(name.as_str()));
     }
 
     let agents = selection.find(&site).await?;
     match options.verb {
-        None => list(&site, &Selection { agents, reason: None }, options.output).await,
-        Some(Verb::List(selection)) => list(&site, &Selection { agents, ..selection }, options.output).await,
+        None => list(&listing, &Selection { agents, reason: None }, options.output),
+        Some(Verb::List(selection)) => list(&listing, &Selection { agents, ..selection }, options.output),
         Some(Verb::Confirm(mut verb)) => {
             verb.selection.agents = agents;
-            confirm(&site, &verb, options.output).await
+            confirm(&site, &listing, &verb, options.output).await
         }
         Some(Verb::Cancel(mut verb)) => {
             verb.selection.agents = agents;
-            let listing = required_listing(&site).await?;
             cancel::cancel(&site, &select(&listing, &verb)?, &verb.consent, verb.dry_run.dry_run).await
         }
     }
 }
 
-async fn has_held_deletions(site: &Site, agent: &AgentName) -> Result<bool, Failure> {
-    Ok(required_listing(site).await?.held.iter().any(|held| held.agent == *agent))
+fn has_held_deletions(listing: &Listing, agent: &AgentName) -> bool {
+    listing.held.iter().any(|held| held.agent == *agent)
 }
 
 /// Returns the list of held deletions from its ConfigMap, or from a principal if the user may not read that. Returns `None` if
 /// no principal has written one.
-pub(super) async fn read(site: &Site) -> Result<Option<Listing>, Failure> {
+async fn read(site: &Site) -> Result<Option<Listing>, Failure> {
     let failed = format!("cannot read ConfigMap {}/{CONFIG_MAP}", site.namespace);
     let read = match held_deletions::read(&site.api()).await {
         Ok((map, listing)) => Ok(map.map(|_| listing)),
@@ -185,13 +185,12 @@ impl Selection {
     }
 }
 
-async fn list(site: &Site, selection: &Selection, format: Format) -> Result<(), Failure> {
-    let listing = required_listing(site).await?;
+fn list(listing: &Listing, selection: &Selection, format: Format) -> Result<(), Failure> {
     let selected: Vec<&HeldDeletion> = listing.held.iter().filter(|held| selection.includes(held)).collect();
     if selected.is_empty() && format.is_table() {
         return output::finish("no deletions are held");
     }
-    print(&listing, selected, format)
+    print(listing, selected, format)
 }
 
 /// Prints the selected deletions, followed by the cause and the consequence of each reason among them.
@@ -287,16 +286,15 @@ fn select<'a>(listing: &'a Listing, options: &Confirm) -> Result<Vec<&'a HeldDel
 
 /// Prints the selected deletions, asks the user, and confirms exactly those that were printed. A dry run neither asks nor
 /// stores the confirmation.
-async fn confirm(site: &Site, options: &Confirm, format: Format) -> Result<(), Failure> {
-    let listing = required_listing(site).await?;
-    let selected = select(&listing, options)?;
+async fn confirm(site: &Site, listing: &Listing, options: &Confirm, format: Format) -> Result<(), Failure> {
+    let selected = select(listing, options)?;
     if selected.is_empty() {
         return output::finish("no deletions are held");
     }
     let shown = held_deletion::shown(selected.iter().copied());
     let question = question(&selected);
     let count = selected.len();
-    print(&listing, selected, format)?;
+    print(listing, selected, format)?;
     let dry_run = options.dry_run.dry_run;
     if !dry_run {
         options.consent.obtain(&question).await?;
