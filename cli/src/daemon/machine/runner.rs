@@ -1,8 +1,10 @@
 //! Asks the runner of this machine for its health and its metrics.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
-use serde_json::Value;
+use bytes::Bytes;
+use serde::Deserialize;
 use tiphys_core::metrics_table;
 use tiphys_core::process::metrics;
 use tiphys_net::body::{self, BoxError};
@@ -21,6 +23,28 @@ metrics_table! {
     }
 }
 
+/// The parts of the runner's answer at `/system/status` that the agent reads. An error answer has none of them.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Status {
+    /// The number of usable command files, or `None` if their directory cannot be read.
+    commands: Option<u64>,
+    running_commands: i64,
+    /// The number of commands that have ended since the runner's start, by their result.
+    ended_commands: BTreeMap<String, u64>,
+    sessions_by_state: BTreeMap<String, i64>,
+}
+
+/// The runner's answer at `/system/health`, with the result of each check: `ok`, `unused`, or the text of a problem. An error
+/// answer has none of these fields.
+#[derive(Deserialize)]
+struct Health {
+    commands: Option<String>,
+    journal: Option<String>,
+    /// The result for each provider of sessions, by its name.
+    providers: Option<BTreeMap<String, String>>,
+}
+
 /// Returns the descriptions of these metrics, from which a page of the manual is generated.
 #[cfg(test)]
 pub(crate) fn descriptions() -> Vec<metrics::Description> {
@@ -34,17 +58,16 @@ impl Metrics {
         Self::register(registry)
     }
 
-    /// Replaces the values by those in the runner's answer at `/system/status`.
-    fn set(&self, status: &Value) {
-        let counts = |name: &str| status[name].as_object().into_iter().flatten();
-        self.running.set(status["running_commands"].as_i64().unwrap_or_default());
+    /// Replaces the values by those in the runner's `status`.
+    fn set(&self, status: &Status) {
+        self.running.set(status.running_commands);
         self.ended.reset();
-        for (result, count) in counts("ended_commands") {
-            self.ended.with_label_values(&[result]).inc_by(count.as_u64().unwrap_or_default());
+        for (result, count) in &status.ended_commands {
+            self.ended.with_label_values(&[result]).inc_by(*count);
         }
         self.sessions.reset();
-        for (state, count) in counts("sessions_by_state") {
-            self.sessions.with_label_values(&[state]).set(count.as_i64().unwrap_or_default());
+        for (state, count) in &status.sessions_by_state {
+            self.sessions.with_label_values(&[state]).set(*count);
         }
     }
 }
@@ -57,11 +80,11 @@ pub(super) async fn ask(socket: &Path, metrics: &Metrics) -> Result<Option<Strin
         let request = http::Request::get(format!("http://{HOST}/system/{name}")).body(body::empty())?;
         let answer = runner.send(request).await?.into_body();
         let bytes = body::read_limited(body::boxed(answer), 64 * 1024).await?;
-        Ok::<Value, BoxError>(serde_json::from_slice(&bytes)?)
+        Ok::<Bytes, BoxError>(bytes)
     };
     let asked = async {
-        let status = page("status").await?;
-        let health = page("health").await?;
+        let status: Status = serde_json::from_slice(&page("status").await?)?;
+        let health: Health = serde_json::from_slice(&page("health").await?)?;
         metrics.set(&status);
         let failed = failed_checks(&status, &health)?;
         Ok((!failed.is_empty()).then(|| format!("its runner reports {}", failed.join("; "))))
@@ -75,20 +98,20 @@ pub(super) async fn ask(socket: &Path, metrics: &Metrics) -> Result<Option<Strin
 
 /// Returns `NAME: PROBLEM` for each check in the runner's `health` that has failed: of the command directory, the journal, and
 /// each provider of sessions.
-fn failed_checks(status: &Value, health: &Value) -> Result<Vec<String>, BoxError> {
-    let providers = health["providers"].as_object().ok_or("its answer has no providers")?;
+fn failed_checks(status: &Status, health: &Health) -> Result<Vec<String>, BoxError> {
+    let providers = health.providers.as_ref().ok_or("its answer has no providers")?;
     let mut checks = Vec::new();
     // If the status has the number of commands, their directory is readable. The check can then fail only for a mistake in one
     // file, which stops only its own command.
-    if status["commands"].is_null() {
-        checks.push(("commands", &health["commands"]));
+    if status.commands.is_none() {
+        checks.push(("commands", health.commands.as_deref()));
     }
-    checks.push(("journal", &health["journal"]));
-    checks.extend(providers.iter().map(|(name, result)| (name.as_str(), result)));
+    checks.push(("journal", health.journal.as_deref()));
+    checks.extend(providers.iter().map(|(name, result)| (name.as_str(), Some(result.as_str()))));
 
     let mut failed = Vec::new();
     for (name, result) in checks {
-        match result.as_str() {
+        match result {
             None | Some("ok" | "unused") => {}
             Some(problem) => failed.push(format!("{name}: {problem}")),
         }
