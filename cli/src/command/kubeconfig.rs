@@ -115,10 +115,10 @@ fn is_proxy_url(text: &str) -> bool {
 impl Options {
     /// Returns the agent that the command line names, either as an argument or with `--agent`.
     fn agent(&self, targets: &Targets) -> Result<AgentName, Failure> {
-        match (&self.name, &targets.agent) {
+        match (&self.name, targets.agent()) {
             (Some(name), None) => Ok(name.clone()),
             (None, Some(name)) => {
-                AgentName::new(name.as_str()).map_err(|error| Failure::usage(format!("--agent: {error}")))
+                AgentName::new(name).map_err(|error| Failure::usage(format!("--agent: {error}")))
             }
             (None, None) | (Some(_), Some(_)) => {
                 Err(Failure::usage("one agent must be named").remedy("write `tiphys kubeconfig NAME`"))

@@ -62,10 +62,6 @@ pub(crate) struct Targets {
     /// Use this agent from the local configuration
     #[arg(long = "agent", id = "agent-entry", global = true, value_name = "NAME", value_delimiter = ',')]
     pub(crate) agents: Vec<String>,
-
-    /// The first of them.
-    #[arg(skip)]
-    pub(crate) agent: Option<String>,
     /// File with the local configuration; by default ~/.config/argocd-agent/ctl.conf
     #[arg(long = "config", id = "local-config", global = true, value_name = "FILE")]
     config: Option<PathBuf>,
@@ -122,10 +118,9 @@ impl Targets {
         let mut targets = Self::from_arg_matches(matches)?;
         // Manifests may set variables to empty strings, which count as missing.
         targets.principal.take_if(|name| name.is_empty());
-        targets.agent = targets.agents.first().filter(|name| !name.is_empty()).cloned();
 
         let has_principal_entry = targets.principal.is_some();
-        let has_agent_entry = targets.agent.is_some();
+        let has_agent_entry = targets.agent().is_some();
         for (has_entry, id, value) in [
             (has_principal_entry, "principal_context", &mut targets.principal_context),
             (has_principal_entry, "principal_namespace", &mut targets.principal_namespace),
@@ -142,6 +137,11 @@ impl Targets {
             || targets.kubeconfig.is_some()
             || matches.value_source("principal_context") == Some(ValueSource::CommandLine);
         Ok(targets)
+    }
+
+    /// Returns the first name of `--agent`, for commands that take only one. An empty name counts as missing.
+    pub(crate) fn agent(&self) -> Option<&str> {
+        self.agents.first().map(String::as_str).filter(|name| !name.is_empty())
     }
 
     /// Returns targets with the same clusters, and with `namespace` for both principal and agent.
@@ -168,7 +168,7 @@ impl Targets {
 
     /// Returns the entry of the local configuration that `--agent` names, or `None` without that flag.
     fn agent_entry(&self) -> Result<Option<Component>, Failure> {
-        let Some(name) = &self.agent else { return Ok(None) };
+        let Some(name) = self.agent() else { return Ok(None) };
         self.local()?.entry(Part::Agent, name).map(Some)
     }
 
@@ -209,7 +209,7 @@ impl Targets {
 
     /// Returns true if an option chooses the agent's cluster.
     pub(crate) fn names_agent_cluster(&self) -> bool {
-        self.agent_context.is_some() || self.agent.is_some() || self.agent_kubeconfig.is_some()
+        self.agent_context.is_some() || self.agent().is_some() || self.agent_kubeconfig.is_some()
     }
 
     /// Returns the namespace of an agent that runs on the control plane's own cluster.
