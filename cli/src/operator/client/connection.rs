@@ -41,13 +41,13 @@ pub(super) enum Endpoint {
     Socket(PathBuf),
 }
 
-/// The source of the bearer token for each request.
+/// The source of the bearer token for each request. The clients of several endpoints can share one.
 pub(super) enum Login {
     /// kube adds the token of the kubeconfig.
     Token(AuthLayer),
     /// A credential plugin prints the token. Tiphys runs it itself, because kube's errors quote the plugin's environment
     /// variables.
-    Plugin(Box<PluginToken>),
+    Plugin(Arc<PluginToken>),
 }
 
 /// The connections to one endpoint, which are reused for later requests.
@@ -56,7 +56,7 @@ pub(super) enum Login {
 /// server forbids would not reach the caller as a 403. It also starts a new port-forward while it waits for an idle one.
 struct Pool {
     endpoint: Endpoint,
-    plugin: Option<Box<PluginToken>>,
+    plugin: Option<Arc<PluginToken>>,
     /// Whether a new connection begins with a TLS handshake. It turns false when a handshake fails.
     tries_tls: AtomicBool,
     open: Mutex<Vec<SendRequest<Body>>>,
@@ -67,10 +67,10 @@ impl Endpoint {
     ///
     /// With `may_have_tls`, the first connection finds out whether the server speaks TLS, because not every user may read the
     /// principal's options.
-    pub(super) fn client(self, login: Option<Login>, may_have_tls: bool) -> Client {
+    pub(super) fn client(self, login: Option<&Login>, may_have_tls: bool) -> Client {
         let (login, plugin) = match login {
             Some(Login::Token(layer)) => (Some(layer), None),
-            Some(Login::Plugin(plugin)) => (None, Some(plugin)),
+            Some(Login::Plugin(plugin)) => (None, Some(Arc::clone(plugin))),
             None => (None, None),
         };
         let pool =
@@ -155,7 +155,7 @@ pub(super) fn token_of(user: &AuthInfo) -> AuthInfo {
 pub(super) async fn login(user: &AuthInfo) -> Result<Option<Login>, Failure> {
     if let Some(plugin) = PluginToken::of(user) {
         let header = plugin.header().await.or_fail("cannot use the credentials of the kubeconfig")?;
-        return Ok(header.map(|_| Login::Plugin(Box::new(plugin))));
+        return Ok(header.map(|_| Login::Plugin(Arc::new(plugin))));
     }
     let mut config = Config::new(Uri::from_static("http://localhost"));
     config.auth_info = AuthInfo { exec: None, ..user.clone() };

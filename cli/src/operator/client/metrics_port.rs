@@ -129,15 +129,20 @@ async fn samples(principal: &Server, path: &str, timeout: Duration) -> Result<Ve
 
 /// Returns the metrics port of each pod.
 async fn in_pods(site: &Site, pods: &[PrincipalPod]) -> Result<Vec<Server>, Failure> {
+    // Principals outside pods get no token, so no credential plugin has to run for them.
+    if pods.is_empty() {
+        return Ok(Vec::new());
+    }
+    let login = login(&token_of(&site.config.auth_info)).await?;
+
     let mut found = Vec::new();
     for pod in pods {
         let port = pod.port(site, "metrics-port", "ARGOCD_PRINCIPAL_METRICS_PORT", "metrics").await;
         let port = port.unwrap_or(METRICS_PORT);
         let name = &pod.name;
-        let login = login(&token_of(&site.config.auth_info)).await?;
         let endpoint = Endpoint::Pod { pods: Box::new(site.api()), name: name.clone(), port };
         let may_have_tls = false;
-        let http = endpoint.client(login, may_have_tls);
+        let http = endpoint.client(login.as_ref(), may_have_tls);
         let proxy = PodProxy::new(site.client.clone(), &site.namespace, name, port);
         let port = Port::Metrics { proxy: Some(proxy) };
         found.push(Server { name: format!("principal {name}"), http, port });

@@ -114,9 +114,11 @@ struct WebEndpoint {
 
 /// Returns the web port of each principal of a control plane. Requests to them log in as `user`.
 pub(super) async fn find(site: &Site, user: &AuthInfo) -> Result<Vec<Arc<Server>>, Failure> {
+    let endpoints = web_endpoints(site).await?;
+    let login = login(user).await?;
+
     let mut servers = Vec::new();
-    for WebEndpoint { principal, endpoint, may_have_tls } in web_endpoints(site).await? {
-        let login = login(user).await?;
+    for WebEndpoint { principal, endpoint, may_have_tls } in endpoints {
         let check = match endpoint {
             Endpoint::Pod { .. } => "check your permission to forward ports of its pod",
             Endpoint::OutsidePods(_) | Endpoint::Socket(_) => "check that it serves",
@@ -124,7 +126,7 @@ pub(super) async fn find(site: &Site, user: &AuthInfo) -> Result<Vec<Arc<Server>
         servers.push(Arc::new(Server {
             name: format!("principal {principal}"),
             port: Port::Web { has_token: login.is_some(), remedy: format!("{check}, {BY_URL}") },
-            http: endpoint.client(login, may_have_tls),
+            http: endpoint.client(login.as_ref(), may_have_tls),
         }));
     }
     Ok(servers)
