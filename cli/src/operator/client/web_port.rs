@@ -107,8 +107,8 @@ pub(super) async fn probe(server: Arc<Server>, path: &str) -> Result<Arc<Server>
 /// The web port of one principal, before a client is made for it.
 struct WebEndpoint {
     principal: String,
-    /// Whether the port may speak TLS, so that the first connection has to try a handshake.
     endpoint: Endpoint,
+    /// Whether the port may speak TLS, so that the first connection has to try a handshake.
     may_have_tls: bool,
 }
 
