@@ -142,7 +142,7 @@ complain 'docs/src/protocol.md lists every feature' "$(
 
 # The lines of product code, as FILE:NUMBER:TEXT. A file's own module of tests is its last item.
 product_lines() {
-  printf '%s\n' "${production[@]}" | grep -E '^(agent|principal|shared|cli)/(.*/)?src/' | grep -v '^cli/src/command/reference' |
+  printf '%s\n' "${production[@]}" | grep -E '^(agent|principal|shared|cli)/(.*/)?src/' |
     xargs awk 'FNR == 1 { in_tests = 0 } /^mod tests \{/ { in_tests = 1 } !in_tests { print FILENAME ":" FNR ":" $0 }'
 }
 in_product() { product_lines | grep -E "$1" || [ $? -eq 1 ]; }

@@ -1,12 +1,8 @@
 //! Generates the book's page of chart values from the comments in each `values.yaml`.
 
-use std::fmt::Write as _;
-
 use serde_json::Value;
 
-use super::{keep, markdown, root};
-
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/src/chart-values.md");
+use super::{keep, markdown, read};
 
 const HEAD: &str = "\
 # Helm chart values
@@ -15,67 +11,116 @@ Generated from each chart's `values.yaml` (`make generate`). [Install](install.m
 [Parameters](parameters.md) lists the keys that `params` takes.
 ";
 
+const TABLE_HEAD: &str = "\n| value | default | description |\n|---|---|---|\n";
+
+/// A key of a map in `values.yaml`.
 struct Key<'a> {
+    /// The names of the maps above the key, followed by its own.
     path: Vec<&'a str>,
-    /// The comment lines directly above the key, joined.
+    /// The comment lines directly above the key, joined. The text is empty if it has none.
     comment: String,
+    default: &'a Value,
 }
 
-/// The keys of all maps in the file's order, except those within lists. Expects an indentation of two spaces.
-fn keys<'a>(text: &'a str, values: &Value) -> Vec<Key<'a>> {
-    let (mut keys, mut path, mut comment) = (Vec::new(), Vec::new(), Vec::new());
+/// The error for a value that no row would show, because it lacks a comment.
+#[derive(Debug, thiserror::Error)]
+#[error("write a comment above the value {name}")]
+struct MissingComment {
+    name: String,
+}
+
+impl Key<'_> {
+    /// Returns the key's name as `helm --set` takes it.
+    fn name(&self) -> String {
+        let parts: Vec<String> = self.path.iter().map(|part| part.replace('.', "\\.")).collect();
+        parts.join(".")
+    }
+
+    fn has_comment(&self) -> bool {
+        !self.comment.is_empty()
+    }
+
+    fn is_below(&self, other: &Self) -> bool {
+        self.path.len() > other.path.len() && self.path.starts_with(&other.path)
+    }
+
+    /// Returns true if a key below this one has a comment, and so a row of its own.
+    fn is_group(&self, all: &[Self]) -> bool {
+        all.iter().any(|key| key.has_comment() && key.is_below(self))
+    }
+
+    /// Returns true if the row of a key above this one shows it as a part of its default.
+    fn is_shown_above(&self, all: &[Self]) -> bool {
+        all.iter().any(|key| self.is_below(key) && key.has_comment() && !key.is_group(all))
+    }
+}
+
+/// Returns the keys of all maps in the order of the file, except those within lists. `values` is the parsed `text`, which must
+/// be indented by two spaces for each level.
+fn keys<'a>(text: &'a str, values: &'a Value) -> Vec<Key<'a>> {
+    let mut keys = Vec::new();
+    let mut path = Vec::new();
+    let mut comment_lines = Vec::new();
     for line in text.lines() {
         let content = line.trim_start();
         if let Some(words) = content.strip_prefix('#') {
-            comment.push(words.trim());
+            comment_lines.push(words.trim());
             continue;
         }
-        let comment = std::mem::take(&mut comment).join(" ");
+        let comment = comment_lines.join(" ");
+        comment_lines.clear();
+
         let Some((name, _)) = content.split_once(':') else { continue };
-        path.truncate((line.len() - content.len()) / 2);
+        let indentation = line.len() - content.len();
+        path.truncate(indentation / 2);
         path.push(name);
-        if lookup(values, &path).is_some() {
-            keys.push(Key { path: path.clone(), comment });
+        // The lookup finds nothing for a line within a list.
+        if let Some(default) = lookup(values, &path) {
+            keys.push(Key { path: path.clone(), comment, default });
         }
     }
     keys
 }
 
 fn lookup<'a>(values: &'a Value, path: &[&str]) -> Option<&'a Value> {
-    path.iter().try_fold(values, |value, name| value.get(name))
+    let mut value = values;
+    for name in path {
+        value = value.get(*name)?;
+    }
+    Some(value)
 }
 
-/// Turns each `docs/src/PAGE.md` into a link.
+/// Turns each `docs/src/PAGE.md` in a comment into a link.
 fn with_links(comment: &str) -> String {
-    let words = comment.split(' ').map(|word| {
-        let Some(rest) = word.strip_prefix("docs/src/") else { return word.to_owned() };
-        let page = rest.trim_end_matches(['.', ',', ';']);
-        format!("[{page}]({page}){}", &rest[page.len()..])
-    });
-    words.collect::<Vec<_>>().join(" ")
+    let mut words = Vec::new();
+    for word in comment.split(' ') {
+        match word.strip_prefix("docs/src/") {
+            Some(rest) => {
+                let page = rest.trim_end_matches(['.', ',', ';']);
+                let punctuation = &rest[page.len()..];
+                words.push(format!("[{page}]({page}){punctuation}"));
+            }
+            None => words.push(word.to_owned()),
+        }
+    }
+    words.join(" ")
 }
 
-/// A row for each key with a comment. If no key below it has one, the row shows them all as its default.
-///
-/// # Errors
-/// The name of a value that no row would show.
-fn rows(text: &str) -> Result<String, String> {
+/// Returns a row for each key with a comment in the `text` of a `values.yaml`. If no key below it has a comment, the row shows
+/// them all as its default.
+fn rows(text: &str) -> Result<String, MissingComment> {
     let values: Value = serde_saphyr::from_str(text).unwrap();
     let keys = keys(text, &values);
-    let described = || keys.iter().filter(|key| !key.comment.is_empty());
-    let is_group = |path: &[&str]| described().any(|key| key.path != path && key.path.starts_with(path));
     let mut rows = String::new();
-    for Key { path, comment } in &keys {
-        // As `helm --set` takes it.
-        let name = path.iter().map(|part| part.replace('.', "\\.")).collect::<Vec<_>>().join(".");
-        if !comment.is_empty() {
-            let value = lookup(&values, path).unwrap();
-            let default = if is_group(path) { String::new() } else { format!("`{value}`") };
-            _ = writeln!(rows, "| `{name}` | {default} | {} |", with_links(&markdown(comment)));
-        } else if !is_group(path)
-            && !described().any(|key| path.starts_with(&key.path) && !is_group(&key.path))
-        {
-            return Err(name);
+    for key in &keys {
+        let name = key.name();
+        let is_group = key.is_group(&keys);
+        if key.has_comment() {
+            let default = if is_group { String::new() } else { format!("`{}`", key.default) };
+            let description = with_links(&markdown(&key.comment));
+            rows.push_str(&format!("| `{name}` | {default} | {description} |\n"));
+        } else if !is_group && !key.is_shown_above(&keys) {
+            return Err(MissingComment { name });
         }
     }
     Ok(rows)
@@ -85,13 +130,11 @@ fn rows(text: &str) -> Result<String, String> {
 fn book_lists_all_chart_values() {
     let mut page = HEAD.to_owned();
     for chart in ["tiphys-principal", "tiphys-agent"] {
-        let text =
-            std::fs::read_to_string(root().join(format!("manifests/helm/{chart}/values.yaml"))).unwrap();
-        let rows =
-            rows(&text).unwrap_or_else(|name| panic!("{chart}: write a comment above the value {name}"));
-        _ = write!(page, "\n## {chart}\n\n| value | default | description |\n|---|---|---|\n{rows}");
+        let text = read(&format!("manifests/helm/{chart}/values.yaml"));
+        let rows = rows(&text).unwrap_or_else(|error| panic!("{chart}: {error}"));
+        page.push_str(&format!("\n## {chart}\n{TABLE_HEAD}{rows}"));
     }
-    keep(PAGE, &page);
+    keep("docs/src/chart-values.md", &page);
 }
 
 #[test]
@@ -100,6 +143,6 @@ fn chart_value_needs_own_or_parents_comment() {
         rows("# Both.\na:\n  b: 1\n  c:\n    - d: 2\n").unwrap(),
         "| `a` | `{\"b\":1,\"c\":[{\"d\":2}]}` | Both. |\n"
     );
-    assert_eq!(rows("a:\n  # One.\n  b: 1\n  c: 2\n").unwrap_err(), "a.c");
-    assert_eq!(rows("# Not about a.\n\na: 1\n").unwrap_err(), "a");
+    assert_eq!(rows("a:\n  # One.\n  b: 1\n  c: 2\n").unwrap_err().name, "a.c");
+    assert_eq!(rows("# Not about a.\n\na: 1\n").unwrap_err().name, "a");
 }

@@ -1,13 +1,9 @@
 //! Generates the book's page of `validate`'s checks.
 
-use std::fmt::Write as _;
-
 use strum::{EnumMessage as _, IntoEnumIterator as _};
 
 use super::{keep, markdown};
 use crate::command::validate::check::Check;
-
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/src/checks.md");
 
 const HEAD: &str = "\
 # Checks of validate
@@ -24,7 +20,8 @@ fn book_lists_all_checks() {
     let mut page = HEAD.to_owned();
     for check in Check::iter() {
         assert_eq!(serde_json::to_value(check).unwrap(), check.id());
-        _ = writeln!(page, "| `{}` | {} |", check.id(), markdown(check.get_documentation().unwrap()));
+        let finding = markdown(check.get_documentation().unwrap());
+        page.push_str(&format!("| `{}` | {finding} |\n", check.id()));
     }
-    keep(PAGE, &page);
+    keep("docs/src/checks.md", &page);
 }

@@ -1,15 +1,11 @@
 //! Generates the book's page of commands and flags.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 
 use clap::{Arg, Command};
-use tiphys_core::process::options;
 
-use super::{DAEMONS, keep, markdown};
+use super::{DAEMONS, default_of, definition, escape_bars, keep, markdown, variable_of};
 use crate::command::Program;
-
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/src/cli-reference.md");
 
 const HEAD: &str = "\
 # CLI reference
@@ -21,124 +17,220 @@ and how to select clusters.
 |---|---|
 ";
 
-const TABLE: &str = "\n| flag | default | description |\n|---|---|---|\n";
+const TABLE_HEAD: &str = "\n| flag | default | description |\n|---|---|---|\n";
 
-/// A flag that is the same in this many commands is described once.
+/// A flag that is the same in at least this many commands is described once, among the common flags.
 const COMMON_FROM: usize = 10;
 
-/// In alphabetical order.
-fn subcommands(command: &Command) -> impl Iterator<Item = &Command> {
-    let visible =
-        command.get_subcommands().filter(|below| !below.is_hide_set() && below.get_name() != "help");
-    visible.map(|below| (below.get_name(), below)).collect::<BTreeMap<_, _>>().into_values()
+/// The suffix that clap prints behind a boolean option. The page leaves it out, and shows the option as a switch.
+const OPTIONAL_BOOLEAN: &str = "[=<BOOL>]";
+
+/// The row of each common flag, by the flag's long name.
+type CommonFlags<'a> = BTreeMap<&'a str, String>;
+
+/// Returns the visible commands directly below `command`, in alphabetical order.
+fn subcommands(command: &Command) -> Vec<&Command> {
+    let mut visible: Vec<&Command> = command
+        .get_subcommands()
+        .filter(|below| !below.is_hide_set() && below.get_name() != "help")
+        .collect();
+    visible.sort_by_key(|below| below.get_name());
+    visible
 }
 
-/// All visible commands below `command`, each followed by its own.
+/// Returns all visible commands below `command`, each followed by its own.
 fn descendants(command: &Command) -> Vec<&Command> {
-    subcommands(command).flat_map(|below| [vec![below], descendants(below)].concat()).collect()
+    let mut all = Vec::new();
+    for below in subcommands(command) {
+        all.push(below);
+        all.extend(descendants(below));
+    }
+    all
 }
 
-fn name(command: &Command) -> &str {
+/// Returns all words of a command, such as `tiphys agent add`. clap knows them once the program's definition is built.
+fn full_name(command: &Command) -> &str {
     command.get_bin_name().unwrap()
 }
 
-fn is_daemon(command: &Command) -> bool {
-    DAEMONS.iter().any(|path| name(command) == format!("tiphys {path}"))
+/// Returns the anchor of a command's heading.
+fn anchor(command: &Command) -> String {
+    full_name(command).replace(' ', "-")
 }
 
-/// Flags and positional arguments. Those of a mere group are listed with its commands, those of a daemon in options.md.
-fn arguments(command: &Command) -> impl Iterator<Item = &Arg> {
+fn is_daemon(command: &Command) -> bool {
+    DAEMONS.iter().any(|path| full_name(command) == format!("tiphys {path}"))
+}
+
+/// Returns the flags and positional arguments that a command's section lists. Those of a mere group are listed with its
+/// commands instead, and those of a daemon in options.md.
+fn arguments(command: &Command) -> Vec<&Arg> {
     // `tiphys agent` takes the flags of `tiphys agent run`, too.
     let runs_daemon = is_daemon(command) || command.find_subcommand("run").is_some_and(is_daemon);
-    let has_own = !command.is_subcommand_required_set() && !runs_daemon;
-    command.get_arguments().filter(move |arg| has_own && !arg.is_hide_set() && arg.get_id() != "help")
+    if runs_daemon || command.is_subcommand_required_set() {
+        return Vec::new();
+    }
+    command.get_arguments().filter(|arg| !arg.is_hide_set() && arg.get_id() != "help").collect()
+}
+
+/// Returns true if a flag is usually written without a value.
+fn is_switch(arg: &Arg) -> bool {
+    arg.to_string().ends_with(OPTIONAL_BOOLEAN) || !arg.get_action().takes_values()
 }
 
 fn row(arg: &Arg) -> String {
-    let written = arg.to_string();
-    let is_switch = written.ends_with("[=<BOOL>]") || !arg.get_action().takes_values();
-    let short = arg.get_short().map(|short| format!("-{short}, ")).unwrap_or_default();
-    let flag = format!("{short}{}", written.trim_end_matches("[=<BOOL>]")).replace('|', "\\|");
-    let defaults: Vec<_> = arg.get_default_values().iter().map(|value| value.to_string_lossy()).collect();
-    let default = match defaults.join(",").as_str() {
-        "" => String::new(),
-        "false" if is_switch => String::new(),
-        default => format!("`{default}`"),
-    };
-    let help = arg.get_long_help().or_else(|| arg.get_help()).map(ToString::to_string).unwrap_or_default();
-    let mut parts = vec![markdown(help.trim_end_matches('.'))];
-    let possible = arg.get_possible_values();
-    if !is_switch && !possible.is_empty() && !arg.is_hide_possible_values_set() {
-        let values = possible.iter().filter(|value| !value.is_hide_set()).map(|value| {
-            let help = value.get_help().map(|help| format!(" ({})", markdown(&help.to_string())));
-            format!("`{}`{}", value.get_name(), help.unwrap_or_default())
-        });
-        parts.push(format!("One of {}", values.collect::<Vec<_>>().join(", ")));
-    }
-    parts.extend(
-        arg.get_visible_aliases()
-            .filter(|aliases| !aliases.is_empty())
-            .map(|aliases| format!("Also `--{}`", aliases.join("`, `--"))),
-    );
-    parts.extend(arg.get_env().map(|name| format!("Environment variable: `{}`", name.to_string_lossy())));
-    format!("| `{flag}` | {default} | {} |\n", parts.join(". "))
+    format!("| `{}` | {} | {} |\n", flag_cell(arg), default_cell(arg), description_cell(arg))
 }
 
-/// The row of each common flag, by its name. If a name has several meanings, the most frequent one is common.
-fn common_flags<'a>(commands: &[&'a Command]) -> BTreeMap<&'a str, String> {
-    let mut counts = BTreeMap::new();
-    for arg in commands.iter().flat_map(|command| arguments(command)) {
-        if let Some(long) = arg.get_long() {
-            *counts.entry((long, row(arg))).or_insert(0) += 1;
+/// Returns the way in which an argument is written, such as `-o, --output <FORMAT>`.
+fn flag_cell(arg: &Arg) -> String {
+    let short = arg.get_short().map(|short| format!("-{short}, ")).unwrap_or_default();
+    let long_with_value = arg.to_string();
+    escape_bars(&format!("{short}{}", long_with_value.trim_end_matches(OPTIONAL_BOOLEAN)))
+}
+
+/// Returns the default of an argument as a code span. The cell is empty if it has none, or is a switch that is off.
+fn default_cell(arg: &Arg) -> String {
+    let default = default_of(arg).unwrap_or_default();
+    if default.is_empty() || (default == "false" && is_switch(arg)) {
+        return String::new();
+    }
+    format!("`{default}`")
+}
+
+/// Returns the help of an argument, followed by a sentence each for its possible values, its aliases and its variable.
+fn description_cell(arg: &Arg) -> String {
+    let help = arg.get_long_help().or_else(|| arg.get_help()).map(ToString::to_string).unwrap_or_default();
+    let mut sentences = vec![markdown(help.trim_end_matches('.'))];
+    if let Some(values) = possible_values(arg) {
+        sentences.push(format!("One of {values}"));
+    }
+    let aliases = arg.get_visible_aliases().unwrap_or_default();
+    if !aliases.is_empty() {
+        sentences.push(format!("Also {}", long_flags(&aliases)));
+    }
+    if let Some(variable) = variable_of(arg) {
+        sentences.push(format!("Environment variable: `{variable}`"));
+    }
+    sentences.join(". ")
+}
+
+/// Lists the visible values that an argument accepts, each with its help. Returns `None` for a switch, and for an argument
+/// that names no values or hides them.
+fn possible_values(arg: &Arg) -> Option<String> {
+    let values = arg.get_possible_values();
+    if values.is_empty() || is_switch(arg) || arg.is_hide_possible_values_set() {
+        return None;
+    }
+    let mut entries = Vec::new();
+    for value in values.iter().filter(|value| !value.is_hide_set()) {
+        let name = value.get_name();
+        match value.get_help() {
+            Some(help) => entries.push(format!("`{name}` ({})", markdown(&help.to_string()))),
+            None => entries.push(format!("`{name}`")),
         }
     }
-    let mut common: Vec<_> = counts.into_iter().filter(|(_, count)| *count >= COMMON_FROM).collect();
-    common.sort_by_key(|(_, count)| *count);
-    common.into_iter().map(|(flag, _)| flag).collect()
+    Some(entries.join(", "))
 }
 
-fn section(page: &mut String, command: &Command, common: &BTreeMap<&str, String>) {
-    let name = name(command);
-    let level = if name.matches(' ').count() == 1 { "##" } else { "###" };
-    let about = command.get_long_about().or_else(|| command.get_about()).unwrap();
-    _ = writeln!(page, "\n{level} {name}\n\n{}.", markdown(about.to_string().trim_end_matches('.')));
+/// Writes each name as a long flag in a code span, and separates them by commas.
+fn long_flags(names: &[&str]) -> String {
+    let spans: Vec<String> = names.iter().map(|name| format!("`--{name}`")).collect();
+    spans.join(", ")
+}
+
+/// Finds the flags whose row is the same in at least [`COMMON_FROM`] commands. If a name has several such rows, the most
+/// frequent one is the common one.
+fn common_flags<'a>(commands: &[&'a Command]) -> CommonFlags<'a> {
+    let mut counts: BTreeMap<(&'a str, String), usize> = BTreeMap::new();
+    for &command in commands {
+        for arg in arguments(command) {
+            if let Some(long) = arg.get_long() {
+                *counts.entry((long, row(arg))).or_default() += 1;
+            }
+        }
+    }
+
+    let mut rarest_first: Vec<_> = counts.into_iter().collect();
+    rarest_first.sort_by_key(|(_, count)| *count);
+    let mut common = CommonFlags::new();
+    for ((long, row), count) in rarest_first {
+        if count >= COMMON_FROM {
+            common.insert(long, row);
+        }
+    }
+    common
+}
+
+/// Returns the section of one command: its description, usage, flags and examples.
+fn section(command: &Command, common: &CommonFlags<'_>) -> String {
+    let name = full_name(command);
+    let is_top_level = name.matches(' ').count() == 1;
+    let level = if is_top_level { "##" } else { "###" };
+    let about = command.get_long_about().or_else(|| command.get_about()).unwrap().to_string();
+    let mut section = format!("\n{level} {name}\n\n{}.\n", markdown(about.trim_end_matches('.')));
+
     if !command.is_subcommand_required_set() {
-        _ = writeln!(page, "\n```text\n{}\n```", command.clone().render_usage());
+        section.push_str(&text_block(&command.clone().render_usage().to_string()));
     }
     if is_daemon(command) {
-        _ = writeln!(page, "\n[Options](options.md#{}) lists its flags.", name.replace(' ', "-"));
+        section.push_str(&format!("\n[Options](options.md#{}) lists its flags.\n", anchor(command)));
     }
-    let (shared, own): (Vec<&Arg>, Vec<&Arg>) =
-        arguments(command).partition(|arg| arg.get_long().and_then(|it| common.get(it)) == Some(&row(arg)));
-    if !own.is_empty() {
-        page.push_str(TABLE);
-        page.extend(own.into_iter().map(row));
-    }
-    if !shared.is_empty() {
-        let names: Vec<_> = shared.into_iter().filter_map(Arg::get_long).collect();
-        _ = writeln!(page, "\n[Common flags](#common-flags): `--{}`.", names.join("`, `--"));
-    }
+    section.push_str(&flags(command, common));
     if let Some(examples) = command.get_after_long_help().or_else(|| command.get_after_help()) {
-        _ = writeln!(page, "\n```text\n{}\n```", examples.to_string().trim_end());
+        section.push_str(&text_block(examples.to_string().trim_end()));
     }
+    section
+}
+
+/// Returns a table of a command's own arguments, followed by a line with the names of its common flags.
+fn flags(command: &Command, common: &CommonFlags<'_>) -> String {
+    let mut own_rows = String::new();
+    let mut common_names = Vec::new();
+    for arg in arguments(command) {
+        let row = row(arg);
+        match arg.get_long() {
+            Some(long) if common.get(long) == Some(&row) => common_names.push(long),
+            _ => own_rows.push_str(&row),
+        }
+    }
+
+    let mut text = String::new();
+    if !own_rows.is_empty() {
+        text.push_str(TABLE_HEAD);
+        text.push_str(&own_rows);
+    }
+    if !common_names.is_empty() {
+        text.push_str(&format!("\n[Common flags](#common-flags): {}.\n", long_flags(&common_names)));
+    }
+    text
+}
+
+fn text_block(text: &str) -> String {
+    format!("\n```text\n{text}\n```\n")
 }
 
 #[test]
 fn book_lists_all_commands() {
-    let mut root = options::prepare(Program::Tiphys.command());
-    root.build();
+    let mut program = definition(Program::Tiphys);
+    program.build();
+
     let mut page = HEAD.to_owned();
-    for command in subcommands(&root) {
-        let (name, about) = (name(command), markdown(&command.get_about().unwrap().to_string()));
-        _ = writeln!(page, "| [{name}](#{}) | {about} |", name.replace(' ', "-"));
+    for command in subcommands(&program) {
+        let about = markdown(&command.get_about().unwrap().to_string());
+        page.push_str(&format!("| [{}](#{}) | {about} |\n", full_name(command), anchor(command)));
     }
-    let commands = descendants(&root);
+
+    let commands = descendants(&program);
     let common = common_flags(&commands);
     page.push_str("\n## Common flags\n\nEach command below says which of these it takes.\n");
-    page.push_str(TABLE);
-    page.extend(common.values().map(String::as_str));
-    for command in commands {
-        section(&mut page, command, &common);
+    page.push_str(TABLE_HEAD);
+    for row in common.values() {
+        page.push_str(row);
     }
-    keep(PAGE, &page);
+
+    for command in commands {
+        page.push_str(&section(command, &common));
+    }
+    keep("docs/src/cli-reference.md", &page);
 }

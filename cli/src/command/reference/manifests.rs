@@ -2,159 +2,212 @@
 //! each environment variable, and the permissions for the synchronised kinds.
 
 use std::any::TypeId;
-use std::fmt::Write as _;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::{Arg, Command};
 use serde_json::{Map, Value, json};
 use tiphys_core::model::resource::GROUP;
 use tiphys_core::model::{Kind, Mode};
-use tiphys_core::process::options;
 
-use super::super::Program;
-use super::super::validate::permissions::{self, Need};
-use super::{keep, root};
+use super::{definition, help_of, keep, read, value_names, variable_of};
+use crate::command::Program;
+use crate::command::validate::permissions::{self, Need};
 
 const SIDES: [&str; 2] = ["principal", "agent"];
-/// Set from Argo CD's own Secret instead of the ConfigMap.
-const REDIS_PASSWORD: &str = "REDIS_PASSWORD";
-/// No ConfigMap should hold it: the chart mounts a Secret as a file.
-const KAFKA_PASSWORD: &str = "TIPHYS_PRINCIPAL_KAFKA_PASSWORD";
-/// Set from the pod's address instead of the ConfigMap.
-const PEER_HOST: &str = "TIPHYS_PRINCIPAL_PEER_HOST";
 
+/// The environment variables that get no key in the ConfigMap.
+const WITHOUT_KEY: [&str; 3] = [
+    // The password of Redis is set from Argo CD's own Secret.
+    "REDIS_PASSWORD",
+    // No ConfigMap should hold the password for Kafka, so the chart mounts a Secret as a file.
+    "TIPHYS_PRINCIPAL_KAFKA_PASSWORD",
+    // The host at which other principals reach this one is set from the pod's address.
+    "TIPHYS_PRINCIPAL_PEER_HOST",
+];
+
+const HEAD: &str = "\
+# Parameters in manifests
+
+Generated from the binary (`make generate`). Manifests and charts read each option from a
+key of the ConfigMap `argocd-agent-params`. Keys that argocd-agent's manifests also have are the same.
+[Options](options.md) describes each option. The Redis password comes from the Secret `argocd-redis`, key `auth`.
+";
+
+const TABLE_HEAD: &str = "\n| key | option | environment variable |\n|---|---|---|\n";
+
+/// The beginning of a container's list `env`, with the one variable that comes from a Secret.
+const ENVIRONMENT_HEAD: &str = "\
+# Made from the options: make generate
+- name: REDIS_PASSWORD
+  valueFrom:
+    secretKeyRef: {name: argocd-redis, key: auth, optional: true}";
+
+/// The regular expression for a duration: a plain number, or numbers with units as in `1h30m`.
+const DURATION_PATTERN: &str = "^([0-9]+|([0-9]+([.][0-9]+)?(ns|us|ms|s|m|h))*)$";
+
+/// An option that the manifests set from a key of the ConfigMap, through its environment variable.
 struct Parameter<'a> {
     variable: String,
     key: String,
     arg: &'a Arg,
 }
 
-/// The key for a variable in argocd-agent's manifests.
-fn upstream_key(side: &str, variable: &str) -> Option<&'static str> {
-    include_str!("../upstream-parameters.txt").lines().filter(|line| !line.starts_with('#')).find_map(
-        |line| {
-            let mut fields = line.split(' ');
-            (fields.next() == Some(side) && fields.next() == Some(variable)).then(|| fields.next()).flatten()
-        },
-    )
+/// A key that argocd-agent's manifests have, with the variable that it sets at the principal or the agent.
+struct UpstreamParameter {
+    side: &'static str,
+    variable: &'static str,
+    key: &'static str,
 }
 
-/// The key for a variable: argocd-agent's, or else one derived from the variable's name.
-fn key(side: &str, variable: &str) -> String {
-    upstream_key(side, variable).map_or_else(
-        || {
-            let words = variable.trim_start_matches("ARGOCD_").trim_start_matches("TIPHYS_").to_lowercase();
-            let words = words.trim_start_matches(&format!("{side}_")).replace('_', "-");
-            format!("{side}.{words}")
-        },
-        str::to_owned,
-    )
-}
-
-fn parameters<'a>(command: &'a Command, side: &str) -> Vec<Parameter<'a>> {
-    let with_variable = command.get_arguments().filter_map(|arg| Some((arg.get_env()?.to_str()?, arg)));
-    with_variable
-        .filter(|(variable, _)| ![REDIS_PASSWORD, KAFKA_PASSWORD, PEER_HOST].contains(variable))
-        .map(|(variable, arg)| Parameter { variable: variable.to_owned(), key: key(side, variable), arg })
-        .collect()
-}
-
-/// The list `env` of a container.
-fn environment(parameters: &[Parameter<'_>]) -> String {
-    let mut text = String::from(
-        "# Made from the options: make generate\n\
-         - name: REDIS_PASSWORD\n  valueFrom:\n    secretKeyRef: {name: argocd-redis, key: auth, optional: true}\n",
-    );
-    for Parameter { variable, key, .. } in parameters {
-        _ = write!(
-            text,
-            "- name: {variable}\n  valueFrom:\n    \
-             configMapKeyRef: {{name: argocd-agent-params, key: {key}, optional: true}}\n"
-        );
+fn upstream_parameters() -> Vec<UpstreamParameter> {
+    let mut parameters = Vec::new();
+    for line in include_str!("../upstream-parameters.txt").lines().filter(|line| !line.starts_with('#')) {
+        let fields: Vec<&'static str> = line.split(' ').collect();
+        let [side, variable, key] = fields[..] else { panic!("{line:?} has not three fields") };
+        parameters.push(UpstreamParameter { side, variable, key });
     }
-    text.truncate(text.trim_end().len());
-    text
+    parameters
 }
 
-/// JSON Schema for a parameter's value. An empty string selects the default, as in the ConfigMap.
-fn schema(arg: &Arg) -> Value {
-    let kind = arg.get_value_parser().type_id();
-    let named: Vec<String> =
-        arg.get_possible_values().iter().map(|value| value.get_name().to_owned()).collect();
-    let number = |largest: Option<u64>| {
-        let mut integer = json!({"type": "integer", "minimum": 0});
-        if let Some(largest) = largest {
-            integer["maximum"] = largest.into();
+/// Returns the key for a variable: that of argocd-agent, or else one that is derived from the variable's name. For example,
+/// `TIPHYS_PRINCIPAL_WEB_PORT` gives `principal.web-port`.
+fn key_of(side: &str, variable: &str) -> String {
+    for upstream in upstream_parameters() {
+        if upstream.side == side && upstream.variable == variable {
+            return upstream.key.to_owned();
         }
-        json!({"anyOf": [integer, {"type": "string", "pattern": "^[0-9]*$"}]})
-    };
-    let mut schema = if kind == TypeId::of::<bool>() {
-        json!({"enum": [true, false, "true", "false", ""]})
-    } else if !named.is_empty() {
-        json!({"enum": named.into_iter().chain([String::new()]).collect::<Vec<_>>()})
-    } else if kind == TypeId::of::<u16>() {
-        number(Some(u16::MAX.into()))
-    } else if [TypeId::of::<u32>(), TypeId::of::<u64>(), TypeId::of::<usize>()].iter().any(|one| kind == *one)
-    {
-        number(None)
-    } else if kind == TypeId::of::<Duration>() {
-        let pattern = "^([0-9]+|([0-9]+([.][0-9]+)?(ns|us|ms|s|m|h))*)$";
-        json!({"anyOf": [{"type": "integer", "minimum": 0}, {"type": "string", "pattern": pattern}]})
+    }
+    let without_product = variable.trim_start_matches("ARGOCD_").trim_start_matches("TIPHYS_").to_lowercase();
+    let without_side = without_product.trim_start_matches(&format!("{side}_")).replace('_', "-");
+    format!("{side}.{without_side}")
+}
+
+/// Returns the parameters of the command `side` of `program`, in the order of its options.
+fn parameters<'a>(program: &'a Command, side: &str) -> Vec<Parameter<'a>> {
+    let mut parameters = Vec::new();
+    for arg in program.find_subcommand(side).unwrap().get_arguments() {
+        if let Some(variable) = variable_of(arg)
+            && !WITHOUT_KEY.contains(&variable.as_str())
+        {
+            let key = key_of(side, &variable);
+            parameters.push(Parameter { variable, key, arg });
+        }
+    }
+    parameters
+}
+
+/// Returns the list `env` of a container in YAML, without a line break at its end.
+fn environment(parameters: &[Parameter<'_>]) -> String {
+    let mut lines = vec![ENVIRONMENT_HEAD.to_owned()];
+    for Parameter { variable, key, .. } in parameters {
+        lines.push(format!("- name: {variable}"));
+        lines.push("  valueFrom:".to_owned());
+        lines.push(format!("    configMapKeyRef: {{name: argocd-agent-params, key: {key}, optional: true}}"));
+    }
+    lines.join("\n")
+}
+
+/// Returns true if clap parses the value of an option as a `T`.
+fn has_type<T: 'static>(arg: &Arg) -> bool {
+    arg.get_value_parser().type_id() == TypeId::of::<T>()
+}
+
+/// Returns the JSON Schema for the value of an option. Each schema also allows an empty string, which selects the default, as
+/// it does in the ConfigMap.
+fn value_schema(arg: &Arg) -> Value {
+    if has_type::<bool>(arg) {
+        return json!({"enum": [true, false, "true", "false", ""]});
+    }
+    let mut names = value_names(arg);
+    if !names.is_empty() {
+        names.push(String::new());
+        return json!({"enum": names});
+    }
+
+    let digits = json!({"type": "string", "pattern": "^[0-9]*$"});
+    if has_type::<u16>(arg) {
+        json!({"anyOf": [{"type": "integer", "minimum": 0, "maximum": u16::MAX}, digits]})
+    } else if has_type::<u32>(arg) || has_type::<u64>(arg) || has_type::<usize>(arg) {
+        json!({"anyOf": [{"type": "integer", "minimum": 0}, digits]})
+    } else if has_type::<Duration>(arg) {
+        json!({"anyOf": [{"type": "integer", "minimum": 0}, {"type": "string", "pattern": DURATION_PATTERN}]})
     } else {
         json!({"type": "string"})
-    };
-    schema["description"] = arg.get_help().map(ToString::to_string).unwrap_or_default().into();
-    schema
+    }
 }
 
-/// The chart's schema with its list of parameters replaced.
-fn with_parameters(chart: &str, parameters: &[Parameter<'_>]) -> String {
-    let mut whole: Value = serde_json::from_str(chart).unwrap();
-    let properties: Map<String, Value> =
-        parameters.iter().map(|parameter| (parameter.key.clone(), schema(parameter.arg))).collect();
-    whole["properties"]["params"]["properties"] = properties.into();
+/// Returns the text of a chart's `values.schema.json`, in which the properties of `params` are replaced by `parameters`.
+fn with_parameters(chart_schema: &str, parameters: &[Parameter<'_>]) -> String {
+    let mut properties = Map::new();
+    for parameter in parameters {
+        let mut schema = value_schema(parameter.arg);
+        schema["description"] = Value::String(help_of(parameter.arg));
+        properties.insert(parameter.key.clone(), schema);
+    }
+    let mut whole: Value = serde_json::from_str(chart_schema).unwrap();
+    whole["properties"]["params"]["properties"] = Value::Object(properties);
     serde_json::to_string_pretty(&whole).unwrap() + "\n"
 }
 
-fn page() -> String {
-    let program = options::prepare(Program::Tiphys.command());
-    let mut text = String::from(
-        "# Parameters in manifests\n\nGenerated from the binary (`make generate`). \
-         Manifests and charts read each option from a\nkey of the ConfigMap `argocd-agent-params`. Keys that argocd-agent's \
-         manifests also have are the same.\n[Options](options.md) describes each option. The Redis password comes from the \
-         Secret `argocd-redis`, key `auth`.\n",
-    );
-    for side in SIDES {
-        _ = write!(text, "\n## {side}\n\n| key | option | environment variable |\n|---|---|---|\n");
-        for Parameter { variable, key, arg } in parameters(program.find_subcommand(side).unwrap(), side) {
-            _ = writeln!(text, "| `{key}` | `--{}` | `{variable}` |", arg.get_long().unwrap_or_default());
-        }
+/// Returns the section of parameters.md for the principal or the agent.
+fn section(side: &str, parameters: &[Parameter<'_>]) -> String {
+    let mut section = format!("\n## {side}\n{TABLE_HEAD}");
+    for Parameter { variable, key, arg } in parameters {
+        let long = arg.get_long().unwrap_or_default();
+        section.push_str(&format!("| `{key}` | `--{long}` | `{variable}` |\n"));
     }
-    text
+    section
 }
 
 #[test]
 fn manifests_contain_all_options() {
-    let program = options::prepare(Program::Tiphys.command());
+    let program = definition(Program::Tiphys);
+    let mut page = HEAD.to_owned();
     for side in SIDES {
-        let parameters = parameters(program.find_subcommand(side).unwrap(), side);
+        let parameters = parameters(&program, side);
         keep(&format!("manifests/helm/tiphys-{side}/files/environment.yaml"), &environment(&parameters));
-        let path = format!("manifests/helm/tiphys-{side}/values.schema.json");
-        let chart = std::fs::read_to_string(root().join(&path)).unwrap();
-        keep(&path, &with_parameters(&chart, &parameters));
+        let schema_path = format!("manifests/helm/tiphys-{side}/values.schema.json");
+        keep(&schema_path, &with_parameters(&read(&schema_path), &parameters));
+        page.push_str(&section(side, &parameters));
     }
-    keep("docs/src/parameters.md", &page());
+    keep("docs/src/parameters.md", &page);
 }
 
-/// The list `rules` of a role.
-fn rules<'a>(needs: impl IntoIterator<Item = &'a Need>) -> String {
+/// Returns the list `rules` of a role in YAML, without a line break at its end.
+fn rules(needs: &[Need]) -> String {
     let mut lines = vec!["# Made from the table of kinds: make generate".to_owned()];
     for Need { attributes, verbs } in needs {
+        // The quotes are needed for the core group, whose name is empty.
         lines.push(format!("- apiGroups: [{:?}]", attributes.group.as_deref().unwrap()));
         lines.push(format!("  resources: [{}]", attributes.resource.as_deref().unwrap()));
-        lines.extend(attributes.name.iter().map(|name| format!("  resourceNames: [{name}]")));
+        if let Some(name) = &attributes.name {
+            lines.push(format!("  resourceNames: [{name}]"));
+        }
         lines.push(format!("  verbs: [{}]", verbs.join(", ")));
     }
+    lines.join("\n")
+}
+
+/// Returns the rule that lets the principal read Argo CD's CRDs, in the same form as [`rules`].
+fn rule_for_crds() -> String {
+    let mut names = Vec::new();
+    for kind in Kind::ALL {
+        let (group, _version, _kind, plural) = kind.info().api;
+        if group == GROUP {
+            names.push(format!("{plural}.{GROUP}"));
+        }
+    }
+    names.push(format!("applicationsets.{GROUP}"));
+
+    let resource_names = format!("  resourceNames: [{}]", names.join(", "));
+    let lines = [
+        "# Detects a deleted CRD. Without this, the first Applications that vanish with it can be taken for deletions by users.",
+        "- apiGroups: [apiextensions.k8s.io]",
+        "  resources: [customresourcedefinitions]",
+        resource_names.as_str(),
+        "  verbs: [get]",
+    ];
     lines.join("\n")
 }
 
@@ -164,55 +217,46 @@ fn roles_contain_all_kinds() {
         let path = format!("manifests/helm/tiphys-agent/files/{mode}-rules.yaml");
         keep(&path, &rules(&permissions::of_agent("argocd", mode)));
     }
+
     let needs = permissions::of_principal_for_kinds("argocd");
-    let (own, all): (Vec<&Need>, Vec<&Need>) =
-        needs.iter().partition(|need| need.attributes.namespace.is_some());
-    keep("manifests/helm/tiphys-principal/files/rules.yaml", &rules(own));
-    let custom = Kind::ALL.into_iter().map(|kind| kind.info().api).filter(|api| api.0 == GROUP);
-    let names: Vec<String> =
-        custom.map(|api| api.3).chain(["applicationsets"]).map(|it| format!("{it}.{GROUP}")).collect();
-    let crds = format!(
-        "# Detects a deleted CRD. Without this, the first Applications that vanish with it can be taken for deletions by users.\n- apiGroups: [apiextensions.k8s.io]\n  \
-         resources: [customresourcedefinitions]\n  resourceNames: [{}]\n  verbs: [get]",
-        names.join(", ")
-    );
-    keep("manifests/helm/tiphys-principal/files/cluster-rules.yaml", &format!("{}\n{crds}", rules(all)));
+    let (in_own_namespace, in_all_namespaces): (Vec<Need>, Vec<Need>) =
+        needs.into_iter().partition(|need| need.attributes.namespace.is_some());
+    keep("manifests/helm/tiphys-principal/files/rules.yaml", &rules(&in_own_namespace));
+    let cluster_rules = format!("{}\n{}", rules(&in_all_namespaces), rule_for_crds());
+    keep("manifests/helm/tiphys-principal/files/cluster-rules.yaml", &cluster_rules);
 }
 
 #[test]
 fn option_keys_are_unique() {
-    let program = options::prepare(Program::Tiphys.command());
+    let program = definition(Program::Tiphys);
     for side in SIDES {
-        let mut keys: Vec<_> =
-            parameters(program.find_subcommand(side).unwrap(), side).into_iter().map(|it| it.key).collect();
-        let before = keys.len();
-        keys.sort();
-        keys.dedup();
-        assert_eq!(keys.len(), before, "two options of {side} share a key");
+        let mut seen = BTreeSet::new();
+        for Parameter { key, .. } in &parameters(&program, side) {
+            assert!(seen.insert(key.clone()), "two options of {side} share the key {key}");
+        }
     }
 }
 
 #[test]
 fn upstream_keys_are_read() {
-    let program = options::prepare(Program::Tiphys.command());
-    for line in include_str!("../upstream-parameters.txt").lines().filter(|line| !line.starts_with('#')) {
-        let [side, variable, key] = line.split(' ').collect::<Vec<_>>()[..] else {
-            panic!("{line:?} has not three fields")
-        };
-        let parameters = parameters(program.find_subcommand(side).unwrap(), side);
-        let found = parameters.iter().find(|it| it.key == key);
-        assert_eq!(found.map(|it| it.variable.as_str()), Some(variable), "{side} {key}");
+    let program = definition(Program::Tiphys);
+    for UpstreamParameter { side, variable, key } in upstream_parameters() {
+        let parameters = parameters(&program, side);
+        let found = parameters.iter().find(|parameter| parameter.key == key);
+        assert_eq!(found.map(|parameter| parameter.variable.as_str()), Some(variable), "{side} {key}");
     }
 }
 
 #[test]
 fn charts_have_current_version() {
     for side in SIDES {
-        let chart =
-            std::fs::read_to_string(root().join(format!("manifests/helm/tiphys-{side}/Chart.yaml"))).unwrap();
+        let chart = read(&format!("manifests/helm/tiphys-{side}/Chart.yaml"));
         for field in ["version", "appVersion"] {
-            let line = format!("{field}: {}", env!("CARGO_PKG_VERSION"));
-            assert!(chart.lines().any(|it| it == line), "the chart of {side} has no line {line:?}");
+            let expected = format!("{field}: {}", env!("CARGO_PKG_VERSION"));
+            assert!(
+                chart.lines().any(|line| line == expected),
+                "the chart of {side} has no line {expected:?}"
+            );
         }
     }
 }

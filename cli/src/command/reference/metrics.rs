@@ -1,12 +1,8 @@
 //! Generates the book's page of metrics.
 
-use std::fmt::Write as _;
-
 use tiphys_core::process::metrics::{Description, process_metrics};
 
-use super::keep;
-
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/src/metrics.md");
+use super::{code_spans, escape_bars, keep};
 
 const HEAD: &str = "\
 # Metrics
@@ -46,23 +42,26 @@ These metrics of argocd-agent do not exist in Tiphys:
 | `argocd_agent_replication_events_*`, `_queue_size`, `_replicas_connected`, `_forwarding_errors_total`, `_last_sequence_number` | the active site queues and forwards nothing for its standby |
 ";
 
-fn section(page: &mut String, title: &str, described: &[Description]) {
-    _ = write!(page, "\n## {title}\n\n| metric | type | labels | meaning |\n|---|---|---|---|\n");
-    for Description { name, metric_type: of, labels, help } in described {
-        let labels: Vec<_> = labels.iter().map(|label| format!("`{label}`")).collect();
-        let (of, labels, help) = (of.as_str(), labels.join(", "), help.replace('|', "\\|"));
-        _ = writeln!(page, "| `{name}` | {of} | {labels} | {help} |");
+const TABLE_HEAD: &str = "\n| metric | type | labels | meaning |\n|---|---|---|---|\n";
+
+fn section(title: &str, metrics: &[Description]) -> String {
+    let mut section = format!("\n## {title}\n{TABLE_HEAD}");
+    for Description { name, metric_type, labels, help } in metrics {
+        let labels = code_spans(labels);
+        let meaning = escape_bars(help);
+        section.push_str(&format!("| `{name}` | {metric_type} | {labels} | {meaning} |\n"));
     }
+    section
 }
 
 #[test]
 fn book_lists_all_metrics() {
     let mut page = HEAD.to_owned();
-    section(&mut page, "Principal", &tiphys_principal::metrics().unwrap());
-    section(&mut page, "Agent", &tiphys_agent::metrics().unwrap());
-    section(&mut page, "Catalog", &tiphys_catalog::metrics().unwrap());
-    section(&mut page, "Runner of a machine", &crate::daemon::machine::runner::descriptions());
-    section(&mut page, "Process (principal and agent)", &process_metrics().unwrap());
+    page.push_str(&section("Principal", &tiphys_principal::metrics().unwrap()));
+    page.push_str(&section("Agent", &tiphys_agent::metrics().unwrap()));
+    page.push_str(&section("Catalog", &tiphys_catalog::metrics().unwrap()));
+    page.push_str(&section("Runner of a machine", &crate::daemon::machine::runner::descriptions()));
+    page.push_str(&section("Process (principal and agent)", &process_metrics().unwrap()));
     page.push_str(TAIL);
-    keep(PAGE, &page);
+    keep("docs/src/metrics.md", &page);
 }
