@@ -41,7 +41,7 @@ pub struct Settings {
     /// The path of the runner's Unix socket.
     pub runner: PathBuf,
     /// The delays between attempts to connect to the principal.
-    pub pauses: Schedule,
+    pub backoff: Schedule,
     /// The machine's health is sent this often, and when it changes.
     pub heartbeat: Duration,
 }
@@ -60,7 +60,7 @@ pub async fn prepare(
     registry: Registry,
     cancel: &CancellationToken,
 ) -> Result<(Config, Grpc), Problem> {
-    let Settings { server, bus, roots, identity, runner, pauses, heartbeat } = settings;
+    let Settings { server, bus, roots, identity, runner, backoff, heartbeat } = settings;
     let reader = Reader::new(client.clone(), NAMESPACE, EventRecorder::default(), &registry)
         .map_err(shared_registry)?;
     let tls =
@@ -84,7 +84,7 @@ pub async fn prepare(
 
     let config = Config {
         runner: Some(RunnerAddress::Unix(runner.clone())),
-        pauses: *pauses,
+        backoff: *backoff,
         machine_health: Some((problem, *heartbeat)),
         registry,
         ..Config::new(Mode::Autonomous, client, NAMESPACE)

@@ -65,7 +65,7 @@ pub struct Config {
     /// The most bytes of other clusters' catalog exports that this cluster stores.
     pub import_limit: u64,
     /// The delays between attempts to connect to the principal.
-    pub pauses: Schedule,
+    pub backoff: Schedule,
     /// Is set on a machine without Kubernetes. It has the machine's current problem, which is reported instead of the API server's
     /// health, and the time between two reports.
     pub machine_health: Option<(watch::Receiver<Option<String>>, Duration)>,
@@ -92,7 +92,7 @@ impl Config {
             runner: None,
             catalog: false,
             import_limit: 48 << 20,
-            pauses: connection::BACKOFF,
+            backoff: connection::BACKOFF,
             machine_health: None,
             registry: Registry::new(),
             traces: Traces::default(),
@@ -268,7 +268,7 @@ impl<L: Link> Agent<L> {
                 metrics,
                 parts,
                 heartbeat: config.heartbeat,
-                pauses: config.pauses,
+                backoff: config.backoff,
                 status: ConnectionStatus { connected, principal, accepted: Mutex::default() },
             };
             // In a task of its own, TLS handshakes do not have the large stack frames of this function and its callers below them.

@@ -74,7 +74,7 @@ pub(crate) struct Session<L> {
     /// The interval of heartbeat events on the stream. With `None`, none are sent.
     pub(crate) heartbeat: Option<Duration>,
     /// The delays between attempts to connect.
-    pub(crate) pauses: Schedule,
+    pub(crate) backoff: Schedule,
     pub(crate) fleet: PauseSettings,
     /// The agent offers to synchronise the edge catalog's data.
     pub(crate) catalog: bool,
@@ -91,7 +91,7 @@ impl<L: Link> Session<L> {
     /// are wrong. Certificate errors are retried, because both sides reload their certificates.
     pub(crate) async fn run(self, cancel: CancellationToken) -> Result<(), transport::Error> {
         let mut was_connected = false;
-        let mut backoff = Backoff::random(self.pauses);
+        let mut backoff = Backoff::random(self.backoff);
         let mut ping_timeout = ping::TIMEOUT;
         loop {
             let is_first = !was_connected;

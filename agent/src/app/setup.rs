@@ -105,7 +105,7 @@ pub async fn prepare(
         runner: settings.runner.clone(),
         catalog: settings.catalog,
         import_limit: settings.import_limit,
-        pauses: BACKOFF,
+        backoff: BACKOFF,
         machine_health: None,
         registry,
         recorder,

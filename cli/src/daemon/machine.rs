@@ -279,7 +279,7 @@ impl Machine {
         // machine.
         if let Err(error) = agent.run(end.clone()).await {
             self.wait(ConnectionState::Connecting, error_chain(&error));
-            end.run_until_cancelled(sleep(self.config.agent.pauses.max)).await;
+            end.run_until_cancelled(sleep(self.config.agent.backoff.max)).await;
         }
         Ok(())
     }
@@ -357,7 +357,7 @@ impl Machine {
     /// only as often as `retry_policy.max_retries` allows.
     async fn enrol(&self, token: &JoinToken) -> Result<join::Joined, join::Error> {
         let HostPort { host, port } = &self.config.agent.server;
-        let mut backoff = Backoff::random(self.config.agent.pauses);
+        let mut backoff = Backoff::random(self.config.agent.backoff);
         let mut retries_left = self.config.join_retries;
         *self.phase.lock() =
             Phase::Waiting(ConnectionState::Joining, Some("it has not answered yet".to_owned()));

@@ -265,7 +265,7 @@ impl ConfigFile {
         // The closure runs only if no problem was recorded, and then every value above is present.
         let config = problems.finish(|| {
             let (roots, identity) = certificates?;
-            let pauses = Schedule::between(backoff?, max_backoff?);
+            let backoff = Schedule::between(backoff?, max_backoff?);
             Some(Config {
                 agent: Settings {
                     server: server?,
@@ -273,7 +273,7 @@ impl ConfigFile {
                     roots,
                     identity,
                     runner: socket?,
-                    pauses,
+                    backoff,
                     heartbeat: heartbeat?,
                 },
                 token: token?,
