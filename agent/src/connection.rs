@@ -2,12 +2,12 @@
 //! `app/session.rs`.
 
 mod authorized_channel;
-mod fleet_client;
 mod last_login;
 mod log_and_terminal;
 mod manifest_client;
 pub(crate) mod monitor;
 pub(crate) mod namespaces;
+mod pause_client;
 pub(crate) mod ping;
 pub(crate) mod principal;
 pub(crate) mod report;
@@ -44,11 +44,11 @@ use tonic::codec::CompressionEncoding;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-pub use self::fleet_client::PauseClient;
 pub use self::last_login::LastLogin;
 use self::last_login::Login;
 pub use self::log_and_terminal::LogAndTerminalStreams;
 pub use self::manifest_client::ManifestClient;
+pub use self::pause_client::PauseClient;
 pub use self::ping::Ping;
 use self::ping::{PrincipalKind, pings};
 use self::sites::Site;
@@ -254,7 +254,7 @@ pub trait Link: Send + Sync + 'static {
     }
 
     /// Opens a separate connection for questions about pauses of the fleet.
-    fn fleet_client(&self, _: Mode) -> impl Future<Output = Result<PauseClient, Error>> + Send {
+    fn pause_client(&self, _: Mode) -> impl Future<Output = Result<PauseClient, Error>> + Send {
         std::future::pending()
     }
 
@@ -335,7 +335,7 @@ impl Link for Grpc {
         LogAndTerminalStreams::new(channel, &answer.access_token)
     }
 
-    async fn fleet_client(&self, mode: Mode) -> Result<PauseClient, Error> {
+    async fn pause_client(&self, mode: Mode) -> Result<PauseClient, Error> {
         self.at_serving_site(|mut dial| async move {
             dial.keepalive_interval = dial.keepalive_interval.or(Some(TUNNEL_KEEPALIVE));
             let channel = transport::dial(&dial).await?;

@@ -37,7 +37,7 @@ use crate::cluster_info::options::StatisticsOptions;
 use crate::commands::RunnerAddress;
 use crate::commands::options::RunnerOptions;
 use crate::pause::PauseSettings;
-use crate::pause::options::FleetOptions;
+use crate::pause::options::PauseOptions;
 use crate::redis_proxy::options::RedisOptions;
 use crate::repo_server::options::RepoServerOptions;
 use crate::resource_proxy::options::ProxyOptions;
@@ -66,7 +66,7 @@ pub struct Options {
     #[command(flatten)]
     repo_server: RepoServerOptions,
     #[command(flatten)]
-    fleet: FleetOptions,
+    pause: PauseOptions,
     #[command(flatten)]
     runner: RunnerOptions,
     #[command(flatten)]
@@ -109,7 +109,7 @@ pub struct Settings {
     /// The agent writes Kubernetes Events.
     pub events: bool,
     /// How this agent takes part in pauses and shutdowns of the fleet.
-    pub fleet: PauseSettings,
+    pub pause: PauseSettings,
     pub runner: Option<RunnerAddress>,
     /// The agent receives the edge catalog's fleet-wide keys, and exchanges the services and keys that clusters export to each
     /// other.
@@ -208,7 +208,7 @@ impl Options {
                 health: ListenAddress::all_interfaces_unless_zero(self.process.healthz_port),
                 kubernetes: access?,
                 events: self.kubernetes.kubernetes_events,
-                fleet: self.fleet.settings(),
+                pause: self.pause.settings(),
                 runner: self.runner.runner,
                 catalog: self.catalog.catalog,
                 import_limit: self.catalog.catalog_import_limit,

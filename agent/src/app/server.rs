@@ -56,7 +56,7 @@ pub struct Config {
     /// The interval of heartbeat events on the stream. With `None`, none are sent.
     pub heartbeat: Option<Duration>,
     /// How this agent takes part in pauses and shutdowns of the fleet.
-    pub fleet: PauseSettings,
+    pub pause: PauseSettings,
     /// The address of the runner for remote commands. With `None`, the agent accepts no commands.
     pub runner: Option<RunnerAddress>,
     /// The agent receives the edge catalog's fleet-wide keys, and exchanges the services and keys that clusters export to each
@@ -88,7 +88,7 @@ impl Config {
             redis: None,
             repo_server: None,
             heartbeat: None,
-            fleet: PauseSettings::default(),
+            pause: PauseSettings::default(),
             runner: None,
             catalog: false,
             import_limit: 48 << 20,
@@ -137,7 +137,7 @@ pub struct Handle {
     health: Readiness,
     /// Passes while this cluster's API server can be used.
     cluster: Readiness,
-    fleet: PauseState,
+    pauses: PauseState,
 }
 
 impl Handle {
@@ -154,17 +154,17 @@ impl Handle {
     /// Returns the readiness check, which passes while the agent can use its API server, is connected, and is not paused. A pause
     /// does not count if it keeps agents ready, or with `--unready-when-paused false`.
     pub fn readiness(&self) -> Readiness {
-        self.cluster.clone().and(&self.health).and(self.fleet.readiness())
+        self.cluster.clone().and(&self.health).and(self.pauses.readiness())
     }
 
     /// Returns the pauses that this agent knows.
-    pub fn fleet(&self) -> &PauseState {
-        &self.fleet
+    pub fn pauses(&self) -> &PauseState {
+        &self.pauses
     }
 
     /// Returns the HTTP routes that pause, resume and shut down this agent. The server has to restrict their callers.
     pub fn pages(&self) -> Router {
-        pages::pages(self.fleet.clone(), self.connected.clone())
+        pages::pages(self.pauses.clone(), self.connected.clone())
     }
 
     /// Waits until all components are ready, which includes the informers' first lists. Also returns when the agent stops.
@@ -196,7 +196,7 @@ impl<L: Link> Agent<L> {
             outbox: Arc::new(SharedOutbox::new(spans, SOURCE)),
             health,
             cluster: of_cluster,
-            fleet: PauseState::new(config.fleet),
+            pauses: PauseState::new(config.pause),
         };
         Self { config, link, connected, synced, cluster, principal, handle }
     }
@@ -215,7 +215,7 @@ impl<L: Link> Agent<L> {
     /// solve.
     pub async fn run(self, cancel: CancellationToken) -> Result<End, Error> {
         let Self { mut config, link, connected, synced, cluster, principal, handle } = self;
-        let Handle { outbox, fleet, .. } = handle;
+        let Handle { outbox, pauses, .. } = handle;
         let link = Arc::new(link);
         let metrics = Arc::new(SessionMetrics::new(&config.registry, &outbox)?);
         let feature_metrics = FeatureMetrics::new(&config.registry)?;
@@ -233,7 +233,7 @@ impl<L: Link> Agent<L> {
             repo_server: config.repo_server.take(),
             link: Arc::clone(&link),
             metrics: feature_metrics,
-            pauses: fleet.clone(),
+            pauses: pauses.clone(),
             cluster: Arc::clone(&cluster),
         };
         let context = Context::new(
@@ -260,7 +260,7 @@ impl<L: Link> Agent<L> {
             let monitor = SessionMonitor::new(config.mode, Arc::clone(&metrics));
             let session = Session {
                 link: Arc::clone(&link),
-                fleet: config.fleet,
+                pause: config.pause,
                 catalog: config.catalog,
                 serves_manifests,
                 topics: Arc::new(Topics::new(Arc::new(monitor), topics)),
@@ -277,7 +277,7 @@ impl<L: Link> Agent<L> {
         let (outcome, shutdown) = tokio::select! {
             biased;
             () = cancel.cancelled() => (Ok(()), None),
-            ended = fleet.shut_down() => (Ok(()), Some(ended)),
+            ended = pauses.shut_down() => (Ok(()), Some(ended)),
             ended = serve => (ended, None),
         };
 
@@ -290,7 +290,7 @@ impl<L: Link> Agent<L> {
             None => End::Cancelled,
             Some(Shutdown::Now) => End::ShutDown,
             Some(Shutdown::Before) => {
-                let is_resumed = fleet.sleep(&*link, config.mode, &cancel).await;
+                let is_resumed = pauses.sleep(&*link, config.mode, &cancel).await;
                 if is_resumed { End::Resumed } else { End::Cancelled }
             }
         })

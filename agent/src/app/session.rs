@@ -75,7 +75,7 @@ pub(crate) struct Session<L> {
     pub(crate) heartbeat: Option<Duration>,
     /// The delays between attempts to connect.
     pub(crate) backoff: Schedule,
-    pub(crate) fleet: PauseSettings,
+    pub(crate) pause: PauseSettings,
     /// The agent offers to synchronise the edge catalog's data.
     pub(crate) catalog: bool,
     /// The agent stands in for its cluster's repo-server, and so asks the principal for manifests.
@@ -164,7 +164,7 @@ impl<L: Link> Session<L> {
         for feature in self.parts.hosts.missing() {
             offer = offer.without(feature);
         }
-        offer = offer.without(if self.fleet.is_enabled { Feature::NoControl } else { Feature::Control });
+        offer = offer.without(if self.pause.is_enabled { Feature::NoControl } else { Feature::Control });
         if !self.serves_manifests {
             offer = offer.without(Feature::Manifests);
         }

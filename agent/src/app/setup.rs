@@ -101,7 +101,7 @@ pub async fn prepare(
         redis,
         repo_server,
         heartbeat: settings.heartbeat_interval,
-        fleet: settings.fleet,
+        pause: settings.pause,
         runner: settings.runner.clone(),
         catalog: settings.catalog,
         import_limit: settings.import_limit,

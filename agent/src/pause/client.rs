@@ -19,7 +19,7 @@ const SHORTEST_INTERVAL: Duration = Duration::from_secs(1);
 /// A connection for questions about pauses. It is reopened when its token expires or a request fails.
 struct Connection<'a, L> {
     link: &'a L,
-    fleet: &'a PauseState,
+    pauses: &'a PauseState,
     mode: Mode,
     client: Option<PauseClient>,
     /// The tag of the last state that the principal has sent. The principal omits the state while its tag is the same.
@@ -40,10 +40,10 @@ impl<L: Link> Connection<'_, L> {
         // The client is put back only after a success, so that a failure leads to a new connection.
         let client = match self.client.take().filter(PauseClient::is_fresh) {
             Some(client) => client,
-            None => self.link.fleet_client(self.mode).await?,
+            None => self.link.pause_client(self.mode).await?,
         };
         let request = {
-            let state = self.fleet.state.lock();
+            let state = self.pauses.state.lock();
             StateRequest {
                 known: self.known_tag.clone(),
                 wait: answer == Answer::OnChange,
@@ -69,7 +69,7 @@ impl PauseState {
     /// Asks the principal for the pauses at each interval, and backs off after failures. Never returns.
     pub(super) async fn poll<L: Link>(&self, link: &L, mode: Mode, interval: Duration) {
         tracing::info!("Distributed Control: polling, interval: {}s", interval.as_secs_f64());
-        let mut connection = Connection { link, fleet: self, mode, client: None, known_tag: String::new() };
+        let mut connection = Connection { link, pauses: self, mode, client: None, known_tag: String::new() };
         let mut backoff = Backoff::random(Schedule::default());
         loop {
             let wait = match connection.ask(Answer::AtOnce).await {
@@ -104,8 +104,8 @@ impl PauseState {
 }
 
 /// Long-polls the principal until it says that the shutdown is over, or turns out not to support pauses.
-async fn wait_for_resume<L: Link>(fleet: &PauseState, link: &L, mode: Mode) {
-    let mut connection = Connection { link, fleet, mode, client: None, known_tag: String::new() };
+async fn wait_for_resume<L: Link>(pauses: &PauseState, link: &L, mode: Mode) {
+    let mut connection = Connection { link, pauses, mode, client: None, known_tag: String::new() };
     let mut backoff = Backoff::random(Schedule::default());
     loop {
         let wait = match connection.ask(Answer::OnChange).await {

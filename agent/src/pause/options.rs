@@ -9,7 +9,7 @@ use super::PauseSettings;
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Fleet control")]
-pub(crate) struct FleetOptions {
+pub(crate) struct PauseOptions {
     /// Obey fleet-wide pauses and shutdowns
     #[arg(long, env = "ENABLE_DISTRIBUTED_CONTROL", action = ArgAction::Set, default_value = "true")]
     distributed_control: bool,
@@ -35,7 +35,7 @@ enum Effect {
     Freeze,
 }
 
-impl FleetOptions {
+impl PauseOptions {
     pub(crate) fn settings(&self) -> PauseSettings {
         PauseSettings {
             is_enabled: self.distributed_control,

@@ -14,14 +14,14 @@ use tokio::sync::watch;
 use super::PauseState;
 
 /// Returns the routes below `/api/agent`. They check no permissions, so the server has to restrict the callers.
-pub(crate) fn pages(fleet: PauseState, connected: watch::Receiver<bool>) -> Router {
+pub(crate) fn pages(pauses: PauseState, connected: watch::Receiver<bool>) -> Router {
     Router::new()
-        .route("/api/agent/state", get(async |State(fleet): State<PauseState>| Json(fleet.describe())))
+        .route("/api/agent/state", get(async |State(pauses): State<PauseState>| Json(pauses.describe())))
         .route("/api/agent/pause", command(Command::Pause))
         .route("/api/agent/resume", command(Command::Running))
         .route("/api/agent/shutdown", command(Command::Shutdown))
         .layer(Extension(connected))
-        .with_state(fleet)
+        .with_state(pauses)
 }
 
 /// The query parameters of a command.
@@ -41,11 +41,11 @@ struct Parameters {
 /// Returns the POST handler that carries out `command`.
 fn command(command: Command) -> MethodRouter<PauseState> {
     post(
-        move |State(fleet): State<PauseState>,
+        move |State(pauses): State<PauseState>,
               Extension(connected): Extension<watch::Receiver<bool>>,
               parameters: Result<Query<Parameters>, QueryRejection>| async move {
             match parameters {
-                Ok(Query(parameters)) => run(&fleet, command, parameters, *connected.borrow()),
+                Ok(Query(parameters)) => run(&pauses, command, parameters, *connected.borrow()),
                 Err(error) => refused(StatusCode::BAD_REQUEST, &error.body_text()),
             }
         },
@@ -54,22 +54,22 @@ fn command(command: Command) -> MethodRouter<PauseState> {
 
 /// Carries out a command, and answers with the agent's new state or with an error. An override is refused while the principal is
 /// connected and a pause of the fleet is active.
-fn run(fleet: &PauseState, command: Command, parameters: Parameters, is_connected: bool) -> Response {
+fn run(pauses: &PauseState, command: Command, parameters: Parameters, is_connected: bool) -> Response {
     let Parameters { reason, updated_by, length, is_override } = parameters;
     tracing::info!(command = command.as_str(), reason, updated_by, is_override, "command to this agent");
     if command == Command::Running && is_override {
-        if is_connected && fleet.state.lock().fleet.iter().any(|pause| pause.is_paused(clock::now())) {
+        if is_connected && pauses.state.lock().fleet.iter().any(|pause| pause.is_paused(clock::now())) {
             return refused(
                 StatusCode::CONFLICT,
                 "the principal is connected: end the pause by `tiphys fleet resume`",
             );
         }
-        fleet.override_pauses();
-        return Json(fleet.describe()).into_response();
+        pauses.override_pauses();
+        return Json(pauses.describe()).into_response();
     }
     let request = Request { reason, updated_by, length, ..Request::default() };
-    match fleet.command(command, request) {
-        Ok(()) => Json(fleet.describe()).into_response(),
+    match pauses.command(command, request) {
+        Ok(()) => Json(pauses.describe()).into_response(),
         Err(error @ Invalid::NoSuchPause(_)) => refused(
             StatusCode::NOT_FOUND,
             &format!("{error} at this agent; pauses of the fleet end by `tiphys fleet resume`"),

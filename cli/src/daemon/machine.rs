@@ -221,8 +221,8 @@ impl Machine {
     fn status(&self) -> Status {
         let (state, reason, pause) = match &*self.phase.lock() {
             Phase::Waiting(state, reason) => (*state, reason.clone(), None),
-            Phase::Running(handle) if handle.fleet().is_dormant() => {
-                (ConnectionState::Dormant, None, handle.fleet().pause_reason())
+            Phase::Running(handle) if handle.pauses().is_dormant() => {
+                (ConnectionState::Dormant, None, handle.pauses().pause_reason())
             }
             Phase::Running(handle) => {
                 let state = if handle.is_connected() {
@@ -231,7 +231,7 @@ impl Machine {
                     ConnectionState::Connecting
                 };
                 let reason = handle.health().reasons().pop().map(|reason| reason.detail);
-                (state, reason, handle.fleet().pause_reason())
+                (state, reason, handle.pauses().pause_reason())
             }
         };
         Status {

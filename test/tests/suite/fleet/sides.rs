@@ -191,7 +191,7 @@ impl Fleet {
         if self.by_destination {
             config.sync.allowed_namespaces = vec![NamePattern::new("team-*").unwrap()];
         }
-        config.fleet = self.taking_part.get(name).copied().unwrap_or_default();
+        config.pause = self.taking_part.get(name).copied().unwrap_or_default();
         (config.catalog, config.import_limit) = (self.catalog, self.import_limit);
         config.cluster_cache = self.cluster_cache.clone();
         config.runner = self.runners.get(name).cloned();
