@@ -272,9 +272,17 @@ impl PauseState {
         });
     }
 
-    /// Sets or ends a local pause, and logs the result. The handlers of Unix signals call this.
-    pub fn pause_locally(&self, is_paused: bool, reason: &str) {
-        let command = if is_paused { Command::Pause } else { Command::Running };
+    /// Pauses this agent alone, and logs the result. The handler of SIGUSR1 calls this.
+    pub fn pause_locally(&self, reason: &str) {
+        self.command_and_log(Command::Pause, reason);
+    }
+
+    /// Ends the pause of [`Self::pause_locally`], and logs the result. The handler of SIGUSR2 calls this.
+    pub fn resume_locally(&self, reason: &str) {
+        self.command_and_log(Command::Running, reason);
+    }
+
+    fn command_and_log(&self, command: Command, reason: &str) {
         let request = Request { reason: reason.to_owned(), ..Request::default() };
         match self.command(command, request) {
             Ok(()) => tracing::info!(command = command.as_str(), reason, "command to this agent"),

@@ -141,8 +141,8 @@ impl Signals {
     async fn follow<T>(&mut self, handle: &Handle) -> T {
         loop {
             tokio::select! {
-                _ = self.pause.recv() => handle.pauses().pause_locally(true, "SIGUSR1"),
-                _ = self.resume.recv() => handle.pauses().pause_locally(false, "SIGUSR2"),
+                _ = self.pause.recv() => handle.pauses().pause_locally("SIGUSR1"),
+                _ = self.resume.recv() => handle.pauses().resume_locally("SIGUSR2"),
             }
         }
     }
