@@ -71,8 +71,8 @@ pub(crate) const BACKOFF: Schedule = Schedule {
     max: Duration::from_secs(30),
     stable_after: Duration::from_secs(1),
 };
-/// The timeout of each attempt to connect after a principal has hung. It is short, because a load balancer may lead there again.
-const TIMEOUT_AFTER_HANG: Duration = Duration::from_millis(500);
+/// The time between two attempts to connect after a principal has hung. It is short, because a load balancer may lead there again.
+const ATTEMPT_INTERVAL_AFTER_HANG: Duration = Duration::from_millis(500);
 /// The number of these short attempts to connect after a principal has hung.
 const ATTEMPTS_AFTER_HANG: usize = 10;
 /// The default keepalive interval of the connections for the tunnel, pauses and manifests, so that dead ones are replaced.
@@ -481,7 +481,7 @@ impl Grpc {
     async fn dial_for_stream(&self, dial: &DialOptions) -> Result<Channel, Error> {
         let mut dial = dial.clone();
         if self.awaits_answer.load(Ordering::Relaxed) {
-            dial.time_limit = TIMEOUT_AFTER_HANG;
+            dial.attempt_interval = ATTEMPT_INTERVAL_AFTER_HANG;
             dial.attempts = ATTEMPTS_AFTER_HANG;
         }
         let channel = transport::dial(&dial).await?;

@@ -15,13 +15,13 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// error.
 ///
 /// A load balancer still sends connections to a principal for some seconds after it has stopped or frozen, but the next
-/// attempt probably reaches another one. So a new attempt starts whenever `time_limit` passes without an answer, while the
+/// attempt probably reaches another one. So a new attempt starts whenever `attempt_interval` passes without an answer, while the
 /// earlier attempts go on. After a refused or broken connection it starts sooner. Other errors, such as an expired
 /// certificate, end the search once no attempt is running.
 ///
 /// `connect` gets the number of the attempt, counted from 0, and must have a timeout of its own.
 pub(super) async fn first_of_several<T, F>(
-    time_limit: Duration,
+    attempt_interval: Duration,
     max_attempts: usize,
     connect: impl Fn(usize) -> F,
 ) -> Result<T, Error>
@@ -31,7 +31,7 @@ where
     let mut attempts = FuturesUnordered::new();
     attempts.push(connect(0));
     let mut started = 1;
-    let mut next_start = Instant::now() + time_limit;
+    let mut next_start = Instant::now() + attempt_interval;
     let mut failure = None;
     loop {
         tokio::select! {
@@ -54,7 +54,7 @@ where
             () = sleep_until(next_start), if started < max_attempts => {
                 attempts.push(connect(started));
                 started += 1;
-                next_start = Instant::now() + time_limit;
+                next_start = Instant::now() + attempt_interval;
             }
         }
     }

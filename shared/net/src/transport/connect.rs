@@ -45,7 +45,7 @@ pub(super) async fn connect(
             let stream = Box::pin(bus::dial(bus, &agent, deadline)).await?;
             secure(Box::new(stream), options, alpn, deadline).await
         };
-        return first_of_several(options.time_limit, options.attempts, attempt).await;
+        return first_of_several(options.attempt_interval, options.attempts, attempt).await;
     }
 
     let (host, port) = match &options.proxy {
@@ -61,7 +61,7 @@ pub(super) async fn connect(
     // Each attempt starts at another address. The shuffle gives every address its turn at some time, even one that stands
     // behind many that never answer. The resolver's first choice stays first.
     fastrand::shuffle(&mut addresses[1..]);
-    first_of_several(options.time_limit, options.attempts, |attempt| {
+    first_of_several(options.attempt_interval, options.attempts, |attempt| {
         let mut addresses = addresses.clone();
         let first = attempt % addresses.len();
         addresses.rotate_left(first);

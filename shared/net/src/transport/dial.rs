@@ -44,7 +44,7 @@ pub struct DialOptions {
     pub connect_timeout: Duration,
     /// How long an attempt may stay unanswered before another one starts beside it. Another server at the same address may
     /// answer that one.
-    pub time_limit: Duration,
+    pub attempt_interval: Duration,
     /// The most attempts to connect that are made within `connect_timeout`.
     pub attempts: usize,
     /// The interval of pings, or `None` for no pings. Pings are sent only during calls, because argocd-agent's
@@ -73,7 +73,7 @@ impl DialOptions {
             proxy: None,
             bus: None,
             connect_timeout: Duration::from_secs(10),
-            time_limit: Duration::from_secs(2),
+            attempt_interval: Duration::from_secs(2),
             attempts: 5,
             keepalive_interval: None,
             keepalive_timeout: Duration::from_secs(20),
