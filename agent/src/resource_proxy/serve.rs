@@ -6,7 +6,7 @@ use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use tiphys_core::model::api_request::{ApiRequest, ResourcePath, Target};
 use tiphys_net::body::{self, Body};
-use tiphys_net::headers::{self, OURS};
+use tiphys_net::headers::{self, TIPHYS_PREFIX};
 use tiphys_net::http::audit::AuditRecord;
 use tiphys_net::http::coalesced_body::CoalescedBody;
 use tiphys_net::http::proxy_answer::{ProxyAnswer, join_upgraded};
@@ -174,7 +174,7 @@ fn strip_credentials(request_headers: &mut HeaderMap) {
     for name in [AUTHORIZATION, COOKIE, HOST] {
         request_headers.remove(name);
     }
-    for prefix in [OURS, "x-remote-"] {
+    for prefix in [TIPHYS_PREFIX, "x-remote-"] {
         headers::strip_prefixed(request_headers, prefix);
     }
 }

@@ -11,7 +11,7 @@ use tiphys_core::model::AgentName;
 use tiphys_core::model::api_request::ApiRequest;
 use tiphys_core::process::clock;
 use tiphys_net::body::{self, Body};
-use tiphys_net::headers::{self, GROUP, OURS, REQUEST_ID, USER};
+use tiphys_net::headers::{self, GROUP, REQUEST_ID, TIPHYS_PREFIX, USER};
 use tiphys_net::http::audit::AuditRecord;
 use tiphys_net::http::proxy_answer::{ProxyAnswer, join_upgraded};
 use tiphys_net::http::refusal::Refusal;
@@ -261,7 +261,7 @@ fn rewrite(parts: &mut request::Parts, caller: &Caller, id: &str, peer: &Peer) -
     for name in [AUTHORIZATION, COOKIE, HOST, FORWARDED, REQUEST_ID] {
         headers.remove(name);
     }
-    for prefix in [OURS, "x-forwarded-", "x-remote-"] {
+    for prefix in [TIPHYS_PREFIX, "x-forwarded-", "x-remote-"] {
         headers::strip_prefixed(headers, prefix);
     }
 

@@ -14,7 +14,7 @@ pub const GROUP: HeaderName = HeaderName::from_static("tiphys-group");
 /// The header by which one principal tells another which agent's cluster a forwarded request is for.
 pub const AGENT: HeaderName = HeaderName::from_static("tiphys-agent");
 /// The prefix of the headers that principal and agent send to each other. Such headers are removed from clients' requests.
-pub const OURS: &str = "tiphys-";
+pub const TIPHYS_PREFIX: &str = "tiphys-";
 
 /// The headers that apply to one connection only, so a proxy must not forward them (RFC 9110, 7.6.1). The `Connection`
 /// header can name more.
@@ -90,7 +90,7 @@ mod tests {
         for name in ["tiphys-user", "tiphys-", "tiphys-anything", "x-tiphys-user"] {
             headers.append(name, HeaderValue::from_static("admin"));
         }
-        strip_prefixed(&mut headers, OURS);
+        strip_prefixed(&mut headers, TIPHYS_PREFIX);
         assert_eq!(headers.keys().map(HeaderName::as_str).collect::<Vec<_>>(), ["x-tiphys-user"]);
     }
 }

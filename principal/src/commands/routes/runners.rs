@@ -155,7 +155,7 @@ fn harmless_headers(headers: &HeaderMap) -> HeaderMap {
     harmless.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     for (name, value) in headers {
         if [CONTENT_LENGTH, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_PROTOCOL].contains(name)
-            || name.as_str().starts_with(tiphys_net::headers::OURS)
+            || name.as_str().starts_with(tiphys_net::headers::TIPHYS_PREFIX)
         {
             harmless.append(name, value.clone());
         }
