@@ -407,7 +407,7 @@ fn is_trusted(request: &Request, permission: Permission) -> bool {
         return false;
     };
     let is_address = |name: &Authority| name.host() == "localhost" || address_of(name).is_some();
-    trusted.contain(peer)
+    trusted.includes(peer)
         && (permission.is_read() || !request.headers().contains_key(ORIGIN))
         && host_of(request).as_ref().is_none_or(is_address)
 }

@@ -34,7 +34,7 @@ pub enum TrustedClients {
 
 impl TrustedClients {
     /// Returns true if `peer` is one of the trusted clients.
-    pub fn contain(self, peer: &Peer) -> bool {
+    pub fn includes(self, peer: &Peer) -> bool {
         if !peer.is_same_host() {
             return false;
         }
@@ -58,7 +58,7 @@ async fn guard(
     next: Next,
 ) -> Response {
     let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
-    if !is_read && !trusted.contain(&peer) {
+    if !is_read && !trusted.includes(&peer) {
         let reason = "changes are accepted only from the same host, and outside pods only from root and the account of this \
                       process: forward the port, or use sudo\n";
         return (StatusCode::FORBIDDEN, reason).into_response();
