@@ -67,14 +67,14 @@ struct ManifestService<L> {
     principal: Arc<Principal>,
     metrics: Metrics,
     /// The calls that the principal has not answered, by the name of their Application. They are repeated in the background.
-    retries: WorkQueue<String, Retry>,
+    retries: WorkQueue<String, UnansweredCall>,
     /// Limits the number of responses that are decompressed at the same time.
     unpackers: Semaphore,
 }
 
 /// A request of the application controller for manifests that the agent repeats at the principal in the background.
 #[derive(Clone)]
-struct Retry {
+struct UnansweredCall {
     wanted: Arc<Wanted>,
     /// The controller has got an error for this call, and not stored manifests.
     has_failed: bool,
@@ -139,7 +139,7 @@ impl<L: Link> Component for RepoServer<L> {
         tokio::join!(
             // Open connections of the controller must not delay the end.
             cancel.run_until_cancelled(port.serve(Arc::clone(service), &cancel)),
-            service.retries.run(WORKERS, RETRY_DELAY, cancel.clone(), |_, retry| service.retry(retry)),
+            service.retries.run(WORKERS, RETRY_DELAY, cancel.clone(), |_, call| service.retry(call)),
             service
                 .store
                 .upkeep
@@ -223,7 +223,7 @@ impl<L: Link> ManifestService<L> {
             self.find_stored(&answers, wanted).filter(|found| failure.allows(found.is_commit, wanted));
         tracing::debug!(application = name, error = %failure, stored = fallback.is_some(), "the principal gave no manifests");
         if wanted.is_target() && !failure.is_of_application() {
-            self.queue_retry(Retry { wanted: Arc::clone(wanted), has_failed: fallback.is_none() });
+            self.queue_retry(UnansweredCall { wanted: Arc::clone(wanted), has_failed: fallback.is_none() });
         }
         let found = fallback.ok_or(failure)?;
         answers.slots.lock().set_checked(found.slot, Instant::now());
@@ -238,13 +238,13 @@ impl<L: Link> ManifestService<L> {
     }
 
     /// Queues a request of the application controller to be repeated in the background. Each Application has at most one queued.
-    fn queue_retry(&self, retry: Retry) {
-        let name = retry.wanted.query.application.clone();
-        if retry.wanted.is_explicit() || retry.has_failed {
-            self.retries.enqueue_failed(name, retry);
+    fn queue_retry(&self, call: UnansweredCall) {
+        let name = call.wanted.query.application.clone();
+        if call.wanted.is_explicit() || call.has_failed {
+            self.retries.enqueue_failed(name, call);
         } else {
             // A poll must not take the place of a refresh: it would get the branch from the repo-server's cache.
-            self.retries.enqueue_if_absent(name, retry);
+            self.retries.enqueue_if_absent(name, call);
         }
     }
 
@@ -288,7 +288,7 @@ impl<L: Link> ManifestService<L> {
     ///
     /// Otherwise a new commit would wait for the controller's next poll, and manifests that take longer than its time limit would
     /// never arrive.
-    async fn retry(&self, Retry { wanted, has_failed }: Retry) -> Progress {
+    async fn retry(&self, UnansweredCall { wanted, has_failed }: UnansweredCall) -> Progress {
         self.renderer.until_connected().await;
         let name = &wanted.query.application;
         if self.application(name).is_none() {
