@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use tiphys_core::model::cluster_claims::ClusterClaims;
 use tiphys_kube::event_recorder::EventRecorder;
-use tiphys_kube::informer::Stores;
+use tiphys_kube::informer::{Stores, WatchOptions};
 use tiphys_sync::backend::Backend;
 use tiphys_sync::protocol::resync::digest::Scope;
 use tiphys_sync::reconciler::{NamespaceCreation, Reconciler, Rules};
@@ -79,9 +79,13 @@ impl Synchronisation {
         let client = context.client();
         let principal = Arc::clone(context.principal());
         let namespaces = principal.namespaces();
-        let selector = settings.label_selector.as_deref();
-        let (stores, informers) =
-            Stores::watch(&client, namespaces.own(), namespaces.of_applications(), selector, has_catalog);
+        let options = WatchOptions {
+            namespace: namespaces.own(),
+            applications: namespaces.of_applications(),
+            labels: settings.label_selector.as_deref(),
+            catalog: has_catalog,
+        };
+        let (stores, informers) = Stores::watch(&client, options);
         let event_recorder = ResourceEventRecorder::new(recorder.clone());
         let rules = reconciler_rules(settings, &event_recorder);
         let reconciler = Arc::new(Reconciler::new(stores, Backend::new(client.clone()), rules));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use kube::Api;
 use prometheus::Registry;
 use tiphys_core::process::tasks::Tasks;
-use tiphys_kube::informer::{Informer, Stores};
+use tiphys_kube::informer::{Informer, Stores, WatchOptions};
 use tiphys_sync::session::features::Feature;
 use tiphys_sync::session::topic::Heartbeat;
 
@@ -56,8 +56,9 @@ fn inventory(
     holds: Arc<HoldState>,
 ) -> (Inventory, Vec<Informer>) {
     let ControlPlaneConfig { client, namespace, sync, catalog, .. } = config;
-    let (stores, informers) =
-        Stores::watch(client, namespace, None, sync.label_selector.as_deref(), *catalog);
+    let labels = sync.label_selector.as_deref();
+    let options = WatchOptions { namespace, applications: None, labels, catalog: *catalog };
+    let (stores, informers) = Stores::watch(client, options);
     let mapping = Mapping {
         namespace: namespace.clone(),
         allowed: sync.allowed_namespaces.clone(),

@@ -25,7 +25,7 @@ use self::list_watch::WatchStatus;
 pub use self::list_watch::{
     COUNTED_VERSIONS, ListWatch, WATCH_SECONDS, current_resource_version, is_restored, number,
 };
-pub use self::stores::Stores;
+pub use self::stores::{Stores, WatchOptions};
 use super::client::CHECK_CREDENTIALS;
 use super::event_recorder::{self, EventRecorder, Regarding};
 use super::lists::Unreadable;

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use tiphys_apiserver::ApiServer;
 use tiphys_core::model::{Kind, Object, ResourceKey};
 use tiphys_kube::event_recorder::EventRecorder;
-use tiphys_kube::informer::Stores;
+use tiphys_kube::informer::{Stores, WatchOptions};
 use tiphys_sync::backend::Backend;
 use tiphys_sync::protocol::mirror::Desired;
 use tiphys_sync::protocol::ownership::{AdoptionPolicy, MismatchPolicy, Policy};
@@ -251,7 +251,9 @@ async fn skip_reconcile_follows_a_deleting_application() {
 
 /// That of a managed agent whose informers do not run.
 pub(super) fn reconciler(client: kube::Client) -> Reconciler {
-    let (stores, _informers) = Stores::watch(&client, "default", Some("default"), None, false);
+    let options =
+        WatchOptions { namespace: "default", applications: Some("default"), labels: None, catalog: false };
+    let (stores, _informers) = Stores::watch(&client, options);
     let rules = Rules {
         scope: Scope::Spec,
         policy: Policy { mismatch: MismatchPolicy::Recreate, adoption: AdoptionPolicy::Always },

@@ -11,6 +11,19 @@ use crate::kinds;
 
 const KINDS: usize = Kind::ALL.len();
 
+/// Selects the resources that [`Stores::watch`] watches.
+#[derive(Clone, Copy, Debug)]
+pub struct WatchOptions<'a> {
+    /// The namespace of Argo CD.
+    pub namespace: &'a str,
+    /// The namespace of Applications, or `None` for all namespaces.
+    pub applications: Option<&'a str>,
+    /// The user's label selector.
+    pub labels: Option<&'a str>,
+    /// The kinds of the edge catalog are watched, too. Otherwise they have no informer, and their stores are never synced.
+    pub catalog: bool,
+}
+
 /// The caches of all synchronised kinds of one cluster.
 #[derive(Clone, Debug)]
 pub struct Stores {
@@ -25,16 +38,9 @@ pub struct Stores {
 }
 
 impl Stores {
-    /// Makes the informers of all synchronised kinds, and their stores. `namespace` is Argo CD's; `applications` is the
-    /// namespace of Applications, or `None` for all; `labels` is the user's label selector. Without `catalog`, its kinds
-    /// have no informer, and their stores are never synced.
-    pub fn watch(
-        client: &kube::Client,
-        namespace: &str,
-        applications: Option<&str>,
-        labels: Option<&str>,
-        catalog: bool,
-    ) -> (Self, Vec<Informer>) {
+    /// Makes the informers of all synchronised kinds, and their stores.
+    pub fn watch(client: &kube::Client, options: WatchOptions<'_>) -> (Self, Vec<Informer>) {
+        let WatchOptions { namespace, applications, labels, catalog } = options;
         let relisted = Arc::new(Notify::new());
         let (list_errors, seen) = watch::channel(ListErrors::new());
         let informers = Kind::ALL.map(|kind| {

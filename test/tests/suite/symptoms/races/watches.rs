@@ -11,7 +11,7 @@ use tiphys_core::model::cluster_claims::{self, ClusterClaims};
 use tiphys_core::model::event::Payload;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Mode, Object, ResourceKey, SourceUid};
-use tiphys_kube::informer::Stores;
+use tiphys_kube::informer::{Stores, WatchOptions};
 use tiphys_proto::event_stream::event_stream_client::EventStreamClient;
 use tiphys_sync::protocol::mirror::{Deletion, Desired};
 use tiphys_sync::reconciler::Reconciler;
@@ -39,7 +39,9 @@ async fn without_watch() -> (Reconciler, Api<DynamicObject>) {
     let (cluster, valve) = (Cluster::embedded(), Valve::default());
     valve.close();
     let client = valve.connect(&cluster, Traffic::WatchOf("applications"))();
-    let (stores, informers) = Stores::watch(&client, "default", Some("default"), None, false);
+    let options =
+        WatchOptions { namespace: "default", applications: Some("default"), labels: None, catalog: false };
+    let (stores, informers) = Stores::watch(&client, options);
     let informer = informers.into_iter().find(|it| it.store().kind() == Kind::Application).unwrap();
     tokio::spawn(informer.run(CancellationToken::new(), |_| {}));
     stores.relisted.notified().await;
