@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
-use tiphys_core::security::tls::{Alpn, ClientTls, Policy, TlsCredentials, Version};
+use tiphys_core::security::tls::{Alpn, ClientTls, Policy, ServerIdentity, TlsCredentials, Version};
 use tiphys_net::body::{self, BoxError};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
@@ -82,8 +82,10 @@ impl Prober {
         if let Some((_, config)) = made.iter().find(|(own, _)| *own == kind) {
             return Ok(Arc::clone(config));
         }
-        let policy = Policy { min_version: Version::Tls12, alpn: kind.0, ..Policy::default() };
-        let config = ClientTls::new(&TlsCredentials::default(), policy, kind.1)?.current();
+        let (alpn, skips_verification) = kind;
+        let server = if skips_verification { ServerIdentity::Unverified } else { ServerIdentity::HostName };
+        let policy = Policy { server, min_version: Version::Tls12, alpn, ..Policy::default() };
+        let config = ClientTls::new(&TlsCredentials::default(), policy)?.current();
         made.push((kind, Arc::clone(&config)));
         Ok(config)
     }

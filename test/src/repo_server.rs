@@ -131,7 +131,7 @@ fn manifest(revision: &str) -> Bytes {
 
 /// Accepts any certificate, as Argo CD does.
 pub fn dial_options(address: SocketAddr) -> anyhow::Result<DialOptions> {
-    let tls = ClientTls::new(&TlsCredentials::default(), Policy::default(), true)?;
+    let tls = ClientTls::new(&TlsCredentials::default(), Policy::unverified())?;
     Ok(DialOptions::new(address.ip().to_string(), address.port(), Some(tls)))
 }
 

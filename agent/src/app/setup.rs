@@ -211,7 +211,7 @@ async fn spire_tls(spire: &Spire, policy: Policy, cancel: &CancellationToken) ->
     let trust = match policy.server.clone() {
         // The CAs of other trust domains must not vouch for this ID.
         ServerIdentity::Spiffe(Some(principal)) => Trust::Of(principal),
-        ServerIdentity::Spiffe(None) | ServerIdentity::HostName => Trust::All,
+        ServerIdentity::Spiffe(None) | ServerIdentity::HostName | ServerIdentity::Unverified => Trust::All,
     };
     // With a JWT, the agent presents no certificate, because the principal would refuse the SVID of a federated trust domain.
     let method = spire.method;
@@ -222,7 +222,7 @@ async fn spire_tls(spire: &Spire, policy: Policy, cancel: &CancellationToken) ->
     spire
         .tls(
             trust,
-            |svid| ClientTls::new(&used(svid), policy, false),
+            |svid| ClientTls::new(&used(svid), policy),
             move |tls, svid| tls.replace(&used(svid)),
             cancel,
         )
@@ -236,7 +236,7 @@ pub(super) async fn client_tls(
     roots: Option<&Roots>,
     identity: &KeyPair,
     certificate: ClientCertificate,
-    policy: Policy,
+    mut policy: Policy,
     cancel: &CancellationToken,
 ) -> Result<ClientTls, Problem> {
     let ca = roots.map(|roots| FileOrSecret::of_roots(roots, CA));
@@ -250,7 +250,10 @@ pub(super) async fn client_tls(
             (ca_only, material)
         }
     };
-    let tls = ClientTls::new(&material, policy, roots.is_none()).map_err(|error| {
+    if roots.is_none() {
+        policy.server = ServerIdentity::Unverified;
+    }
+    let tls = ClientTls::new(&material, policy).map_err(|error| {
         Problem::new(
             format!("the agent's certificates cannot be used: {error}"),
             "replace them with a matching pair, and the CA that signed the principal's certificate",

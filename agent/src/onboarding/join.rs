@@ -18,7 +18,7 @@ use tiphys_core::process::retry::retry_with;
 use tiphys_core::security::join_token::{self, JoinToken};
 use tiphys_core::security::pki::{self, Certificate, CertificateRequest};
 use tiphys_core::security::secret::Secret;
-use tiphys_core::security::tls::{self, Alpn, ClientTls, Policy, TlsCredentials, Version};
+use tiphys_core::security::tls::{self, Alpn, ClientTls, Policy, ServerIdentity, TlsCredentials, Version};
 use tiphys_kube::client::is_conflict;
 use tiphys_kube::private_key;
 use tiphys_net::transport::bus::Bus;
@@ -165,7 +165,7 @@ pub async fn enrol(host: &str, port: u16, bus: Option<&Bus>, token: &JoinToken) 
 /// Checks that an issued certificate matches its key, before they are stored.
 pub(super) fn accept(answer: CertificateResponse, key: Secret) -> Result<Joined, Error> {
     let material = TlsCredentials::new(answer.certificate, key, answer.authorities);
-    ClientTls::new(&material, Policy::default(), false)?;
+    ClientTls::new(&material, Policy::default())?;
     let certificate = material.leaf()?.ok_or(tls::Error::NoCertificate { what: "the answer" })?;
     Ok(Joined { material, certificate, warning: Some(answer.warning).filter(|text| !text.is_empty()) })
 }
@@ -187,10 +187,10 @@ async fn connect(
     route: &DialOptions,
     trusted: Option<&TlsCredentials>,
 ) -> Result<JoinClient<Channel>, Error> {
-    let policy = Policy { alpn: Alpn::Join, min_version: Version::Tls12, ..Policy::default() };
+    let server = if trusted.is_some() { ServerIdentity::HostName } else { ServerIdentity::Unverified };
+    let policy = Policy { server, alpn: Alpn::Join, min_version: Version::Tls12, ..Policy::default() };
     let no_cas = TlsCredentials::default();
-    let skips_verification = trusted.is_none();
-    let tls = ClientTls::new(trusted.unwrap_or(&no_cas), policy, skips_verification)?;
+    let tls = ClientTls::new(trusted.unwrap_or(&no_cas), policy)?;
     let dial = DialOptions { tls: Some(tls), ..route.clone() };
     let channel = transport::dial(&dial).await.map_err(|error| match error {
         transport::Error::NotHttp2 { target } => Error::NotOffered { target },

@@ -209,7 +209,7 @@ async fn agent_tls(
     let ca = FileOrSecret::of_roots(&Roots::Secret(names::CA.to_owned()), &["ca.crt"]);
     let secrets = CredentialSources::of(&KeyPair::Secret(names::CLIENT_TLS.to_owned()), Some(ca));
     let credentials = reader.read_all(&secrets).await?;
-    let tls = ClientTls::new(&credentials, Policy::default(), false).or_fail(AGENT_FAILED)?;
+    let tls = ClientTls::new(&credentials, Policy::default()).or_fail(AGENT_FAILED)?;
     let reloaded = tls.clone();
     reader.reload_on_change("client", secrets, credentials, &layer.stop, move |new| reloaded.replace(new));
     Ok(tls)

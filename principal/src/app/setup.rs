@@ -16,7 +16,7 @@ use tiphys_core::security::auth_rule::AuthRule;
 use tiphys_core::security::blocklist::Blocklist;
 use tiphys_core::security::pki::Ca;
 use tiphys_core::security::tls::{
-    Alpn, ClientCertificate, ClientTls, Policy, ServerTls, TlsCredentials, Version,
+    Alpn, ClientCertificate, ClientTls, Policy, ServerIdentity, ServerTls, TlsCredentials, Version,
 };
 use tiphys_core::security::token::Issuer;
 use tiphys_kube::client;
@@ -487,9 +487,10 @@ async fn repo_server(
     let RepoServerSettings { agents, address, is_plaintext, ca } = settings.clone();
     let places = CredentialSources { ca: ca.map(FileOrSecret::File), ..CredentialSources::default() };
     let material = reader.read_all(&places).await?;
+    let server = if places.ca.is_some() { ServerIdentity::HostName } else { ServerIdentity::Unverified };
     // TLS 1.2 must be allowed, because a repo-server can be configured to speak nothing newer.
-    let policy = Policy { min_version: Version::Tls12, ..Policy::default() };
-    let tls = ClientTls::new(&material, policy, places.ca.is_none()).map_err(|error| {
+    let policy = Policy { server, min_version: Version::Tls12, ..Policy::default() };
+    let tls = ClientTls::new(&material, policy).map_err(|error| {
         Problem::new(
             format!("--repo-server-ca-path cannot be used: {error}"),
             "give the CA of the repo-server in PEM form",

@@ -203,7 +203,7 @@ fn gives_access(cluster: &Cluster, agent: &AgentName, trusted: &str, now: Timest
             && certificate.check_purpose(Purpose::Cluster).is_ok()
     });
     // Building a TLS client fails unless the key belongs to the certificate.
-    is_signed && is_of_agent && ClientTls::new(&material, Policy::default(), false).is_ok()
+    is_signed && is_of_agent && ClientTls::new(&material, Policy::default()).is_ok()
 }
 
 /// Returns the times of the client certificate in a cluster Secret, or `None` if it has none or belongs to no agent.

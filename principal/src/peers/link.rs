@@ -82,7 +82,7 @@ async fn connect(
     principal: &Principal,
     accepted_at: &mut Option<Instant>,
 ) -> Result<(), Error> {
-    let tls = ClientTls::new(&TlsCredentials::ca_only(other.ca.as_str()), Policy::default(), false)?;
+    let tls = ClientTls::new(&TlsCredentials::ca_only(other.ca.as_str()), Policy::default())?;
     let dial = DialOptions {
         server_name: Some(CERTIFICATE_NAME.to_owned()),
         connect_timeout: CONNECT_TIMEOUT,

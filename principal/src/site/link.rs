@@ -121,7 +121,7 @@ impl OtherSiteTls {
         let mark = Purpose::Site.since(clock::now()).to_string();
         let own = ca.issue_client(CLIENT_NAME, &[mark], clock::now(), CERTIFICATE_LIFETIME)?;
         let roots = self.reader.read(&self.roots).await.map_err(Error::Credentials)?;
-        Ok(ClientTls::new(&TlsCredentials { ca: roots, ..own }, self.policy.clone(), false)?)
+        Ok(ClientTls::new(&TlsCredentials { ca: roots, ..own }, self.policy.clone())?)
     }
 }
 

@@ -19,7 +19,7 @@ use tiphys_core::process::options::{HostPort, Problem, Roots};
 use tiphys_core::process::retry::{FOREVER, retry_with};
 use tiphys_core::process::tasks;
 use tiphys_core::security::secret::Secret;
-use tiphys_core::security::tls::{Alpn, ClientTls, Policy, Version};
+use tiphys_core::security::tls::{Alpn, ClientTls, Policy, ServerIdentity, Version};
 use tiphys_core::text;
 use tiphys_kube::credentials::{CredentialSources, FileOrSecret, Reader};
 use tiphys_net::transport::Stream;
@@ -103,8 +103,9 @@ impl Config {
         };
         let places = CredentialSources { ca, ..CredentialSources::default() };
         let material = reader.read_all(&places).await?;
-        let policy = Policy { min_version: Version::Tls12, alpn: Alpn::None, ..Policy::default() };
-        let tls = ClientTls::new(&material, policy, places.ca.is_none()).map_err(|error| {
+        let server = if places.ca.is_some() { ServerIdentity::HostName } else { ServerIdentity::Unverified };
+        let policy = Policy { server, min_version: Version::Tls12, alpn: Alpn::None, ..Policy::default() };
+        let tls = ClientTls::new(&material, policy).map_err(|error| {
             Problem::new(
                 format!("the CA of redis cannot be used: {error}"),
                 "replace it with the CA that signed the certificate of redis, in PEM",

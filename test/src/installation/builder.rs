@@ -107,7 +107,7 @@ impl Builder {
 
     /// Connection settings of the agent `name` for the principal at this port.
     pub fn dial_options(&self, name: &str, port: u16) -> anyhow::Result<DialOptions> {
-        let tls = ClientTls::new(&self.client_certificate(name)?, Policy::default(), false)?;
+        let tls = ClientTls::new(&self.client_certificate(name)?, Policy::default())?;
         Ok(DialOptions::new("127.0.0.1", port, Some(tls)))
     }
 

@@ -62,7 +62,7 @@ pub(super) struct Token {
 /// Connects and waits until the server has accepted the certificate. With TLS 1.3, the server can refuse it after the
 /// client has completed its part of the handshake.
 pub(super) async fn dial(address: SocketAddr, material: &TlsCredentials) -> anyhow::Result<Channel> {
-    let tls = ClientTls::new(material, Policy::default(), false)?;
+    let tls = ClientTls::new(material, Policy::default())?;
     let options = DialOptions::new(address.ip().to_string(), address.port(), Some(tls));
     Ok(transport::dial(&options).await?)
 }
@@ -94,7 +94,7 @@ pub(super) async fn get(
 }
 
 async fn connect(address: SocketAddr, material: &TlsCredentials) -> anyhow::Result<TlsStream<TcpStream>> {
-    let tls = ClientTls::new(material, Policy::default(), false)?;
+    let tls = ClientTls::new(material, Policy::default())?;
     let stream = TcpStream::connect(address).await?;
     Ok(TlsConnector::from(tls.current()).connect(ServerName::from(address.ip()), stream).await?)
 }

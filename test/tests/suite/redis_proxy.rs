@@ -283,7 +283,7 @@ async fn proxy_serves_tls_with_given_certificate() {
     stage.cluster.keep(&tree("shop"), b"far".into());
     let material = TlsCredentials::ca_only(stage.fleet.ca.certificate_pem().as_bytes());
     let policy = Policy { alpn: Alpn::None, ..Policy::default() };
-    let tls = tiphys_core::security::tls::ClientTls::new(&material, policy, false).unwrap();
+    let tls = tiphys_core::security::tls::ClientTls::new(&material, policy).unwrap();
     let port = stage.fleet.redis_proxy_address().port();
     let access = tiphys_sync::redis::Config {
         address: tiphys_core::process::options::HostPort::new("localhost", port).unwrap(),

@@ -403,7 +403,7 @@ async fn test_connection(
             let chain = entry("tls.crt").unwrap_or_default();
             let key = entry("tls.key").unwrap_or_default();
             let credentials = TlsCredentials::new(chain, Secret::new(key), ca);
-            Some(ClientTls::new(&credentials, policy.clone(), false).ok()?)
+            Some(ClientTls::new(&credentials, policy.clone()).ok()?)
         }
     };
 

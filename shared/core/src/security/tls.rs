@@ -338,7 +338,6 @@ pub struct ClientTls {
 #[derive(Debug)]
 struct ClientInner {
     policy: Policy,
-    insecure: bool,
     current: RwLock<CurrentClientConfig>,
     certificate: watch::Sender<Option<Arc<pki::Certificate>>>,
 }
@@ -352,17 +351,17 @@ struct CurrentClientConfig {
 
 impl ClientTls {
     /// Creates the configuration of a client. If `material` has no CA bundle, the system's trust store is used, except that
-    /// a policy with SPIFFE IDs then fails. With `insecure`, any server certificate is accepted.
-    pub fn new(material: &TlsCredentials, policy: Policy, insecure: bool) -> Result<Self, Error> {
-        let config = client_config(material, &policy, insecure)?;
+    /// a policy with SPIFFE IDs then fails.
+    pub fn new(material: &TlsCredentials, policy: Policy) -> Result<Self, Error> {
+        let config = client_config(material, &policy)?;
         let current = RwLock::new(CurrentClientConfig { config, validity: material.validity() });
         let certificate = watch::Sender::new(material.leaf()?.map(Arc::new));
-        Ok(Self { inner: Arc::new(ClientInner { policy, insecure, current, certificate }) })
+        Ok(Self { inner: Arc::new(ClientInner { policy, current, certificate }) })
     }
 
     /// Uses `material` from the next handshake on. On error the old configuration stays in use.
     pub fn replace(&self, material: &TlsCredentials) -> Result<(), Error> {
-        let config = client_config(material, &self.inner.policy, self.inner.insecure)?;
+        let config = client_config(material, &self.inner.policy)?;
         let certificate = material.leaf()?.map(Arc::new);
         *self.inner.current.write() = CurrentClientConfig { config, validity: material.validity() };
         self.inner.certificate.send_replace(certificate);
@@ -384,32 +383,30 @@ impl ClientTls {
     }
 }
 
-/// Builds a client's rustls configuration. The first of these that applies decides how servers are verified: not at all
-/// if `insecure`, by SPIFFE ID if the policy says so, by the system's CAs if `material` has none, or else by its CAs.
-fn client_config(
-    material: &TlsCredentials,
-    policy: &Policy,
-    insecure: bool,
-) -> Result<Arc<ClientConfig>, Error> {
+/// Builds a client's rustls configuration. Servers are verified as the policy says, with the CAs of `material`. If that
+/// has none, a host name is verified with the system's CAs.
+fn client_config(material: &TlsCredentials, policy: &Policy) -> Result<Arc<ClientConfig>, Error> {
     let provider = policy.provider()?;
     let versions = policy.versions()?;
     let builder =
         ClientConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(&versions)?;
 
-    let builder = if insecure {
-        builder.dangerous().with_custom_certificate_verifier(Arc::new(AcceptAnyServer { provider }))
-    } else if let ServerIdentity::Spiffe(expected) = policy.server.clone() {
-        let roots = CaBundle(certificates(&material.ca, CA_BUNDLE)?).roots()?;
-        builder.dangerous().with_custom_certificate_verifier(Arc::new(SvidVerifier {
-            roots,
-            expected,
-            provider,
-        }))
-    } else if material.ca.is_empty() {
-        builder.with_root_certificates(without_ca::system_roots()?)
-    } else {
-        let servers = ServerVerifier::new(certificates(&material.ca, CA_BUNDLE)?, &provider)?;
-        builder.dangerous().with_custom_certificate_verifier(Arc::new(servers))
+    let builder = match policy.server.clone() {
+        ServerIdentity::Unverified => {
+            builder.dangerous().with_custom_certificate_verifier(Arc::new(AcceptAnyServer { provider }))
+        }
+        ServerIdentity::Spiffe(expected) => {
+            let roots = CaBundle(certificates(&material.ca, CA_BUNDLE)?).roots()?;
+            let servers = SvidVerifier { roots, expected, provider };
+            builder.dangerous().with_custom_certificate_verifier(Arc::new(servers))
+        }
+        ServerIdentity::HostName if material.ca.is_empty() => {
+            builder.with_root_certificates(without_ca::system_roots()?)
+        }
+        ServerIdentity::HostName => {
+            let servers = ServerVerifier::new(certificates(&material.ca, CA_BUNDLE)?, &provider)?;
+            builder.dangerous().with_custom_certificate_verifier(Arc::new(servers))
+        }
     };
 
     let mut config = match material.certificate_and_key()? {

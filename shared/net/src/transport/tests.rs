@@ -78,7 +78,7 @@ pub(super) fn agent(ca: &Ca, name: &str) -> TlsCredentials {
 }
 
 pub(super) fn client_tls(material: &TlsCredentials) -> ClientTls {
-    ClientTls::new(material, Policy::default(), false).unwrap()
+    ClientTls::new(material, Policy::default()).unwrap()
 }
 
 pub(super) fn options(port: u16, tls: Option<ClientTls>) -> DialOptions {

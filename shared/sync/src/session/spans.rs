@@ -136,7 +136,7 @@ fn dial_options(collector: &TraceCollector) -> Result<DialOptions, BoxError> {
     } else {
         let ca = collector.ca.as_deref().map(read_ca).transpose()?.unwrap_or_default();
         let policy = Policy { min_version: Version::Tls12, ..Policy::default() };
-        Some(ClientTls::new(&TlsCredentials::ca_only(ca), policy, false)?)
+        Some(ClientTls::new(&TlsCredentials::ca_only(ca), policy)?)
     };
     Ok(DialOptions::new(collector.address.host.clone(), collector.address.port, tls))
 }

@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use tiphys_core::model::agent::AgentName;
 use tiphys_core::security::passwords::{CLIENT_ID, CLIENT_SECRET};
 use tiphys_core::security::pki::Ca;
-use tiphys_core::security::tls::{ClientTls, Policy, TlsCredentials};
+use tiphys_core::security::tls::{ClientTls, Policy, ServerIdentity, TlsCredentials};
 
 /// Lifetime of certificates that are made for a run.
 const LIFETIME: Duration = Duration::from_secs(24 * 3600);
@@ -67,9 +67,11 @@ impl Identities {
         let common = match (&authority, materials.is_empty()) {
             (Authority::Plaintext, _) | (_, false) => None,
             (Authority::Ca(pem), true) => {
-                Some(ClientTls::new(&TlsCredentials::ca_only(pem.clone()), policy()?, false)?)
+                Some(ClientTls::new(&TlsCredentials::ca_only(pem.clone()), policy()?)?)
             }
-            (Authority::Insecure, true) => Some(ClientTls::new(&TlsCredentials::default(), policy()?, true)?),
+            (Authority::Insecure, true) => {
+                Some(ClientTls::new(&TlsCredentials::default(), unverified_policy()?)?)
+            }
         };
         Ok(Self { prefix: prefix.into(), login, authority, materials, common })
     }
@@ -90,10 +92,10 @@ impl Identities {
         let tls = match (&self.authority, self.materials.get(index)) {
             (Authority::Plaintext, _) => None,
             (_, None) => self.common.clone(),
-            (Authority::Insecure, Some(material)) => Some(ClientTls::new(material, policy()?, true)?),
+            (Authority::Insecure, Some(material)) => Some(ClientTls::new(material, unverified_policy()?)?),
             (Authority::Ca(pem), Some(material)) => {
                 let material = TlsCredentials { ca: pem.clone(), ..material.clone() };
-                Some(ClientTls::new(&material, policy()?, false)?)
+                Some(ClientTls::new(&material, policy()?)?)
             }
         };
         let header = match &self.login {
@@ -107,6 +109,11 @@ impl Identities {
 /// Also allows TLS 1.2, because old principals are measured too.
 fn policy() -> anyhow::Result<Policy> {
     Ok(Policy { min_version: "tls1.2".parse()?, ..Policy::default() })
+}
+
+/// Returns the settings of [`policy`], except that any principal is accepted.
+fn unverified_policy() -> anyhow::Result<Policy> {
+    Ok(Policy { server: ServerIdentity::Unverified, ..policy()? })
 }
 
 /// Uses all processors, because each certificate needs a signature.

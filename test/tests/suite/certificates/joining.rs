@@ -67,7 +67,7 @@ impl Stage {
     }
 
     async fn joining(&self, material: &TlsCredentials) -> JoinClient<transport::Channel> {
-        let tls = ClientTls::new(material, Policy { alpn: Alpn::Join, ..Policy::default() }, false).unwrap();
+        let tls = ClientTls::new(material, Policy { alpn: Alpn::Join, ..Policy::default() }).unwrap();
         let dial = DialOptions::new("127.0.0.1", self.control.address.port(), Some(tls));
         JoinClient::new(transport::dial(&dial).await.unwrap())
     }
@@ -199,7 +199,7 @@ async fn only_cluster_certificate_from_joining_is_renewed() {
     // It is for the resource proxy, and is not renewed as an agent's.
     let part = |field| renewed.tls_part(field).unwrap();
     let material = TlsCredentials::new(part("certData"), Hidden::new(part("keyData")), part("caData"));
-    let tls = ClientTls::new(&material, Policy::default(), false).unwrap();
+    let tls = ClientTls::new(&material, Policy::default()).unwrap();
     let dial = DialOptions::new("127.0.0.1", stage.control.address.port(), Some(tls));
     let mut client = RenewalClient::new(transport::dial(&dial).await.unwrap());
     let request = RenewRequest { request: CertificateRequest::new("edge-1").unwrap().der };
@@ -274,7 +274,7 @@ async fn joining_is_retried_until_connection_is_free() {
     };
     // Clients that occupy connections without sending a request.
     let ca = TlsCredentials::ca_only(stage.control.ca.certificate_pem());
-    let tls = ClientTls::new(&ca, Policy { alpn: Alpn::Join, ..Policy::default() }, false).unwrap();
+    let tls = ClientTls::new(&ca, Policy { alpn: Alpn::Join, ..Policy::default() }).unwrap();
     let mut idle = Vec::new();
     Fleet::until("the first who finds no place", async || {
         let stream = TcpStream::connect(stage.control.address).await.unwrap();
@@ -300,12 +300,12 @@ async fn client_without_certificate_can_only_join() {
     let stage = Stage::start(&[]).await;
     let ca = TlsCredentials::ca_only(stage.control.ca.certificate_pem());
     // Without the ALPN protocol for joining, the port requires a client certificate.
-    let tls = ClientTls::new(&ca, Policy::default(), false).unwrap();
+    let tls = ClientTls::new(&ca, Policy::default()).unwrap();
     let dial = DialOptions::new("127.0.0.1", stage.control.address.port(), Some(tls));
     let refused = transport::dial(&dial).await.unwrap_err();
     assert!(matches!(refused, transport::Error::ClientCertificateRequired { .. }), "{refused}");
     // With it, only joining is served.
-    let tls = ClientTls::new(&ca, Policy { alpn: Alpn::Join, ..Policy::default() }, false).unwrap();
+    let tls = ClientTls::new(&ca, Policy { alpn: Alpn::Join, ..Policy::default() }).unwrap();
     let channel = transport::dial(&DialOptions::new("127.0.0.1", stage.control.address.port(), Some(tls)))
         .await
         .unwrap();

@@ -58,7 +58,7 @@ async fn revoked_agent_is_disconnected_until_unblocked() {
     })
     .await;
     for address in [stage.control.address, stage.proxy] {
-        let tls = ClientTls::new(&doomed, Policy { alpn: Alpn::H2, ..Policy::default() }, false).unwrap();
+        let tls = ClientTls::new(&doomed, Policy { alpn: Alpn::H2, ..Policy::default() }).unwrap();
         let dial = DialOptions::new("127.0.0.1", address.port(), Some(tls));
         let refused = transport::dial(&dial).await.unwrap_err().to_string();
         assert!(refused.contains("it has been revoked"), "{refused}");

@@ -22,7 +22,7 @@ use super::{Edge, NAMESPACE, Stage, figure, put, put_pair};
 
 /// The fingerprint of the server certificate at an address.
 async fn shown(address: std::net::SocketAddr, client: &TlsCredentials) -> String {
-    let tls = ClientTls::new(client, Policy::default(), true).unwrap();
+    let tls = ClientTls::new(client, Policy::unverified()).unwrap();
     let stream = TcpStream::connect(address).await.unwrap();
     let name = ServerName::try_from("localhost").unwrap();
     let stream = TlsConnector::from(tls.current()).connect(name, stream).await.unwrap();

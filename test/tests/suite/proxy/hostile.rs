@@ -195,7 +195,6 @@ async fn garbage_is_counted_and_harms_no_client() {
     let tls = ClientTls::new(
         &TlsCredentials::ca_only(fleet.ca.certificate_pem()),
         Policy { alpn: Alpn::Http1, ..Policy::default() },
-        false,
     )
     .unwrap();
     assert!(converse(&fleet, tls, b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n").await.is_empty());
@@ -214,7 +213,7 @@ async fn say(fleet: &Fleet, name: &str, text: &str) -> String {
     let material = fleet.ca.issue_client::<&str>(name, &[], clock::now(), DAY).unwrap();
     let material = TlsCredentials { ca: fleet.ca.certificate_pem().as_bytes().to_vec(), ..material };
     let policy = Policy { alpn: Alpn::Http1, ..Policy::default() };
-    converse(fleet, ClientTls::new(&material, policy, false).unwrap(), text.as_bytes()).await
+    converse(fleet, ClientTls::new(&material, policy).unwrap(), text.as_bytes()).await
 }
 
 async fn converse(fleet: &Fleet, tls: ClientTls, text: &[u8]) -> String {

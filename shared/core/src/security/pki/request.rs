@@ -119,7 +119,7 @@ mod tests {
         assert_eq!(certificate.not_after, ca.certificate().not_after, "it expires after its CA");
         // The certificate matches the key of the request.
         let material = TlsCredentials::new(pem, request.key, ca.certificate_pem());
-        ClientTls::new(&material, Policy::default(), false).unwrap();
+        ClientTls::new(&material, Policy::default()).unwrap();
 
         for (der, name, lesson) in [
             (request.der.clone(), "edge-2", "asks for \"edge-1\""),

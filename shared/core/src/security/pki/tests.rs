@@ -57,8 +57,7 @@ fn stored_ca_can_sign() {
     let server = again.issue_server(&["localhost"], now(), DAY).unwrap();
     assert!(server.leaf().unwrap().unwrap().issued_by(ca.certificate()));
     ServerTls::new(&server, Policy::mutual()).unwrap();
-    ClientTls::new(&again.issue_client::<&str>("a", &[], now(), DAY).unwrap(), Policy::default(), false)
-        .unwrap();
+    ClientTls::new(&again.issue_client::<&str>("a", &[], now(), DAY).unwrap(), Policy::default()).unwrap();
 }
 
 #[test]

@@ -56,6 +56,8 @@ pub enum ServerIdentity {
     HostName,
     /// The server must have this SPIFFE ID. With `None`, any ID that a trusted CA has signed is accepted.
     Spiffe(Option<spiffe::SpiffeId>),
+    /// Any certificate is accepted, whatever its name and its CA. The connection is encrypted, but anybody can pose as the server.
+    Unverified,
 }
 
 /// The ALPN protocol that a client offers instead of HTTP/2 if it has no certificate yet, and comes to request one.
@@ -110,6 +112,11 @@ impl Policy {
     /// Returns the default settings, except that every client needs a certificate.
     pub fn mutual() -> Self {
         Self { client_certificate: ClientCertificate::Required, ..Self::default() }
+    }
+
+    /// Returns the default settings, except that a client accepts any server.
+    pub fn unverified() -> Self {
+        Self { server: ServerIdentity::Unverified, ..Self::default() }
     }
 
     /// Returns the allowed TLS versions for rustls, the newest first.

@@ -48,17 +48,17 @@ async fn shake(server: &ServerTls, client: &ClientTls) -> Result<rustls::Protoco
 async fn default_is_tls_1_3_and_mutual_checks_client() {
     let ca = ca();
     let server = ServerTls::new(&server(&ca), Policy::mutual()).unwrap();
-    let good = ClientTls::new(&client(&ca), Policy::default(), false).unwrap();
+    let good = ClientTls::new(&client(&ca), Policy::default()).unwrap();
     assert_eq!(shake(&server, &good).await.unwrap(), rustls::ProtocolVersion::TLSv1_3);
 
     let nobody = TlsCredentials::ca_only(ca.certificate_pem());
-    let nobody = ClientTls::new(&nobody, Policy::default(), false).unwrap();
+    let nobody = ClientTls::new(&nobody, Policy::default()).unwrap();
     assert!(shake(&server, &nobody).await.is_err());
 
     let other_ca = Ca::generate("test ca", Timestamp::now(), DAY).unwrap();
     let mut stranger = client(&other_ca);
     stranger.ca = ca.certificate_pem().into();
-    let stranger = ClientTls::new(&stranger, Policy::default(), false).unwrap();
+    let stranger = ClientTls::new(&stranger, Policy::default()).unwrap();
     assert!(shake(&server, &stranger).await.is_err());
 }
 
@@ -68,23 +68,24 @@ async fn requested_certificate_may_be_absent_but_not_wrong() {
     let policy = Policy { client_certificate: ClientCertificate::Requested, ..Policy::default() };
     let server = ServerTls::new(&server(&ca), policy).unwrap();
     let none = TlsCredentials::ca_only(ca.certificate_pem());
-    shake(&server, &ClientTls::new(&none, Policy::default(), false).unwrap()).await.unwrap();
+    shake(&server, &ClientTls::new(&none, Policy::default()).unwrap()).await.unwrap();
     let mut wrong = client(&other);
     wrong.ca = ca.certificate_pem().into();
-    assert!(shake(&server, &ClientTls::new(&wrong, Policy::default(), false).unwrap()).await.is_err());
+    assert!(shake(&server, &ClientTls::new(&wrong, Policy::default()).unwrap()).await.is_err());
 }
 
 #[tokio::test]
 async fn insecure_client_accepts_any_server() {
     let server = ServerTls::new(&server(&ca()), Policy::default()).unwrap();
-    let strict =
-        ClientTls::new(&TlsCredentials::ca_only(ca().certificate_pem()), Policy::default(), false).unwrap();
+    let strict = ClientTls::new(&TlsCredentials::ca_only(ca().certificate_pem()), Policy::default()).unwrap();
     assert!(shake(&server, &strict).await.is_err());
-    let insecure = ClientTls::new(&TlsCredentials::default(), Policy::default(), true).unwrap();
+    let insecure = ClientTls::new(&TlsCredentials::default(), Policy::unverified()).unwrap();
     shake(&server, &insecure).await.unwrap();
     let range = Policy { min_version: Version::Tls12, max_version: Version::Tls12, ..Policy::default() };
     let old_server = ServerTls::new(&self::server(&ca()), range.clone()).unwrap();
-    let old = ClientTls::new(&TlsCredentials::default(), range, true).unwrap();
+    let old =
+        ClientTls::new(&TlsCredentials::default(), Policy { server: ServerIdentity::Unverified, ..range })
+            .unwrap();
     assert_eq!(shake(&old_server, &old).await.unwrap(), rustls::ProtocolVersion::TLSv1_2);
 }
 
@@ -93,7 +94,7 @@ async fn valid_replacement_applies_to_next_handshake() {
     let (old, new) = (ca(), ca());
     let server_tls = ServerTls::new(&server(&old), Policy::default()).unwrap();
     let client_tls =
-        ClientTls::new(&TlsCredentials::ca_only(old.certificate_pem()), Policy::default(), false).unwrap();
+        ClientTls::new(&TlsCredentials::ca_only(old.certificate_pem()), Policy::default()).unwrap();
     shake(&server_tls, &client_tls).await.unwrap();
 
     server_tls.replace(&server(&new)).unwrap();
@@ -115,7 +116,7 @@ async fn valid_replacement_applies_to_next_handshake() {
 async fn bundle_trusts_all_its_cas() {
     let (old, new) = (ca(), ca());
     let bundle = format!("# old and new\n{}\n{}", old.certificate_pem(), new.certificate_pem());
-    let client = ClientTls::new(&TlsCredentials::ca_only(bundle), Policy::default(), false).unwrap();
+    let client = ClientTls::new(&TlsCredentials::ca_only(bundle), Policy::default()).unwrap();
     for ca in [old, new] {
         let server = ServerTls::new(&server(&ca), Policy::default()).unwrap();
         shake(&server, &client).await.unwrap();
@@ -141,7 +142,7 @@ fn self_signed(name: &str, is_ca: bool, begins: i64) -> TlsCredentials {
 #[tokio::test]
 async fn self_signed_certificate_can_be_own_ca() {
     let mutual = |material: &TlsCredentials| ServerTls::new(material, Policy::mutual()).unwrap();
-    let client = |material: &TlsCredentials| ClientTls::new(material, Policy::default(), false).unwrap();
+    let client = |material: &TlsCredentials| ClientTls::new(material, Policy::default()).unwrap();
     for is_ca in [true, false] {
         let own = self_signed("localhost", is_ca, 0);
         shake(&mutual(&own), &client(&own)).await.unwrap();
@@ -208,8 +209,8 @@ async fn cipher_suites_have_go_names_and_fit_versions() {
     let server_tls = ServerTls::new(&server(&ca), policy).unwrap();
     let other = Policy { cipher_suites: vec![suite("TLS_AES_128_GCM_SHA256")], ..Policy::default() };
     let trust = TlsCredentials::ca_only(ca.certificate_pem());
-    assert!(shake(&server_tls, &ClientTls::new(&trust, other, false).unwrap()).await.is_err());
-    shake(&server_tls, &ClientTls::new(&trust, Policy::default(), false).unwrap()).await.unwrap();
+    assert!(shake(&server_tls, &ClientTls::new(&trust, other).unwrap()).await.is_err());
+    shake(&server_tls, &ClientTls::new(&trust, Policy::default()).unwrap()).await.unwrap();
 
     let old = suite("TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305");
     let out_of_range = Policy { cipher_suites: vec![old], ..Policy::default() };
@@ -217,7 +218,7 @@ async fn cipher_suites_have_go_names_and_fit_versions() {
     // As in Go, a list of TLS 1.2 suites does not restrict TLS 1.3.
     let both = Policy { cipher_suites: vec![old], min_version: Version::Tls12, ..Policy::default() };
     let server_tls = ServerTls::new(&server(&ca), both).unwrap();
-    shake(&server_tls, &ClientTls::new(&trust, Policy::default(), false).unwrap()).await.unwrap();
+    shake(&server_tls, &ClientTls::new(&trust, Policy::default()).unwrap()).await.unwrap();
 
     let error = cipher_suite("TLS_RSA_WITH_RC4_128_SHA").unwrap_err().to_string();
     assert!(error.contains("TLS_AES_128_GCM_SHA256"), "{error}");
@@ -241,7 +242,7 @@ async fn svid_is_verified_by_its_id_and_its_ca() {
             TlsCredentials::new(params.signed_by(&key, &issuer).unwrap().pem(), key.serialize_pem(), "");
         let server = ServerIdentity::Spiffe(expected.map(|id| id.parse().unwrap()));
         let trusted = TlsCredentials::ca_only(ca.certificate_pem());
-        let client = ClientTls::new(&trusted, Policy { server, ..Policy::default() }, false).unwrap();
+        let client = ClientTls::new(&trusted, Policy { server, ..Policy::default() }).unwrap();
         shake(&ServerTls::new(&svid, Policy::default()).unwrap(), &client).await.is_ok()
     };
     let principal = "spiffe://example.org/principal";

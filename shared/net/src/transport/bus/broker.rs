@@ -163,8 +163,7 @@ fn name_in_certificate(tls: &ClientTls) -> Option<AgentName> {
 fn with_ca(options: ConnectOptions, path: &Path) -> Result<ConnectOptions, Problem> {
     let pem = TlsCredentials::ca_only(read_text("--bus-ca", path)?);
     let policy = Policy { alpn: Alpn::None, ..Policy::default() };
-    let skips_verification = false;
-    let tls = ClientTls::new(&pem, policy, skips_verification).map_err(|error| {
+    let tls = ClientTls::new(&pem, policy).map_err(|error| {
         Problem::new(format!("--bus-ca: {}: {error}", path.display()), "give the broker's CA in PEM format")
     })?;
 
