@@ -68,7 +68,7 @@ impl FromStr for RunnerAddress {
             && !labels.trim().is_empty()
         {
             check_namespace_name("--runner", namespace).map_err(|problem| problem.message)?;
-            Selector::parse(labels)?;
+            Selector::parse(labels).map_err(|mistake| mistake.to_string())?;
             return Ok(Self::Pod { namespace: namespace.to_owned(), labels: labels.to_owned() });
         }
         Err(format!("{text:?} is neither unix:PATH nor pod:NAMESPACE/LABELS"))

@@ -23,7 +23,7 @@ use futures::{StreamExt as _, stream};
 use serde::de::DeserializeOwned;
 use tiphys_core::model::AgentName;
 use tiphys_core::model::agent::some_of;
-use tiphys_core::model::selector::Selector;
+use tiphys_core::model::selector::{Selector, SyntaxError};
 use tiphys_core::process::clock;
 use tiphys_runs::runner::{Caller, Command, StartError};
 use tiphys_runs::{
@@ -53,7 +53,7 @@ pub(crate) enum SelectionError {
     #[error("no agent is named {0}; `tiphys status` lists them")]
     UnknownAgents(String),
     #[error("{0}")]
-    InvalidSelector(String),
+    InvalidSelector(SyntaxError),
     #[error("no agent is chosen; selectors use the labels of the agents' cluster Secrets")]
     Empty,
     #[error("{0} agents are chosen, and a run has at most {MAX_AGENTS}; divide them by selectors")]

@@ -96,6 +96,17 @@ pub fn selection(selector: &str) -> ListParams {
     ListParams::default().labels(&labels.collect::<Vec<_>>().join(","))
 }
 
+/// The reason why a cluster Secret cannot be read. Its text is a phrase to follow the Secret's name.
+#[derive(Debug, thiserror::Error)]
+pub enum InvalidSecret {
+    #[error("has no config")]
+    NoConfig,
+    #[error("has a config that is not a JSON object: {0}")]
+    Config(serde_json::Error),
+    #[error("has no server")]
+    NoServer,
+}
+
 /// The content of Argo CD's cluster Secret: where the cluster is, and the credentials for it.
 #[derive(Clone, PartialEq)]
 pub struct Cluster {
@@ -115,18 +126,15 @@ impl Cluster {
         cluster
     }
 
-    /// Reads the content of a cluster Secret. The error is a phrase to follow the Secret's name, such as "has no server".
-    pub fn read(secret: &Secret) -> Result<Self, String> {
+    /// Reads the content of a cluster Secret.
+    pub fn read(secret: &Secret) -> Result<Self, InvalidSecret> {
         let text = |key: &str| {
             let bytes = secret.data.as_ref().and_then(|data| data.get(key));
             bytes.map(|bytes| String::from_utf8_lossy(&bytes.0).into_owned())
         };
-        let config = match text("config") {
-            None => return Err("has no config".to_owned()),
-            Some(config) => serde_json::from_str(&config)
-                .map_err(|error| format!("has a config that is not a JSON object: {error}"))?,
-        };
-        let server = text("server").filter(|server| !server.is_empty()).ok_or("has no server")?;
+        let config = text("config").ok_or(InvalidSecret::NoConfig)?;
+        let config = serde_json::from_str(&config).map_err(InvalidSecret::Config)?;
+        let server = text("server").filter(|server| !server.is_empty()).ok_or(InvalidSecret::NoServer)?;
         Ok(Self { name: text("name").unwrap_or_default(), server, config })
     }
 

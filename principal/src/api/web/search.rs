@@ -49,7 +49,8 @@ pub(in crate::api) async fn serve(
     State(principal): State<Arc<Principal>>,
     Query(search): Query<Search>,
 ) -> Result<Json<ApplicationList>, Refused> {
-    let selector = Selector::parse(&search.selector).map_err(|why| Refused(StatusCode::BAD_REQUEST, why))?;
+    let selector =
+        Selector::parse(&search.selector).map_err(|why| Refused(StatusCode::BAD_REQUEST, why.to_string()))?;
     // The first request decompresses every status, which takes seconds in a large fleet.
     let listing = tokio::task::spawn_blocking(move || {
         let applications = on_selected_clusters(&principal, &selector);

@@ -30,7 +30,7 @@ enum Condition {
 
 /// A mistake in the text of a selector.
 #[derive(Debug, thiserror::Error)]
-enum SyntaxError {
+pub enum SyntaxError {
     #[error("a requirement is empty")]
     EmptyRequirement,
     #[error("{0:?} lacks a )")]
@@ -51,14 +51,14 @@ impl Selector {
     /// Parses a selector such as `app=web,env in (dev,test),!legacy`. A blank text selects everything.
     ///
     /// # Errors
-    /// Returns a description of the first mistake, to be shown to the user.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    /// Returns the first mistake in the text.
+    pub fn parse(text: &str) -> Result<Self, SyntaxError> {
         if text.trim().is_empty() {
             return Ok(Self::default());
         }
         let mut requirements = Vec::new();
         for part in split_requirements(text) {
-            requirements.push(parse_requirement(part.trim()).map_err(|mistake| mistake.to_string())?);
+            requirements.push(parse_requirement(part.trim())?);
         }
         Ok(Self(requirements))
     }
