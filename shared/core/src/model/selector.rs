@@ -1,4 +1,6 @@
 //! Label selectors in the notation of Kubernetes.
+//!
+//! kube's own `Selector` is no replacement, because it cannot be parsed from text, and lacks the operators `<` and `>`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
