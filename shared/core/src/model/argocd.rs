@@ -15,16 +15,20 @@ mod status;
 mod tests;
 mod view;
 
-use jiff::{Timestamp, Unit};
-use serde_json::{Value, json};
+use serde_json::Value;
 
-pub use self::application::Application;
+pub use self::application::{Application, project_of};
 pub use self::operation::{Operation, OperationState, SyncOperation, SyncResult};
 pub use self::project::{ProjectSpec, SyncWindow};
 pub use self::source::{Revisions, Source, Sources};
-pub use self::spec::{ApplicationSpec, AutomatedSync, Destination, SourceHydrator, SyncPolicy};
+pub use self::spec::{
+    ApplicationSpec, AutomatedSync, Destination, SourceHydrator, SyncPolicy, project_or_default,
+};
 pub use self::states::{HealthStatus, OperationPhase, SyncStatus};
-pub use self::status::{ComparedTo, Comparison, Condition, Health, HistoryEntry, ResourceStatus, Status};
+pub use self::status::{
+    ComparedTo, Comparison, Condition, Health, HistoryEntry, ResourceStatus, Status, add_condition,
+    condition, set_conditions,
+};
 use super::resource::GROUP;
 use super::{Kind, Object};
 
@@ -145,31 +149,6 @@ pub const IN_CLUSTER: &str = "in-cluster";
 /// The destination URL of the cluster that Argo CD runs in.
 pub const IN_CLUSTER_SERVER: &str = "https://kubernetes.default.svc";
 
-/// Builds a condition for the status of an Application. The time is rounded, because Kubernetes stores whole seconds.
-pub fn condition(kind: &str, message: &str, since: Timestamp) -> Value {
-    let since = since.round(Unit::Second).unwrap_or(since).to_string();
-    json!({ "type": kind, "message": message, "lastTransitionTime": since })
-}
-
-/// Appends a condition to the status of an Application.
-pub fn add_condition(application: &mut Object, condition: Value) {
-    application.edit_status(|status| match status[field::CONDITIONS].as_array_mut() {
-        Some(conditions) => conditions.push(condition),
-        None => status[field::CONDITIONS] = json!([condition]),
-    });
-}
-
-/// Replaces the conditions in the status of an Application. Like Argo CD, this writes no empty list.
-pub fn set_conditions(application: &mut Object, conditions: Vec<Value>) {
-    application.edit_status(|status| {
-        if !conditions.is_empty() {
-            status[field::CONDITIONS] = Value::Array(conditions);
-        } else if let Value::Object(fields) = status {
-            fields.remove(field::CONDITIONS);
-        }
-    });
-}
-
 /// Converts the URL of a Git repository to the form in which Argo CD compares such URLs.
 pub fn normalize_git_url(url: &str) -> String {
     let url = url.trim().to_lowercase();
@@ -199,16 +178,6 @@ impl HydratedBranch {
         let name = branches.into_iter().find(|branch| !branch.is_empty())?;
         Some(Self { repository: normalize_git_url(repository), name: name.to_owned() })
     }
-}
-
-/// Returns the name of an Application's AppProject.
-pub fn project_of(application: &Object) -> &str {
-    Application::of(application).spec().project()
-}
-
-/// Returns the AppProject that the value of `spec.project` names: `default` if it is absent or empty.
-pub fn project_or_default(project: Option<&str>) -> &str {
-    project.filter(|name| !name.is_empty()).unwrap_or(DEFAULT_PROJECT)
 }
 
 /// Returns true if a resource that is listed in a status, an operation or a resource tree is itself an Application.

@@ -96,3 +96,8 @@ impl<'a> Application<'a> {
         self.0.status.as_ref().and_then(|status| status.at(path)).unwrap_or(&Value::Null)
     }
 }
+
+/// Returns the name of an Application's AppProject.
+pub fn project_of(application: &Object) -> &str {
+    Application::of(application).spec().project()
+}

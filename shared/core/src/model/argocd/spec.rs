@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::project_or_default;
+use super::DEFAULT_PROJECT;
 use super::source::{Source, Sources};
 use super::view::{object, text, view};
 
@@ -123,4 +123,9 @@ impl AutomatedSync<'_> {
     pub fn allows_empty(self) -> bool {
         self.0["allowEmpty"] == true
     }
+}
+
+/// Returns the AppProject that the value of `spec.project` names: `default` if it is absent or empty.
+pub fn project_or_default(project: Option<&str>) -> &str {
+    project.filter(|name| !name.is_empty()).unwrap_or(DEFAULT_PROJECT)
 }

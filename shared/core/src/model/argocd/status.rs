@@ -1,11 +1,11 @@
-//! Views of an Application's status.
+//! Views of an Application's status, and the functions that write its conditions.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
-use jiff::Timestamp;
-use serde_json::Value;
+use jiff::{Timestamp, Unit};
 use serde_json::value::RawValue;
+use serde_json::{Value, json};
 
 use super::operation::OperationState;
 use super::source::{Revisions, Sources};
@@ -13,6 +13,7 @@ use super::spec::Destination;
 use super::states::{HealthStatus, SyncStatus};
 use super::view::{list, object, text, time, view};
 use super::{field, is_application};
+use crate::model::Object;
 use crate::model::packed_json::PackedJson;
 
 /// Reads a compressed status. Each part is parsed at its first use, and freed with this value.
@@ -225,4 +226,29 @@ impl<'a> Condition<'a> {
     pub fn is_error(self) -> bool {
         self.kind().ends_with("Error")
     }
+}
+
+/// Builds a condition for the status of an Application. The time is rounded, because Kubernetes stores whole seconds.
+pub fn condition(kind: &str, message: &str, since: Timestamp) -> Value {
+    let since = since.round(Unit::Second).unwrap_or(since).to_string();
+    json!({ "type": kind, "message": message, "lastTransitionTime": since })
+}
+
+/// Appends a condition to the status of an Application.
+pub fn add_condition(application: &mut Object, condition: Value) {
+    application.edit_status(|status| match status[field::CONDITIONS].as_array_mut() {
+        Some(conditions) => conditions.push(condition),
+        None => status[field::CONDITIONS] = json!([condition]),
+    });
+}
+
+/// Replaces the conditions in the status of an Application. Like Argo CD, this writes no empty list.
+pub fn set_conditions(application: &mut Object, conditions: Vec<Value>) {
+    application.edit_status(|status| {
+        if !conditions.is_empty() {
+            status[field::CONDITIONS] = Value::Array(conditions);
+        } else if let Value::Object(fields) = status {
+            fields.remove(field::CONDITIONS);
+        }
+    });
 }
