@@ -2,9 +2,10 @@
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use serde_json::{Value, json};
 use tiphys_core::model::{Mode, Object};
+use tiphys_sync::pause::acknowledgement::Acknowledgement;
 use tiphys_sync::pause::{self, Command, Depth, Details, MAX_WITNESSED, Record, Unfinished};
 use tiphys_sync::protocol::outbox::Outbox;
 use tiphys_sync::session::features::Feature;
@@ -170,30 +171,6 @@ impl AgentPauseState {
     }
 }
 
-/// An agent's acknowledgement of its pauses: the body of the event `control-ack`.
-#[derive(Debug, Deserialize)]
-pub(crate) struct Confirmation {
-    /// The version of the newest pause that the agent follows.
-    version: u64,
-    /// The versions of all pauses that the agent follows. Agents of earlier releases send only `version`.
-    versions: Option<Vec<u64>>,
-    /// The pauses that were set at the agent itself.
-    #[serde(default)]
-    local: Vec<Record>,
-    /// The newest pauses of the fleet that the agent follows, in full, so that they survive a loss of the log.
-    #[serde(default)]
-    witnessed: Vec<Record>,
-    /// The AppProjects that can still sync and the syncs that still run. It is absent unless the agent itself keeps its
-    /// cluster's Argo CD from syncing.
-    unfinished: Option<Unfinished>,
-    /// The agent asks for its pauses at an interval.
-    #[serde(default)]
-    is_polling: bool,
-    /// The agent has a label selector, which may hide Applications from it.
-    #[serde(default)]
-    has_selector: bool,
-}
-
 impl Pauses {
     /// Returns the pauses that are in force for the agent, including its own ones.
     pub(crate) fn get(&self) -> Vec<Record> {
@@ -255,7 +232,7 @@ impl Pauses {
 
     /// Stores the agent's acknowledgement, with its lists cut to their limits. The pauses in force change only with the
     /// next call of [`Self::set`].
-    pub(crate) fn confirm(&self, mut answer: Confirmation) {
+    pub(crate) fn confirm(&self, mut answer: Acknowledgement) {
         answer.local.truncate(MAX_LOCAL);
         answer.witnessed.truncate(MAX_WITNESSED);
 

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use tiphys_core::model::event::Payload;
 use tiphys_core::model::{Event, EventKind, Target};
+use tiphys_sync::pause::acknowledgement::Acknowledgement;
 use tiphys_sync::protocol::outbox::{Item, Key};
 use tiphys_sync::session::pump::Outgoing;
 use tiphys_sync::session::topic::{Outcome, Renderer, Topic};
 
 use super::PauseController;
 use crate::agents::Agent;
-use crate::pause::agent_pauses::{Confirmation, Pauses};
+use crate::pause::agent_pauses::Pauses;
 
 pub(crate) struct PauseTopic {
     pub(crate) agent: Arc<Agent>,
@@ -19,7 +20,7 @@ pub(crate) struct PauseTopic {
 }
 
 impl PauseTopic {
-    fn on_confirmation(&self, answer: Confirmation) {
+    fn on_acknowledgement(&self, answer: Acknowledgement) {
         let pauses = self.agent.state::<Pauses>();
         pauses.confirm(answer);
         self.fleet.update(&self.agent);
@@ -51,7 +52,7 @@ impl Topic for PauseTopic {
     fn handle(&self, event: Event) -> BoxFuture<'_, Outcome> {
         let outcome = match (&event.kind, &event.payload) {
             (EventKind::ControlAck, Payload::Document(document)) => {
-                Outcome::of_document(document, |answer| self.on_confirmation(answer))
+                Outcome::of_document(document, |answer| self.on_acknowledgement(answer))
             }
             (kind, _) => Outcome::unsupported(kind, &event.target),
         };

@@ -1,5 +1,6 @@
 //! Fleet control: a log of commands, and the pauses that follow from it for each agent.
 
+pub mod acknowledgement;
 mod progress;
 mod request;
 mod schedule;
