@@ -1,6 +1,10 @@
 //! The list of the agent's components.
 //!
 //! Features do not import each other. Where one needs something of another, it gets it here as an argument.
+//!
+//! Two features are no components. The link to the runner only answers requests in a session's tunnel, and has nothing to start.
+//! The renewal of the client certificate is started in `setup` and `machine`, because it must also run while the components do not:
+//! before they are ready, and while the agent waits for the end of a shutdown.
 
 use std::sync::Arc;
 
