@@ -35,8 +35,8 @@ impl ApiServer {
         renewing(&without_read_timeout(config), None)
     }
 
-    /// Like [`Self::connect`], for a long-running process. If its credentials come from a plugin or a certificate file, it
-    /// also follows changes to its context in the kubeconfig.
+    /// Like [`Self::connect`], for a long-running process. It also follows changes to the credentials of its context in the
+    /// kubeconfig.
     pub fn connect_process(access: &Access, config: &Config) -> Result<Self, Error> {
         renewing(&without_read_timeout(config), Some(access))
     }

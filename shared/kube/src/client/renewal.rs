@@ -1,4 +1,4 @@
-//! Renews client certificates and the credentials of plugins while a client is used.
+//! Renews the credentials of a client while it is used: those of plugins, of certificate files, and of a changed kubeconfig.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,19 +29,19 @@ const RENEW_BEFORE_EXPIRY: SignedDuration = SignedDuration::from_secs(90);
 /// Makes a service that sends each request with the current credentials: it rereads certificate files, and runs the
 /// credential plugin again when needed. With `access`, it also follows changes to that context of the kubeconfig.
 ///
-/// If `config` uses neither a plugin nor a certificate file, none of this happens: an inline token or certificate stays
-/// as it was at the start. A token file is read again in any case.
+/// Without a kubeconfig to follow, an inline token or certificate stays as it was at the start. A token file is read again
+/// in any case.
 pub(crate) fn renewing(config: &Config, access: Option<&Access>) -> Result<ApiServer, Error> {
     let first = Current::new(config)?;
-    if !plugin::is_used(&config.auth_info) && config.auth_info.client_certificate.is_none() {
+    let access = access.and_then(with_context);
+    let may_change = access.is_some()
+        || plugin::is_used(&config.auth_info)
+        || config.auth_info.client_certificate.is_some();
+    if !may_change {
         return Ok(first.server);
     }
     let last_check = Arc::new(LastCheck::new().into());
-    let renewal = Arc::new(Renewal {
-        access: access.and_then(with_context),
-        current: Mutex::new(Arc::new(first)),
-        last_check,
-    });
+    let renewal = Arc::new(Renewal { access, current: Mutex::new(Arc::new(first)), last_check });
     Ok(ApiServer::from_service(tower::service_fn(move |request| Arc::clone(&renewal).send(request))))
 }
 

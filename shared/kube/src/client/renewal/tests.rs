@@ -209,6 +209,35 @@ async fn token_file_makes_the_plugin_unused() {
     assert_eq!(plugin.runs(), 0);
 }
 
+#[tokio::test]
+async fn process_picks_up_a_rotated_inline_token() {
+    let plugin = Plugin::new().await;
+    let path = plugin.file("kubeconfig");
+    let write = |token: &str| {
+        let cluster =
+            json!({"server": plugin.config.cluster_url.to_string(), "insecure-skip-tls-verify": true});
+        let file = json!({
+            "current-context": "own",
+            "contexts": [{"name": "own", "context": {"cluster": "it", "user": "own"}}],
+            "clusters": [{"name": "it", "cluster": cluster}],
+            "users": [{"name": "own", "user": {"token": token}}],
+        });
+        std::fs::write(&path, file.to_string()).unwrap();
+    };
+    write("revoked");
+    let access = Access { kubeconfig: Some(path.clone()), context: None };
+    let config = super::super::process_config(&access).await.unwrap();
+    let server = ApiServer::connect_process(&access, &config).unwrap();
+    assert_eq!(token(&server).await, "revoked");
+
+    write("new");
+    // The clock runs during requests, because a paused one would end the kubeconfig's timeouts at once.
+    tokio::time::pause();
+    tokio::time::advance(URGENT.initial).await;
+    tokio::time::resume();
+    assert_eq!(token(&server).await, "new");
+}
+
 #[tokio::test(start_paused = true)]
 async fn process_follows_its_own_context_on_its_own_server() {
     let plugin = Plugin::new().await;
