@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use super::PauseState;
 use super::machine::{Effect, Observation, PauseMachine, Restored, Setup, Stage};
-use super::stored::{self, StoredPauses};
+use super::stored::{self, StoredPauses, WriteOutcome};
 use crate::connection::principal::Principal;
 
 /// The parts of the agent on which pauses act.
@@ -170,18 +170,25 @@ impl PauseState {
             for effect in step.effects {
                 self.perform(effect, cluster, on_stop);
             }
+            // While another replica is connected, this one writes nothing. Its writes count as failed, so that each pass asks for
+            // them again, until this replica has taken over.
+            let is_replaced = cluster.principal.is_replaced();
             observation = match step.next {
                 Stage::CheckingCopies => Observation::Copies { exist: cluster.has_copies().await },
-                Stage::ReadingStored if cluster.principal.is_replaced() => Observation::Replaced,
+                Stage::ReadingStored if is_replaced => Observation::Replaced,
                 Stage::ReadingStored => Observation::StoredPauses(stored::check(&cluster.maps).await),
                 Stage::PreparingWrite => {
                     let is_drained = cluster.unfinished(machine.pauses_in_force()).is_empty();
                     Observation::ProgressBeforeWrite { is_drained }
                 }
+                Stage::Writing if is_replaced => Observation::Written(WriteOutcome::Failed),
                 Stage::Writing => {
                     Observation::Written(stored::write(&cluster.maps, machine.fleet_pauses()).await)
                 }
                 Stage::CheckingWatches => Observation::Watches { are_current: cluster.are_watches_current() },
+                Stage::ResettingHaltedSyncs if is_replaced => {
+                    Observation::HaltedSyncsReset { is_complete: false }
+                }
                 Stage::ResettingHaltedSyncs => {
                     Observation::HaltedSyncsReset { is_complete: cluster.reset_halted_syncs().await }
                 }

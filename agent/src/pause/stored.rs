@@ -63,7 +63,7 @@ pub(super) enum WriteOutcome {
     Done,
     /// The API server has refused the write, usually because the agent lacks the permission, for now or for good.
     Refused,
-    /// The API server is unavailable, or has not answered in time.
+    /// The API server is unavailable or has not answered in time, or the write is left to another replica of this agent.
     Failed,
 }
 

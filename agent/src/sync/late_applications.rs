@@ -43,10 +43,14 @@ pub(super) struct LateApplications {
 #[tonic::async_trait]
 impl Component for LateApplications {
     /// Requests refreshes of the late Applications in each queued AppProject, in several rounds. Runs until cancelled.
+    /// A round is skipped while another replica of this agent is connected.
     async fn run(&self, cancel: CancellationToken) {
         let work = |project: ResourceKey, late| async move {
             for delay in DELAYS {
                 tokio::time::sleep(delay).await;
+                if self.outbound.principal.is_replaced() {
+                    continue;
+                }
                 let refresh = |key| async move { self.outbound.reconciler.request_refresh(&key).await };
                 let applications = futures::stream::iter(self.late_applications(&project, late));
                 applications.for_each_concurrent(WORKERS, refresh).await;

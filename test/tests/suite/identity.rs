@@ -1,14 +1,18 @@
 //! Control planes, clusters and agents' processes that are taken for others. Each refusal names a remedy that works.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use serde_json::json;
 use tiphys_admin::agent_registry::{self, LEGACY_CLUSTERS};
+use tiphys_agent::pause::PauseSettings;
 use tiphys_core::model::Kind;
+use tiphys_sync::pause::{Command, STORED_PAUSES};
 
 use super::fleet::{Cluster, Fleet, delete, merge, revision};
+use super::fleet_control;
 
 const AGENT: &str = "edge";
 /// An agent with the certificate of [`AGENT`].
@@ -87,6 +91,40 @@ async fn clusters_of_older_principals_are_taken_over() {
     .await;
     maps.delete(LEGACY_CLUSTERS, &Default::default()).await.unwrap();
     until_known(&fleet, "off").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn replaced_replica_stores_pause_only_after_takeover() {
+    let cluster = Cluster::embedded();
+    let mut fleet = with_twin(cluster.clone(), cluster).await;
+    // The first replica hears of pauses without a session. The second one ignores them, so all writes are those of the first.
+    let polls = PauseSettings { polling: Some(Duration::from_secs(1)), ..PauseSettings::default() };
+    let ignores = PauseSettings { is_enabled: false, ..PauseSettings::default() };
+    fleet.taking_part.insert(AGENT.to_owned(), polls);
+    fleet.taking_part.insert(TWIN.to_owned(), ignores);
+    fleet.kill_agent(AGENT);
+    fleet.start_agent(AGENT);
+    assert_eq!(fleet.refusal(AGENT).await, None);
+    fleet.start_agent(TWIN);
+    let has_reason = |text: &str| fleet.reasons(AGENT).iter().any(|reason| reason.contains(text));
+    Fleet::until("the replacement", async || has_reason("another replica").then_some(())).await;
+
+    let copies = fleet.at_cluster(Kind::Application, AGENT);
+    let halted = "Sync operation blocked by sync window";
+    let state = json!({
+        "phase": "Running", "message": halted, "startedAt": "2026-01-11T10:00:00Z", "operation": {"sync": {}},
+    });
+    merge(&copies, "kept", json!({"status": {"operationState": state}})).await;
+    fleet_control::command(&fleet, Command::Pause).await;
+    Fleet::until("the pause at the first replica", async || has_reason("paused by").then_some(())).await;
+    fleet.until_refused_again(AGENT).await;
+    let maps: Api<ConfigMap> = Api::namespaced(fleet.cluster(AGENT).client(), fleet.namespace());
+    assert_eq!(maps.get_opt(STORED_PAUSES).await.unwrap(), None);
+    assert_eq!(copies.get("kept").await.unwrap().data["status"]["operationState"]["message"], halted);
+
+    fleet.kill_agent(TWIN);
+    Fleet::until("the stored pause", async || maps.get_opt(STORED_PAUSES).await.unwrap()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
