@@ -20,6 +20,7 @@ mod history;
 mod journal;
 mod losses;
 mod mistakes;
+mod observer;
 mod operations;
 pub(crate) mod operators;
 mod plan;
@@ -29,7 +30,6 @@ mod sides;
 mod site;
 mod users;
 mod wire;
-mod witness;
 pub(crate) mod workloads;
 mod world;
 
@@ -40,7 +40,6 @@ use std::time::Duration;
 use anyhow::Context as _;
 use tiphys_apiserver::Definitions;
 use tiphys_core::process::clock;
-use tiphys_rollouts::CRDS;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -51,20 +50,20 @@ use self::world::{Principal, World};
 
 /// Limit, in virtual time, for both sides to agree after the faults stop. Agents wait up to a minute before they
 /// reconnect.
-const PATIENCE: Duration = Duration::from_secs(900);
+const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(900);
 /// Interval at which agents of earlier releases are restarted while the two sides still differ.
-const RESTARTS: Duration = Duration::from_secs(150);
+const RESTART_INTERVAL: Duration = Duration::from_secs(150);
 /// The operator begins to confirm held deletions this long after the faults stop, when automatic recovery has finished.
-const CONFIRMS: Duration = Duration::from_secs(240);
+const CONFIRMATION_DELAY: Duration = Duration::from_secs(240);
 /// Interval at which the operator repairs by hand, from then on, while the two sides still differ.
-const REPAIRS: Duration = Duration::from_secs(90);
+const REPAIR_INTERVAL: Duration = Duration::from_secs(90);
 /// Interval between two comparisons of both sides.
-const LOOK: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Both sides must agree for this long: more than two resync intervals.
 const REST: Duration = Duration::from_secs(30);
 
-/// The definitions have no schemas: resource contents do not matter here, and runs are faster.
-const DEFINITIONS: &str = include_str!("simulation/definitions.yaml");
+/// The CRDs have no schemas: resource contents do not matter here, and runs are faster.
+const ARGOCD_CRDS: &str = include_str!("simulation/crds.yaml");
 
 thread_local! {
     static PANICS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
@@ -72,7 +71,7 @@ thread_local! {
 
 #[derive(Clone, Debug)]
 pub struct Simulation {
-    definitions: Definitions,
+    crds: Definitions,
     with_rollouts: Definitions,
     /// Number of tasks that a principal runs after a start without agents, users and faults.
     idle_tasks: usize,
@@ -98,13 +97,14 @@ pub struct Outcome {
 }
 
 impl Simulation {
-    /// Parses the resource definitions, installs a panic hook, and counts the tasks of an idle principal.
+    /// Parses the CRDs, installs a panic hook, and counts the tasks of an idle principal.
     pub fn new() -> anyhow::Result<Self> {
         watch_for_panics();
-        let definitions = Definitions::parse(DEFINITIONS).context("the definitions cannot be read")?;
-        let with_rollouts = Definitions::parse(&[&[DEFINITIONS][..], &CRDS].concat().join("\n---\n"))?;
-        let idle_tasks = virtual_time()?.block_on(count_idle_tasks(definitions.clone()))?;
-        Ok(Self { definitions, with_rollouts, idle_tasks })
+        let crds = Definitions::parse(ARGOCD_CRDS).context("the CRDs cannot be read")?;
+        let with_rollouts =
+            Definitions::parse(&[&[ARGOCD_CRDS][..], &tiphys_rollouts::CRDS].concat().join("\n---\n"))?;
+        let idle_tasks = virtual_time()?.block_on(count_idle_tasks(crds.clone()))?;
+        Ok(Self { crds, with_rollouts, idle_tasks })
     }
 
     /// Returns the mistakes that [`Self::run`] plans with these arguments. This is cheap, because nothing runs.
@@ -118,7 +118,7 @@ impl Simulation {
     /// An error is a fault of the simulation itself; broken promises are in [`Outcome::violations`].
     pub fn run(&self, seed: u64, selection: Selection, mistakes: Mistakes) -> anyhow::Result<Outcome> {
         run(Plan::draw(seed, selection, mistakes), async |plan| {
-            live(plan, self.definitions.clone(), self.idle_tasks).await
+            live(plan, self.crds.clone(), self.idle_tasks).await
         })
     }
 
@@ -134,10 +134,10 @@ fn virtual_time() -> std::io::Result<tokio::runtime::Runtime> {
 }
 
 /// Starts a principal alone, and counts its tasks once it is idle. No run may end with more, apart from sessions.
-async fn count_idle_tasks(definitions: Definitions) -> anyhow::Result<usize> {
+async fn count_idle_tasks(crds: Definitions) -> anyhow::Result<usize> {
     let plan = Plan { agents: Vec::new(), api: 0.0, ..Plan::draw(0, Selection::Any, Mistakes::None) };
     clock::simulate(world::began());
-    let world = Arc::new(World::new(plan, definitions).await?);
+    let world = Arc::new(World::new(plan, crds).await?);
     sides::start(&world);
     sleep(REST).await;
     let tasks = world.principals.first().and_then(Principal::running_tasks);
@@ -158,13 +158,13 @@ fn run(plan: Plan, live: impl AsyncFnOnce(Plan) -> anyhow::Result<Outcome>) -> a
     Ok(outcome)
 }
 
-async fn live(plan: Plan, definitions: Definitions, idle_tasks: usize) -> anyhow::Result<Outcome> {
+async fn live(plan: Plan, crds: Definitions, idle_tasks: usize) -> anyhow::Result<Outcome> {
     let seed = plan.seed;
     clock::simulate(world::began());
-    let world = Arc::new(World::new(plan, definitions).await?);
+    let world = Arc::new(World::new(plan, crds).await?);
     let mut always = JoinSet::new();
     let mut acting = JoinSet::new();
-    witness::start(&world, &mut always);
+    observer::start(&world, &mut always);
     belongings::create(&world).await?;
     sides::start(&world);
     argocd::start(&world, &mut always);
@@ -181,20 +181,20 @@ async fn live(plan: Plan, definitions: Definitions, idle_tasks: usize) -> anyhow
     let mut agreed: Option<Instant> = None;
     let mut differences;
     let mut settled = Duration::ZERO;
-    let mut restart = calm + RESTARTS;
-    let mut repair = calm + CONFIRMS;
+    let mut restart = calm + RESTART_INTERVAL;
+    let mut repair = calm + CONFIRMATION_DELAY;
     loop {
-        sleep(LOOK).await;
+        sleep(CHECK_INTERVAL).await;
         // Agents of earlier releases compare only when they start.
         if Instant::now() >= restart && agreed.is_none() {
-            restart += RESTARTS;
+            restart += RESTART_INTERVAL;
             sides::restart_agents_that_do_not_compare(&world);
         }
-        if calm.elapsed() >= CONFIRMS {
+        if calm.elapsed() >= CONFIRMATION_DELAY {
             operators::confirm_wanted(&world).await?;
         }
         if Instant::now() >= repair && agreed.is_none() {
-            repair += REPAIRS;
+            repair += REPAIR_INTERVAL;
             mistakes::repair::by_hand(&world).await?;
         }
         differences = promises::differences(&world).await?;
@@ -207,7 +207,7 @@ async fn live(plan: Plan, definitions: Definitions, idle_tasks: usize) -> anyhow
         } else if agreed.take().is_some() {
             world.journal.note("world", format_args!("agreement lost: {}", differences.join("; ")));
         }
-        if calm.elapsed() > PATIENCE {
+        if calm.elapsed() > AGREEMENT_TIMEOUT {
             break;
         }
     }

@@ -37,7 +37,7 @@ struct State {
     /// Share of calls that fail, from 0 to 1.
     rate: f64,
     /// The server cannot be reached until this time.
-    away: Option<Instant>,
+    unreachable_until: Option<Instant>,
     /// ConfigMap that this side may not read or write.
     forbidden: Option<&'static str>,
 }
@@ -57,7 +57,7 @@ enum Fate {
 
 impl Trouble {
     pub(crate) fn new(name: &str, rng: Rng, rate: f64, journal: Arc<Journal>) -> Arc<Self> {
-        let state = Mutex::new(State { rng, rate, away: None, forbidden: None });
+        let state = Mutex::new(State { rng, rate, unreachable_until: None, forbidden: None });
         Arc::new(Self { name: name.to_owned(), state, heard: Mutex::default(), journal })
     }
 
@@ -65,12 +65,12 @@ impl Trouble {
     pub(crate) fn end(&self) {
         let mut state = self.state.lock();
         state.rate = 0.0;
-        state.away = None;
+        state.unreachable_until = None;
     }
 
     /// Makes the server unreachable for `time`.
-    pub(crate) fn go_away(&self, time: Duration) {
-        self.state.lock().away = Some(Instant::now() + time);
+    pub(crate) fn make_unreachable(&self, time: Duration) {
+        self.state.lock().unreachable_until = Some(Instant::now() + time);
     }
 
     /// Refuses or allows access to a ConfigMap.
@@ -93,7 +93,7 @@ impl Trouble {
 
     fn fate(&self, method: &Method, watch: bool) -> Fate {
         let mut state = self.state.lock();
-        if state.away.is_some_and(|until| until > Instant::now()) {
+        if state.unreachable_until.is_some_and(|until| until > Instant::now()) {
             return Fate::Unreachable;
         }
         let (rate, rng) = (state.rate, &mut state.rng);
@@ -156,11 +156,11 @@ impl tower::Service<Request<RequestBody>> for Faulty {
     fn call(&mut self, request: Request<RequestBody>) -> Self::Future {
         let (slot, trouble, dead) = (Arc::clone(&self.slot), Arc::clone(&self.trouble), self.dead.clone());
         Box::pin(async move {
-            let patience = dead.clone();
+            let crashed = dead.clone();
             tokio::select! {
                 biased;
                 // A crashed process gets no response.
-                () = patience.cancelled() => std::future::pending().await,
+                () = crashed.cancelled() => std::future::pending().await,
                 answer = carry_out(slot, trouble, dead, request) => answer,
             }
         })

@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::deletion::{self, CASCADE, Step, cascades};
-use super::plan::pause;
+use super::plan::random_delay;
 use super::site::Site;
 use super::world::{NAMESPACE, Place, World};
 
@@ -32,7 +32,7 @@ async fn control(world: Arc<World>, index: usize) {
     let mut idle_at = None;
     loop {
         let mean = if world.is_acting() { 2_000 } else { 500 };
-        sleep(pause(&mut rng, Duration::from_millis(mean))).await;
+        sleep(random_delay(&mut rng, Duration::from_millis(mean))).await;
         let (state, is_calm) = (site.slot.state(), !world.is_acting());
         // After the acting phase, controllers only react to changes.
         if is_calm && idle_at == Some(state) {

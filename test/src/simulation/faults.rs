@@ -7,7 +7,7 @@ use fastrand::Rng;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::plan::pause;
+use super::plan::random_delay;
 use super::sides;
 use super::world::World;
 
@@ -44,7 +44,7 @@ async fn regularly(world: Arc<World>, purpose: &str, mean: Duration, act: fn(&Ar
     let mut rng = world.plan.rng(purpose);
     let end = Instant::now() + world.plan.acting;
     loop {
-        sleep(pause(&mut rng, mean)).await;
+        sleep(random_delay(&mut rng, mean)).await;
         if Instant::now() >= end {
             return;
         }
@@ -77,7 +77,7 @@ fn disturb_server(world: &Arc<World>, rng: &mut Rng) {
         site.slot.server().compact();
     } else {
         let time = Duration::from_millis(rng.u64(0..8_000));
-        world.journal.note(&name, format_args!("is away for {time:?}"));
-        site.trouble.go_away(time);
+        world.journal.note(&name, format_args!("is unreachable for {time:?}"));
+        site.trouble.make_unreachable(time);
     }
 }

@@ -18,7 +18,7 @@ pub(crate) struct History {
     /// finalizer.
     pub(crate) counted_deletions: BTreeSet<String>,
     /// One of Argo CD's CRDs was deleted at the control plane. The principal then holds deletions of all kinds.
-    pub(crate) is_definition_deleted: bool,
+    pub(crate) is_crd_deleted: bool,
     /// The principal's record of originals and deletions was deleted, forbidden, or replaced with the control plane.
     pub(crate) is_record_lost: bool,
     /// A principal has been ready, so the record of deletions has begun.

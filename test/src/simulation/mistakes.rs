@@ -1,6 +1,6 @@
 //! Mistakes of operators, each corrected before the faults stop.
 
-mod definitions;
+mod crds;
 mod draw;
 mod kind;
 mod manifests;
@@ -52,8 +52,8 @@ pub enum Mistakes {
     Rebuild,
     /// The principal loses a ConfigMap in which it remembers something, or the permission to use it.
     Memories,
-    /// The definition of Applications or AppProjects is deleted at the control plane, with all its resources.
-    Definitions,
+    /// The CRD of Applications or AppProjects is deleted at the control plane, with all its resources.
+    Crds,
     /// An agent runs twice or in another namespace, another cluster has its certificate, or the principal uses another
     /// control plane.
     Identity,
@@ -119,9 +119,9 @@ pub(crate) enum Mistake {
         restart: bool,
     },
     /// The principal may not use this ConfigMap.
-    LostRights(&'static str),
-    /// The definition of this kind is deleted at the control plane.
-    Definition(Kind),
+    LostPermission(&'static str),
+    /// The CRD of this kind is deleted at the control plane.
+    Crd(Kind),
     /// This agent runs twice.
     SecondReplica(usize),
     /// This agent runs in another namespace.
@@ -141,7 +141,7 @@ impl Mistake {
     pub(crate) fn loses_registry(&self) -> bool {
         match self {
             Self::Restore { place, .. } => *place == Place::Control,
-            Self::LostMemory { config_map, .. } | Self::LostRights(config_map) => {
+            Self::LostMemory { config_map, .. } | Self::LostPermission(config_map) => {
                 *config_map == memories::REGISTRY
             }
             Self::Rebuild => true,
@@ -188,8 +188,8 @@ async fn make(world: Arc<World>, planned: Planned, mut rng: Rng) {
         Mistake::LostMemory { config_map, restart } => {
             memories::lose(&world, config_map, restart, &mut rng).await;
         }
-        Mistake::LostRights(config_map) => memories::forbid(&world, config_map, lasts, &mut rng).await,
-        Mistake::Definition(kind) => definitions::delete(&world, kind, lasts, &mut rng).await,
+        Mistake::LostPermission(config_map) => memories::forbid(&world, config_map, lasts, &mut rng).await,
+        Mistake::Crd(kind) => crds::delete(&world, kind, lasts, &mut rng).await,
         Mistake::SecondReplica(agent) => strangers::run_twice(&world, agent, lasts, &mut rng).await,
         Mistake::OtherCluster(agent) => strangers::run_elsewhere(&world, agent, lasts, &mut rng).await,
         Mistake::OtherControlPlane => strangers::change_control_plane(&world, lasts, &mut rng).await,
@@ -209,7 +209,7 @@ async fn make(world: Arc<World>, planned: Planned, mut rng: Rng) {
             let began = Instant::now();
             apply(&world, &mistake, true, &mut rng);
             sleep(lasts).await;
-            world.journal.note("people", format_args!("put right: {mistake:?}"));
+            world.journal.note("people", format_args!("correct: {mistake:?}"));
             apply(&world, &mistake, false, &mut rng);
             excuse_operations(&world, &mistake, began);
         }
@@ -273,8 +273,8 @@ fn apply(world: &Arc<World>, mistake: &Mistake, wrong: bool, rng: &mut Rng) {
         Mistake::Restore { .. }
         | Mistake::Rebuild
         | Mistake::LostMemory { .. }
-        | Mistake::LostRights(_)
-        | Mistake::Definition(_)
+        | Mistake::LostPermission(_)
+        | Mistake::Crd(_)
         | Mistake::SecondReplica(_)
         | Mistake::OtherCluster(_)
         | Mistake::OtherControlPlane

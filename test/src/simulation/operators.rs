@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::deletion::{APPROVED, waits_for_a_person};
-use super::plan::pause;
+use super::plan::random_delay;
 use super::promises::holds::{self, Hold, Verdict};
 use super::world::{NAMESPACE, Place, World};
 
@@ -44,7 +44,7 @@ async fn work(world: Arc<World>, place: Place) {
     };
     let mut idle_at = None;
     loop {
-        sleep(pause(&mut rng, Duration::from_secs(3))).await;
+        sleep(random_delay(&mut rng, Duration::from_secs(3))).await;
         let state = site.slot.state();
         if idle_at == Some(state) {
             continue;

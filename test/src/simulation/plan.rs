@@ -82,7 +82,7 @@ pub(crate) struct Plan {
     pub(crate) agents: Vec<AgentPlan>,
     /// Duration of the acting phase, with active users and faults.
     pub(crate) acting: Duration,
-    /// Mean pause between two actions of a user.
+    /// Mean delay between two actions of a user.
     pub(crate) pace: Duration,
     /// Share of API calls that fail, from 0 to 1.
     pub(crate) api: f64,
@@ -233,8 +233,8 @@ impl fmt::Display for Plan {
     }
 }
 
-/// Random pause with an exponential distribution, limited to eight times the mean.
-pub(crate) fn pause(rng: &mut Rng, mean: Duration) -> Duration {
+/// Returns a random delay with an exponential distribution, limited to eight times the mean.
+pub(crate) fn random_delay(rng: &mut Rng, mean: Duration) -> Duration {
     let share = -(1.0 - rng.f64()).ln();
     mean.mul_f64(share.min(8.0))
 }

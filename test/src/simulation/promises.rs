@@ -21,7 +21,7 @@ use super::contents::objects;
 use super::deletion::CASCADE;
 use super::journal::short;
 use super::mistakes::Mistake;
-use super::witness::denied_operation;
+use super::observer::denied_operation;
 use super::world::{Declared, NAMESPACE, Place, Principal, World};
 
 /// Maximum length of an outbox. The few resource names of the users and their requests need less.

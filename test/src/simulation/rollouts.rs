@@ -23,16 +23,16 @@ use tiphys_sync::session::features::{Feature, Features};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::plan::{AgentPlan, Plan, pause};
+use super::plan::{AgentPlan, Plan, random_delay};
 use super::world::{self, NAMESPACE, Place, World};
-use super::{Mistakes, Outcome, PATIENCE, Selection, faults, sides};
+use super::{AGREEMENT_TIMEOUT, Mistakes, Outcome, Selection, faults, sides};
 use crate::rollouts::{self, NAME};
 
 /// The agents with their waves.
 const AGENTS: [(&str, usize); 5] =
     [("edge-0", 0), ("edge-1", 0), ("edge-2", 1), ("edge-3", 1), ("edge-4", 2)];
 /// Interval at which each spec on a cluster is checked.
-const LOOK: Duration = Duration::from_millis(50);
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 struct Scene {
     world: Arc<World>,
@@ -71,10 +71,10 @@ pub(super) fn plan(seed: u64) -> anyhow::Result<Plan> {
     Ok(Plan { agents, principals, acting: Duration::from_secs(rng.u64(120..400)), ..plan })
 }
 
-pub(super) async fn live(plan: Plan, definitions: Definitions) -> anyhow::Result<Outcome> {
+pub(super) async fn live(plan: Plan, crds: Definitions) -> anyhow::Result<Outcome> {
     let (seed, mut rng) = (plan.seed, plan.rng("policy"));
     clock::simulate(world::began());
-    let world = Arc::new(World::new(plan, definitions).await?);
+    let world = Arc::new(World::new(plan, crds).await?);
     let wave = |wave: usize| {
         let agents: Vec<_> = AGENTS.iter().filter(|it| it.1 == wave).map(|it| it.0).collect();
         rollouts::wave(&format!("w{wave}"), &agents)
@@ -140,7 +140,7 @@ impl Scene {
             self.create_application(agent).await?;
         }
         self.rollouts().create(&PostParams::default(), &self.rollout).await?;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + AGREEMENT_TIMEOUT;
         for cluster in &self.world.clusters {
             let api = cluster.api(Kind::Application, NAMESPACE);
             while api.get_opt(NAME).await?.as_ref().and_then(Mark::of).is_none() {
@@ -165,13 +165,13 @@ impl Scene {
         let (mut rng, end) = (self.world.plan.rng("git"), Instant::now() + self.world.plan.acting);
         while Instant::now() < end {
             self.push(rng.bool().then(|| rng.usize(0..2)));
-            sleep(pause(&mut rng, Duration::from_secs(25))).await;
+            sleep(random_delay(&mut rng, Duration::from_secs(25))).await;
         }
         Ok(())
     }
 
     async fn spreads_a_good_commit(&self) -> bool {
-        let (head, deadline) = (self.push(None), Instant::now() + PATIENCE);
+        let (head, deadline) = (self.push(None), Instant::now() + AGREEMENT_TIMEOUT);
         while self.history.lock().runs != [Some(head); AGENTS.len()] {
             if Instant::now() >= deadline {
                 return false;
@@ -188,7 +188,7 @@ impl Scene {
             (site.api(Kind::Application, NAMESPACE), world.plan.rng(&format!("controller {index}")));
         let (mut seen, mut due) = (None, None);
         loop {
-            sleep(LOOK).await;
+            sleep(CHECK_INTERVAL).await;
             let state = Some((site.slot.state(), self.history.lock().head));
             let is_due = due.take_if(|due| *due <= Instant::now()).is_some();
             if std::mem::replace(&mut seen, state) == state && !is_due {
@@ -197,7 +197,7 @@ impl Scene {
             let Some(mut copy) = api.get_opt(NAME).await? else { continue };
             self.check(index, &copy);
             if !is_due {
-                due.get_or_insert_with(|| Instant::now() + pause(&mut rng, Duration::from_secs(1)));
+                due.get_or_insert_with(|| Instant::now() + random_delay(&mut rng, Duration::from_secs(1)));
                 continue;
             }
             let status = self.sync(index, &copy);

@@ -145,10 +145,10 @@ pub(crate) fn crash_principal(world: &Arc<World>, rng: &mut Rng) {
         wire.principal_gone(index);
     }
     old.cancel.cancel();
-    let away = Duration::from_millis(rng.u64(0..15_000));
+    let downtime = Duration::from_millis(rng.u64(0..15_000));
     let world = Arc::clone(world);
     tokio::spawn(async move {
-        sleep(away).await;
+        sleep(downtime).await;
         start_principal(&world, index);
     });
 }
@@ -210,10 +210,10 @@ pub(crate) fn restart_agents_that_do_not_compare(world: &Arc<World>) {
 pub(crate) fn crash_agent(world: &Arc<World>, index: usize, rng: &mut Rng) {
     let Some(old) = world.agents.get(index).and_then(|slot| slot.lock().take()) else { return };
     kill_agent(world, index, &old, "");
-    let away = Duration::from_millis(rng.u64(0..15_000));
+    let downtime = Duration::from_millis(rng.u64(0..15_000));
     let world = Arc::clone(world);
     tokio::spawn(async move {
-        sleep(away).await;
+        sleep(downtime).await;
         start_agent(&world, index);
     });
 }

@@ -17,7 +17,7 @@ use super::deletion::Way;
 use super::journal::short;
 use super::operations::Excuse;
 use super::operators::FOREIGN;
-use super::plan::pause;
+use super::plan::random_delay;
 use super::world::{NAMESPACE, Place, World};
 
 /// Only a few names, so that names of deleted resources are used again.
@@ -54,7 +54,7 @@ impl Person {
     async fn act(mut self) {
         let end = Instant::now() + self.world.plan.acting;
         loop {
-            sleep(pause(&mut self.rng, self.world.plan.pace)).await;
+            sleep(random_delay(&mut self.rng, self.world.plan.pace)).await;
             if Instant::now() >= end {
                 return;
             }

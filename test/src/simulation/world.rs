@@ -225,7 +225,7 @@ pub(crate) struct AgentSettings {
 }
 
 impl Settings {
-    fn right(plan: &Plan) -> Self {
+    fn correct(plan: &Plan) -> Self {
         let agents = plan.agents.iter().map(|agent| AgentSettings {
             mode: agent.mode,
             certificate: agent.name.clone(),
@@ -244,7 +244,7 @@ impl Settings {
 
 pub(crate) struct World {
     pub(crate) plan: Plan,
-    definitions: Definitions,
+    crds: Definitions,
     began: Instant,
     pub(crate) settings: Mutex<Settings>,
     pub(crate) journal: Arc<Journal>,
@@ -263,10 +263,9 @@ pub(crate) struct World {
 
 impl World {
     /// Creates the API servers with the resources that exist before Tiphys starts.
-    pub(crate) async fn new(plan: Plan, definitions: Definitions) -> anyhow::Result<Self> {
+    pub(crate) async fn new(plan: Plan, crds: Definitions) -> anyhow::Result<Self> {
         let journal = Arc::new(Journal::new());
-        let options =
-            || Options { definitions: definitions.clone(), start: Some(began()), ..Options::default() };
+        let options = || Options { definitions: crds.clone(), start: Some(began()), ..Options::default() };
         let site = |name: &str| {
             let rng = plan.rng(&format!("api of {name}"));
             let trouble = Trouble::new(name, rng, plan.api, Arc::clone(&journal));
@@ -289,8 +288,8 @@ impl World {
         Ok(Self {
             agents: plan.agents.iter().map(|_| Mutex::default()).collect(),
             principals: (0..plan.principals).map(|_| Principal::default()).collect(),
-            settings: Mutex::new(Settings::right(&plan)),
-            definitions,
+            settings: Mutex::new(Settings::correct(&plan)),
+            crds,
             began: Instant::now(),
             operations: Mutex::new(Operations::new(Arc::clone(&journal))),
             plan,
@@ -312,7 +311,7 @@ impl World {
 
     /// Options for an API server created during the run.
     pub(crate) fn options(&self) -> Options {
-        Options { definitions: self.definitions.clone(), start: Some(self.now()), ..Options::default() }
+        Options { definitions: self.crds.clone(), start: Some(self.now()), ..Options::default() }
     }
 
     /// Records a user's declaration, unless the API server of this `generation` was replaced.

@@ -19,7 +19,7 @@ const KINDS: [Mistakes; 11] = [
     Mistakes::RestoreRunning,
     Mistakes::Rebuild,
     Mistakes::Memories,
-    Mistakes::Definitions,
+    Mistakes::Crds,
     Mistakes::Identity,
     Mistakes::Names,
     Mistakes::MassDeletion,
@@ -82,16 +82,14 @@ fn draw_one(rng: &mut Rng, mistakes: Mistakes, agents: &[AgentPlan]) -> Mistake 
         }
         Mistakes::Rebuild => Mistake::Rebuild,
         Mistakes::Pause => Mistake::Pause,
-        Mistakes::Definitions => {
-            Mistake::Definition(if rng.u8(0..3) == 0 { Kind::AppProject } else { Kind::Application })
-        }
+        Mistakes::Crds => Mistake::Crd(if rng.u8(0..3) == 0 { Kind::AppProject } else { Kind::Application }),
         Mistakes::Identity => draw_identity(rng, agent, agents),
         Mistakes::Names if is_any_managed => Mistake::Names,
         Mistakes::MassDeletion if is_any_managed => Mistake::MassDeletion,
         Mistakes::Memories | Mistakes::Names | Mistakes::MassDeletion => {
             let config_map = CONFIG_MAPS[rng.usize(0..CONFIG_MAPS.len())];
             match rng.u8(0..3) {
-                0 => Mistake::LostRights(config_map),
+                0 => Mistake::LostPermission(config_map),
                 draw => Mistake::LostMemory { config_map, restart: draw == 1 },
             }
         }

@@ -20,7 +20,7 @@ use super::super::operations::Excuse;
 use super::super::workloads::Workload;
 use super::super::world::{Declared, NAMESPACE, Place, World, furnish};
 use super::super::{contents, sides};
-use super::{Mistake, definitions, manifests};
+use super::{Mistake, crds, manifests};
 
 /// Increase of resource versions by `--bump-revision`.
 const BUMP: u64 = 1_000_000;
@@ -58,18 +58,18 @@ pub(super) async fn restore(
     world.excuse_operations_at(place, taken, Excuse::Restored);
     if place == Place::Control && world.plan.makes(|mistake| matches!(mistake, Mistake::Rebuild)) {
         // The backup may be from before the rebuild. To a running principal, its CRDs then look like replaced ones.
-        world.ledger.lock().history.is_definition_deleted = true;
+        world.ledger.lock().history.is_crd_deleted = true;
     }
-    let away = Duration::from_millis(rng.u64(0..8_000));
-    site.trouble.go_away(away);
+    let downtime = Duration::from_millis(rng.u64(0..8_000));
+    site.trouble.make_unreachable(downtime);
     if restart {
         restart_side(world, place, rng);
     }
-    sleep(away + Duration::from_millis(rng.u64(0..20_000))).await;
+    sleep(downtime + Duration::from_millis(rng.u64(0..20_000))).await;
     if place == Place::Control {
-        // The backup may be from a time when a definition was deleted.
+        // The backup may be from a time when a CRD was deleted.
         for kind in [Kind::AppProject, Kind::Application] {
-            definitions::install_again(world, kind, rng).await;
+            crds::install_again(world, kind, rng).await;
         }
     }
     for (key, declared) in lost {

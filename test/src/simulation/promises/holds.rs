@@ -107,7 +107,7 @@ impl Case<'_> {
                 // A project can exclude a cluster because a global project has vanished with the CRD, so that waits too.
                 let is_withdrawn = self.listed.kind == Kind::AppProject
                     && self.original().is_some_and(|project| !is_for_agent(project, self.agent));
-                history.is_definition_deleted && (self.has_original_ended() || is_withdrawn)
+                history.is_crd_deleted && (self.has_original_ended() || is_withdrawn)
             }
             Reason::OldAgent => !self.agent.knows_endings() && self.has_original_ended(),
             Reason::UnknownOriginal => {

@@ -8,7 +8,7 @@ use tiphys_core::model::Kind;
 use tiphys_core::model::object::ObjectExt as _;
 use tokio::time::{Instant, sleep};
 
-use super::super::plan::pause;
+use super::super::plan::random_delay;
 use super::super::sides;
 use super::super::world::NAMESPACE;
 use super::{AGENTS, Scene};
@@ -22,7 +22,8 @@ pub(super) async fn make(scene: &Scene) -> anyhow::Result<()> {
     let (mut rng, end) = (world.plan.rng("mistakes"), Instant::now() + world.plan.acting);
     let note = |what: &str| world.journal.note("operator", format_args!("{what}"));
     while Instant::now() < end {
-        let (backup, lasts) = (control.slot.server().backup(), pause(&mut rng, Duration::from_secs(20)));
+        let (backup, lasts) =
+            (control.slot.server().backup(), random_delay(&mut rng, Duration::from_secs(20)));
         match rng.u8(0..5) {
             0 => {
                 note("makes a backup");

@@ -1,4 +1,4 @@
-//! A CustomResourceDefinition that is deleted at the control plane, as by `kubectl delete -f install.yaml`.
+//! A CRD that is deleted at the control plane, as by `kubectl delete -f install.yaml`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,18 +16,18 @@ use super::super::sides;
 use super::super::world::{Place, World};
 use super::manifests;
 
-/// Deletes the definition with all its resources. After `lasts`, people remove the finalizers of those that hang,
-/// install the definition again and apply their manifests.
+/// Deletes the CRD with all its resources. After `lasts`, people remove the finalizers of those that hang,
+/// install the CRD again and apply their manifests.
 pub(super) async fn delete(world: &Arc<World>, kind: Kind, lasts: Duration, rng: &mut Rng) {
-    let definitions: Api<CustomResourceDefinition> = Api::all(world.control.client.clone());
-    let name = definition_name(kind);
+    let crds: Api<CustomResourceDefinition> = Api::all(world.control.client.clone());
+    let name = crd_name(kind);
     // Another mistake of the run may have deleted it already.
-    if definitions.get(&name).await.is_err() {
+    if crds.get(&name).await.is_err() {
         return;
     }
-    let answer = definitions.delete(&name, &DeleteParams::default()).await.map(drop);
-    world.journal.note("people", format_args!("delete the definition {name}: {answer:?}"));
-    world.ledger.lock().history.is_definition_deleted = true;
+    let answer = crds.delete(&name, &DeleteParams::default()).await.map(drop);
+    world.journal.note("people", format_args!("delete the CRD {name}: {answer:?}"));
+    world.ledger.lock().history.is_crd_deleted = true;
     if kind == Kind::Application {
         world.excuse_operations_at(Place::Control, Instant::now(), Excuse::ApplicationsLost);
     }
@@ -40,12 +40,12 @@ pub(super) async fn delete(world: &Arc<World>, kind: Kind, lasts: Duration, rng:
     install_again(world, kind, rng).await;
 }
 
-/// Does nothing if the control plane has the definition. Otherwise, finishes its deletion, installs it again, and applies
+/// Does nothing if the control plane has the CRD. Otherwise, finishes its deletion, installs it again, and applies
 /// the manifests of its resources.
 pub(super) async fn install_again(world: &World, kind: Kind, rng: &mut Rng) {
-    let definitions: Api<CustomResourceDefinition> = Api::all(world.control.client.clone());
-    let name = definition_name(kind);
-    while let Ok(Some(present)) = definitions.get_opt(&name).await {
+    let crds: Api<CustomResourceDefinition> = Api::all(world.control.client.clone());
+    let name = crd_name(kind);
+    while let Ok(Some(present)) = crds.get_opt(&name).await {
         if present.metadata.deletion_timestamp.is_none() {
             return;
         }
@@ -56,23 +56,23 @@ pub(super) async fn install_again(world: &World, kind: Kind, rng: &mut Rng) {
         sleep(Duration::from_secs(1)).await;
     }
 
-    // A new API server has the definition as it was installed.
+    // A new API server has the CRD as it was installed.
     let installed: Api<CustomResourceDefinition> = Api::all(ApiServer::new(world.options()).client());
-    let Ok(mut definition) = installed.get(&name).await else {
-        world.ledger.lock().violation(format!("the simulation does not have the definition {name}"));
+    let Ok(mut crd) = installed.get(&name).await else {
+        world.ledger.lock().violation(format!("the simulation does not have the CRD {name}"));
         return;
     };
     let lost = world.ledger.lock().lose(Place::Control, kind);
-    definition.metadata.uid = None;
-    definition.metadata.resource_version = None;
-    definition.metadata.finalizers = None;
-    definition.status = None;
-    let answer = definitions.create(&PostParams::default(), &definition).await.map(drop);
-    world.journal.note("people", format_args!("install the definition {name}: {answer:?}"));
+    crd.metadata.uid = None;
+    crd.metadata.resource_version = None;
+    crd.metadata.finalizers = None;
+    crd.status = None;
+    let answer = crds.create(&PostParams::default(), &crd).await.map(drop);
+    world.journal.note("people", format_args!("install the CRD {name}: {answer:?}"));
     manifests::apply_all(world, Place::Control, lost, Duration::from_millis(rng.u64(0..10_000))).await;
 }
 
-fn definition_name(kind: Kind) -> String {
+fn crd_name(kind: Kind) -> String {
     let (group, _, _, plural) = kind.info().api;
     format!("{plural}.{group}")
 }

@@ -18,8 +18,8 @@ use super::operations::Excuse;
 use super::promises::projects::denies_all_sources;
 use super::world::{Place, World};
 
-/// Pause after a failed request. The definition of a kind may be missing.
-const PAUSE: Duration = Duration::from_secs(1);
+/// Delay after a failed request. The CRD of a kind may be missing.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub(crate) fn start(world: &Arc<World>, tasks: &mut JoinSet<()>) {
     for (place, _) in world.places() {
@@ -77,9 +77,9 @@ async fn follow(world: &World, place: Place, kind: Kind, is_first: bool) {
                 vanished(world, place, &name, kind, &object);
             }
             Err(error) => {
-                world.journal.note(&name, format_args!("witness: {error}"));
+                world.journal.note(&name, format_args!("observer: {error}"));
                 // The watcher itself does not wait before it tries again.
-                sleep(PAUSE).await;
+                sleep(RETRY_DELAY).await;
             }
         }
     }
@@ -162,14 +162,14 @@ fn may_return(world: &World, place: Place, kind: Kind) -> bool {
     let is_doubled =
         world.plan.has_impostor() || world.plan.makes(|it| matches!(it, Mistake::SecondReplica(_)));
     // With several principals, one may handle a late event before it learns of the agent's newer session, and one that
-    // cannot read other kinds than Applications accepts agents. A definition takes copies along before their agents
+    // cannot read other kinds than Applications accepts agents. A CRD takes copies along before their agents
     // report what became of the originals, and a restored cluster has originals again. Applications on clusters have
     // workloads, so they must never return.
     let has_workload = kind == Kind::Application && place != Place::Control;
     let is_late = || {
         world.plan.principals > 1
             || world.plan.restores()
-            || world.plan.makes(|it| matches!(it, Mistake::Definition(_)))
+            || world.plan.makes(|it| matches!(it, Mistake::Crd(_)))
     };
     is_doubled || !has_workload && is_late()
 }
