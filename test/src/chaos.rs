@@ -33,7 +33,7 @@ use crate::simulation::operators;
 
 /// Time limit for all sides to agree after the faults stop. Longer than it takes to detect a half-open connection: 30 s
 /// until the principal sends a ping, and 20 s until it gives up waiting for the answer.
-const PATIENCE: Duration = Duration::from_secs(150);
+const TIMEOUT: Duration = Duration::from_secs(150);
 /// Agreement must last this long, to catch late effects of comparisons and retries. Longer than the resync interval.
 const STEADY: Duration = Duration::from_secs(13);
 /// Held deletions are confirmed this long after the faults stop, to give automatic recovery time to finish.
@@ -222,7 +222,7 @@ async fn settle(stage: &mut Stage, ledger: &Ledger, round: u32) -> anyhow::Resul
             // Repeated operations and removed workloads are permanent: waiting does not help.
             let is_final = !verdict.duplicated.is_empty() || !verdict.removed.is_empty();
             let hopeless = is_final && verdict.lost.is_empty() && verdict.orphaned.is_empty();
-            if hopeless || began.elapsed() >= PATIENCE {
+            if hopeless || began.elapsed() >= TIMEOUT {
                 println!("round {round}: no agreement after {:.0} s", began.elapsed().as_secs_f64());
                 return Ok(verdict);
             }

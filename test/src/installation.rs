@@ -32,7 +32,7 @@ pub use self::sides::{Agent, Principal, Task};
 /// Lifetime of certificates that must not expire during a test.
 pub const DAY: Duration = Duration::from_secs(24 * 3600);
 /// Time limit of each wait.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// Pause between two checks of a condition.
 const LOOK: Duration = Duration::from_millis(20);
 
@@ -146,7 +146,7 @@ pub async fn until_with_interval(
     interval: Duration,
     mut is_so: impl AsyncFnMut() -> bool,
 ) -> anyhow::Result<()> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !is_so().await {
         ensure!(Instant::now() < deadline, "it never came: {what}");
         tokio::time::sleep(interval).await;

@@ -19,7 +19,7 @@ use self::sides::{Fleet, Software};
 /// The fleet has settled when no object changes for this long.
 const CALM: Duration = Duration::from_secs(8);
 /// Longest wait for the fleet to settle.
-const PATIENCE: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Order in which processes are replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -89,7 +89,7 @@ pub async fn run(plan: &Plan) -> anyhow::Result<()> {
 /// Checks that changes still reach both clusters, and waits until no object changes any more.
 async fn settled(fleet: &Fleet, step: usize) -> anyhow::Result<Snapshot> {
     objects::probe(fleet, step).await?;
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let mut last = fleet.snapshot().await?;
     loop {
         sleep(CALM).await;

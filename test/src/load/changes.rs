@@ -35,7 +35,7 @@ const NAMES: usize = 8;
 /// One in this many changes to existing Applications is a deletion.
 const DELETIONS: usize = 8;
 /// Time limit for the last changes to arrive.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// Pause between two comparisons of all API servers.
 const LOOK: Duration = Duration::from_millis(500);
 
@@ -129,7 +129,7 @@ impl Changes {
             ended??;
         }
         let lasted = self.began.elapsed();
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         let lost = loop {
             let mut lost = Vec::new();
             for site in &self.sites {

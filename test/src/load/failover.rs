@@ -20,7 +20,7 @@ use super::principals::process::Principal;
 use crate::installation::{ControlPlane, Servers};
 
 /// Time limit of each wait.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const LOOK: Duration = Duration::from_millis(20);
 /// Time for which users make changes before and after the failover.
 const AROUND: Duration = Duration::from_secs(5);
@@ -107,7 +107,7 @@ pub async fn run(tiphys: &Path, agents: usize, principals: usize, rate: u32) -> 
                     sleep(LOOK).await;
                 }
             };
-            timeout(PATIENCE, all)
+            timeout(TIMEOUT, all)
                 .await
                 .with_context(|| format!("only {} agents are connected", reconnects.present()))
         };
@@ -199,7 +199,7 @@ impl Users {
             }
         };
         // The report has the number of those that are missing.
-        _ = timeout(PATIENCE, arrived).await;
+        _ = timeout(TIMEOUT, arrived).await;
         let arrival = self.arrivals.summary().context("no change has arrived")?;
         let (lost, went_back) = (self.arrivals.missing(), self.arrivals.went_back());
         Ok((outcome, Changes { per_s, arrival, lost, went_back }))

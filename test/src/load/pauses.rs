@@ -34,7 +34,7 @@ use crate::installation::realm::ARGOCD;
 use crate::installation::{Installation, Servers, figure, until};
 
 /// Time limit of each wait.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// ConfigMaps that are created before each pause, for comparison.
 const CREATES: usize = 20;
 /// Resources that are changed again and again during a pause.
@@ -232,7 +232,7 @@ impl Bench<'_> {
         let (mut times, mut received) = (Vec::with_capacity(self.plan.agents), accepted);
         let before = procfs::sample_self()?.cpu;
         while !missing.is_empty() {
-            let next = timeout(PATIENCE, self.confirmations.recv()).await;
+            let next = timeout(TIMEOUT, self.confirmations.recv()).await;
             let next = next.with_context(|| format!("{} agents confirm no pause", missing.len()))?;
             let next = next.context("the agents are gone")?;
             if next.version == version && missing.remove(&next.agent) {

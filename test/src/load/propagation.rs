@@ -37,7 +37,7 @@ pub struct Plan {
     /// Number of Applications written first, without measurement.
     pub warm_up: usize,
     /// Time limit for the arrival of the last Application.
-    pub patience: Duration,
+    pub timeout: Duration,
     pub run: String,
     pub project: String,
     pub destination: String,
@@ -115,7 +115,7 @@ async fn measure(plan: &Plan) -> anyhow::Result<Report> {
 
 async fn wait(plan: &Plan, sightings: Sightings) -> anyhow::Result<Vec<Instant>> {
     let progress = sightings.progress();
-    match timeout(plan.patience, sightings.all()).await {
+    match timeout(plan.timeout, sightings.all()).await {
         Ok(seen) => seen,
         Err(_) => {
             let (seen, wanted) = progress.seen();
@@ -124,7 +124,7 @@ async fn wait(plan: &Plan, sightings: Sightings) -> anyhow::Result<Vec<Instant>>
                  is the agent connected, and is {:?} its namespace at the control plane?",
                 plan.to_namespace,
                 plan.to,
-                plan.patience,
+                plan.timeout,
                 plan.from_namespace
             )
         }
@@ -209,7 +209,7 @@ async fn clean_up(plan: &Plan) -> anyhow::Result<usize> {
     delete(&plan.to, &plan.direct_namespace, &selector).await?;
     let goal = api(&plan.to.client, &plan.to_namespace);
     let prefix = format!("load-{}-", plan.run);
-    let end = Instant::now() + plan.patience;
+    let end = Instant::now() + plan.timeout;
     loop {
         let left = names(&goal, &ListParams::default()).await?;
         let left: Vec<String> = left.into_iter().filter(|name| name.starts_with(&prefix)).collect();

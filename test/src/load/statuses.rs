@@ -182,7 +182,7 @@ async fn propagation_ratio(from: &ServedCluster, to: &ServedCluster) -> anyhow::
         count: 15,
         pace: Pace::Rate(10.0),
         warm_up: if round == 0 { 10 } else { 0 },
-        patience: Duration::from_secs(120),
+        timeout: Duration::from_secs(120),
         run: format!("statuses-{round}"),
         project: "default".to_owned(),
         destination: AGENT.to_owned(),

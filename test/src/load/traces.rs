@@ -25,7 +25,7 @@ pub use self::flow::{Flow, flow};
 pub use self::report::Report;
 
 /// Time limit for Applications to flow, and for the end of a flow.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Clone, Debug)]
 pub struct Plan {
@@ -84,14 +84,14 @@ pub async fn run(plan: &Plan) -> anyhow::Result<Report> {
 async fn pair(plan: &Plan, setting: Setting, place: usize, collector: SocketAddr) -> anyhow::Result<Pair> {
     let mut with = Process::start(plan, setting, place, collector)?;
     let mut without = Process::start(plan, Setting::Nothing, 1 - place, collector)?;
-    timeout(PATIENCE, async { tokio::try_join!(with.ready(), without.ready()) })
+    timeout(TIMEOUT, async { tokio::try_join!(with.ready(), without.ready()) })
         .await
         .context("they never became ready")??;
     with.go().await?;
     without.go().await?;
     let ended = async { tokio::try_join!(with.end(), without.end()) };
     let (with, without) =
-        timeout(Duration::from_secs(plan.seconds) + PATIENCE, ended).await.context("no end")??;
+        timeout(Duration::from_secs(plan.seconds) + TIMEOUT, ended).await.context("no end")??;
     Ok(Pair { setting, with, without })
 }
 

@@ -19,7 +19,7 @@ use crate::installation::{Edge, Installation, until};
 use crate::load::changes::{self, Changes};
 use crate::load::latency::{Latencies, Summary, show};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Debug)]
 pub struct Plan {
@@ -128,7 +128,7 @@ async fn block(maps: &Api<ConfigMap>, edge: &Edge) -> anyhow::Result<Duration> {
     let patch = Patch::Merge(json!({"data": {fingerprint: "stolen"}}));
     maps.patch(NAME, &PatchParams::default(), &patch).await?;
     let written = Instant::now();
-    let ended = timeout(PATIENCE, seen.wait_for(|seen| seen.away.is_some())).await;
+    let ended = timeout(TIMEOUT, seen.wait_for(|seen| seen.away.is_some())).await;
     let ended = ended.context("its stream did not end")??.away.context("its stream did not end")?;
     Ok(ended.saturating_duration_since(written))
 }

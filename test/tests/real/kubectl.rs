@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use super::suite::fleet::{DAY, Fleet};
 
 /// Maximum duration of a command.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Protocol to which kubectl upgrades connections.
 #[derive(Clone, Copy, Debug)]
@@ -110,7 +110,7 @@ impl Kubectl {
             };
             tokio::join!(feed, child.wait_with_output()).1.unwrap()
         };
-        let output = timeout(PATIENCE, whole).await;
+        let output = timeout(TIMEOUT, whole).await;
         let output = output.unwrap_or_else(|_| panic!("kubectl {} did not end", line.join(" ")));
         Said {
             code: output.status.code().unwrap_or(-1),
@@ -168,13 +168,13 @@ impl Going {
                 }
             }
         };
-        timeout(PATIENCE, found).await.expect("the line comes")
+        timeout(TIMEOUT, found).await.expect("the line comes")
     }
 
     /// Reads exactly this many bytes of the output.
     pub(super) async fn read(&mut self, length: usize) -> Vec<u8> {
         let mut bytes = vec![0; length];
-        let read = timeout(PATIENCE, self.lines.get_mut().read_exact(&mut bytes)).await;
+        let read = timeout(TIMEOUT, self.lines.get_mut().read_exact(&mut bytes)).await;
         read.expect("the output comes").expect("the command goes on");
         bytes
     }
@@ -191,7 +191,7 @@ impl Going {
             let read = async { while lines.next_line().await.unwrap().is_some() {} };
             tokio::join!(child.wait_with_output(), read).0.unwrap()
         };
-        let output = timeout(PATIENCE, ending).await.expect("it ends");
+        let output = timeout(TIMEOUT, ending).await.expect("it ends");
         (output.status.code().unwrap_or(-1), String::from_utf8_lossy(&output.stderr).into_owned())
     }
 }

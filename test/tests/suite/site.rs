@@ -42,7 +42,7 @@ pub(crate) struct Place {
 }
 
 /// Instead of 20 seconds, so that a takeover needs 12 instead of 80.
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIME_LIMIT: Duration = Duration::from_secs(3);
 
 impl Place {
     /// Without another site.
@@ -125,7 +125,7 @@ impl Place {
             keeps_role: true,
             other,
             auto_promote: self.auto_promote,
-            time_limit: PATIENCE,
+            time_limit: TIME_LIMIT,
             has_peers: self.has_peers,
             catalog: true,
         };

@@ -50,7 +50,7 @@ pub(crate) struct Options {
     warm_up: usize,
     /// Seconds to wait for the last Application, and for the deletions
     #[arg(long, default_value_t = 120)]
-    patience: u64,
+    timeout: u64,
     /// Project of the Applications
     #[arg(long, default_value = "default")]
     project: String,
@@ -84,7 +84,7 @@ async fn measure(options: Options) -> anyhow::Result<()> {
         count: options.count,
         pace: Pace::new(options.rate, options.concurrency)?,
         warm_up: options.warm_up,
-        patience: Duration::from_secs(options.patience),
+        timeout: Duration::from_secs(options.timeout),
         run: format!("{:x}-{:x}", std::process::id(), started()?),
         project: options.project,
     };

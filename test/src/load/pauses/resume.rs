@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::report::Resumed;
-use super::{Commands, PATIENCE, Plan};
+use super::{Commands, Plan, TIMEOUT};
 use crate::installation::realm::Realm;
 use crate::installation::{Installation, figure, until};
 use crate::load::application::Applications;
@@ -117,6 +117,6 @@ impl Clusters {
                 sleep(LOOK).await;
             }
         };
-        timeout(PATIENCE, shown).await.with_context(|| format!("the clusters never showed {prefix}"))
+        timeout(TIMEOUT, shown).await.with_context(|| format!("the clusters never showed {prefix}"))
     }
 }

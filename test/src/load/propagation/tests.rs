@@ -34,7 +34,7 @@ async fn plan(count: usize, pace: Pace) -> Plan {
         count,
         pace,
         warm_up: 2,
-        patience: Duration::from_secs(30),
+        timeout: Duration::from_secs(30),
         run: "test".into(),
         project: "default".into(),
         destination: "agent".into(),
@@ -91,7 +91,7 @@ async fn run_measures_and_removes_all_applications() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn run_without_agent_fails_and_cleans_up() {
-    let plan = Plan { patience: Duration::from_millis(100), ..plan(3, Pace::Burst { concurrency: 1 }).await };
+    let plan = Plan { timeout: Duration::from_millis(100), ..plan(3, Pace::Burst { concurrency: 1 }).await };
     let error = format!("{:#}", run(&plan, std::future::pending()).await.unwrap_err());
     assert!(error.contains("only 0 of 2 applications were seen"), "{error}");
     assert_eq!(remaining(&plan.from.client, "agent").await, 0);
@@ -107,7 +107,7 @@ async fn interrupted_run_cleans_up() {
             tokio::task::yield_now().await;
         }
     };
-    let plan = Plan { patience: Duration::from_millis(100), ..plan };
+    let plan = Plan { timeout: Duration::from_millis(100), ..plan };
     let error = run(&plan, some_are_there).await.unwrap_err().to_string();
     assert_eq!(error, "interrupted");
     assert_eq!(remaining(&plan.from.client, "agent").await, 0);

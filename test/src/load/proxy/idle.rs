@@ -21,7 +21,7 @@ use super::measure::{Site, begin};
 
 const POD: &str = "idle";
 /// Time limit of each step, except for the idle time.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum length of a message from a command, in bytes.
 const LONGEST: u16 = 4096;
 
@@ -68,7 +68,7 @@ pub(super) async fn idle(site: &Site, length: Duration) -> anyhow::Result<()> {
 }
 
 async fn in_time<T>(what: &str, action: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    tokio::time::timeout(PATIENCE, action).await.with_context(|| format!("{what}: nothing came"))?
+    tokio::time::timeout(TIMEOUT, action).await.with_context(|| format!("{what}: nothing came"))?
 }
 
 async fn run_pod(site: &Site) -> anyhow::Result<()> {

@@ -27,7 +27,7 @@ use crate::installation::{self, Agent, Builder, Cluster};
 const AGENT: &str = "proxied";
 const NAMESPACE: &str = "argocd";
 /// Time limit for the start of each side, and for their connection.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Side that a process runs.
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -116,7 +116,7 @@ impl Sides {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, served).await.context("the proxy does not serve the cluster")??;
+        tokio::time::timeout(TIMEOUT, served).await.context("the proxy does not serve the cluster")??;
         Ok(api_server)
     }
 }
@@ -136,7 +136,7 @@ async fn start(role: Role, plan: &Plan, folder: &Path, port: u16) -> anyhow::Res
     let stdout = child.stdout.take().ok_or_else(|| anyhow!("no output of the {name}"))?;
     let mut lines = BufReader::new(stdout).lines();
     let said =
-        tokio::time::timeout(PATIENCE, lines.next_line()).await.with_context(|| format!("the {name}"))??;
+        tokio::time::timeout(TIMEOUT, lines.next_line()).await.with_context(|| format!("the {name}"))??;
     Ok((child, said.with_context(|| format!("the {name} has ended"))?))
 }
 

@@ -21,7 +21,7 @@ use crate::process::Process;
 
 const AGENTS: [&str; 2] = ["edge-1", "edge-2"];
 const LINES: u32 = 2_000_000;
-const PATIENCE: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 #[derive(Debug, Default, Serialize)]
 pub struct Report {
@@ -161,7 +161,7 @@ async fn note(operators: &[Operator], number: usize) -> anyhow::Result<Outcome> 
     for operator in operators.iter().cycle().skip(number / AGENTS.len() % operators.len()) {
         match operator.run(&request).await {
             Ok(View { agents, .. }) => return agents.into_values().next().context("a run has no agent"),
-            Err(error) if began.elapsed() > PATIENCE => return Err(error.context(id)),
+            Err(error) if began.elapsed() > TIMEOUT => return Err(error.context(id)),
             Err(_) => sleep(Duration::from_millis(100)).await,
         }
     }

@@ -15,7 +15,7 @@ use tiphys_core::model::object::ObjectExt as _;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::PATIENCE;
+use super::TIMEOUT;
 use crate::installation::realm::Realm;
 use crate::installation::{Installation, Servers};
 use crate::load::application::minimal;
@@ -132,6 +132,6 @@ impl Writes {
                 sleep(Duration::from_millis(20)).await;
             }
         };
-        timeout(PATIENCE, all).await.context("it never arrived")
+        timeout(TIMEOUT, all).await.context("it never arrived")
     }
 }
