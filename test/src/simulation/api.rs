@@ -38,7 +38,7 @@ struct State {
     rate: f64,
     /// The server cannot be reached until this time.
     unreachable_until: Option<Instant>,
-    /// ConfigMap that this side may not read or write.
+    /// This side may not read or write the ConfigMaps whose names begin with this text.
     forbidden: Option<&'static str>,
 }
 
@@ -73,16 +73,17 @@ impl Trouble {
         self.state.lock().unreachable_until = Some(Instant::now() + time);
     }
 
-    /// Refuses or allows access to a ConfigMap.
+    /// Refuses access to the ConfigMaps whose names begin with this text. `None` allows all again.
     pub(crate) fn forbid(&self, config_map: Option<&'static str>) {
         self.state.lock().forbidden = config_map;
     }
 
-    /// As with a role that names its ConfigMaps: `create` cannot be refused for one of them.
+    /// True if the request names a forbidden ConfigMap. As with a role that names its ConfigMaps, `create` cannot be refused
+    /// for one of them.
     fn is_forbidden(&self, request: &Request<RequestBody>) -> bool {
         let Some(name) = self.state.lock().forbidden else { return false };
         let query = request.uri().query().unwrap_or_default();
-        request.uri().path().ends_with(&format!("/configmaps/{name}"))
+        request.uri().path().contains(&format!("/configmaps/{name}"))
             || query.split('&').any(|part| part == format!("fieldSelector=metadata.name%3D{name}"))
     }
 

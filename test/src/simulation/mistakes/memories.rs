@@ -18,7 +18,7 @@ use super::restore;
 /// Time until people notice that agents are refused.
 const NOTICED: Duration = Duration::from_secs(20);
 
-/// Stands for all ConfigMaps of the registry of agents.
+/// The names of all ConfigMaps of the registry of agents begin with this text.
 pub(super) const REGISTRY: &str = "tiphys-agents-";
 /// ConfigMaps with the state that outlives the principal.
 pub(super) const CONFIG_MAPS: [&str; 4] =
