@@ -84,6 +84,8 @@ pub struct Outcome {
     pub plan: String,
     /// Broken promises; empty if the run succeeded.
     pub violations: Vec<String>,
+    /// True if a workload was removed that no user had deleted, or beyond the deletion limit. `violations` has the details.
+    pub has_lost_workload: bool,
     /// Planned mistakes that were not made, because the run never reached the state that they need.
     pub skipped_mistakes: Vec<MistakeKind>,
     /// Journal of the run, in order.
@@ -220,8 +222,18 @@ async fn live(plan: Plan, crds: Definitions, idle_tasks: usize) -> anyhow::Resul
     sides::stop(&world);
     let (trace, hash) = world.journal.take();
     let events = trace.len();
-    let skipped_mistakes = world.ledger.lock().skipped_mistakes.clone();
-    Ok(Outcome { seed, plan: String::new(), violations, skipped_mistakes, trace, hash, settled, events })
+    let ledger = world.ledger.lock();
+    Ok(Outcome {
+        seed,
+        plan: String::new(),
+        violations,
+        has_lost_workload: ledger.has_lost_workload,
+        skipped_mistakes: ledger.skipped_mistakes.clone(),
+        trace,
+        hash,
+        settled,
+        events,
+    })
 }
 
 /// Records panics as violations: tasks that panic would otherwise end silently.

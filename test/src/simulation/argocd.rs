@@ -13,6 +13,7 @@ use tiphys_core::model::{Kind, Object};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use super::belongings;
 use super::deletion::{self, CASCADE, Step, cascades};
 use super::plan::random_delay;
 use super::site::Site;
@@ -62,7 +63,7 @@ async fn control(world: Arc<World>, index: usize) {
             };
             let mut next = application.clone();
             let started = if application.is_deleting() {
-                finalize(&world, &name, &mut next);
+                finalize(&world, Place::Cluster(index), &mut next);
                 None
             } else {
                 world.ledger.lock().workloads.deploy(&name, &application);
@@ -99,17 +100,26 @@ async fn control(world: Arc<World>, index: usize) {
 }
 
 /// Takes the next step of a deletion and records violations, such as a workload removed too early.
-fn finalize(world: &World, cluster: &str, application: &mut Object) {
+fn finalize(world: &World, place: Place, application: &mut Object) {
+    let cluster = world.name_of(place);
     let step = deletion::next_step(application);
     let mut ledger = world.ledger.lock();
-    if step == Step::Workload
-        && ledger.workloads.is_running(cluster, application.name())
-        && let Some(violation) = ledger.losses.lose(application, world.plan.deletion_limit)
-    {
-        ledger.violation(violation);
+    let mut violations = Vec::new();
+    if step == Step::Workload && ledger.workloads.is_running(&cluster, application.name()) {
+        violations.extend(ledger.losses.lose(application, world.plan.deletion_limit));
+        // An original with the same name may have adopted this Application. Deleting that original must not remove the
+        // workload, which is the cluster's own.
+        let key = application.key(Kind::Application);
+        if key.name == belongings::NAME && ledger.declared.contains_key(&(place, key)) {
+            violations.push(format!("the workload that {cluster} has for itself was removed"));
+        }
+        if !violations.is_empty() || !ledger.workloads.may_be_removed(application) {
+            ledger.has_lost_workload = true;
+        }
     }
-    for violation in ledger.workloads.finalize(cluster, application, step) {
-        world.journal.note(cluster, format_args!("{violation}"));
+    violations.extend(ledger.workloads.finalize(&cluster, application, step));
+    for violation in violations {
+        world.journal.note(&cluster, format_args!("{violation}"));
         ledger.violation(violation);
     }
     step.apply(application);

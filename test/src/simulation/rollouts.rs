@@ -115,6 +115,7 @@ pub(super) async fn live(plan: Plan, crds: Definitions) -> anyhow::Result<Outcom
         seed,
         plan: String::new(),
         violations,
+        has_lost_workload: false,
         skipped_mistakes: Vec::new(),
         events: trace.len(),
         trace,

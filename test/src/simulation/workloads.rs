@@ -70,6 +70,11 @@ impl Workloads {
         self.cascaded.contains(uid)
     }
 
+    /// True if users deleted this Application, or its original, with its resources.
+    pub(crate) fn may_be_removed(&self, application: &Object) -> bool {
+        self.cascaded.contains(application.uid()) || self.cascaded.contains(&application.origin_uid().0)
+    }
+
     /// True if an Application of this name has deployed something on the cluster.
     pub(crate) fn is_running(&self, cluster: &str, name: &str) -> bool {
         self.running.contains_key(&(cluster.to_owned(), name.to_owned()))
@@ -108,7 +113,7 @@ impl Workloads {
                 if self.pending_hooks.contains(uid) {
                     wrong.push(format!("{workload} before its PreDelete hook ran"));
                 }
-                if !self.cascaded.contains(uid) && !self.cascaded.contains(&origin) {
+                if !self.may_be_removed(application) {
                     let (uid, origin) = (short(uid), short(&origin));
                     wrong.push(format!(
                         "{workload}, and nobody deleted {uid} (original {origin}) with its resources"

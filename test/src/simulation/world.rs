@@ -105,6 +105,8 @@ pub(crate) struct Ledger {
     /// Planned mistakes that were not made, because the run never reached the state that they need.
     pub(crate) skipped_mistakes: Vec<MistakeKind>,
     pub(crate) violations: Vec<String>,
+    /// True if one of the violations is about a workload that should not have been removed.
+    pub(crate) has_lost_workload: bool,
     /// Number of changes seen at the API servers.
     pub(crate) changes: u64,
     counter: u64,
