@@ -115,8 +115,12 @@ fn applied(
     if place == Place::Control && kind == Kind::Application && object.is_deleting() {
         ledger.history.deleting(&object);
     }
-    if let (Place::Cluster(agent), Some(id)) = (place, denied_operation(&object)) {
-        ledger.denied.insert((agent, id.to_owned()));
+    if let (Place::Cluster(agent), Some(id)) = (place, denied_operation(&object))
+        && ledger.denied.insert((agent, id.to_owned()))
+    {
+        world
+            .journal
+            .note("checker", format_args!("excuses {id} on {key} of agent {agent}: the agent failed it"));
     }
     if let Some(source) = object.source_uid().filter(|_| is_copy(world, place, kind, &object)) {
         let copy = (place, source.0.clone());
