@@ -41,13 +41,15 @@ use anyhow::Context as _;
 use tiphys_apiserver::Definitions;
 use tiphys_core::process::clock;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 pub use self::mistakes::{MistakeKind, Mistakes};
 use self::plan::Plan;
 pub use self::plan::Selection;
 use self::world::{Principal, World};
 
+/// Limit, in virtual time, for users and mistakes to finish. The slowest mistake repeats its repair for half an hour.
+const ACTING_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Limit, in virtual time, for both sides to agree after the faults stop. Agents wait up to a minute before they
 /// reconnect.
 const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(900);
@@ -175,48 +177,20 @@ async fn live(plan: Plan, crds: Definitions, idle_tasks: usize) -> anyhow::Resul
     users::start(&world, &mut acting);
     faults::start(&world, &mut acting);
     mistakes::start(&world, &mut acting);
-    while acting.join_next().await.is_some() {}
+    let finished = async { while acting.join_next().await.is_some() {} };
+    if timeout(ACTING_TIMEOUT, finished).await.is_err() {
+        acting.abort_all();
+        world.ledger.lock().violation("a user or a mistake never finishes".to_owned());
+    }
 
     faults::stop(&world);
     world.journal.note("world", format_args!("faults stop"));
-    let calm = Instant::now();
-    let mut agreed: Option<Instant> = None;
-    let mut differences;
-    let mut settled = Duration::ZERO;
-    let mut restart = calm + RESTART_INTERVAL;
-    let mut repair = calm + CONFIRMATION_DELAY;
-    loop {
-        sleep(CHECK_INTERVAL).await;
-        // Agents of earlier releases compare only when they start.
-        if Instant::now() >= restart && agreed.is_none() {
-            restart += RESTART_INTERVAL;
-            sides::restart_agents_that_do_not_compare(&world);
-        }
-        if calm.elapsed() >= CONFIRMATION_DELAY {
-            operators::confirm_wanted(&world).await?;
-        }
-        if Instant::now() >= repair && agreed.is_none() {
-            repair += REPAIR_INTERVAL;
-            mistakes::repair::by_hand(&world).await?;
-        }
-        differences = promises::differences(&world).await?;
-        if differences.is_empty() {
-            let since = *agreed.get_or_insert_with(Instant::now);
-            if since.elapsed() >= REST {
-                settled = since - calm;
-                break;
-            }
-        } else if agreed.take().is_some() {
-            world.journal.note("world", format_args!("agreement lost: {}", differences.join("; ")));
-        }
-        if calm.elapsed() > AGREEMENT_TIMEOUT {
-            break;
-        }
-    }
-    let mut violations = differences;
-    if violations.is_empty() && settled.is_zero() && agreed.is_some_and(|since| since.elapsed() < REST) {
-        violations.push("both sides agree for a moment only, again and again".to_owned());
-    }
+    let (mut violations, settled) = match await_agreement(&world).await {
+        Ok(Agreement::After(time)) => (Vec::new(), time),
+        Ok(Agreement::Never(differences)) => (differences, Duration::ZERO),
+        // The trace and the violations so far are still of use.
+        Err(error) => (vec![format!("the checker cannot go on: {error:#}")], Duration::ZERO),
+    };
     violations.extend(promises::of_the_whole_run(&world, idle_tasks));
     always.abort_all();
     sides::stop(&world);
@@ -234,6 +208,53 @@ async fn live(plan: Plan, crds: Definitions, idle_tasks: usize) -> anyhow::Resul
         settled,
         events,
     })
+}
+
+/// Whether both sides came to agree after the faults had stopped.
+enum Agreement {
+    /// They have agreed since this much virtual time had passed.
+    After(Duration),
+    /// These differences were left at [`AGREEMENT_TIMEOUT`].
+    Never(Vec<String>),
+}
+
+/// Compares both sides until they have agreed for [`REST`]. If that takes long, the operator helps as the manual says.
+async fn await_agreement(world: &Arc<World>) -> anyhow::Result<Agreement> {
+    let calm = Instant::now();
+    let mut agreed: Option<Instant> = None;
+    let mut restart = calm + RESTART_INTERVAL;
+    let mut repair = calm + CONFIRMATION_DELAY;
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        // Agents of earlier releases compare only when they start.
+        if Instant::now() >= restart && agreed.is_none() {
+            restart += RESTART_INTERVAL;
+            sides::restart_agents_that_do_not_compare(world);
+        }
+        if calm.elapsed() >= CONFIRMATION_DELAY {
+            operators::confirm_wanted(world).await?;
+        }
+        if Instant::now() >= repair && agreed.is_none() {
+            repair += REPAIR_INTERVAL;
+            mistakes::repair::by_hand(world).await?;
+        }
+
+        let mut differences = promises::differences(world).await?;
+        if differences.is_empty() {
+            let since = *agreed.get_or_insert_with(Instant::now);
+            if since.elapsed() >= REST {
+                return Ok(Agreement::After(since - calm));
+            }
+        } else if agreed.take().is_some() {
+            world.journal.note("world", format_args!("agreement lost: {}", differences.join("; ")));
+        }
+        if calm.elapsed() > AGREEMENT_TIMEOUT {
+            if differences.is_empty() {
+                differences.push("both sides agree for a moment only, again and again".to_owned());
+            }
+            return Ok(Agreement::Never(differences));
+        }
+    }
 }
 
 /// Records panics as violations: tasks that panic would otherwise end silently.
