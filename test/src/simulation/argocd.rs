@@ -31,6 +31,7 @@ async fn control(world: Arc<World>, index: usize) {
     let api = site.api(Kind::Application, NAMESPACE);
     let name = world.name_of(Place::Cluster(index));
     let mut idle_at = None;
+    let mut projects_checked_at = None;
     loop {
         let mean = if world.is_acting() { 2_000 } else { 500 };
         sleep(random_delay(&mut rng, Duration::from_millis(mean))).await;
@@ -92,7 +93,8 @@ async fn control(world: Arc<World>, index: usize) {
                 Err(error) => world.journal.note(&name, format_args!("controller: {error}")),
             }
         }
-        if world.plan.argo_cd_deletions && idle_at != Some(state) {
+        if world.plan.argo_cd_deletions && projects_checked_at != Some(site.slot.state()) {
+            projects_checked_at = Some(site.slot.state());
             finalize_projects(site).await;
         }
         idle_at = Some(state).filter(|state| is_calm && *state == site.slot.state());
@@ -127,13 +129,15 @@ fn finalize(world: &World, place: Place, application: &mut Object) {
 
 /// Removes Argo CD's finalizer from projects that are being deleted and that no Application uses.
 async fn finalize_projects(site: &Site) {
-    let (projects, applications) =
-        (site.api(Kind::AppProject, NAMESPACE), site.api(Kind::Application, NAMESPACE));
+    let projects = site.api(Kind::AppProject, NAMESPACE);
     let all = ListParams::default();
-    let (Ok(listed), Ok(applications)) = (projects.list(&all).await, applications.list(&all).await) else {
+    let Ok(mut deleting) = projects.list(&all).await else { return };
+    deleting.items.retain(|project| project.is_deleting() && cascades(project));
+    if deleting.items.is_empty() {
         return;
-    };
-    for mut project in listed.items.into_iter().filter(|project| project.is_deleting() && cascades(project)) {
+    }
+    let Ok(applications) = site.api(Kind::Application, NAMESPACE).list(&all).await else { return };
+    for mut project in deleting {
         let name = json!(project.name());
         if applications.items.iter().any(|application| application.at(&["spec", "project"]) == Some(&name)) {
             continue;

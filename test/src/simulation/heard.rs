@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::Value;
+use serde::Deserialize;
 
 /// UIDs of the objects in list and watch responses.
 #[derive(Debug, Default)]
@@ -15,9 +15,8 @@ pub(super) struct Heard {
 impl Heard {
     /// Records a list response. Objects missing since the previous response to the same request are gone.
     pub(super) fn list(&mut self, what: &str, answer: &[u8]) {
-        let Ok(answer) = serde_json::from_slice::<Value>(answer) else { return };
-        let Some(items) = answer.get("items").and_then(Value::as_array) else { return };
-        let listed: BTreeSet<String> = items.iter().filter_map(uid).collect();
+        let Ok(list) = serde_json::from_slice::<List>(answer) else { return };
+        let listed: BTreeSet<String> = list.items.into_iter().filter_map(|item| item.metadata.uid).collect();
         let before = self.there.insert(what.to_owned(), listed.clone()).unwrap_or_default();
         self.gone.extend(before.difference(&listed).cloned());
     }
@@ -25,13 +24,9 @@ impl Heard {
     /// Records part of a watch response: complete events, one per line.
     pub(super) fn watch(&mut self, what: &str, part: &[u8]) {
         for line in part.split(|byte| *byte == b'\n') {
-            let Ok(event) = serde_json::from_slice::<Value>(line) else { continue };
-            let (Some(verb), Some(uid)) =
-                (event.get("type").and_then(Value::as_str), event.get("object").and_then(uid))
-            else {
-                continue;
-            };
-            if verb == "DELETED" {
+            let Ok(event) = serde_json::from_slice::<WatchEvent>(line) else { continue };
+            let Some(uid) = event.object.metadata.uid else { continue };
+            if event.verb == "DELETED" {
                 self.gone.insert(uid);
             } else {
                 self.there.entry(what.to_owned()).or_default().insert(uid);
@@ -44,6 +39,25 @@ impl Heard {
     }
 }
 
-fn uid(object: &Value) -> Option<String> {
-    object.pointer("/metadata/uid")?.as_str().map(str::to_owned)
+/// A list response. Every response of a run is parsed, so these types skip all but the UIDs.
+#[derive(Deserialize)]
+struct List {
+    items: Vec<Item>,
+}
+
+#[derive(Deserialize)]
+struct WatchEvent {
+    #[serde(rename = "type")]
+    verb: String,
+    object: Item,
+}
+
+#[derive(Deserialize)]
+struct Item {
+    metadata: Metadata,
+}
+
+#[derive(Deserialize)]
+struct Metadata {
+    uid: Option<String>,
 }
