@@ -1,13 +1,14 @@
 //! The kinds of mistakes, without their details. Tests use them to make sure that each kind is simulated.
 
 use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
 use tiphys_core::model::Kind;
 
 use super::super::world::Place;
 use super::Mistake;
 
 /// A kind of mistake, whichever agent or ConfigMap it concerns.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Deserialize, Serialize)]
 pub enum MistakeKind {
     NoNamespaces,
     WrongNamespace,
