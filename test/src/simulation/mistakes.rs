@@ -60,7 +60,7 @@ pub enum Mistakes {
     /// Resources at the control plane have the names of the clusters' own ones.
     Names,
     /// All Applications at the control plane are deleted within seconds, while the principal restarts and other mistakes
-    /// happen. Nobody confirms these deletions.
+    /// happen. The operator confirms none of these deletions before the faults stop.
     MassDeletion,
     /// No mistake: the fleet is paused for a while.
     Pause,
@@ -71,7 +71,8 @@ pub enum Mistakes {
 }
 
 impl Mistakes {
-    /// Every second seed combines mistakes, and the others take the kinds in turn.
+    /// Returns the kind for a seed. Even seeds draw up to three mistakes of any kind, and odd ones take the kinds in turn.
+    /// About a fifth of all seeds then have several mistakes.
     pub fn of_seed(seed: u64) -> Self {
         let all = Self::value_variants();
         if seed.is_multiple_of(2) { Self::Any } else { all[(seed / 2 % all.len() as u64) as usize] }
