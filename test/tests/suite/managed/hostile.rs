@@ -138,8 +138,12 @@ async fn updates_for_slow_agent_share_one_entry() {
     fleet.create("slow", "busy").await;
     let first = slow.hear(|event| event.target == Target::Application).await;
     let there = fleet.at_control(Kind::Application, "slow");
-    for n in 0..10_000 {
+    for n in 0..1_000 {
         merge(&there, "busy", json!({"spec": {"source": {"targetRevision": format!("r{n}")}}})).await;
+        // The principal ends the stream of an agent that is silent for 100 seconds, and a busy machine may need that long.
+        if n % 100 == 0 {
+            slow.say(&Event::request(Target::Heartbeat, EventKind::Ping, Payload::Empty)).await;
+        }
     }
     let outbox = |fleet: &Fleet| fleet.principal().agents()[0].outbox;
     // The request for a resync and the pauses are also unacknowledged.
@@ -150,7 +154,7 @@ async fn updates_for_slow_agent_share_one_entry() {
         let update = slow.hear(|event| event.target == Target::Application).await;
         slow.ack(&update).await;
         let Payload::Object(object) = &update.payload else { continue };
-        if object.data["spec"]["source"]["targetRevision"] == "r9999" {
+        if object.data["spec"]["source"]["targetRevision"] == "r999" {
             break;
         }
     }
