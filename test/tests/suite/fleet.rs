@@ -9,8 +9,8 @@ mod sides;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use k8s_openapi::ByteString;
@@ -24,7 +24,10 @@ use tiphys_admin::held_deletion::KNOWN_ORIGINALS;
 use tiphys_core::model::{Kind, Mode};
 use tiphys_core::process::clock;
 use tiphys_core::process::options::NamePattern;
+use tiphys_core::security::pki::Ca;
+use tiphys_core::security::secret::Secret;
 use tiphys_core::security::tls::ServerTls;
+use tiphys_core::security::token::Issuer;
 use tiphys_kube::event_recorder;
 use tiphys_net::transport::DialOptions;
 use tiphys_sync::protocol::ownership::AdoptionPolicy;
@@ -38,6 +41,9 @@ pub(crate) use self::sides::{Process, RunningAgent, Served};
 const RESYNC: Duration = Duration::from_secs(2);
 /// Pause between two checks of a condition.
 const LOOK: Duration = Duration::from_millis(10);
+
+/// All fleets share one key, because generating an RSA key is slow. Each has its own CA.
+static JWT_SIGNING_KEY: LazyLock<Secret> = LazyLock::new(|| Issuer::generate_key(2048).unwrap());
 
 /// Creates a client whose tasks run in the current runtime.
 pub(crate) type Connect = Arc<dyn Fn() -> Client + Send + Sync>;
@@ -182,8 +188,10 @@ impl Fleet {
         static FLEETS: AtomicU32 = AtomicU32::new(0);
         tiphys_test::program::log_for_tests();
         let namespace = format!("argocd-{}-{}", std::process::id(), FLEETS.fetch_add(1, Ordering::Relaxed));
+        let ca = Ca::generate("first", clock::now(), 10 * DAY).unwrap();
+        let builder = Builder::with_keys(&namespace, ca, JWT_SIGNING_KEY.clone()).unwrap();
         let fleet = Self {
-            builder: Builder { resync_interval: Some(RESYNC), ..Builder::new(&namespace).unwrap() },
+            builder: Builder { resync_interval: Some(RESYNC), ..builder },
             control,
             address: ANY_PORT,
             proxy: ANY_PORT,
