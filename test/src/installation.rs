@@ -32,7 +32,7 @@ pub use self::sides::{Agent, Principal, Task};
 /// Lifetime of certificates that must not expire during a test.
 pub const DAY: Duration = Duration::from_secs(24 * 3600);
 /// Time limit of each wait.
-const TIMEOUT: Duration = Duration::from_secs(120);
+pub const TIMEOUT: Duration = Duration::from_secs(120);
 /// Pause between two checks of a condition.
 const LOOK: Duration = Duration::from_millis(20);
 

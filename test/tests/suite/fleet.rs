@@ -33,14 +33,18 @@ use tiphys_net::transport::DialOptions;
 use tiphys_sync::protocol::ownership::AdoptionPolicy;
 use tiphys_test::installation::{self, ANY_PORT, Builder, figure, resources};
 pub(crate) use tiphys_test::installation::{Cluster, DAY};
+use tokio::time::{Instant, sleep};
 
 pub(crate) use self::objects::{application, delete, merge, revision, source_uid};
 pub(crate) use self::sides::{Process, RunningAgent, Served};
 
 /// Interval of comparisons, which find lost changes. Short, because tests wait for them.
 const RESYNC: Duration = Duration::from_secs(2);
-/// Pause between two checks of a condition.
-const LOOK: Duration = Duration::from_millis(10);
+/// Delay between the first checks of a condition. Later, the delay is a tenth of the time that has passed, because long
+/// waits would otherwise take much CPU time.
+const MIN_CHECK_DELAY: Duration = Duration::from_millis(10);
+/// Longest delay between two checks of a condition.
+const MAX_CHECK_DELAY: Duration = Duration::from_millis(100);
 
 /// All fleets share one key, because generating an RSA key is slow. Each has its own CA.
 static JWT_SIGNING_KEY: LazyLock<Secret> = LazyLock::new(|| Issuer::generate_key(2048).unwrap());
@@ -356,13 +360,15 @@ impl Fleet {
 
     /// Calls `look` until it returns a value. Fails with `what` after a timeout.
     pub(crate) async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
-        let mut found = None;
-        let is_found = async || {
-            found = look().await;
-            found.is_some()
-        };
-        installation::until_with_interval(what, LOOK, is_found).await.unwrap();
-        found.unwrap()
+        let began = Instant::now();
+        loop {
+            if let Some(found) = look().await {
+                return found;
+            }
+            let waited = began.elapsed();
+            assert!(waited < installation::TIMEOUT, "it never came: {what}");
+            sleep((waited / 10).clamp(MIN_CHECK_DELAY, MAX_CHECK_DELAY)).await;
+        }
     }
 
     pub(crate) async fn until_is(

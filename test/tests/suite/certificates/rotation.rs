@@ -62,7 +62,8 @@ async fn replaced_certificates_lose_no_changes_under_load() {
                     merge(&api, "app", spec).await;
                 }
                 written.store(next, Ordering::Relaxed);
-                tokio::task::yield_now().await;
+                // Without a delay, the writes would keep a CPU busy for the whole test.
+                tokio::time::sleep(Duration::from_millis(20)).await;
             }
         }
     });

@@ -118,10 +118,10 @@ async fn over_1000_queued_applications_all_arrive() {
     }
     fleet.start_agent("agent");
     let here = fleet.at_cluster(Kind::Application, "agent");
-    Fleet::until("all of them", async || {
-        (here.list(&ListParams::default()).await.unwrap().items.len() == 1_200).then_some(())
-    })
-    .await;
+    // Repeated lists of so many objects would take more CPU time than their delivery.
+    for n in 0..1_200 {
+        Fleet::until_is(&here, &format!("app-{n}"), "each copy", |_| true).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
