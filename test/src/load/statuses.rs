@@ -75,13 +75,20 @@ pub struct Report {
     pub applications: usize,
     pub status_bytes: usize,
     pub idle_own_mb: Both<f64>,
-    /// Median time from a write at the control plane to the cluster, at 10 per second, divided by that of a direct create.
-    /// Only in managed mode with real API servers.
-    pub propagation_ratio: Option<f64>,
+    /// Measured only in managed mode with real API servers.
+    pub propagation: Option<Propagation>,
     pub own_kb_per_application: Both<f64>,
     /// Highest resident memory, also after a restart.
     pub peak_mb: Both<f64>,
     pub cpu_ms_per_update: Both<f64>,
+}
+
+/// The time from a write at the control plane until it is visible on the cluster, at 10 writes per second.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct Propagation {
+    pub p50_ms: f64,
+    /// The median divided by that of a direct create on the cluster.
+    pub ratio: f64,
 }
 
 impl fmt::Display for Report {
@@ -91,8 +98,11 @@ impl fmt::Display for Report {
             "{} Applications, statuses of {} bytes; principal / agent",
             self.applications, self.status_bytes
         )?;
-        if let Some(ratio) = self.propagation_ratio {
-            writeln!(f, "change → visible on the cluster, p50: {ratio:.2} × a direct create")?;
+        if let Some(Propagation { p50_ms, ratio }) = self.propagation {
+            writeln!(
+                f,
+                "change → visible on the cluster, p50: {p50_ms:.1} ms, {ratio:.2} × a direct create"
+            )?;
         }
         let line = |both: Both<f64>| format!("{:.2} / {:.2}", both.principal, both.agent);
         writeln!(f, "own memory when idle: {} MB", line(self.idle_own_mb))?;
@@ -119,8 +129,8 @@ pub async fn run(plan: &Plan, servers: Servers) -> anyhow::Result<Report> {
 
     let mut pair = Pair::start(plan, &control, &cluster).await?;
     let idle = pair.at_rest().await?;
-    let propagation_ratio = match plan.mode {
-        Mode::Managed if is_real => propagation_ratio(&control.cluster, &cluster).await?,
+    let propagation = match plan.mode {
+        Mode::Managed if is_real => measure_propagation(&control.cluster, &cluster).await?,
         Mode::Managed | Mode::Autonomous => None,
     };
     let statuses = Statuses { plan, realm, written: Mutex::default(), seen: Mutex::default() };
@@ -148,7 +158,7 @@ pub async fn run(plan: &Plan, servers: Servers) -> anyhow::Result<Report> {
         applications: plan.applications,
         status_bytes: ordinary::status(0).to_string().len(),
         idle_own_mb: idle.with(idle, |idle, _| megabytes(idle.own_kb)),
-        propagation_ratio,
+        propagation,
         own_kb_per_application: idle.with(updated, |idle, full| {
             megabytes(full.own_kb.saturating_sub(idle.own_kb)) * 1000.0 / plan.applications as f64
         }),
@@ -167,7 +177,10 @@ pub async fn run(plan: &Plan, servers: Servers) -> anyhow::Result<Report> {
     Ok(report)
 }
 
-async fn propagation_ratio(from: &ServedCluster, to: &ServedCluster) -> anyhow::Result<Option<f64>> {
+async fn measure_propagation(
+    from: &ServedCluster,
+    to: &ServedCluster,
+) -> anyhow::Result<Option<Propagation>> {
     let cluster = |name: &str, it: &ServedCluster| Cluster {
         context: name.to_owned(),
         server: it.url().to_owned(),
@@ -188,11 +201,14 @@ async fn propagation_ratio(from: &ServedCluster, to: &ServedCluster) -> anyhow::
         destination: AGENT.to_owned(),
     };
     eprintln!("measuring propagation");
+    let mut times = Vec::new();
     let mut ratios = Vec::new();
     for round in 0..ROUNDS {
-        ratios.extend(propagation::run(&plan(round), std::future::pending()).await?.ratios.p50);
+        let report = propagation::run(&plan(round), std::future::pending()).await?;
+        times.extend(report.propagation.map(|summary| summary.p50_ms));
+        ratios.extend(report.ratios.p50);
     }
-    Ok(median(ratios))
+    Ok(median(times).zip(median(ratios)).map(|(p50_ms, ratio)| Propagation { p50_ms, ratio }))
 }
 
 struct Pair {
