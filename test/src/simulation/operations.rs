@@ -52,9 +52,6 @@ pub(crate) enum Excuse {
     Restored,
     /// The principal mapped by destination, for which the destinations of simulated users are invalid. Such syncs fail.
     InvalidDestination,
-    /// An autonomous agent mapped by destination, and so refused all requests. Only the simulation has such an agent, because
-    /// it skips the check of the options. A real one refuses to start.
-    WrongMapping,
     /// The agent ran in the wrong mode, so Applications may have been replaced by copies from the other side.
     WrongMode,
     /// Another cluster connected under the agent's name, or the agent under another name.
@@ -65,11 +62,7 @@ impl Excuse {
     fn allows_repeat(self) -> bool {
         match self {
             Self::ApplicationDeleted | Self::Restored | Self::WrongMode | Self::WrongCluster => true,
-            Self::Terminated
-            | Self::Ignored
-            | Self::ApplicationsLost
-            | Self::InvalidDestination
-            | Self::WrongMapping => false,
+            Self::Terminated | Self::Ignored | Self::ApplicationsLost | Self::InvalidDestination => false,
         }
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use tiphys_agent::Agent;
+use tiphys_core::model::Mode;
 use tiphys_core::process::options::NamePattern;
 use tiphys_core::process::tasks::Tasks;
 use tiphys_principal::{ControlPlane, ControlPlaneConfig};
@@ -172,7 +173,9 @@ pub(crate) fn run_agent(
     let mut new = incarnation();
     let mut config =
         tiphys_agent::Config::new(settings.mode, api::client(site, &new.dead), settings.namespace);
-    config.sync.destination_based_mapping = settings.destination_based_mapping;
+    // A real autonomous agent refuses to start with this option, so for such an agent the mistake is only a restart.
+    config.sync.destination_based_mapping =
+        settings.destination_based_mapping && settings.mode == Mode::Managed;
     config.sync.policy.mismatch = plan.mismatch;
     config.sync.resync_interval = Some(world.plan.resync_interval);
     let link = SimulatedLink {
