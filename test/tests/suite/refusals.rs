@@ -50,6 +50,11 @@ impl Gate {
         Self { hidden: Some(part), ..Self::new(403, "no role") }
     }
 
+    /// Answers all requests with this text in their URL as an unavailable API server does.
+    pub(crate) fn failing(part: &'static str) -> Self {
+        Self { hidden: Some(part), ..Self::new(503, "unavailable") }
+    }
+
     /// Number of requests that got the error.
     pub(crate) fn refusals(&self) -> usize {
         *self.refused.lock()

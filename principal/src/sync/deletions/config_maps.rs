@@ -18,7 +18,7 @@ use tiphys_core::model::argocd::PRINCIPAL_IDENTITY;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object, ResourceKey, SourceUid};
 use tiphys_core::process::clock;
-use tiphys_kube::client::{is_conflict, is_transient};
+use tiphys_kube::client::{is_conflict, is_forbidden, is_transient};
 use tiphys_kube::compare_and_swap;
 use tiphys_kube::crd::present_state;
 use tiphys_sync::protocol::key_removal::Remaining;
@@ -152,10 +152,10 @@ impl DeletionStore {
     /// If the API server is unavailable. Without the record, nothing may be deleted.
     pub(super) async fn load_record(&self, warned: &mut LoggedProblems) -> Result<(), kube::Error> {
         let maps = self.maps();
-        let term = read_term(&maps).await;
+        let term = read_term(&maps).await?;
         let map = warned.allowed(get_or_create(&maps).await)?;
         let is_new = match &map {
-            Some(map) => is_as_old_as_control_plane(&maps, map).await,
+            Some(map) => is_as_old_as_control_plane(&maps, map).await?,
             None => false,
         };
 
@@ -165,7 +165,7 @@ impl DeletionStore {
             record = record.map(DeletionRecord::without_deletions);
         }
 
-        let list = maps.get_opt(CONFIG_MAP).await.ok().flatten().unwrap_or_default();
+        let list = unless_forbidden(maps.get_opt(CONFIG_MAP).await)?.unwrap_or_default();
         let confirmed = read_confirmed(&list);
         let mut listed = read_listing(&list).held;
         let deleting = self.applications_being_deleted();
@@ -364,20 +364,30 @@ fn created_at(metadata: &ObjectMeta) -> Option<Timestamp> {
     metadata.creation_timestamp.as_ref().map(|time| time.0)
 }
 
-/// Returns the failover term that this control plane has stored, or `None` if there is no second site or the term cannot be
-/// read.
-async fn read_term(maps: &Api<ConfigMap>) -> Option<String> {
+/// Counts a ConfigMap that this principal may not read as missing, so that a Role without that permission does not keep
+/// it from starting. Any other error stays one, because the ConfigMap may exist.
+fn unless_forbidden(read: Result<Option<ConfigMap>, kube::Error>) -> Result<Option<ConfigMap>, kube::Error> {
+    match read {
+        Err(error) if is_forbidden(&error) => Ok(None),
+        read => read,
+    }
+}
+
+/// Returns the failover term that this control plane has stored, or `None` if it has no second site.
+async fn read_term(maps: &Api<ConfigMap>) -> Result<Option<String>, kube::Error> {
+    // A principal without a second site may list ConfigMaps, but has no permission to get this one.
     let params = ListParams::default().fields(&format!("metadata.name={}", site_record::NAME));
-    let sites = maps.list(&params).await.ok()?;
-    let site = site_record::read(sites.items.first()?)?;
-    Some(site.term.to_string())
+    let found = maps.list(&params).await.map(|list| list.items.into_iter().next());
+    let site = unless_forbidden(found)?.as_ref().and_then(site_record::read);
+    Ok(site.map(|site| site.term.to_string()))
 }
 
 /// Returns true if the record was created together with the control plane's identity, so that it has missed no deletion.
-async fn is_as_old_as_control_plane(maps: &Api<ConfigMap>, record: &ConfigMap) -> bool {
-    let Some(record_created) = created_at(&record.metadata) else { return false };
-    let Ok(Some(identity)) = maps.get_opt(PRINCIPAL_IDENTITY).await else { return false };
-    created_at(&identity.metadata).is_some_and(|created| record_created.duration_since(created) < START_TIME)
+async fn is_as_old_as_control_plane(maps: &Api<ConfigMap>, record: &ConfigMap) -> Result<bool, kube::Error> {
+    let Some(record_created) = created_at(&record.metadata) else { return Ok(false) };
+    let identity = unless_forbidden(maps.get_opt(PRINCIPAL_IDENTITY).await)?;
+    let identity_created = identity.and_then(|identity| created_at(&identity.metadata));
+    Ok(identity_created.is_some_and(|created| record_created.duration_since(created) < START_TIME))
 }
 
 /// Returns the ConfigMap of the record. A missing one is created empty, because its content has to name its UID.

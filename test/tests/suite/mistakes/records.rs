@@ -10,6 +10,7 @@ use tiphys_core::model::Kind;
 use tiphys_kube::kinds;
 
 use super::super::fleet::{Fleet, merge};
+use super::super::refusals::Gate;
 use super::argocd::{CASCADE, delete_application};
 use super::stage::{AGENT, APPLICATIONS, Stage, application_with, create_resources};
 
@@ -64,6 +65,43 @@ async fn held_deletions_survive_loss_of_records() {
         stage.fleet.until_quiet().await;
     }
     assert_eq!(stage.controller.deleted_workloads().len(), lost);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn start_waits_for_unavailable_term_and_held_list() {
+    const FAILURES: usize = 3;
+    let mut stage = Stage::managed().await;
+    let maps: Api<ConfigMap> = Api::namespaced(stage.fleet.control.client(), &stage.fleet.namespace);
+    let site = json!({"metadata": {"name": "tiphys-site"}, "data": {"role": "active", "term": "4"}});
+    maps.create(&PostParams::default(), &serde_json::from_value(site).unwrap()).await.unwrap();
+
+    for part in ["tiphys-site", "configmaps/tiphys-held-deletions"] {
+        let gate = Gate::failing(part);
+        stage.fleet.kill_principal();
+        stage.fleet.as_principal = Some(gate.connect(&stage.fleet.control));
+        let start = async {
+            stage.fleet.start_principal().await;
+            gate.refusals()
+        };
+        let outage = async {
+            Fleet::until("repeated reads", async || (gate.refusals() >= FAILURES).then_some(())).await;
+            gate.open();
+        };
+        let (failures_until_ready, ()) = tokio::join!(start, outage);
+        assert!(failures_until_ready >= FAILURES, "the principal has started without {part}");
+        assert_eq!(maps.get(KNOWN_ORIGINALS).await.unwrap().data.unwrap()["term"], "4");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn start_goes_on_if_term_or_held_list_is_forbidden() {
+    let mut stage = Stage::managed().await;
+    for part in ["tiphys-site", "tiphys-held-deletions"] {
+        let connect = Gate::hiding(part).connect(&stage.fleet.control);
+        stage.restart_principal(|fleet| fleet.as_principal = Some(connect)).await;
+        stage.until_followed().await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
