@@ -5,35 +5,41 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use kube::api::{ListParams, ObjectMeta, PostParams};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 use tiphys_core::process::clock;
 use tiphys_kube::client::is_conflict;
 use tiphys_kube::config_map::RESTORED_AFTER;
-use tiphys_sync::pause::{Record, relevant};
+use tiphys_sync::pause::{Command, Record, relevant};
 
 /// The label of the log's ConfigMaps.
 pub const LABEL: &str = "tiphys.io/fleet-record";
 /// Annotation with the API server's time of a command. Unlike `creationTimestamp`, it survives a restore and a copy.
 pub const CREATED: &str = "tiphys.io/created";
+/// The start of the name of each ConfigMap, which the version follows.
+const PREFIX: &str = "tiphys-fleet-";
 /// Number of ConfigMaps in each page of a list.
 const PAGE: u32 = 500;
 /// The fields of a [`Record`] that are stored as JSON. All others are strings, and are stored as they are.
 const TYPED: [&str; 6] = ["version", "schedule", "strict", "keep_ready", "ends", "undoes"];
 
-/// Reads the command in a ConfigMap. Returns `None` if it has none, or has the format of a later version.
+/// A ConfigMap of the log lacks a field of a [`Record`], or has a value of the wrong type, perhaps because a later version
+/// wrote it. The syntax of a selector or of a cron expression is not checked here.
+#[derive(Debug, thiserror::Error)]
+#[error("ConfigMap {name} is damaged: {cause}")]
+pub struct Damage {
+    name: String,
+    cause: String,
+}
+
+/// Reads the command in a ConfigMap. Damage never lets deployments go: a damaged pause or shutdown is read as a pause, and
+/// for any other damaged command this returns `None`.
 ///
 /// The command's start and end are moved to the API server's clock, because that of its author may be wrong.
 pub fn read(map: &ConfigMap) -> Option<Record> {
-    let mut fields = Map::new();
-    for (key, text) in map.data.as_ref()? {
-        let value = if TYPED.contains(&key.as_str()) {
-            serde_json::from_str(text).unwrap_or_default()
-        } else {
-            Value::from(text.as_str())
-        };
-        fields.insert(key.clone(), value);
-    }
-    let mut record: Record = serde_json::from_value(Value::Object(fields)).ok()?;
+    let mut record = match parse(map) {
+        Ok(record) => record,
+        Err(damage) => read_damaged_pause(map, &damage)?,
+    };
 
     if let Some(created) = server_time(map, record.timestamp) {
         let length = record.until.map(|until| until.duration_since(record.timestamp));
@@ -41,6 +47,68 @@ pub fn read(map: &ConfigMap) -> Option<Record> {
         record.until = length.and_then(|length| created.checked_add(length).ok());
     }
     Some(record)
+}
+
+/// Returns the damage of a ConfigMap of the log, or `None` if [`read`] returns its command as it was given.
+pub fn damage(map: &ConfigMap) -> Option<Damage> {
+    parse(map).err()
+}
+
+/// Returns the command exactly as it is stored.
+fn parse(map: &ConfigMap) -> Result<Record, Damage> {
+    serde_json::from_value(Value::Object(fields(map))).map_err(|error| {
+        // The error names a missing key, but not one with a wrong value.
+        let cause = match fields(map).into_iter().find(|(key, value)| !is_valid(key, value)) {
+            Some((key, _)) => format!("invalid value of `{key}`"),
+            None => error.to_string(),
+        };
+        Damage { name: map.metadata.name.clone().unwrap_or_default(), cause }
+    })
+}
+
+/// Returns the entries of a ConfigMap as the fields of a [`Record`]. A [`TYPED`] entry that is no JSON stays a string, which
+/// is invalid for all of them.
+fn fields(map: &ConfigMap) -> Map<String, Value> {
+    let mut fields = Map::new();
+    for (key, text) in map.data.iter().flatten() {
+        let typed = if TYPED.contains(&key.as_str()) { serde_json::from_str(text).ok() } else { None };
+        fields.insert(key.clone(), typed.unwrap_or_else(|| Value::from(text.as_str())));
+    }
+    fields
+}
+
+/// Returns true if a [`Record`] can have this value in the field `key`, or has no such field.
+fn is_valid(key: &str, value: &Value) -> bool {
+    let mut record = json!(Record::new(Command::Pause, Timestamp::UNIX_EPOCH));
+    record[key] = value.clone();
+    serde_json::from_value::<Record>(record).is_ok()
+}
+
+/// Reads the valid fields of a damaged pause or shutdown. Returns `None` for any other command, and for an unknown one.
+///
+/// The other fields get the values that hold the most back, so a pause with an invalid schedule or end lasts until it is
+/// resumed. A shutdown becomes a pause, because damage must not end the agents' processes. The pause's reason names the damage.
+fn read_damaged_pause(map: &ConfigMap, damage: &Damage) -> Option<Record> {
+    let version = damage.name.strip_prefix(PREFIX).and_then(|number| number.parse().ok()).unwrap_or_default();
+    // With the latest possible time for its author, no ConfigMap counts as restored.
+    let timestamp = server_time(map, Timestamp::MAX).unwrap_or_default();
+    let stored = fields(map);
+    let mut salvaged = json!(Record {
+        version,
+        // These two keys are only written if they are true.
+        strict: stored.contains_key("strict"),
+        keep_ready: stored.contains_key("keep_ready"),
+        ..Record::new(Command::Running, timestamp)
+    });
+    for (key, value) in stored {
+        if is_valid(&key, &value) {
+            salvaged[key] = value;
+        }
+    }
+
+    let pause = serde_json::from_value::<Record>(salvaged).ok().filter(Record::is_pause)?;
+    let reason = format!("{} ({damage})", pause.reason).trim_start().to_owned();
+    Some(Record { command: Command::Pause, reason, ..pause })
 }
 
 /// Returns when the API server received a command, if that is known. Without the annotation [`CREATED`] this is the ConfigMap's
@@ -64,7 +132,7 @@ fn write(record: &Record) -> serde_json::Result<ConfigMap> {
     });
     Ok(ConfigMap {
         metadata: ObjectMeta {
-            name: Some(format!("tiphys-fleet-{:010}", record.version)),
+            name: Some(format!("{PREFIX}{:010}", record.version)),
             labels: Some([(LABEL.to_owned(), "true".to_owned())].into()),
             ..ObjectMeta::default()
         },
@@ -150,7 +218,7 @@ async fn create(
 
 #[cfg(test)]
 mod tests {
-    use tiphys_sync::pause::{Command, Request};
+    use tiphys_sync::pause::Request;
 
     use super::*;
 
@@ -175,7 +243,59 @@ mod tests {
         assert_eq!(map.metadata.name.as_deref(), Some("tiphys-fleet-0000000042"));
         assert_eq!(map.data.as_ref().unwrap()["command"], "pause");
         assert_eq!(read(&map), Some(record));
+        assert!(damage(&map).is_none());
         assert_eq!(read(&ConfigMap::default()), None);
+    }
+
+    /// Returns the ConfigMap of `record` with another text under `key`.
+    fn edited(record: &Record, key: &str, text: &str) -> ConfigMap {
+        let mut map = write(record).unwrap();
+        map.metadata.creation_timestamp = Some(record.timestamp.into());
+        map.data.as_mut().unwrap().insert(key.to_owned(), text.to_owned());
+        map
+    }
+
+    #[test]
+    fn damaged_pause_holds_and_names_its_config_map() {
+        let request = Request {
+            reason: "nights".to_owned(),
+            length: Some("2h".to_owned()),
+            schedule: Some("0 22 * * *".to_owned()),
+            strict: true,
+            keep_ready: true,
+            ..Request::default()
+        };
+        let pause = request.check(Command::Pause, &[], "2026-01-11T10:30:40Z".parse().unwrap()).unwrap();
+        let pause = Record { version: 42, ..pause };
+        for key in ["version", "timestamp", "depth", "until", "schedule", "strict", "keep_ready"] {
+            let mut expected = pause.clone();
+            expected.reason =
+                format!("nights (ConfigMap tiphys-fleet-0000000042 is damaged: invalid value of `{key}`)");
+            if key == "schedule" {
+                expected.schedule = None;
+            }
+            assert_eq!(read(&edited(&pause, key, "yes")), Some(expected));
+        }
+    }
+
+    #[test]
+    fn damaged_shutdown_is_a_pause() {
+        let shutdown = Record::new(Command::Shutdown, Timestamp::UNIX_EPOCH);
+        assert_eq!(read(&edited(&shutdown, "until", "noon")).unwrap().command, Command::Pause);
+    }
+
+    #[test]
+    fn damaged_resume_or_exemption_is_ignored() {
+        for (command, key) in [
+            (Command::Running, "ends"),
+            (Command::Running, "ramp"),
+            (Command::Pass, "until"),
+            (Command::Pause, "command"),
+        ] {
+            let map = edited(&Record::new(command, Timestamp::UNIX_EPOCH), key, "3x");
+            assert_eq!(read(&map), None, "{key}");
+            assert_eq!(damage(&map).unwrap().cause, format!("invalid value of `{key}`"));
+        }
     }
 
     #[test]
