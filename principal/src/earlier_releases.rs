@@ -22,7 +22,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::argocd::{annotation, project_of};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Object};
 use tiphys_core::security::pki::Certificate;
@@ -53,6 +53,12 @@ pub(crate) fn is_unmarked_join_certificate(
 /// do not name their agent, but with namespace-based mapping, the namespace of their originals does.
 pub(crate) fn owners_of_unnamed_copies(originals: &[Arc<Object>]) -> Vec<String> {
     originals.iter().map(|original| original.namespace().to_owned()).collect()
+}
+
+/// Returns true if the copy of an autonomous agent's Application names the project `AGENT-`, which cannot exist.
+/// Principals of c79e909e wrote that if the original names no project.
+pub(crate) fn has_only_prefix_as_project(copy: &Object, agent: &AgentName) -> bool {
+    project_of(copy).strip_prefix(agent.as_str()) == Some("-")
 }
 
 /// Returns true if another principal's report about an agent is outdated, for a principal of c12f8e6, which does not

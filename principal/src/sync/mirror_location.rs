@@ -1,7 +1,9 @@
 //! Converts resources of an autonomous agent to their copies at the control plane. Pure.
 
 use serde_json::{Value, json};
-use tiphys_core::model::argocd::{Application, Destination, annotation, field, is_application};
+use tiphys_core::model::argocd::{
+    Application, Destination, annotation, field, is_application, project_or_default,
+};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Kind, Object, ResourceKey};
 use tiphys_kube::kinds::api_resource;
@@ -9,6 +11,7 @@ use tiphys_sync::protocol::resync::digest::{self, Scope};
 use tiphys_sync::protocol::resync::tree::LeafName;
 use tiphys_sync::protocol::{annotations, backup};
 
+use crate::earlier_releases;
 use crate::routing::cluster_references::{self, ClusterNames};
 use crate::routing::mapping::{is_project_of, name_or_server};
 
@@ -156,7 +159,8 @@ impl MirrorLocation<'_> {
             return false;
         }
         if kind == Kind::Application {
-            return self.has_current_destination(shown, cluster);
+            return self.has_current_destination(shown, cluster)
+                && !earlier_releases::has_only_prefix_as_project(shown, self.agent);
         }
         // An AppProject that uses only the present names does not change when it is translated to them.
         let Some(Value::Object(spec)) = shown.field("spec") else { return true };
@@ -195,7 +199,7 @@ impl MirrorLocation<'_> {
     /// Gives a copied Application the control plane's names for its project, its destination and its child Applications.
     fn convert_application(&self, shown: &mut Object, cluster: &NamesOnBothSides) -> Result<(), Error> {
         if let Some(Value::Object(spec)) = shown.data.get_mut("spec") {
-            let project = spec.get("project").and_then(Value::as_str).unwrap_or_default();
+            let project = project_or_default(spec.get("project").and_then(Value::as_str));
             let project = self.project(project)?;
             spec.insert("project".to_owned(), json!(project));
             let destination = spec.entry("destination").or_insert_with(|| json!({}));

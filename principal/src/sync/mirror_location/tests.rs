@@ -62,6 +62,22 @@ fn application_is_shown_in_agents_namespace() {
 }
 
 #[test]
+fn application_without_project_gets_agents_default() {
+    let agent = agent();
+    let cluster = cluster("edge");
+    for project in [json!(""), Value::Null] {
+        let mut original = application();
+        original.data["spec"]["project"] = project;
+        let mut copy = place(&agent).build_copy(Kind::Application, &original, &cluster).unwrap();
+        assert_eq!(copy.at(&["spec", "project"]), Some(&json!("edge-default")));
+        assert!(place(&agent).is_current(Kind::Application, &copy, &cluster));
+
+        copy.data["spec"]["project"] = json!("edge-");
+        assert!(!place(&agent).is_current(Kind::Application, &copy, &cluster), "of an earlier release");
+    }
+}
+
+#[test]
 fn application_on_other_cluster_names_it() {
     let (agent, cluster) = (agent(), cluster("edge"));
     let shown = |destination: Value, compared: Value| {
