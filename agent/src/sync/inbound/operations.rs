@@ -1,7 +1,7 @@
 //! Starts, withdraws and terminates operations of Argo CD, as users request at the control plane.
 
 use serde_json::Value;
-use tiphys_core::model::argocd::{Application, ResourceStatus, is_application};
+use tiphys_core::model::argocd::{Application, ResourceStatus, is_application, project_of};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Mode, Object, ResourceKey};
 use tiphys_core::process::clock;
@@ -150,7 +150,7 @@ impl SyncTopic {
     /// Returns a message for the user if the Application's AppProject is closed, and so allows no syncs. Argo CD itself notices
     /// that only when it next compares the Application.
     fn closed_project(&self, application: &Object) -> Option<String> {
-        let name = named_project(application)?;
+        let name = project_of(application);
         let key = ResourceKey::new(Kind::AppProject, self.outbound.principal.namespaces().own(), name);
         let mirror = self.outbound.reconciler.mirror.lock();
         let Some(Desired::Present(project)) = mirror.get(&key) else { return None };
@@ -273,9 +273,4 @@ fn set_child_namespace<'a>(
     }
     selected["namespace"] = child.json()["namespace"].clone();
     Ok(())
-}
-
-/// Returns the project as it is written in an Application's spec, without falling back to `default`.
-fn named_project(application: &Object) -> Option<&str> {
-    Application::of(application).spec().json()["project"].as_str()
 }
