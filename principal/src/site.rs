@@ -30,7 +30,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use parking_lot::Mutex;
 use tiphys_admin::identity;
-use tiphys_admin::site_record::{self, OtherSite, Record, Role, Status};
+use tiphys_admin::site_record::{self, Damaged, OtherSite, Record, Role, Status};
 use tiphys_core::process::backoff::Schedule;
 use tiphys_core::process::clock;
 use tiphys_core::process::metrics::{Error as MetricsError, Register};
@@ -223,15 +223,17 @@ impl Site {
     }
 
     /// Reads the identity, the last status and the role of this site from its API server. At the first start, this writes
-    /// the preferred role.
+    /// the preferred role. A damaged record is an error, and stays as it is: with a guessed role or term, both sites could
+    /// serve agents, or neither.
     async fn load(&self) -> Result<(), BoxError> {
         if self.control_plane.get().is_none() {
             let uid = identity::ensure(&self.config.client, &self.config.namespace, None).await?;
             self.control_plane.get_or_init(|| uid);
         }
 
-        let map = self.maps.get_opt(site_record::NAME).await?;
-        if let Some(last) = map.as_ref().and_then(site_record::read_status) {
+        let map = self.maps.get_opt(site_record::NAME).await?.unwrap_or_default();
+        site_record::check(&map)?;
+        if let Some(last) = site_record::read_status(&map) {
             // The address comes from the options, and not from the stored status.
             let mut status = self.status.lock();
             let other_address = std::mem::take(&mut status.other_address);
@@ -251,7 +253,7 @@ impl Site {
     }
 
     /// Watches the ConfigMap with this site's role, and applies each change, until the future is dropped. A ConfigMap that
-    /// is deleted, or has a lower term than this site, is not applied. With `--ha-enabled`, it is written again.
+    /// is deleted, damaged, or has a lower term than this site, is not applied. With `--ha-enabled`, it is written again.
     pub(crate) async fn follow(&self) {
         let mut states = Reflector::one(self.maps.clone(), site_record::NAME)
             .warning("a change of this site's role is not noticed");
@@ -265,16 +267,16 @@ impl Site {
                 Some(record) if record.term >= self.term() => self.set_record(record),
                 // Terms only increase, so this record comes from a backup.
                 Some(_) => self.restore_record().await,
-                None => tracing::warn!(
-                    "the ConfigMap {} has no valid role and term; the last ones stay in force",
-                    site_record::NAME
-                ),
+                None => {
+                    tracing::warn!("{}; the last ones stay in force", Damaged);
+                    self.restore_record().await;
+                }
             }
         }
     }
 
-    /// Writes the role from memory again after its ConfigMap was deleted or replaced by an older one. Otherwise this site
-    /// could lose its role at the next start, and the agents would have no site. Does nothing without `--ha-enabled`.
+    /// Writes the role from memory again after its ConfigMap was deleted, damaged or replaced by an older one. Otherwise this
+    /// site could lose its role at the next start, and the agents would have no site. Does nothing without `--ha-enabled`.
     async fn restore_record(&self) {
         if !self.config.keeps_role {
             return;
@@ -288,7 +290,10 @@ impl Site {
             site_record::change(&self.maps, |record| is_lost(record).then(|| own.clone())).await
         };
         match restoring.await {
-            Ok(_) => tracing::warn!("the ConfigMap {} was lost; it is written again", site_record::NAME),
+            Ok(_) => tracing::warn!(
+                "the role in the ConfigMap {} was lost; it is written again",
+                site_record::NAME
+            ),
             Err(error) => {
                 tracing::error!(%error, "the lost ConfigMap {} cannot be written again", site_record::NAME);
             }
@@ -547,7 +552,13 @@ impl Site {
     /// meanwhile. Returns false if `cancel` comes first.
     pub async fn start(&self, cancel: &CancellationToken) -> bool {
         let starting = async {
-            let warn = |error: &_, _| {
+            let warn = |error: &BoxError, _| {
+                if error.is::<Damaged>() {
+                    tracing::warn!(
+                        "{error}; waiting until you correct it, or delete it to start with the preferred role"
+                    );
+                    return;
+                }
                 tracing::warn!(%error, "cannot read the role of this site; it needs permission to get, create and update the \
                                         ConfigMap {}", site_record::NAME);
             };

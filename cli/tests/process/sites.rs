@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
-use kube::api::{Patch, PatchParams};
+use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::json;
 
 use crate::free_port;
@@ -29,6 +29,36 @@ async fn former_site_needs_ha_options() {
     let mut refused = Process::start(&[&line[..], &FREE_PORTS, &UNWATCHED].concat());
     refused.wait_for("this site is on standby, but --ha-enabled is not set");
     assert_eq!(refused.exit_code(), Some(1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn mistyped_role_never_resets_the_term() {
+    let stage = stage().await;
+    let maps: Api<ConfigMap> = Api::namespaced(stage.control.client.clone(), "argocd");
+    let set_role = async |role: &str| {
+        let patch = Patch::Merge(json!({"data": {"role": role}}));
+        maps.patch("tiphys-site", &PatchParams::default(), &patch).await.unwrap();
+    };
+    let stored = async || {
+        let data = maps.get("tiphys-site").await.unwrap().data.unwrap();
+        format!("{} {}", data["role"], data["term"])
+    };
+    let map = json!({"metadata": {"name": "tiphys-site"}, "data": {"role": "activ", "term": "7"}});
+    maps.create(&PostParams::default(), &serde_json::from_value(map).unwrap()).await.unwrap();
+
+    // A principal that starts waits for the correction.
+    let line = ["principal", "--kubeconfig", &stage.control.kubeconfig, "--auth=mtls:subject:CN=([^,]+)"];
+    let site = ["--ha-enabled", "--ha-preferred-role=primary"];
+    let mut principal = Process::start(&[&line[..], &FREE_PORTS, &UNWATCHED, &site].concat());
+    principal.wait_for("waiting until you correct it");
+    assert_eq!(stored().await, "activ 7");
+    set_role("active").await;
+    principal.wait_for("accepting agents");
+
+    // A principal that runs knows the role, and writes it back.
+    set_role("activ").await;
+    principal.wait_for("it is written again");
+    assert_eq!(stored().await, "active 7");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -292,6 +292,21 @@ pub fn read(map: &ConfigMap) -> Option<Record> {
     })
 }
 
+/// The site's ConfigMap has a role or a term, but not a valid pair of them.
+#[derive(Debug, thiserror::Error)]
+#[error("the ConfigMap {NAME} needs the role `active` or `standby`, and a number as its term")]
+pub struct Damaged;
+
+/// Checks that the site's ConfigMap has a valid record, or none yet.
+///
+/// # Errors
+/// If it has a role or a term, but [`read`] finds no record.
+pub fn check(map: &ConfigMap) -> Result<(), Damaged> {
+    let Some(data) = &map.data else { return Ok(()) };
+    let is_set = |key: &str| data.get(key).is_some_and(|text| !text.trim().is_empty());
+    if read(map).is_none() && (is_set("role") || is_set("term")) { Err(Damaged) } else { Ok(()) }
+}
+
 pub fn read_status(map: &ConfigMap) -> Option<Status> {
     serde_json::from_str(map.data.as_ref()?.get(STATUS)?).ok()
 }
@@ -394,6 +409,22 @@ mod tests {
                 .to_string()
                 .ends_with("12 agents (1, 2, 3, 4, 5, 6, 7, 8, 9, 10, …)")
         );
+    }
+
+    #[test]
+    fn invalid_role_or_term_is_damage_but_none_is_not() {
+        for (data, is_damaged) in [
+            (json!(null), false),
+            (json!({"role": "", "status": "{}"}), false),
+            (json!({"role": "standby", "term": "3"}), false),
+            (json!({"role": "Active", "term": "3"}), true),
+            (json!({"role": "active", "term": "3x"}), true),
+            (json!({"role": "active"}), true),
+            (json!({"term": "3"}), true),
+        ] {
+            let map: ConfigMap = serde_json::from_value(json!({"metadata": {}, "data": data})).unwrap();
+            assert_eq!(check(&map).is_err(), is_damaged, "{data}");
+        }
     }
 
     #[test]
