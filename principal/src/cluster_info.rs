@@ -14,6 +14,7 @@ use futures::future::BoxFuture;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde::Deserialize as _;
+use serde_json::Value;
 use tiphys_core::model::cluster::{ClusterInfo, Compression, ConnectionState, Counts, Health};
 use tiphys_core::model::cluster_claims::ClusterClaims;
 use tiphys_core::model::{AgentName, Event, EventKind, Payload, Target};
@@ -83,9 +84,15 @@ impl ClusterInfoTopic {
         let Payload::Document(document) = &event.payload else {
             return Outcome::Refused("no statistics of a cluster".to_owned());
         };
-        if event.kind == EventKind::ClusterHealth {
-            return Outcome::of_document(document, |health| self.set_health(health));
+        match &event.kind {
+            EventKind::ClusterHealth => Outcome::of_document(document, |health| self.set_health(health)),
+            EventKind::ClusterCacheInfoUpdate => self.update_counts(document),
+            other => Outcome::unsupported(other, &event.target),
         }
+    }
+
+    /// Passes the counts that the agent reports to the view, unless they are invalid.
+    fn update_counts(&self, document: &Value) -> Outcome {
         match Counts::deserialize(document) {
             Ok(counts) if counts.are_plausible() => {
                 if let Some(view) = &self.view {
@@ -347,6 +354,25 @@ mod tests {
         let info = merge(&agent(), Some(kept.clone()), Connection::NeverSeen, None, later()).unwrap();
         assert_eq!(info.connection_state, ConnectionState::disconnected("edge-1", later()));
         assert_eq!((info.applications_count, info.cache_info), (7, kept.cache_info));
+    }
+
+    #[test]
+    fn event_of_unknown_kind_leaves_the_counts() {
+        let view = Arc::new(ClusterView::default());
+        let topic = ClusterInfoTopic {
+            agent: agent(),
+            agents: Arc::default(),
+            health: SessionHealth::default(),
+            view: Some(Arc::clone(&view)),
+        };
+        let report = |kind: EventKind, document: Value| {
+            topic.update(&Event::request(Target::ClusterCacheInfo, kind, Payload::Document(document)))
+        };
+        let counts = serde_json::json!({"applicationsCount": 3});
+        assert_eq!(report(EventKind::ClusterCacheInfoUpdate, counts), Outcome::Done);
+        let outcome = report(EventKind::from("cluster-load"), serde_json::json!({"load": 1}));
+        assert!(matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
+        assert_eq!(view.counts.lock()[&agent()].applications_count, 3);
     }
 
     #[test]
