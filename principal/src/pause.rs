@@ -145,7 +145,14 @@ impl PauseController {
 
     /// Keeps the log in memory up to date with its ConfigMaps, and wakes everybody who waits for a change.
     async fn follow_log(&self) {
-        let read = |map| pause_log::read(&map);
+        let read = |map: ConfigMap| {
+            let record = pause_log::read(&map);
+            if let Some(damage) = pause_log::damage(&map) {
+                let effect = if record.is_some() { "it counts as a pause" } else { "its command is ignored" };
+                tracing::warn!("{damage}; {effect}");
+            }
+            record
+        };
         let mut maps = Reflector::new(self.maps.clone(), Select::Labels(pause_log::LABEL), read)
             .warning("changes to the fleet's log are not seen")
             .reporting_to(&self.status);
