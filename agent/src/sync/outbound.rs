@@ -327,6 +327,11 @@ impl Renderer for Outbound {
 
 /// Returns true if a copy has changed in a field that the control plane shows. Without an `old` state, that is so if the copy has
 /// a status or an operation.
+///
+/// This is one of three places that decide whether a status differs. It does so for a managed agent, [`Outbound::differs`] for an
+/// autonomous one, and `digest_with` in `shared/sync/src/protocol/resync/digest.rs` for the resync, which sends a status again
+/// if its digest differs. Even a change of only `reconciledAt` matters, because rollouts wait for it
+/// (`shared/rollouts/src/status.rs`).
 pub(super) fn has_reportable_change(old: Option<&Object>, new: &Object) -> bool {
     let Some(old) = old else { return new.status.is_some() || Application::of(new).has_operation() };
     old.status != new.status

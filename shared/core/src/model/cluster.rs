@@ -97,6 +97,9 @@ impl Counts {
 #[serde(default)]
 pub struct Health {
     /// Why the agent cannot use its API server, or `None` if it can.
+    ///
+    /// The principal does more than show a problem: it marks the cluster's Applications as `Unknown` after the grace period, and
+    /// rollouts count the cluster as disconnected. So this field must not carry a mere warning.
     pub problem: Option<String>,
 }
 
