@@ -6,6 +6,7 @@ mod operations;
 mod watermark;
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -84,11 +85,11 @@ impl SyncTopic {
     }
 
     /// Handles an event about a kind that the control plane owns: writes or deletes the copy, or answers a request for a resync.
-    /// An event about a ConfigMap with the catalog's keys must pass `check_keys` first.
+    /// An event about a ConfigMap with the catalog's keys must pass `admit_fleet_map` first.
     async fn handle_managed(&self, event: &Event) -> Outcome {
         if let (Some(kind), Payload::Object(object)) = (Kind::from_target(&event.target), &event.payload)
             && kind.info().counted == Counted::Keys
-            && let Err(outcome) = self.check_keys(kind, event, object).await
+            && let ControlFlow::Break(outcome) = self.admit_fleet_map(kind, event, object).await
         {
             return outcome;
         }

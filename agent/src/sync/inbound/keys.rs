@@ -1,11 +1,12 @@
 //! Checks events about fleet maps, the ConfigMaps with the catalog's fleet-wide keys. The checks need the copy on this cluster,
 //! which only the agent knows.
 
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
 
 use tiphys_core::model::argocd::annotation;
 use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Event, EventKind, Kind, Object, catalog};
+use tiphys_core::model::{Event, EventKind, Kind, Object, ResourceKey, catalog};
 use tiphys_sync::protocol::backup;
 use tiphys_sync::protocol::key_removal::{KeyRemoval, NO_ROOM, PERMISSION, is_export};
 use tiphys_sync::protocol::mirror::{Deletion, Desired, Mirror};
@@ -14,27 +15,28 @@ use tiphys_sync::session::topic::Outcome;
 use crate::sync::SyncTopic;
 
 impl SyncTopic {
-    /// Checks that an event about a fleet map, a ConfigMap with the catalog's keys, may be applied: its name is free, another
-    /// cluster's exports fit within the size limit, and it removes no more keys than the principal has allowed. If exports do not
-    /// fit, their earlier copy is deleted.
+    /// Lets an event about a fleet map, a ConfigMap with the catalog's keys, continue if its name is free, another cluster's
+    /// exports fit within the size limit, and it removes no more keys than the principal has allowed. Otherwise this breaks with
+    /// the answer to the principal, which is `Done` if this cluster has the original itself.
     ///
-    /// # Errors
-    /// Returns the answer to the principal if the event must not be applied. That is `Done` if this cluster has the original
-    /// itself.
-    pub(super) async fn check_keys(
+    /// It also records the room that exports take or free. If they do not fit, it deletes their earlier copy.
+    pub(super) async fn admit_fleet_map(
         &self,
         kind: Kind,
         event: &Event,
         incoming: &Object,
-    ) -> Result<(), Outcome> {
-        let key = self.key(kind, incoming)?;
+    ) -> ControlFlow<Outcome> {
+        let key = match self.key(kind, incoming) {
+            Ok(key) => key,
+            Err(refusal) => return Break(refusal),
+        };
         let reconciler = &self.outbound.reconciler;
         if !reconciler.stores.is_on(kind) {
-            return Err(Outcome::unsupported(&event.kind, &event.target));
+            return Break(Outcome::unsupported(&event.kind, &event.target));
         }
         let is_deletion = event.kind == EventKind::Delete;
         if catalog::is_reserved(&key.name) && !is_deletion {
-            return Err(Outcome::Refused(format!(
+            return Break(Outcome::Refused(format!(
                 "the catalog needs the name {}: rename the fleet map",
                 key.name
             )));
@@ -45,8 +47,8 @@ impl SyncTopic {
             Some(known) => Some(known),
             None => match reconciler.read(&key).await {
                 Ok(found) => found,
-                Err(error) if error.is_unavailable() => return Err(Outcome::Retry(error.to_string())),
-                Err(error) => return Err(Outcome::Refused(error.to_string())),
+                Err(error) if error.is_unavailable() => return Break(Outcome::Retry(error.to_string())),
+                Err(error) => return Break(Outcome::Refused(error.to_string())),
             },
         };
         // A ConfigMap of the cluster's own must stay out of the mirror. Otherwise a copy of an outdated state would replace it
@@ -57,9 +59,9 @@ impl SyncTopic {
         {
             if own.uid() == incoming.uid() {
                 // The control plane runs on this cluster, and this is the original.
-                return Err(Outcome::Done);
+                return Break(Outcome::Done);
             }
-            return Err(Outcome::Refused(format!(
+            return Break(Outcome::Refused(format!(
                 "the cluster has its own ConfigMap {}/{}: delete it, or rename one",
                 key.namespace, key.name
             )));
@@ -68,19 +70,31 @@ impl SyncTopic {
         if is_deletion {
             self.imports.forget(&key.name);
         } else if is_export(incoming) && !self.imports.admit(incoming, &reconciler.stores.of(kind).all()) {
-            return Err(self.refuse_export(kind, incoming).await);
+            return Break(self.refuse_export(kind, incoming).await);
         }
 
-        let copy = match reconciler.mirror.lock().get(&key) {
-            Some(Desired::Present(wanted)) => Some(Arc::clone(wanted)),
-            Some(Desired::Absent(_)) => None,
-            None => existing,
-        };
-        let allowed = event.extensions.get(PERMISSION).and_then(|keys| keys.parse().ok()).unwrap_or(0);
-        match copy.and_then(|copy| removed_keys(&copy, &event.kind, incoming)) {
-            Some(removal) if removal.keys > allowed => Err(Outcome::Refused(removal.to_string())),
-            Some(_) | None => Ok(()),
+        match self.forbidden_removal(&key, event, incoming, existing) {
+            Some(removal) => Break(Outcome::Refused(removal.to_string())),
+            None => Continue(()),
         }
+    }
+
+    /// Returns the removal of keys that an event would cause, if it is larger than the principal has allowed. The keys are counted
+    /// in the last accepted state or, if the mirror has no entry, in the `existing` copy.
+    fn forbidden_removal(
+        &self,
+        key: &ResourceKey,
+        event: &Event,
+        incoming: &Object,
+        existing: Option<Arc<Object>>,
+    ) -> Option<KeyRemoval> {
+        let copy = match self.outbound.reconciler.mirror.lock().get(key) {
+            Some(Desired::Present(wanted)) => Arc::clone(wanted),
+            Some(Desired::Absent(_)) => return None,
+            None => existing?,
+        };
+        let allowed: u32 = event.extensions.get(PERMISSION).and_then(|keys| keys.parse().ok()).unwrap_or(0);
+        removed_keys(&copy, &event.kind, incoming).filter(|removal| removal.keys > allowed)
     }
 
     /// Refuses an export for which the cluster has no room. Its earlier copy is deleted, because it would pass for the present
