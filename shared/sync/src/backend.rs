@@ -226,10 +226,10 @@ impl Backend {
         };
         let replace = |json| validated(requests.replace(&key.name, params, json)?);
         let mut current = known;
-        let mut is_announced = false;
+        let mut is_announcement_futile = false;
         for attempt in 0..TRIES {
             let decision = match decide(current.as_deref()) {
-                Decision::ReplaceThenDelete(_) if is_announced => Decision::Delete,
+                Decision::ReplaceThenDelete(_) if is_announcement_futile => Decision::Delete,
                 decision => decision,
             };
             let (what, outcome) = match decision {
@@ -249,7 +249,7 @@ impl Backend {
                         Ok(announced) => {
                             // If the write changed nothing, the API server drops a part of the announcement, such as an
                             // unknown field. Repeating it would not help, so the next round deletes.
-                            is_announced = announced.resource_version() == next.resource_version();
+                            is_announcement_futile = announced.resource_version() == next.resource_version();
                             current = Some(Arc::new(announced));
                             continue;
                         }
@@ -268,7 +268,7 @@ impl Backend {
                         tokio::time::sleep(Duration::from_millis(fastrand::u64(5..20 << attempt))).await;
                     }
                     current = self.get(key).await?;
-                    is_announced = false;
+                    is_announcement_futile = false;
                 }
                 Err(error) => return Err(Error::new(what, key, error)),
             }
