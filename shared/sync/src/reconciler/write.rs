@@ -29,55 +29,21 @@ impl Reconciler {
     /// namespace is created if the rules allow it. The caller must hold the resource's lock.
     pub(super) async fn write(&self, key: &ResourceKey, decide: Decide<'_>) -> Result<WriteResult, Error> {
         let store = self.stores.of(key.kind);
-        let sent = Mutex::new(SentWrite::default());
-        let decide = |existing: Option<&Object>| note_sent(key.kind, decide(existing), existing, &sent);
         let known = if store.is_current() { store.get(key) } else { self.read(key).await? };
+        let decider = Decider { kind: key.kind, decide, sent: Mutex::default() };
+        let Written { mut result, was_altered_in_dry_run } =
+            self.write_with_precaution(key, known, &decider).await?;
 
-        // An AppProject must not allow more than its owner wants, not even for a moment. And a copy that was altered before would
-        // be written twice.
-        let mut needs_dry_run = self.is_managed(key, Kind::AppProject)
-            || known.as_ref().is_some_and(|known| digest::is_altered(known));
-        // Argo CD must not see an Application without a part of its source. A strict write fails if the CRD lacks a field, and
-        // the dry run then tells which.
-        let mut written_strictly = None;
-        if !needs_dry_run && self.may_drop_sources(key, known.as_deref()) {
-            match self.backend.reconcile_strictly(key, known.clone(), &decide).await {
-                Err(error) if error.is_bad_request() || self.needs_namespace(key, &error) => {
-                    needs_dry_run = true;
-                }
-                outcome => written_strictly = Some(outcome),
-            }
-        }
-        let mut is_altered = false;
-        if needs_dry_run {
-            is_altered = self.find_stored_form(key, known.as_ref(), &decide, &sent).await?;
-        }
-
-        let written = match written_strictly {
-            Some(outcome) => outcome,
-            None => self.backend.reconcile(key, known, &decide).await,
-        };
-        let mut done = match written {
-            Err(error) if self.needs_namespace(key, &error) => {
-                self.create_namespace(key).await?;
-                self.backend.reconcile(key, store.get(key), &decide).await?
-            }
-            outcome => outcome?,
-        };
-
-        if let WriteResult::Created(stored) | WriteResult::Updated { object: stored, .. } = &mut done {
-            let last_sent = std::mem::take(&mut *sent.lock());
-            if self.accept_stored_form(key, last_sent.content.as_ref(), stored) {
-                is_altered = true;
-                let rewritten = self.backend.reconcile(key, Some(Arc::clone(stored)), &decide).await?;
-                if let WriteResult::Updated { object, .. } = rewritten {
-                    *stored = object;
-                }
-            }
+        if let WriteResult::Created(stored) | WriteResult::Updated { object: stored, .. } = &mut result {
+            let sent = decider.take_sent();
+            let is_altered = self.accept_stored_form(key, sent.content.as_ref(), stored);
             if is_altered {
+                *stored = self.write_again(key, Arc::clone(stored), &decider).await?;
+            }
+            if is_altered || was_altered_in_dry_run {
                 self.report_alteration(key, stored);
             }
-            if last_sent.changes_owner
+            if sent.changes_owner
                 && let Some((recorder, event)) = &self.rules.on_adoption
             {
                 if stored.annotation(annotation::REPLACED).is_some() {
@@ -87,7 +53,73 @@ impl Reconciler {
                 return Ok(WriteResult::ChangedOwner);
             }
         }
-        Ok(self.finish_write(key, done))
+        Ok(self.finish_write(key, result))
+    }
+
+    /// Writes the resource with the [`Precaution`] that it needs. `known` is its present state, which may be outdated.
+    async fn write_with_precaution(
+        &self,
+        key: &ResourceKey,
+        known: Option<Arc<Object>>,
+        decider: &Decider<'_>,
+    ) -> Result<Written, Error> {
+        let needs_dry_run = match self.precaution(key, known.as_deref()) {
+            None => false,
+            Some(Precaution::DryRun) => true,
+            Some(Precaution::StrictWrite) => {
+                let decide = |existing: Option<&Object>| decider.decide(existing);
+                match self.backend.reconcile_strictly(key, known.clone(), decide).await {
+                    Err(error) if error.is_bad_request() || self.needs_namespace(key, &error) => true,
+                    outcome => return Ok(Written { result: outcome?, was_altered_in_dry_run: false }),
+                }
+            }
+        };
+        let was_altered_in_dry_run =
+            needs_dry_run && self.find_stored_form(key, known.as_ref(), decider).await?;
+        let result = self.write_creating_namespace(key, known, decider).await?;
+        Ok(Written { result, was_altered_in_dry_run })
+    }
+
+    /// Returns the precaution that a write of the resource needs, or `None` if it is simply written.
+    fn precaution(&self, key: &ResourceKey, known: Option<&Object>) -> Option<Precaution> {
+        // An AppProject must not allow more than its owner wants, not even for a moment. And a copy that was altered before would
+        // be written twice.
+        if self.is_managed(key, Kind::AppProject) || known.is_some_and(digest::is_altered) {
+            return Some(Precaution::DryRun);
+        }
+        // Argo CD must not see an Application without a part of its source.
+        self.may_drop_sources(key, known).then_some(Precaution::StrictWrite)
+    }
+
+    /// Writes the resource. If its namespace is missing and the rules allow it, this creates the namespace and tries once more.
+    async fn write_creating_namespace(
+        &self,
+        key: &ResourceKey,
+        known: Option<Arc<Object>>,
+        decider: &Decider<'_>,
+    ) -> Result<WriteResult, Error> {
+        let decide = |existing: Option<&Object>| decider.decide(existing);
+        match self.backend.reconcile(key, known, decide).await {
+            Err(error) if self.needs_namespace(key, &error) => {
+                self.create_namespace(key).await?;
+                let present = self.stores.of(key.kind).get(key);
+                self.backend.reconcile(key, present, decide).await
+            }
+            outcome => outcome,
+        }
+    }
+
+    /// Decides and writes once more, after the form in which the copy was `stored` has become the desired one. Returns the updated
+    /// copy, or `stored` if this was no update.
+    async fn write_again(
+        &self,
+        key: &ResourceKey,
+        stored: Arc<Object>,
+        decider: &Decider<'_>,
+    ) -> Result<Arc<Object>, Error> {
+        let known = Some(Arc::clone(&stored));
+        let result = self.backend.reconcile(key, known, |existing| decider.decide(existing)).await?;
+        if let WriteResult::Updated { object, .. } = result { Ok(object) } else { Ok(stored) }
     }
 
     /// Returns true if the resource is a managed agent's copy of this kind.
@@ -115,9 +147,9 @@ impl Reconciler {
         &self,
         key: &ResourceKey,
         known: Option<&Arc<Object>>,
-        decide: Decide<'_>,
-        sent: &Mutex<SentWrite>,
+        decider: &Decider<'_>,
     ) -> Result<bool, Error> {
+        let decide = |existing: Option<&Object>| decider.decide(existing);
         let mut is_altered = false;
         for _ in 0..DRY_RUNS {
             let checked = match self.backend.dry_run(key, known.cloned(), decide).await {
@@ -137,11 +169,11 @@ impl Reconciler {
             else {
                 break;
             };
-            let dropped = self.dropped_sources(key, sent.lock().content.as_ref(), stored);
+            let dropped = self.dropped_sources(key, decider.sent.lock().content.as_ref(), stored);
             if !dropped.is_empty() {
                 return Err(Error::Incomplete { key: key.to_string(), fields: stored_form::list(&dropped) });
             }
-            if !self.accept_stored_form(key, sent.lock().content.as_ref(), stored) {
+            if !self.accept_stored_form(key, decider.sent.lock().content.as_ref(), stored) {
                 break;
             }
             is_altered = true;
@@ -220,6 +252,21 @@ impl Reconciler {
     }
 }
 
+/// A way to find out, before it is too late, that the API server would store something else than it is sent.
+enum Precaution {
+    /// Dry runs come before the write.
+    DryRun,
+    /// The write fails if the CRD lacks one of its fields. Only then do dry runs follow, which tell the fields.
+    StrictWrite,
+}
+
+/// A write that has succeeded.
+struct Written {
+    result: WriteResult,
+    /// True if a dry run has shown that the API server alters the owner's state, so that the altered form was written.
+    was_altered_in_dry_run: bool,
+}
+
 /// Facts about the last object that was sent to the API server.
 #[derive(Default)]
 struct SentWrite {
@@ -229,18 +276,35 @@ struct SentWrite {
     changes_owner: bool,
 }
 
-/// Notes in `sent` which object a decision writes, and returns the decision. A write that would only renew the checksums of an
-/// altered copy is dropped, because a policy may change the content again at each write.
-fn note_sent(kind: Kind, decision: Decision, existing: Option<&Object>, sent: &Mutex<SentWrite>) -> Decision {
-    if let (Decision::Replace(next), Some(existing)) = (&decision, existing)
-        && digest::is_altered_as_before(existing, next)
-    {
-        return Decision::Nothing;
+/// Makes the decisions of one write, and remembers the object of the last one. The backend decides again after each conflict, and
+/// returns only the stored object, which has to be compared with the one that was sent.
+struct Decider<'a> {
+    kind: Kind,
+    decide: Decide<'a>,
+    /// This is a mutex because the backend calls [`Self::decide`] through a shared reference.
+    sent: Mutex<SentWrite>,
+}
+
+impl Decider<'_> {
+    /// Returns the caller's decision, and notes which object it writes. A write that would only renew the checksums of an altered
+    /// copy is dropped, because a policy may change the content again at each write.
+    fn decide(&self, existing: Option<&Object>) -> Decision {
+        let decision = (self.decide)(existing);
+        if let (Decision::Replace(next), Some(existing)) = (&decision, existing)
+            && digest::is_altered_as_before(existing, next)
+        {
+            return Decision::Nothing;
+        }
+        if let Decision::Create(next) | Decision::Replace(next) = &decision {
+            let changes_owner =
+                existing.is_some_and(|existing| backup::is_copy(existing) != backup::is_copy(next));
+            let content = next.field(self.kind.content_field()).cloned();
+            *self.sent.lock() = SentWrite { content, changes_owner };
+        }
+        decision
     }
-    if let Decision::Create(next) | Decision::Replace(next) = &decision {
-        let changes_owner =
-            existing.is_some_and(|existing| backup::is_copy(existing) != backup::is_copy(next));
-        *sent.lock() = SentWrite { content: next.field(kind.content_field()).cloned(), changes_owner };
+
+    fn take_sent(&self) -> SentWrite {
+        std::mem::take(&mut *self.sent.lock())
     }
-    decision
 }
