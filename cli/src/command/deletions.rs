@@ -98,7 +98,7 @@ struct Report<'a> {
 struct Explanation {
     reason: Reason,
     count: usize,
-    cause: &'static str,
+    cause: String,
     /// The effect that confirming these deletions has on the workloads.
     workloads: &'static str,
 }

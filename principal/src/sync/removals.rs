@@ -277,7 +277,7 @@ impl Removals {
             return None;
         }
         let reason = self.state.lock().rules.held_for(agent, &original.origin_uid())?;
-        let (cause, _) = reason.message().split_once(": ").unwrap_or_default();
+        let cause = reason.cause();
         let name = format!("{}/{}", original.namespace(), original.name());
         let hint = if reason == Reason::TooMany {
             ". An AppProject with the annotation tiphys.io/deletion-limit=0, as for previews, has no limit"

@@ -177,57 +177,79 @@ impl Reason {
     }
 
     /// Returns a message that tells users why the deletion is held, and how to resolve it.
-    pub fn message(self) -> &'static str {
+    pub fn message(self) -> String {
+        format!("{}: {}", self.cause(), self.remedy())
+    }
+
+    /// Tells users why the deletion is held.
+    pub fn cause(self) -> &'static str {
         match self {
             Self::TooMany => {
-                "more workloads, credentials or keys were deleted at once than the deletion limit allows: confirm or cancel the deletion. \
-                 An AppProject with the annotation tiphys.io/deletion-limit has a limit of its own, and none with \"0\""
+                "more workloads, credentials or keys were deleted at once than the deletion limit allows"
             }
             Self::UnknownOriginal => {
-                "the control plane does not have the original and has not seen its deletion: restore the original, or \
-                 confirm the deletion"
+                "the control plane does not have the original and has not seen its deletion"
             }
             Self::NotServed => {
                 "the principal's --allowed-namespaces or --destination-based-mapping excludes the original, or its destination \
-                 leads to no agent, or to another one since a cluster Secret changed: correct the option, the destination or the \
-                 Secret. For a repository: add an agent with --repo-server-port to --repo-server-agents"
+                 leads to no agent, or to another one since a cluster Secret changed"
             }
-            Self::Ignored => {
-                "the original has the label argocd-agent.argoproj-labs.io/ignore-sync: remove the label"
-            }
-            Self::NotSelected => {
-                "the principal's --label-selector excludes the original: correct the option or the labels"
-            }
-            Self::OtherAgent => {
-                "the original belongs to another agent: check that this cluster has the certificate of its own agent"
-            }
-            Self::NoProject => "the AppProject of the repository is not at the control plane: create it",
+            Self::Ignored => "the original has the label argocd-agent.argoproj-labs.io/ignore-sync",
+            Self::NotSelected => "the principal's --label-selector excludes the original",
+            Self::OtherAgent => "the original belongs to another agent",
+            Self::NoProject => "the AppProject of the repository is not at the control plane",
             Self::InUse => {
-                "the AppProject was deleted or excludes this cluster, but Applications there use it and cannot be synced: delete \
-                 them, give them another AppProject, create the project again, or allow the cluster"
+                "the AppProject was deleted or excludes this cluster, but Applications there use it and cannot be synced"
             }
             Self::OldAgent => {
-                "the agent is an argocd-agent or an older release, which would also delete the workload: upgrade the agent"
+                "the agent is an argocd-agent or an older release, which would also delete the workload"
             }
             Self::OtherMode => {
-                "the agent's cluster owns the resource, but the agent was started in managed mode: start it with --agent-mode \
-                 autonomous, or confirm that it is managed from now on"
+                "the agent's cluster owns the resource, but the agent was started in managed mode"
             }
             Self::Unrecorded => {
                 "the original was being deleted before the principal began its present record, in ConfigMap \
-                 tiphys-known-originals: confirm the deletion if it is intended"
+                 tiphys-known-originals"
             }
             Self::DefinitionDeleted => {
-                "the CRD of its kind was deleted at the control plane, and all resources with it: run `tiphys deletions cancel`, install \
-                 the CRD and create the originals again; or confirm the deletion"
+                "the CRD of its kind was deleted at the control plane, and all resources with it"
             }
             Self::LastKeys => {
-                "the last ConfigMaps with fleet-wide keys were deleted, perhaps with their namespace: create them again, or \
-                 confirm the deletion"
+                "the last ConfigMaps with fleet-wide keys were deleted, perhaps with their namespace"
             }
-            Self::Empty => {
-                "the ConfigMap at the control plane has no keys: fill it again, or confirm the deletion"
+            Self::Empty => "the ConfigMap at the control plane has no keys",
+        }
+    }
+
+    /// Tells users how to resolve the hold.
+    pub fn remedy(self) -> &'static str {
+        match self {
+            Self::TooMany => {
+                "confirm or cancel the deletion. An AppProject with the annotation tiphys.io/deletion-limit has a limit of its \
+                 own, and none with \"0\""
             }
+            Self::UnknownOriginal => "restore the original, or confirm the deletion",
+            Self::NotServed => {
+                "correct the option, the destination or the Secret. For a repository: add an agent with --repo-server-port to \
+                 --repo-server-agents"
+            }
+            Self::Ignored => "remove the label",
+            Self::NotSelected => "correct the option or the labels",
+            Self::OtherAgent => "check that this cluster has the certificate of its own agent",
+            Self::NoProject => "create it",
+            Self::InUse => {
+                "delete them, give them another AppProject, create the project again, or allow the cluster"
+            }
+            Self::OldAgent => "upgrade the agent",
+            Self::OtherMode => {
+                "start it with --agent-mode autonomous, or confirm that it is managed from now on"
+            }
+            Self::Unrecorded => "confirm the deletion if it is intended",
+            Self::DefinitionDeleted => {
+                "run `tiphys deletions cancel`, install the CRD and create the originals again; or confirm the deletion"
+            }
+            Self::LastKeys => "create them again, or confirm the deletion",
+            Self::Empty => "fill it again, or confirm the deletion",
         }
     }
 }
