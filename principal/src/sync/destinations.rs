@@ -421,11 +421,7 @@ fn without_agent(existing: &Object, why: Option<&str>, now: Timestamp) -> Decisi
         _ => argocd::condition(INVALID_SPEC, why, now),
     });
     next.edit_status(|status| {
-        if let Some(condition) = condition {
-            status[field::CONDITIONS] = json!([condition]);
-        } else if let Value::Object(fields) = status {
-            fields.remove(field::CONDITIONS);
-        }
+        argocd::replace_conditions(status, |_| true, condition);
         status[field::SYNC] = json!({"status": SyncStatus::Unknown});
         status[field::HEALTH] = json!({"status": HealthStatus::Unknown});
     });

@@ -63,21 +63,13 @@ impl Deletions {
 
 /// Returns the write that makes `wanted` the Application's only condition about a held deletion. `None` removes it.
 fn with_condition(original: &Object, wanted: Option<Value>) -> Decision {
-    let mut shown = Vec::new();
-    let mut conditions = Vec::new();
-    for condition in Application::of(original).conditions() {
-        if condition.kind() == DELETION_HELD {
-            shown.push(condition.json().clone());
-        } else {
-            conditions.push(condition.json().clone());
-        }
-    }
-    if shown == wanted.as_slice() {
+    let is_about_hold = |condition: Condition<'_>| condition.kind() == DELETION_HELD;
+    let shown = Application::of(original).conditions().filter(|condition| is_about_hold(*condition));
+    if shown.map(Condition::json).eq(wanted.as_ref()) {
         return Decision::Nothing;
     }
 
-    conditions.extend(wanted);
     let mut next = original.clone();
-    argocd::set_conditions(&mut next, conditions);
+    next.edit_status(|status| argocd::replace_conditions(status, is_about_hold, wanted));
     Decision::Replace(Box::new(next))
 }

@@ -4,7 +4,7 @@
 //! UID than the Application's changes nothing.
 
 use jiff::Timestamp;
-use serde_json::{Value, json};
+use serde_json::json;
 use tiphys_core::model::Object;
 use tiphys_core::model::argocd::{
     self, AGENT_ERROR, Application, Condition, HealthStatus, OperationPhase, annotation, field,
@@ -145,20 +145,19 @@ pub(crate) fn finish_deletion(existing: Option<&Object>, incoming: &Object) -> D
 /// Returns the write that shows an Application as degraded, with a condition that has the agent's error `message`.
 pub(crate) fn set_failure(existing: Option<&Object>, message: &str, now: Timestamp) -> Decision {
     let Some(existing) = existing else { return Decision::Nothing };
-    let present = Application::of(existing).conditions();
+    let present = || Application::of(existing).conditions();
     let is_shown =
-        present.clone().any(|condition| condition.kind() == AGENT_ERROR && condition.message() == message);
-    if is_shown && !present.clone().any(is_mark) {
+        present().any(|condition| condition.kind() == AGENT_ERROR && condition.message() == message);
+    if is_shown && !present().any(is_mark) {
         return Decision::Nothing;
     }
 
     // The mark of an outage is removed too: the agent is back, but without a copy it sends no status that would end it.
-    let kept = present.filter(|condition| condition.kind() != AGENT_ERROR && !is_mark(*condition));
-    let mut conditions: Vec<Value> = kept.map(|condition| condition.json().clone()).collect();
-    conditions.push(argocd::condition(AGENT_ERROR, message, now));
+    let is_replaced = |condition: Condition<'_>| condition.kind() == AGENT_ERROR || is_mark(condition);
+    let failure = argocd::condition(AGENT_ERROR, message, now);
     let mut next = existing.clone();
     next.edit_status(|status| {
-        status[field::CONDITIONS] = Value::Array(conditions);
+        argocd::replace_conditions(status, is_replaced, Some(failure));
         status[field::HEALTH] = json!({"status": HealthStatus::Degraded});
     });
     replace_if_changed(existing, next)
@@ -176,6 +175,8 @@ pub(crate) fn replace_if_changed(existing: &Object, next: Object) -> Decision {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use super::*;
 
     fn application(value: Value) -> Object {

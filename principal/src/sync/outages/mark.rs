@@ -70,12 +70,9 @@ pub(super) fn mark(existing: &Object, cause: &str, now: Timestamp) -> Object {
 }
 
 fn set_owed_refresh(application: &mut Object, refresh: &str, now: Timestamp) {
-    application.edit_status(|status| {
-        if let Some(conditions) = status[field::CONDITIONS].as_array_mut() {
-            conditions.retain(|condition| Condition::new(condition).kind() != REFRESH_PENDING);
-            conditions.push(argocd::condition(REFRESH_PENDING, &refresh_message(refresh), now));
-        }
-    });
+    let is_replaced = |condition: Condition<'_>| condition.kind() == REFRESH_PENDING;
+    let owed = argocd::condition(REFRESH_PENDING, &refresh_message(refresh), now);
+    application.edit_status(|status| argocd::replace_conditions(status, is_replaced, Some(owed)));
 }
 
 /// Returns true if an Application may be a step of an ApplicationSet's progressive sync, which turns automated sync off.

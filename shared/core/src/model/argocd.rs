@@ -27,7 +27,7 @@ pub use self::spec::{
 pub use self::states::{HealthStatus, OperationPhase, SyncStatus};
 pub use self::status::{
     ComparedTo, Comparison, Condition, Health, HistoryEntry, ResourceStatus, Status, add_condition,
-    condition, set_conditions,
+    condition, replace_conditions,
 };
 use super::resource::GROUP;
 use super::{Kind, Object};

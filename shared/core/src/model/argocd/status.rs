@@ -242,13 +242,19 @@ pub fn add_condition(application: &mut Object, condition: Value) {
     });
 }
 
-/// Replaces the conditions in the status of an Application. Like Argo CD, this writes no empty list.
-pub fn set_conditions(application: &mut Object, conditions: Vec<Value>) {
-    application.edit_status(|status| {
-        if !conditions.is_empty() {
-            status[field::CONDITIONS] = Value::Array(conditions);
-        } else if let Value::Object(fields) = status {
-            fields.remove(field::CONDITIONS);
-        }
-    });
+/// Removes the conditions for which `is_replaced` is true from a `status` in [`Object::edit_status`], and appends the `new` one.
+/// The others keep their order. Like Argo CD, this writes no empty list.
+pub fn replace_conditions(
+    status: &mut Value,
+    is_replaced: impl Fn(Condition<'_>) -> bool,
+    new: Option<Value>,
+) {
+    let mut conditions = list(&status[field::CONDITIONS]).to_vec();
+    conditions.retain(|condition| !is_replaced(Condition(condition)));
+    conditions.extend(new);
+    if !conditions.is_empty() {
+        status[field::CONDITIONS] = Value::Array(conditions);
+    } else if let Value::Object(fields) = status {
+        fields.remove(field::CONDITIONS);
+    }
 }

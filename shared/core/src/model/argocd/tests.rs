@@ -121,10 +121,19 @@ fn automated_sync_is_on_unless_disabled() {
 }
 
 #[test]
-fn set_conditions_without_any_removes_the_field() {
+fn replace_conditions_keeps_others_and_appends() {
+    let mut status = json!({"conditions": [{"type": "A"}, {"type": "B"}, {"type": "A"}, {"type": "C"}]});
+    let new = json!({"type": "A", "message": "new"});
+    let expected = json!({"conditions": [{"type": "B"}, {"type": "C"}, {"type": "A", "message": "new"}]});
+    replace_conditions(&mut status, |condition| condition.kind() == "A", Some(new));
+    assert_eq!(status, expected);
+}
+
+#[test]
+fn replace_conditions_without_any_removes_the_field() {
     let mut object = object(json!({"metadata": {"name": "shop"}, "status": {"unknown": 1}}));
-    set_conditions(&mut object, vec![json!({"type": "SyncError"})]);
+    object.edit_status(|status| replace_conditions(status, |_| true, Some(json!({"type": "SyncError"}))));
     assert!(Application::of(&object).condition("SyncError").is_some());
-    set_conditions(&mut object, Vec::new());
+    object.edit_status(|status| replace_conditions(status, |_| true, None));
     assert_eq!(object.parse_status(&[]), Some(json!({"unknown": 1})));
 }
