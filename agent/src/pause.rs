@@ -47,6 +47,7 @@ pub struct PauseSettings {
     pub freezes: bool,
 }
 
+/// The default settings are those of the command line.
 impl Default for PauseSettings {
     fn default() -> Self {
         Self { is_enabled: true, polling: None, fails_readiness: true, freezes: false }

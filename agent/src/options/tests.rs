@@ -57,6 +57,13 @@ fn defaults_equal_upstream() {
 }
 
 #[test]
+fn default_settings_equal_those_of_the_command_line() {
+    let settings = settings(&GOOD, &[]).unwrap();
+    assert_eq!(settings.sync, SyncSettings::default());
+    assert_eq!(settings.pause, PauseSettings::default());
+}
+
+#[test]
 fn upstream_config_map_is_accepted() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("userpass.creds");

@@ -59,7 +59,7 @@ enum OnRecreate {
 }
 
 /// The settings that decide which resources are exchanged with the principal, and how.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SyncSettings {
     /// The namespaces besides the agent's own in which Applications are managed.
     pub allowed_namespaces: Vec<NamePattern>,

@@ -68,6 +68,12 @@ fn defaults_equal_upstream() {
 }
 
 #[test]
+fn default_settings_equal_those_of_the_command_line() {
+    let required = ["-n", "argocd", "--auth", "mtls:subject:CN=([^,]+)"];
+    assert_eq!(settings(&required, &[]).unwrap().sync, SyncSettings::default());
+}
+
+#[test]
 fn operators_reach_agents_matching_their_patterns() {
     let given = "--resource-proxy-operators=alice,bob=edge-*,carol=/^(a|b)$/";
     let operators = settings(&[&GOOD[..], &[given]].concat(), &[]).unwrap().proxy.unwrap().operators;

@@ -6,7 +6,7 @@ use tiphys_core::process::options::NamePattern;
 use tiphys_sync::reconciler::NamespaceCreation;
 
 /// Which resources are exchanged with agents, and how.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SyncSettings {
     /// The namespaces whose Applications are sent to agents. If the list is empty, none are.
     pub allowed_namespaces: Vec<NamePattern>,

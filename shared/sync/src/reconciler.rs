@@ -37,7 +37,7 @@ use crate::protocol::{annotations, backup, refused};
 pub const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Rules for the creation of missing namespaces.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NamespaceCreation {
     /// Only namespaces that match this pattern are created. `None` matches all.
     pub pattern: Option<NamePattern>,
