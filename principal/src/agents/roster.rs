@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
+pub(crate) use tiphys_admin::agent_state::AgentState;
 use tiphys_core::model::AgentName;
 use tiphys_sync::pause::{Command, Record};
 
@@ -31,47 +32,6 @@ impl Delivery {
             10..300 => Self::Slow,
             300.. => Self::Stuck,
         }
-    }
-}
-
-/// An agent's part in a pause.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
-)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum AgentState {
-    Running,
-    /// The agent still has changes from before the pause, or its Argo CD still deploys.
-    Pausing,
-    Paused,
-    /// The agent is an argocd-agent. It gets no changes, and reverts local ones.
-    Held,
-    /// The agent is autonomous, and lets its Argo CD go on. Only requests from the control plane wait.
-    Advisory,
-    /// The agent is not connected. During a pause, it pauses when it is back.
-    Away,
-    /// The agent has shut down, and waits for the end of the shutdown.
-    Dormant,
-    /// The agent has opted out of pauses.
-    #[serde(rename = "opted-out")]
-    OptedOut,
-}
-
-impl AgentState {
-    /// All states, with their names in metrics.
-    pub(crate) const ALL: [(Self, &'static str); 8] = [
-        (Self::Running, "running"),
-        (Self::Pausing, "pausing"),
-        (Self::Paused, "paused"),
-        (Self::Held, "held"),
-        (Self::Advisory, "advisory"),
-        (Self::Away, "away"),
-        (Self::Dormant, "dormant"),
-        (Self::OptedOut, "opted-out"),
-    ];
-
-    fn name(self) -> &'static str {
-        Self::ALL.iter().find(|(state, _)| *state == self).map_or("unknown", |(_, name)| name)
     }
 }
 

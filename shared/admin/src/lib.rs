@@ -1,6 +1,7 @@
 //! The stored records and API types that the principal and the CLI's commands for operators share.
 
 pub mod agent_registry;
+pub mod agent_state;
 pub mod applications;
 pub mod catalog;
 mod earlier_releases;
