@@ -2,6 +2,7 @@
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
+use tiphys_admin::agent_state::ReportedState;
 use tiphys_sync::pause::Details;
 
 use super::client::ApiClient;
@@ -14,8 +15,8 @@ use crate::output;
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct AgentRow {
     pub(crate) name: String,
-    /// The state as the principal names it, such as `connected`, `paused`, or `away` for a disconnected agent.
-    pub(crate) state: String,
+    /// How far the agent has carried out its pauses. A connected agent without any is `running`.
+    pub(crate) state: ReportedState,
     /// The versions of the pauses that apply to this agent.
     pub(crate) pauses: Vec<u64>,
     /// The versions of the pauses that select this agent, although it does not take part in them.

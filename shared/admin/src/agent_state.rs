@@ -46,3 +46,50 @@ impl AgentState {
         Self::ALL.iter().find(|(state, _)| *state == self).map_or("unknown", |(_, name)| name)
     }
 }
+
+/// An [`AgentState`] as the CLI reads it from a principal, which may be of a newer release.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum ReportedState {
+    Known(AgentState),
+    /// A word that this release does not know. It is shown and passed on as it is.
+    Other(String),
+}
+
+impl ReportedState {
+    pub fn name(&self) -> &str {
+        match self {
+            Self::Known(state) => state.name(),
+            Self::Other(word) => word,
+        }
+    }
+}
+
+impl PartialEq<AgentState> for ReportedState {
+    fn eq(&self, other: &AgentState) -> bool {
+        matches!(self, Self::Known(state) if state == other)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn known_state_is_read_and_written_by_its_name() {
+        for (state, name) in AgentState::ALL {
+            let reported: ReportedState = from_value(json!(name)).unwrap();
+            assert_eq!(reported, state);
+            assert_eq!(json!(reported), json!(name));
+        }
+    }
+
+    #[test]
+    fn state_of_newer_principal_is_passed_on() {
+        let reported: ReportedState = from_value(json!("draining")).unwrap();
+        assert_eq!(reported.name(), "draining");
+        assert_eq!(json!(reported), json!("draining"));
+    }
+}

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use serde::Deserialize;
+use tiphys_admin::agent_state::AgentState;
 use tiphys_core::process::{clock, options};
 use tiphys_sync::pause::{Depth, Record};
 use tokio::time::Instant;
@@ -54,8 +55,8 @@ impl AgentRow {
     fn is_late(&self, command: &Record, ignore_away: bool) -> bool {
         // An agent that cannot reach its API server cannot remove the sync windows after a resume.
         let is_disconnected =
-            self.state == "away" || (!command.is_pause() && self.details.cluster_problem.is_some());
-        self.is_selected(command) && (self.state == "pausing" || (is_disconnected && !ignore_away))
+            self.state == AgentState::Away || (!command.is_pause() && self.details.cluster_problem.is_some());
+        self.is_selected(command) && (self.state == AgentState::Pausing || (is_disconnected && !ignore_away))
     }
 
     /// Returns true if the agent still reports a pause from the fleet's log that `resume` ends, provided that it selects the
@@ -67,8 +68,9 @@ impl AgentRow {
     /// Returns true if `pause` selects this agent, but the cluster's Argo CD may keep deploying, as when the agent has
     /// opted out of pauses.
     fn may_deploy_during(&self, pause: &Record) -> bool {
-        let goes_on = (self.state == "advisory" || self.details.may_deploy) && pause.depth == Depth::Syncs;
-        pause.is_pause() && self.is_selected(pause) && (goes_on || self.state == "opted-out")
+        let goes_on =
+            (self.state == AgentState::Advisory || self.details.may_deploy) && pause.depth == Depth::Syncs;
+        pause.is_pause() && self.is_selected(pause) && (goes_on || self.state == AgentState::OptedOut)
     }
 }
 
@@ -79,7 +81,8 @@ pub(super) async fn follow(site: &Site, pause: &Record) -> Result<(), Failure> {
     loop {
         let Some(agents) = agents_if_known(site).await else { return Ok(()) };
         let selected: Vec<&AgentRow> = agents.iter().filter(|agent| agent.is_selected(pause)).collect();
-        let is_complete = !selected.is_empty() && selected.iter().all(|agent| agent.state != "pausing");
+        let is_complete =
+            !selected.is_empty() && selected.iter().all(|agent| agent.state != AgentState::Pausing);
         if is_complete || agents.is_empty() || began.elapsed() > FOLLOW_TIMEOUT {
             output::say(&format!("after {:.1} s, {}", began.elapsed().as_secs_f64(), summary(&agents)));
             if selected.is_empty() && !agents.is_empty() {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use tiphys_admin::agent_state::AgentState;
 use tiphys_core::model::selector::describe_agents;
 use tiphys_core::process::clock;
 use tiphys_sync::pause::{Command, ListedPause, Record, Unfinished, Unlogged, in_force, relevant};
@@ -52,7 +53,8 @@ pub(super) async fn print_status(site: &Site, format: Format, selected: &Selecte
     let Some(agents) = agents else { return Ok(()) };
     let is_wide = format == Format::Wide;
     // Even without a record in the log, an agent may have a pause of its own, or be disconnected.
-    let is_notable = |agent: &AgentRow| agent.state != "running" || agent.details.cluster_problem.is_some();
+    let is_notable =
+        |agent: &AgentRow| agent.state != AgentState::Running || agent.details.cluster_problem.is_some();
     if is_wide || !records.is_empty() || agents.iter().any(is_notable) {
         output::line(&summary(&agents))?;
     }
@@ -105,23 +107,25 @@ pub(super) fn summary(agents: &[AgentRow]) -> String {
 /// Returns the number of agents in each state as one line, with the names of those that need attention.
 fn count_states(agents: &[AgentRow]) -> String {
     let mut parts = Vec::new();
-    for state in ["paused", "held", "dormant", "running"] {
+    for state in [AgentState::Paused, AgentState::Held, AgentState::Dormant, AgentState::Running] {
         let count = agents.iter().filter(|agent| agent.state == state).count();
         if count > 0 {
-            parts.push(format!("{count} {state}"));
+            parts.push(format!("{count} {}", state.name()));
         }
     }
 
-    let is_any_paused_later = agents.iter().any(|agent| agent.state == "away" && !agent.pauses.is_empty());
+    let is_any_paused_later =
+        agents.iter().any(|agent| agent.state == AgentState::Away && !agent.pauses.is_empty());
     for (state, word) in [
-        ("pausing", "pausing"),
-        ("advisory", "advisory"),
-        ("opted-out", "opted out"),
-        ("away", "disconnected"),
+        (AgentState::Pausing, "pausing"),
+        (AgentState::Advisory, "advisory"),
+        (AgentState::OptedOut, "opted out"),
+        (AgentState::Away, "disconnected"),
     ] {
         let names = names_where(agents, |agent| agent.state == state);
         if !names.is_empty() {
-            let later = if state == "away" && is_any_paused_later { ", paused when back" } else { "" };
+            let later =
+                if state == AgentState::Away && is_any_paused_later { ", paused when back" } else { "" };
             parts.push(format!("{} {word} ({}){later}", names.len(), names.join(", ")));
         }
     }
@@ -149,9 +153,10 @@ fn reasons_for_deploying(agent: &AgentRow) -> String {
         }
     }
     if agent.details.may_deploy {
-        let cause = match agent.state.as_str() {
-            "dormant" => "its agent has not stopped all of Argo CD",
-            _ => "Applications outside its agent's --label-selector, if there are any",
+        let cause = if agent.state == AgentState::Dormant {
+            "its agent has not stopped all of Argo CD"
+        } else {
+            "Applications outside its agent's --label-selector, if there are any"
         };
         reasons.push(format!("may deploy: {cause}"));
     }
@@ -176,7 +181,7 @@ fn print_rows(format: Format, agents: &[AgentRow]) -> Result<(), Failure> {
         let away = agent.disconnected_since.map(|since| format!("{since:.0}"));
         [
             agent.name.clone(),
-            state_word(&agent.state).to_owned(),
+            state_word(agent.state.name()).to_owned(),
             pauses.join(","),
             away.unwrap_or_default(),
             reasons_for_deploying(agent),

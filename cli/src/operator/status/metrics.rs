@@ -122,7 +122,7 @@ impl Row {
             } else if agent.pauses.is_empty() {
                 "connected".to_owned()
             } else {
-                agent.state
+                agent.state.name().to_owned()
             };
             self.connected = true;
         }
