@@ -20,6 +20,11 @@ if [ "${#sources[@]}" -eq 0 ]; then
   exit 1
 fi
 found() { grep -nE "$1" "${@:2}" /dev/null || [ $? -eq 1 ]; }
+matching() { grep -E "$1" || [ $? -eq 1 ]; }
+# Prints the lines of files as FILE:NUMBER:TEXT, up to a file's own module of tests, which is its last item.
+without_tests() {
+  awk 'FNR == 1 { in_tests = 0 } /^mod tests \{/ { in_tests = 1 } !in_tests { print FILENAME ":" FNR ":" $0 }' "$@" /dev/null
+}
 
 # A file that no mod line names is not compiled, and its tests do not run.
 orphans=
@@ -85,18 +90,20 @@ agent_common=(
   options          # lists the options of all features, and checks them against each other
 )
 check_features() { # CRATE COMMON_MODULE...
-  local crate=$1 features feature files file others
-  mapfile -t features < <(basename -s .rs "$crate"/src/*.rs | grep -vxF "$(printf '%s\n' "${@:2}")")
-  for feature in "${features[@]}"; do
-    files=()
+  local crate=$1 features file module others slashes
+  # `api`, `app` and `options` know all features, so importing one of them imports all.
+  features=$(basename -s .rs "$crate"/src/*.rs | grep -vxF "$(printf '%s\n' "${@:2}")")$'\napi\napp\noptions'
+  complain "$crate: only api, app, options and lib import a feature other than their own" "$(
     for file in "${production[@]}"; do
-      [[ $file =~ ^$crate/src/$feature(\.rs|/) ]] && files+=("$file")
+      [[ $file =~ ^$crate/src/([a-z0-9_]+) ]] || continue
+      module=${BASH_REMATCH[1]}
+      [[ $module =~ ^(api|app|options|lib)$ ]] && continue
+      others=$(grep -vx "$module" <<<"$features" | paste -sd '|')
+      # The root of the crate is one `super` away from src/a.rs, and two from src/a/b.rs.
+      slashes=${file//[^\/]/}
+      without_tests "$file" | matching "\\b(crate::|(super::){$((${#slashes} - 1))})(\\{(.*, )?)?($others)\\b"
     done
-    [ ${#files[@]} -eq 0 ] && continue
-    # `api`, `app` and `options` know all features, so importing one of them imports all.
-    others=$(printf '%s\n' "${features[@]}" api app options | grep -vx "$feature" | paste -sd '|')
-    complain "$crate: $feature imports no other feature" "$(found "\\bcrate::(\\{(.*, )?)?($others)\\b" "${files[@]}")"
-  done
+  )"
 }
 check_features principal "${principal_common[@]}"
 check_features agent "${agent_common[@]}"
@@ -115,37 +122,51 @@ complain 'cli: a command imports no other command' "$(
 inner=() outer=()
 for file in "${sources[@]}"; do
   case $file in
-    shared/core/src/model* | shared/sync/src/protocol* | shared/sync/src/pause* | shared/runs/* | shared/rollouts/* | principal/src/sync/removals/rules* | principal/src/sync/deletions/verdict*) inner+=("$file") ;;
+    shared/core/src/model* | shared/sync/src/protocol* | shared/sync/src/pause* | shared/runs/* | shared/rollouts/*) inner+=("$file") ;;
+    principal/src/sync/removals/rules* | principal/src/sync/deletions/verdict* | principal/src/sync/deletions/schedule*) inner+=("$file") ;;
+    agent/src/pause/machine*) inner+=("$file") ;;
   esac
   case $file in
     shared/sync/src/session/codec* | shared/sync/tests/* | test/*) ;;
     *) outer+=("$file") ;;
   esac
 done
-if [ ${#inner[@]} -gt 0 ]; then
-  complain 'model and protocol do no I/O and know neither clients nor gRPC' \
-    "$(found '\bkube::(client|runtime|api|Client|Api)\b|\b(k8s_openapi|tonic|tiphys_proto|cloudevents)::|\btokio::' "${inner[@]}")"
-fi
+# tokio's Instant is only a value, as long as the caller reads the clock.
+io='\bkube::(client|runtime|api|Client|Api)\b|\b(k8s_openapi|tonic|tiphys_kube|tiphys_proto|cloudevents|tokio)::'
+complain 'the model and the rules do no I/O and know neither clients nor gRPC' \
+  "$(found "$io" "${inner[@]}" | sed -E 's/tokio::time::Instant\b/Instant/g' | matching "$io")"
+complain 'the model and the rules read no clock' \
+  "$(without_tests "${inner[@]}" | matching '::now\b|\.elapsed\(\)' | grep -vE '^[^:]*/tests(\.rs|/)' || true)"
 complain 'only the codec, and tests that speak raw protobuf, name cloudevents' "$(found '\bcloudevents::' "${outer[@]}")"
 
 # The manual has one list of each.
 unlisted() { # PAGE, with the names on stdin
-  sort -u | while read -r name; do grep -qF "\`$name\`" "$1" || echo "$name"; done
+  local names name
+  mapfile -t names < <(sort -u)
+  [ ${#names[@]} -gt 0 ] || echo 'no names were found in the code, so nothing was checked'
+  for name in "${names[@]}"; do grep -qF "\`$name\`" "$1" || echo "$name"; done
+}
+# Prints the name on the wire of each variant of `Feature`: the one in its attribute, or else its own in kebab case.
+feature_names() {
+  sed -n '/^pub enum Feature {/,/^}/p' shared/sync/src/session/features.rs | awk -F '"' '
+    /^ *#\[strum\(serialize = / { renamed = $2 }
+    /^ *[A-Z][A-Za-z0-9]*,/ {
+      gsub(/^ *|,.*/, ""); gsub(/[A-Z]/, "-&")
+      print (renamed != "" ? renamed : tolower(substr($0, 2)))
+      renamed = ""
+    }'
 }
 complain 'docs/src/objects.md lists every annotation and label' "$(
   grep -rhoE '"tiphys\.io/[a-z-]+"' {shared/*,principal,agent,runner,runner/keeper,catalog,cli}/src | tr -d '"' | unlisted docs/src/objects.md
 )"
-complain 'docs/src/protocol.md lists every feature' "$(
-  sed -n '/let released =/,/;/p' shared/sync/src/session/features.rs | cut -d= -f2 | grep -oE '[a-z-]+' |
-    unlisted docs/src/protocol.md
-)"
+complain 'docs/src/protocol.md lists every feature' "$(feature_names | unlisted docs/src/protocol.md)"
 
-# The lines of product code, as FILE:NUMBER:TEXT. A file's own module of tests is its last item.
 product_lines() {
-  printf '%s\n' "${production[@]}" | grep -E '^(agent|principal|shared|cli)/(.*/)?src/' |
-    xargs awk 'FNR == 1 { in_tests = 0 } /^mod tests \{/ { in_tests = 1 } !in_tests { print FILENAME ":" FNR ":" $0 }'
+  local files
+  mapfile -t files < <(printf '%s\n' "${production[@]}" | grep -E '^(agent|principal|shared|cli)/(.*/)?src/')
+  without_tests "${files[@]}"
 }
-in_product() { product_lines | grep -E "$1" || [ $? -eq 1 ]; }
+in_product() { product_lines | matching "$1"; }
 
 complain "Argo CD's status is read through the views of shared/core/src/model/argocd" \
   "$(in_product '"(operationState|Healthy|Synced)"' | grep -vE '^(shared/core/src/model|cli/src/demo)' || true)"

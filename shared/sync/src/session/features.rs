@@ -134,6 +134,7 @@ mod tests {
                         excluding-projects,closed-projects,pause-witness,cluster-health,runner,keys,exports,\
                         git-trust,settings,cluster-facts,own-windows,uses,manifests";
         assert_eq!(Features::parse(&format!("time-travel, {released}")).to_metadata(), released);
+        assert_eq!(Features::all().to_metadata(), released, "add the name of each new feature");
         assert!(!Features::parse("").has(Feature::Refusals));
     }
 }
