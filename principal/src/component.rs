@@ -50,6 +50,8 @@ pub(crate) enum Stage {
 /// methods must not block.
 #[tonic::async_trait]
 pub(crate) trait Component: Any + Send + Sync {
+    /// Returns the component's stage. The default is the last one, so a component that must see a change before it is sent to
+    /// agents has to choose an earlier one.
     fn stage(&self) -> Stage {
         Stage::Act
     }
