@@ -16,7 +16,8 @@ use crate::component::{Component, Components, Context, WaitingFor};
 pub(crate) struct ArgoCdSettings {
     /// How Argo CD marks the objects of an Application.
     pub(crate) tracking: Tracking,
-    /// Argo CD refuses the in-cluster URL as a destination. A cluster Secret may give the name `in-cluster` to another URL.
+    /// True if `cluster.inClusterEnabled` is `false`, so that Argo CD refuses the in-cluster URL as a destination. Copies then
+    /// have the destination name `in-cluster`, which a cluster Secret may give to another URL.
     pub(crate) refuses_own_url: bool,
 }
 

@@ -19,7 +19,9 @@ use self::link::LinkTopic;
 use self::reports::{ConfigMapReporter, EXPORTS, USES};
 use crate::component::{Component, Context};
 
-/// The component that links this cluster's catalog to the principal.
+/// The component that sends the principal the exports and look-ups of this cluster's edge catalog, and renews the Lease that
+/// tells the catalog that the agent is connected. It exists only with `--catalog`, and does not receive fleet-wide keys: `sync`
+/// does.
 pub(crate) struct Catalog {
     client: kube::Client,
     /// Renews the Lease that tells the catalog that the agent is connected.

@@ -34,7 +34,8 @@ pub struct ClusterCacheConfig {
     pub interval: Duration,
 }
 
-/// The source of the reports about the cluster's health.
+/// Where the health that the agent reports comes from: the cluster's API server or, on a machine without Kubernetes, a task that
+/// checks whether the machine can run commands.
 enum HealthSource {
     /// The agent runs in a cluster, which is healthy while its API server answers.
     ApiServer {
@@ -57,7 +58,7 @@ pub(crate) struct ClusterReports {
     facts: Arc<ReportTopic<ClusterFacts>>,
     health: Arc<ReportTopic<Health>>,
     source: HealthSource,
-    /// The Redis with Argo CD's statistics. Only managed agents report them.
+    /// The Redis with Argo CD's statistics. They are not reported if this is `None`, or if the agent is autonomous.
     cache: Option<ClusterCacheConfig>,
     connected: watch::Receiver<bool>,
 }

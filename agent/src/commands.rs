@@ -28,12 +28,13 @@ use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-/// How long a request waits for a connection to the runner.
+/// How long a request waits for a connection to the runner, including the search for its pod. After that, it gets status 503.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time between two pings of the runner. They are needed, because a port-forward stays open when its pod's node is lost.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The address of the runner, as given in `--runner`.
+/// The address of the runner of remote commands, as given in `--runner`: a Unix socket on this host, or the namespace and labels
+/// of a pod that the agent reaches by a port-forward.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RunnerAddress {
     Unix(PathBuf),
@@ -75,13 +76,14 @@ impl FromStr for RunnerAddress {
     }
 }
 
-/// One HTTP/2 connection to the runner, opened by the first request that needs it.
+/// Forwards the principal's requests about remote commands to the runner. They share one HTTP/2 connection, which a request opens
+/// if it is missing or has closed.
 pub(crate) struct RunnerLink {
     address: RunnerAddress,
     client: Client,
     /// Returns the reason of an active pause, or `None` if the agent is not paused.
     pause: Box<dyn Fn() -> Option<String> + Send + Sync>,
-    /// The open connection, with the task that drives it.
+    /// The last connection to the runner, which may have closed since, with the task that drives it. It is `None` at first.
     connection: Mutex<Option<(Requester, AbortOnDropHandle<()>)>>,
 }
 

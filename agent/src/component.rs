@@ -17,7 +17,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::connection::principal::Principal;
 
-/// The services of the agent from which a feature builds its components.
+/// The parts of the agent that all features share, and get when they build their components: the Kubernetes client, the state of
+/// the principal and of the connection, and the means to run tasks until the agent stops.
 pub(crate) struct Context {
     client: Client,
     principal: Arc<Principal>,
@@ -67,7 +68,8 @@ impl Context {
     }
 }
 
-/// A change of a synchronised resource on this cluster.
+/// A change that an informer has seen on this cluster, in a resource of a synchronised kind. The resource may be a copy, an
+/// original, or an object that the control plane does not know.
 pub(crate) struct ResourceChange<'a> {
     pub(crate) kind: Kind,
     pub(crate) change: &'a Change,
@@ -82,7 +84,8 @@ pub(crate) type WaitingFor<'a> = &'a (dyn Fn(&str) + Sync);
 
 pub(crate) type Components = Arc<[Arc<dyn Component>]>;
 
-/// One part of the agent. All methods are optional.
+/// One part of the agent, with its own state and tasks. It watches from the start, becomes ready before the first connection, and
+/// then runs, whether or not the agent is connected. The default methods do nothing, and are ready at once.
 #[tonic::async_trait]
 pub(crate) trait Component: Send + Sync {
     /// Watches the objects that the component needs, from the start until the agent stops. It may tell `all` components of changes.
@@ -98,13 +101,14 @@ pub(crate) trait Component: Send + Sync {
     /// so it must not block.
     fn on_resource(&self, _change: &ResourceChange<'_>) {}
 
-    /// Returns the topics by which the component exchanges events with the principal.
+    /// Returns the topics by which the component exchanges events with the principal. It is called once, when all components are
+    /// ready, and the topics serve all sessions.
     fn topics(self: Arc<Self>) -> Vec<Arc<dyn Topic>> {
         Vec::new()
     }
 }
 
-/// A component that consists only of a topic.
+/// A component that only exchanges events with the principal, through this topic. It watches nothing, and is ready at once.
 pub(crate) struct PlainTopic(pub(crate) Arc<dyn Topic>);
 
 impl Component for PlainTopic {

@@ -57,12 +57,13 @@ pub use self::sites::Sites;
 /// The most messages that wait between the outbox and the connection. It is small, because pending updates belong in the outbox,
 /// where newer ones replace older ones.
 const OUTGOING: usize = 32;
-/// The largest response to a unary RPC that the agent accepts, in bytes.
+/// The largest response that the agent accepts to a login, or to a request to the control plane's other site, in bytes.
 const MAX_RESPONSE_BYTES: usize = 64 * 1024;
-/// The timeout of a unary RPC, and of the response that begins a stream.
+/// How long the agent waits for the response to a login, and for the response that begins the tunnel or a Tiphys principal's
+/// event stream. It does not limit open streams, nor requests for pauses or manifests.
 const RPC_TIMEOUT: Duration = Duration::from_secs(30);
-/// The agent reconnects with a newer certificate when a quarter of the old one's validity is left. That is before the principal
-/// warns that the old one expires.
+/// The agent reconnects when a quarter of the validity of the connection's client certificate is left, as soon as it has loaded a
+/// newer one. That is before the principal warns that the old one expires. This does not decide when a certificate is renewed.
 const RENEWAL_FRACTION: u32 = 4;
 /// The delays between attempts to connect. A connection that lasts a second resets them: it carries some work, so a link that flaps
 /// is still used.
@@ -71,16 +72,20 @@ pub(crate) const BACKOFF: Schedule = Schedule {
     max: Duration::from_secs(30),
     stable_after: Duration::from_secs(1),
 };
-/// The time between two attempts to connect after a principal has hung. It is short, because a load balancer may lead there again.
+/// How long an attempt to connect may stay unanswered before another one starts beside it, if the last principal has stopped
+/// answering pings. It is short, because a load balancer may lead to that principal again.
 const ATTEMPT_INTERVAL_AFTER_HANG: Duration = Duration::from_millis(500);
-/// The number of these short attempts to connect after a principal has hung.
+/// The most overlapping attempts in one dial, if the last principal has stopped answering pings. If all fail, the agent dials
+/// again after its usual backoff.
 const ATTEMPTS_AFTER_HANG: usize = 10;
 /// The default keepalive interval of the connections for the tunnel, pauses and manifests, so that dead ones are replaced.
 const TUNNEL_KEEPALIVE: Duration = Duration::from_secs(30);
-/// The HTTP/2 window for manifests, in bytes. It is small, because on a slow link events wait behind the manifests in flight.
+/// The HTTP/2 flow-control window of the connection for manifests, in bytes; one response gets half of it. It is small, because
+/// on a slow link events wait behind the manifests in flight.
 const MANIFEST_WINDOW: u32 = 256 << 10;
 
-/// Errors that end a session or prevent it.
+/// The reasons for which a connection or a request to the principal fails or ends. Some are no faults: the agent itself
+/// reconnects after a new certificate, a failover or a new name of its cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("cannot reach the principal: {0}")]
@@ -90,7 +95,8 @@ pub enum Error {
     /// A gRPC request has ended with this status. That includes `Unavailable`, and not only refusals of the agent's identity.
     #[error("the principal refused this agent: {} ({:?}){}", .0.message(), .0.code(), remedy(.0))]
     Refused(Box<Status>),
-    /// One of the control plane's two sites is on standby. This has the error of the attempt at the other one.
+    /// The agent has tried both sites of the control plane: one has refused it because it is on standby, and the other has failed
+    /// with this error.
     #[error("{0}; the other site is on standby: `tiphys ha promote` lets it take over")]
     Standby(Box<Self>),
     #[error("the principal did not answer in time")]
@@ -205,15 +211,16 @@ fn remedy(status: &Status) -> &'static str {
     }
 }
 
-/// An open event stream.
+/// The agent's end of an event stream. The principal may not have accepted it yet: a refusal can still arrive as the first item
+/// of `incoming`.
 pub struct OpenStream {
     pub incoming: BoxStream<'static, Result<WireEvent, Status>>,
     pub outgoing: mpsc::Sender<WireEvent>,
     /// The principal's features. They are `None` until it has answered, and empty for an argocd-agent principal.
     pub features: watch::Receiver<Option<Features>>,
-    /// The principal's name for this agent.
+    /// This agent's name, from the access token that the principal has issued. It is empty if the token cannot be read.
     pub agent: String,
-    /// The namespace of Argo CD at the control plane.
+    /// The namespace of Argo CD at the control plane. It is empty if the principal has not named it.
     pub principal_namespace: String,
     pub max_message_size: usize,
     /// Checks that the stream's connection is alive. It is `None` over WebSocket, where each call has its own connection.
@@ -223,7 +230,8 @@ pub struct OpenStream {
 /// The principal's answer to the call that opens the event stream.
 type Subscribed = Result<Response<Streaming<WireEvent>>, Status>;
 
-/// A connection on which the principal reaches the cluster.
+/// The byte stream that the agent has opened to the principal on a separate connection. In it, the principal sends requests for
+/// this cluster's API and for the runner, and the agent is the HTTP/2 server.
 pub struct Tunnel {
     pub io: tunnel::ByteStream,
     /// Checks that the tunnel's connection is alive. It is `None` over WebSocket, where each call has its own connection.
@@ -240,7 +248,8 @@ pub trait Link: Send + Sync + 'static {
         claims: ClusterClaims,
     ) -> impl Future<Output = Result<OpenStream, Error>> + Send;
 
-    /// Opens a tunnel on a separate connection. Called only if the principal supports tunnels.
+    /// Opens a tunnel on a separate connection. Called during a session, and only if both sides have the resource proxy or both
+    /// have remote commands.
     fn tunnel(&self, _: Mode) -> impl Future<Output = Result<Tunnel, Error>> + Send {
         std::future::pending()
     }
@@ -253,7 +262,8 @@ pub trait Link: Send + Sync + 'static {
         std::future::pending()
     }
 
-    /// Opens a separate connection for questions about pauses of the fleet.
+    /// Opens a separate connection on which the agent asks for the fleet's pauses. It needs no session: agents use it to poll,
+    /// and to wait for the end of a shutdown.
     fn pause_client(&self, _: Mode) -> impl Future<Output = Result<PauseClient, Error>> + Send {
         std::future::pending()
     }
@@ -269,7 +279,8 @@ pub trait Link: Send + Sync + 'static {
     }
 }
 
-/// Connects to the principal over gRPC.
+/// The link to a real principal: gRPC over HTTP/2 or WebSocket, directly, through an HTTP proxy or through NATS. It holds no
+/// connection itself, but dials one for each stream or client. Clones share the last login and the site in use.
 #[derive(Clone, Debug)]
 pub struct Grpc {
     /// How to reach the principal at the address in the agent's options.
@@ -277,7 +288,7 @@ pub struct Grpc {
     pub credentials: Credentials,
     /// The namespace of Argo CD and the agent.
     pub namespace: String,
-    /// The version that the agent announces. An argocd-agent principal accepts only its own.
+    /// The version that the agent announces. An argocd-agent principal refuses agents whose version differs from its own.
     pub version: String,
     /// The role and capabilities that the agent announces for its cluster.
     pub profile: Profile,
@@ -403,7 +414,8 @@ async fn wait_for_newer_certificate(tls: &ClientTls) {
 }
 
 impl Grpc {
-    /// Returns the options for dialling the site that serves this agent at present.
+    /// Returns the options for dialling the site that the agent tries first: the configured address or, after a failover, that of
+    /// the control plane's second site. The agent need not be connected.
     pub(crate) fn dial_in_use(&self) -> DialOptions {
         self.sites.in_use(&self.dial)
     }
@@ -477,7 +489,8 @@ impl Grpc {
         }
     }
 
-    /// Opens the connection for the event stream. If the last principal has hung, it makes many short attempts.
+    /// Opens the connection for the event stream. If the last session has ended with an unanswered ping, it makes more attempts
+    /// than usual and starts them sooner, to get past a principal that hangs behind a load balancer.
     async fn dial_for_stream(&self, dial: &DialOptions) -> Result<Channel, Error> {
         let mut dial = dial.clone();
         if self.awaits_answer.load(Ordering::Relaxed) {

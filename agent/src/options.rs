@@ -92,8 +92,8 @@ pub struct Settings {
     pub bus: Option<Bus>,
     pub credentials: Credentials,
     pub mode: Mode,
-    /// The interval of keepalive pings. With `None`, only WebSockets and the connections for the tunnel, pauses and manifests get
-    /// them.
+    /// The interval of HTTP/2 or WebSocket keepalive pings. With `None`, an event stream over HTTP/2 gets none, while WebSockets
+    /// and the connections for the tunnel, pauses and manifests use their own defaults.
     pub keepalive_interval: Option<Duration>,
     /// The interval of heartbeat events on the stream. With `None`, none are sent.
     pub heartbeat_interval: Option<Duration>,
@@ -101,7 +101,7 @@ pub struct Settings {
     /// The role and capabilities that the agent announces for its cluster.
     pub profile: Profile,
     pub compression: bool,
-    /// The largest gRPC message that is sent or accepted, in bytes.
+    /// The largest message that the event stream sends or accepts, in bytes. Other gRPC calls have limits of their own.
     pub max_message_size: usize,
     pub metrics: Option<ListenAddress>,
     pub health: Option<ListenAddress>,
@@ -114,18 +114,21 @@ pub struct Settings {
     /// The agent receives the edge catalog's fleet-wide keys, and exchanges the services and keys that clusters export to each
     /// other.
     pub catalog: bool,
-    /// The most bytes of other clusters' catalog exports that this cluster stores.
+    /// The most bytes of other clusters' catalog exports that this cluster accepts. Changes of exports that it has already may
+    /// exceed this limit by a quarter.
     pub import_limit: u64,
     /// The namespace of Argo CD in this cluster.
     pub namespace: String,
     pub sync: SyncSettings,
     /// The control plane's access to this cluster's API. With `None`, it has no access.
     pub proxy: Option<ProxySettings>,
-    /// The access to the Redis of this cluster's Argo CD.
+    /// The access to the Redis of this cluster's Argo CD. With `None` (`--redis-addr none`), the control plane gets no resource
+    /// trees and no statistics from this cluster.
     pub redis: Option<tiphys_sync::redis::Access>,
-    /// How often cluster statistics are read from Redis.
+    /// How often a managed agent reads Argo CD's statistics about this cluster from Redis, while it is connected.
     pub cache_refresh_interval: Duration,
-    /// The address at which the agent serves manifests in place of a repo-server.
+    /// The address at which the agent serves manifests in place of a repo-server. It is `None` on a cluster with Git access, and
+    /// always for an autonomous agent.
     pub repo_server: Option<ListenAddress>,
     /// The address at which the agent serves profiles for `go tool pprof`. With `None`, it serves none.
     pub profiles: Option<ListenAddress>,

@@ -37,13 +37,14 @@ const ANSWER_TIME: Duration = Duration::from_secs(3);
 /// How this agent takes part in fleet control.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PauseSettings {
-    /// The agent takes part in pauses. If false, it ignores them.
+    /// If false, the agent ignores the fleet's pauses and the ConfigMap `tiphys-control`, and blocks no syncs of Argo CD.
     pub is_enabled: bool,
     /// If set, the agent polls for pauses at this interval, instead of getting them on the event stream.
     pub polling: Option<Duration>,
-    /// The agent is not ready during a pause.
+    /// If true, the readiness check fails during a pause, unless that pause asks to keep agents ready.
     pub fails_readiness: bool,
-    /// An autonomous agent blocks the syncs of its cluster's Argo CD with sync windows during a pause, as managed ones do.
+    /// If true, an autonomous agent blocks the syncs of its cluster's Argo CD with sync windows during a pause. Managed agents do
+    /// that regardless of this field.
     pub freezes: bool,
 }
 
@@ -54,7 +55,8 @@ impl Default for PauseSettings {
     }
 }
 
-/// Tells when a shutdown began, which decides whether the agent's process ends or waits.
+/// Tells whether a shutdown began while this process was running, so that it ends, or before its start, so that it waits without
+/// a session until the shutdown is over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shutdown {
     /// The shutdown began while this agent was running, so the process should end.
@@ -73,20 +75,24 @@ struct KnownPauses {
     /// was read from the sync windows, or is still empty.
     is_known: bool,
     /// The sync windows of ended pauses stay closed until this time, so that Argo CD does not sync before the changes arrive that
-    /// the principal has held back. The principal ends this wait earlier when it has sent them.
+    /// the principal has held back. The principal ends this wait earlier when it has sent them. With `None`, the windows open at
+    /// once.
     releasing_until: Option<Instant>,
     /// The active pauses have taken full effect: no AppProject lacks their sync windows, and no sync can still change the
     /// cluster. For an agent that does not block Argo CD's syncs, this holds as soon as it has applied the pauses.
     is_drained: bool,
-    /// When the cluster was last checked, it had AppProjects without the pauses' sync windows, or may have had some.
+    /// True if Argo CD might deploy despite a pause, according to the last check of the cluster: an AppProject lacks the pauses'
+    /// sync windows, a label selector may hide one, or this agent does not block syncs at all.
     may_deploy: bool,
-    /// The pauses that were set at this agent. They are lost when the process ends.
+    /// The pauses that were set at this agent, by HTTP, by a signal or by the ConfigMap `tiphys-control`. They are lost when the
+    /// process ends; only the ConfigMap's is set again at the next start.
     local: Vec<Record>,
-    /// The versions of the pauses in the first state that a principal has sent to this process.
+    /// The versions of the active pauses in the first state that a principal has sent to this process, or `None` before that. A
+    /// shutdown that has no other pauses began before the agent's start.
     first_versions: Option<Vec<u64>>,
     /// The ConfigMap with local commands, `tiphys-control`, has been read, or the agent may not read it.
     is_map_read: bool,
-    /// The principal understands messages about pauses.
+    /// The principal of the current or the last session supports pauses. It is false before the first session.
     is_supported: bool,
     shutdown: Option<Shutdown>,
 }
@@ -121,21 +127,22 @@ struct StateDescription {
     command: Command,
     /// The agent waits for the end of a shutdown, or it is paused and Argo CD has no sync left that the pause should stop.
     drained: bool,
-    /// The reason of the newest active pause.
+    /// The reason of the last active pause, where those set at this agent come after the fleet's. It is `None` without one.
     reason: Option<String>,
-    /// When the newest active pause was set.
+    /// When the pause was set whose reason is shown, or `None` if no pause is active.
     since: Option<Timestamp>,
-    /// Is `local` if any active pause was set at this agent, and otherwise `fleet`.
+    /// Is `local` if any active pause was set at this agent. Otherwise it is `fleet`, also without any pause.
     source: &'static str,
     /// Is `running`, `paused` or `dormant`.
     state: &'static str,
     /// The highest version among the fleet's pauses, or 0.
     version: u64,
-    /// Tells how pauses arrive: `polling`, or `change_streams` once a principal has sent them.
+    /// Tells how the fleet's pauses arrive: `polling`, or `change_streams` for the event stream. It is `None` if the agent does
+    /// not poll, and no principal has sent it the fleet's state yet.
     watch_mode: Option<&'static str>,
 }
 
-/// The pauses of this agent. Clones share them.
+/// The pauses that apply to this agent, both the fleet's and those set at the agent itself, and any shutdown. Clones share them.
 #[derive(Clone, Debug)]
 pub struct PauseState {
     settings: PauseSettings,
@@ -146,11 +153,12 @@ pub struct PauseState {
     condition: Arc<Condition>,
     /// Is cancelled when an operator overrides a shutdown at this agent, which ends the agent's wait for the fleet's resume.
     awake: CancellationToken,
-    /// Cancelled when the pauses from before the start are in force again.
+    /// A signal that stops nothing: it is cancelled once the pauses from before the start are in force again, which lets the
+    /// agent's start go on.
     applied: CancellationToken,
 }
 
-/// The state of the fleet, as the principal sends it.
+/// The fleet's pauses and whether it is shut down, as the principal sends them on the event stream or in answer to a poll.
 #[derive(Debug, Deserialize)]
 struct FleetState {
     /// The pauses that are active at the moment.
@@ -297,7 +305,8 @@ impl PauseState {
         state.fleet.iter().chain(&state.local).filter(|pause| pause.is_paused(now)).cloned().collect()
     }
 
-    /// Returns the reason of an active pause, or `None` if the agent is not paused.
+    /// Returns the reason of an active pause, or `None` if the agent is not paused. Of several, one that was set at this agent is
+    /// preferred to the fleet's.
     pub fn pause_reason(&self) -> Option<String> {
         self.pauses(clock::now()).pop().map(|pause| pause.reason)
     }
@@ -307,7 +316,8 @@ impl PauseState {
         self.state.lock().shutdown == Some(Shutdown::Before)
     }
 
-    /// Waits for a shutdown.
+    /// Waits until the fleet, or this agent alone, is shut down, and returns whether that began before or after the agent's
+    /// start. It does not shut anything down itself.
     pub(crate) async fn shut_down(&self) -> Shutdown {
         self.wait_for(|state| state.shutdown).await
     }

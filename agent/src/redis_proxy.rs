@@ -28,14 +28,16 @@ use self::subscriptions::Subscriptions;
 use self::translate::{KeyTranslator, Refused};
 use crate::component::{Component, Context};
 
-/// How long the principal waits for a response. A later one is not sent.
+/// How long the principal waits for the response to a Redis request. The agent counts it from the request's arrival, and drops a
+/// response that it could not send within this time.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of values that are read and sent at the same time. It is small, because each stays in memory until it is sent.
 const READERS: usize = 4;
 /// The most `GET` requests that may wait for a reader. Further ones are refused.
 const WAITING: usize = 256;
 
-/// Handles the principal's Redis requests.
+/// The component that answers the principal's `GET`, `SUBSCRIBE` and ping requests from the Redis of this cluster's Argo CD. It
+/// never writes to Redis, and reveals only data of Applications that the control plane knows.
 #[derive(Clone, Debug)]
 pub(crate) struct RedisProxy {
     keys: KeyTranslator,

@@ -40,19 +40,21 @@ use crate::component::{Component, Components, Context, ResourceChange, WaitingFo
 use crate::connection::Link;
 use crate::connection::principal::Principal;
 
-/// The longest wait for the principal if stored manifests could answer instead. It is short, because each wait blocks one of the
-/// application controller's few workers.
+/// The longest wait for the principal if stored manifests could answer instead, and the application controller only polls or
+/// self-heals; refreshes and syncs wait longer. It is short, because each wait blocks one of the controller's few workers.
 const SHORT_WAIT: Duration = Duration::from_secs(10);
 /// The first delay before a failed query for manifests is repeated in the background.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The number of Applications that each background queue handles at the same time.
 const WORKERS: usize = 4;
-/// The Secrets of a deleted Application stay this long, because the agent restores a copy that was deleted on the cluster.
+/// The delay before an Application's Secrets with stored manifests are deleted or written again. It lets those of a deleted
+/// Application stay for a moment, because the agent restores a copy that was deleted on the cluster.
 const UPKEEP_DELAY: Duration = Duration::from_secs(5);
 /// The number of responses that are decompressed at the same time, which bounds their memory and CPU time.
 const UNPACKERS: usize = 2;
 
-/// The component that serves manifests to this cluster's application controller.
+/// The component that stands in for Argo CD's repo-server on a cluster without Git access. It renders nothing itself: it answers
+/// the application controller with manifests from the principal, or with those that it has stored in Secrets.
 pub(crate) struct RepoServer<L> {
     /// The port that is not served yet. `run` takes it out.
     port: Mutex<Option<Port>>,
@@ -66,7 +68,8 @@ struct ManifestService<L> {
     reconciler: Arc<Reconciler>,
     principal: Arc<Principal>,
     metrics: Metrics,
-    /// The calls that the principal has not answered, by the name of their Application. They are repeated in the background.
+    /// The application controller's requests for which the principal has given no manifests, at most one for each Application, by
+    /// its name. They are repeated in the background.
     retries: WorkQueue<String, UnansweredCall>,
     /// Limits the number of responses that are decompressed at the same time.
     unpackers: Semaphore,
@@ -76,11 +79,13 @@ struct ManifestService<L> {
 #[derive(Clone)]
 struct UnansweredCall {
     wanted: Arc<Wanted>,
-    /// The controller has got an error for this call, and not stored manifests.
+    /// True if the application controller has got an error for this request, and false if it has got older stored manifests.
+    /// After an error, a successful retry always refreshes the Application.
     has_failed: bool,
 }
 
-/// The source of the manifests with which a request of the application controller is answered.
+/// Where the manifests for a request of the application controller came from, as a metric counts it: from the principal, from a
+/// stored answer that was current, or from a stored answer because the principal gave none.
 #[derive(Clone, Copy)]
 enum Origin {
     Principal,

@@ -46,9 +46,11 @@ pub struct ProxyConfig {
     pub api_server: ApiServer,
     /// The policy that decides which requests pass. A change applies from the next request on.
     pub policy: watch::Receiver<Policy>,
-    /// Allows only requests that read, even if the policy allows more.
+    /// If true, only requests that read are allowed, even if the policy allows more. Upgraded connections in the tunnel, such as
+    /// terminals, are refused, too.
     pub read_only: bool,
-    /// Impersonates the caller at the API server, so that the cluster's RBAC decides.
+    /// If true, each request runs at the API server as the user whom the principal names, so that this user's RBAC applies in
+    /// addition to the policy. Requests without a user, which includes all those of argocd-agent principals, are then refused.
     pub impersonate: bool,
 }
 
@@ -102,7 +104,8 @@ pub(crate) struct Proxy {
     config: ProxyConfig,
     /// Checks whether an object belongs to an Application, for the policy `managed`.
     managed: ApplicationObjects,
-    /// The namespace of the runner's pod. Port-forwards into it are refused, even if the policy allows them.
+    /// The namespace of the runner's pod. Port-forwards into it are refused, even if the policy allows them. It is `None` without
+    /// a runner, and for one at a Unix socket.
     runner_namespace: Option<String>,
     metrics: Arc<Metrics>,
 }

@@ -56,7 +56,8 @@ pub(crate) struct Synchronisation {
     other_namespaces: Arc<OtherNamespaces>,
 }
 
-/// The results of looking at this cluster before a session, from which the agent has built its description for the principal.
+/// The names under which Argo CD knows this cluster, and the copies in other namespaces, as the agent has found them before a
+/// session. The session keeps them, to notice a new name and to remove this agent's leftover copies once it is accepted.
 pub(crate) struct Findings {
     cluster_names: OwnNames,
     copies_elsewhere: Vec<OtherCopy>,
@@ -156,8 +157,8 @@ impl Synchronisation {
         (claims, Findings { cluster_names, copies_elsewhere })
     }
 
-    /// Begins to remove this agent's copies from other namespaces, because a principal has accepted the agent's description of
-    /// its cluster.
+    /// Queues the removal of this agent's copies in other namespaces, because a principal has accepted the agent. Each is deleted
+    /// without its workload, and only once the agent's own namespace has a copy of the same original.
     pub(crate) fn on_accepted(&self, findings: &Findings) {
         self.other_namespaces.queue_copies_elsewhere(&findings.copies_elsewhere);
     }

@@ -39,7 +39,7 @@ pub(super) struct Base<L> {
     pub(super) link: Arc<L>,
     pub(super) metrics: FeatureMetrics,
     pub(super) pauses: PauseState,
-    /// The readiness check that passes while the API server can be used.
+    /// The readiness check that fails until all components are ready, and later while this cluster's API server cannot be used.
     pub(super) cluster: Arc<Condition>,
     /// The port at which the agent serves manifests in place of a repo-server. It is `None` on a cluster with Git access.
     pub(super) repo_server: Option<Port>,

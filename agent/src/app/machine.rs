@@ -27,7 +27,8 @@ use crate::options::transport::proxy;
 /// The namespace of a machine agent's Secrets and ConfigMaps. It is `default`, because every API server has that one.
 pub const NAMESPACE: &str = "default";
 
-/// The settings of an agent on a machine without Kubernetes.
+/// The settings of an agent on a machine without Kubernetes. Such an agent is autonomous, has no Applications, passes remote
+/// commands to a runner, and logs in with its client certificate.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// The principal's address.

@@ -45,11 +45,13 @@ pub struct Config {
     /// The namespace of Argo CD and the agent.
     pub namespace: String,
     pub sync: SyncSettings,
-    /// The source of the cluster statistics for the control plane. With `None`, no statistics are sent.
+    /// The Redis from which a managed agent reads Argo CD's statistics about this cluster, and how often. With `None`, and in
+    /// autonomous mode, the control plane gets no statistics.
     pub cluster_cache: Option<ClusterCacheConfig>,
     /// The control plane's access to this cluster's API. With `None`, it has no access.
     pub proxy: Option<ProxyConfig>,
-    /// The Redis of this cluster's Argo CD, from which the control plane reads cached data of its Applications.
+    /// The Redis of this cluster's Argo CD, from which the control plane reads cached data of its Applications. With `None`, the
+    /// agent answers each such request with an error.
     pub redis: Option<redis::Config>,
     /// The port at which the agent serves manifests in place of a repo-server. It is `None` on a cluster with Git access.
     pub repo_server: Option<repo_server::Port>,
@@ -62,7 +64,8 @@ pub struct Config {
     /// The agent receives the edge catalog's fleet-wide keys, and exchanges the services and keys that clusters export to each
     /// other.
     pub catalog: bool,
-    /// The most bytes of other clusters' catalog exports that this cluster stores.
+    /// The most bytes of other clusters' catalog exports that this cluster accepts. Changes of exports that it has already may
+    /// exceed this limit by a quarter.
     pub import_limit: u64,
     /// The delays between attempts to connect to the principal.
     pub backoff: Schedule,
@@ -71,7 +74,7 @@ pub struct Config {
     pub machine_health: Option<(watch::Receiver<Option<String>>, Duration)>,
     pub registry: Registry,
     pub traces: Traces,
-    /// Writes Kubernetes Events.
+    /// Writes Kubernetes Events, for example about reverted changes. The default one writes none.
     pub recorder: EventRecorder,
 }
 
@@ -109,25 +112,27 @@ pub struct Agent<L> {
     connected: watch::Sender<bool>,
     /// Becomes true when all components are ready, which includes the informers' first lists.
     synced: watch::Sender<bool>,
-    /// The readiness check that passes while the API server can be used.
+    /// The readiness check that fails until all components are ready, and later while this cluster's API server cannot be used.
     cluster: Condition,
     /// The readiness check that passes while the agent is connected.
     principal: Condition,
     handle: Handle,
 }
 
-/// The reason for which an agent has ended.
+/// The reason for which `Agent::run` has returned without an error: it was cancelled, an operator has shut the agent down, or a
+/// shutdown that it was waiting out is over. Only in the last case should the caller start a new agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
     Cancelled,
-    /// The fleet, or this agent alone, was shut down. An agent that is started again during the fleet's shutdown waits for its
-    /// end.
+    /// The fleet, or this agent alone, was shut down while the agent ran, so the process should exit. If it is started again
+    /// during the fleet's shutdown, it waits for the end of that shutdown.
     ShutDown,
     /// The agent has started during a shutdown, which is now over. The caller should start a new agent.
     Resumed,
 }
 
-/// Observes a running agent.
+/// A view of a running agent from outside: its connection, its health and readiness checks, and its pauses, which can also be
+/// changed through it. Dropping it does not stop the agent.
 #[derive(Clone, Debug)]
 pub struct Handle {
     connected: watch::Receiver<bool>,
@@ -135,7 +140,7 @@ pub struct Handle {
     outbox: Arc<SharedOutbox>,
     /// Passes while the agent is connected to a principal.
     health: Readiness,
-    /// Passes while this cluster's API server can be used.
+    /// Passes once all components are ready, for as long as this cluster's API server can be used.
     cluster: Readiness,
     pauses: PauseState,
 }
@@ -157,7 +162,8 @@ impl Handle {
         self.cluster.clone().and(&self.health).and(self.pauses.readiness())
     }
 
-    /// Returns the pauses that this agent knows.
+    /// Returns the shared state of the fleet's pauses and of those set at this agent. Through it, callers can also pause and
+    /// resume this agent alone.
     pub fn pauses(&self) -> &PauseState {
         &self.pauses
     }
@@ -173,7 +179,7 @@ impl Handle {
         let _ = self.synced.clone().wait_for(|synced| *synced).await;
     }
 
-    /// Returns the number of resources and requests that the principal has not acknowledged yet.
+    /// Returns the number of resources and requests that wait to be sent to the principal, or to be acknowledged by it.
     pub fn outbox(&self) -> usize {
         self.outbox.read(|outbox| outbox.len())
     }

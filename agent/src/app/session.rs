@@ -28,14 +28,17 @@ use crate::connection::{Error, Link, OpenStream};
 use crate::metrics::SessionMetrics;
 use crate::pause::PauseSettings;
 
-/// The time between two pings of the principal. Together with the ping's timeout and a new connection, it replaces a lost connection
-/// within 15 seconds. It is no shorter, because each ping of each agent costs the principal CPU time.
+/// The time between two gRPC pings of a principal without replicas; with replicas a shorter one applies, and over WebSocket none
+/// are sent. Together with the ping's timeout and a new connection, it replaces a lost connection within 15 seconds. It is no
+/// shorter, because each ping of each agent costs the principal CPU time.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 /// The time between two pings if the principal has replicas, so that another one can take over sooner.
 const PING_INTERVAL_WITH_REPLICAS: Duration = Duration::from_secs(3);
-/// The limit up to which the timeout of a connection's first ping doubles, when connections stall.
+/// The longest timeout of a connection's first ping. That timeout doubles each time that a new connection's first ping gets no
+/// answer, so that very slow links work in the end.
 const MAX_TIMEOUT: Duration = Duration::from_secs(60);
-/// The longest wait for a principal's answer before this process takes over from another replica of the agent.
+/// How long a process that was refused in favour of another replica of the agent waits for the principal's answer to its next
+/// stream. Unless it is refused again within this time, it takes over.
 const ANSWER_TIME: Duration = Duration::from_secs(1);
 /// The longest backoff after errors that are [retried soon](Error::is_retried_soon).
 const SHORT_DELAY: Duration = Duration::from_secs(5);
@@ -45,7 +48,7 @@ const SHORT_DELAY: Duration = Duration::from_secs(5);
 pub(crate) struct ConnectionStatus {
     pub(crate) connected: watch::Sender<bool>,
     pub(crate) principal: Condition,
-    /// When the principal accepted the open stream.
+    /// When the principal accepted the event stream that is open now, or `None` while no accepted stream is open.
     pub(crate) accepted: Mutex<Option<Instant>>,
 }
 
@@ -64,7 +67,8 @@ impl ConnectionStatus {
     }
 }
 
-/// Everything that runs while the agent is connected.
+/// The loop that connects to the principal and reconnects, with everything that it needs. One value lasts for all connections of
+/// a running agent.
 pub(crate) struct Session<L> {
     pub(crate) link: Arc<L>,
     pub(crate) principal: Arc<Principal>,
@@ -158,7 +162,8 @@ impl<L: Link> Session<L> {
         worked
     }
 
-    /// Returns the features that this agent offers to the principal, which depend on its options.
+    /// Returns the features that this agent offers to the principal. Its options decide about the catalog, the resource proxy,
+    /// remote commands, pauses and manifests.
     fn offered_features(&self) -> Features {
         let mut offer = Features::offered(self.catalog);
         for feature in self.parts.hosts.missing() {
@@ -287,6 +292,8 @@ fn reason_of(end: pump::End) -> Error {
 }
 
 /// Returns the delay before the next attempt to connect, after a connection that was open for `worked` and ended for `reason`.
+/// The delay stays short after errors that are retried soon, and the backoff starts anew if the principal has ended the stream
+/// with `Aborted`.
 fn next_delay(backoff: &mut Backoff, reason: &Error, worked: Duration) -> Duration {
     if reason.is_retried_soon() {
         backoff.limit(SHORT_DELAY);

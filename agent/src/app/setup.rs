@@ -29,7 +29,8 @@ const WEBSOCKET_KEEPALIVE: Duration = Duration::from_secs(5);
 /// The keys of a Secret that may hold the CA's certificate.
 const CA: &[&str] = &["ca.crt", "tls.crt"];
 
-/// Tells whether the agent can connect without a certificate of its own.
+/// Tells whether a client certificate that cannot be read prevents the agent's start. It is required if the agent logs in with
+/// it, and optional with other credentials, such as a password.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ClientCertificate {
     Required,

@@ -23,11 +23,12 @@ use crate::connection::ping::{TIMEOUT, wait_for_silence};
 use crate::connection::{BACKOFF, Link, Ping, Tunnel};
 use crate::resource_proxy::Proxy;
 
-/// The time between two pings of the tunnel's principal. It needs pings of its own, because a load balancer may have led the tunnel
-/// to another principal than the session, and that one may hang.
+/// The time between two pings on the tunnel's connection, which are sent only if the principal has replicas, and not over
+/// WebSocket. A load balancer may have led the tunnel to another replica than the session, and that one may hang.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The features that answer requests in the tunnel.
+/// The two features that answer the principal's requests in the tunnel: the resource proxy and the link to the runner. The host
+/// in a request's URL selects one.
 #[derive(Clone)]
 pub(crate) struct Hosts {
     /// The resource proxy, or `None` if the control plane has no access to this cluster's API.
@@ -42,7 +43,8 @@ impl Hosts {
         [(Feature::Tunnel, self.cluster.is_some()), (Feature::Runner, self.runner.is_some())]
     }
 
-    /// Returns the features that the agent must not offer, because it does not serve them.
+    /// Returns those of the features `Tunnel` and `Runner` that this agent does not serve, and so must not offer to the
+    /// principal.
     pub(crate) fn missing(&self) -> impl Iterator<Item = Feature> {
         self.features().into_iter().filter_map(|(feature, is_served)| (!is_served).then_some(feature))
     }

@@ -19,13 +19,14 @@ use crate::connection::report::{Report, ReportTopic};
 pub(super) struct ReportSource {
     config_map: &'static str,
     entry: &'static str,
-    /// Checks the entry's text, and converts it to the event's payload.
+    /// Checks the entry's text, and converts it to the event's payload. After an error, nothing is sent, and the principal keeps
+    /// its last report.
     parse: fn(String) -> Result<Value, BoxError>,
     target: &'static [Target; 1],
     kind: EventKind,
     /// The report is sent only to a principal that has this feature.
     feature: Feature,
-    /// The warning that is logged if the entry cannot be read.
+    /// The warning that is logged if the ConfigMap cannot be read, or its entry is invalid.
     warning: &'static str,
 }
 

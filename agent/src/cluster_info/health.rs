@@ -21,8 +21,9 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// An outage is reported once it has lasted this long. This is also the timeout of a request to the API server.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The report of the cluster's health. The principal assumes that each session begins without a problem, so a new session needs
-/// the report only if the cluster has one.
+/// The report that tells the principal why this cluster's API server cannot be used or, on a machine without Kubernetes, why
+/// commands cannot run. The principal assumes that each session begins without a problem, so the start of a session sends the
+/// report only if a problem exists.
 pub(super) const REPORT: Report<Health> = Report {
     target: &[Target::ClusterCacheInfo],
     kind: EventKind::ClusterHealth,

@@ -46,7 +46,8 @@ impl LoginScope {
     }
 }
 
-/// The agent's last login, if it has had one. Clones share it.
+/// The last login with which a Tiphys principal has accepted the event stream, kept so that further connections can reuse its
+/// token. It is empty before that, and after a principal has refused the token. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub struct LastLogin(Arc<Mutex<Option<Login>>>);
 

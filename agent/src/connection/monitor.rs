@@ -10,7 +10,7 @@ use tiphys_sync::session::topic::{Monitor, Outcome};
 
 use crate::metrics::SessionMetrics;
 
-/// Counts the events that an agent sends and receives, and logs those that are refused.
+/// Counts and times the events of the agent's sessions in metrics. It logs events that the agent refuses, or cannot send.
 pub(crate) struct SessionMonitor {
     mode: Mode,
     metrics: Arc<SessionMetrics>,

@@ -13,7 +13,8 @@ pub(crate) struct Namespaces {
     own: String,
     /// Applications keep the namespace that they have at the control plane, which is called destination-based mapping.
     keep_namespaces: bool,
-    /// The namespaces besides `own` in which Applications are allowed.
+    /// The namespaces besides `own` to which the agent may write Applications. They matter only with destination-based mapping,
+    /// and an empty list allows only `own`.
     allowed: Vec<NamePattern>,
     /// The namespace of Argo CD at the control plane, which is known after the first connection. Its Applications are mapped to
     /// `own`, even if namespaces are kept.
@@ -101,7 +102,8 @@ impl Namespaces {
             && self.principal.get().is_some_and(|principal| *principal == *namespace)
     }
 
-    /// Returns the control plane's namespace for a local namespace of Applications. Only the agent's own namespace has another name.
+    /// Returns the control plane's namespace for a local namespace of Applications, under destination-based mapping. The agent's
+    /// own namespace becomes that of the control plane's Argo CD, once that is known. All others keep their names.
     pub(crate) fn to_control_plane(&self, namespace: &str) -> String {
         match self.principal.get() {
             Some(principal) if namespace == self.own => principal.to_string(),

@@ -15,10 +15,12 @@ use tiphys_proto::version::VersionRequest;
 use tiphys_proto::version::version_client::VersionClient;
 use tokio::time::{Instant, sleep, timeout};
 
-/// The timeout of a ping, unless the connection is known to be slow.
+/// The timeout of a ping, after which the agent gives up the connection. It is the minimum: pings get more time after a slow
+/// answer, or after a connection whose first ping got no answer.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(7);
 
-/// A function that makes one call on an open connection. Its future completes when the principal has answered.
+/// A function that makes one call on an open connection. Its future completes when the call ends in any way, also with an error,
+/// so only a call that never ends shows a problem. It has no timeout of its own.
 pub type Ping = Arc<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// The implementation that the principal runs, which decides the call that serves as a ping.

@@ -23,7 +23,7 @@ pub(crate) struct Principal {
     outbox: Arc<SharedOutbox>,
     namespaces: Namespaces,
     agent_name: GivenName,
-    /// The principal has refused this process, because another replica of the agent is connected.
+    /// True from when the principal refuses this process because another replica of the agent is connected, until it takes over.
     is_replaced: AtomicBool,
     /// The features of the last principal that has announced any, or `None` before that. They stay when the session ends.
     features: Mutex<Option<Features>>,
@@ -84,17 +84,20 @@ impl Principal {
         *self.features.lock() = Some(peer.clone());
     }
 
-    /// Returns true if the principal has announced `feature`, and false while its features are unknown.
+    /// Returns true if the principal of the current or the last session has announced `feature`. Returns false before any
+    /// principal has announced its features.
     pub(crate) fn has(&self, feature: Feature) -> bool {
         self.features.lock().as_ref().is_some_and(|features| features.has(feature))
     }
 
-    /// Returns false for an argocd-agent principal, and also while the principal's features are unknown.
+    /// Returns true if the principal of the current or the last session is a Tiphys principal. Returns false for an argocd-agent
+    /// principal, and before any principal has announced its features.
     pub(crate) fn is_tiphys_principal(&self) -> bool {
         self.has(Feature::Resync)
     }
 
-    /// Returns the kinds that the control plane owns for this agent, and that the current principal supports.
+    /// Returns the kinds that the principal sends to this agent: those that the control plane owns in the agent's mode, and that
+    /// the principal supports. An autonomous agent can have some, too.
     pub(crate) fn sent_kinds(&self) -> Vec<Kind> {
         let features = self.features.lock().clone().unwrap_or_default();
         let is_sent = |kind: &Kind| kind.mode_at(self.mode) == Mode::Managed && features.knows(*kind);
@@ -105,7 +108,8 @@ impl Principal {
         self.features.lock().is_some()
     }
 
-    /// Queues an event for the principal. It replaces an unsent one of the same `name`.
+    /// Queues an event for the principal, and does not wait for an answer. It replaces an unsent event of the same `name`. Unlike
+    /// the state of a resource, it does not survive a reconnect.
     pub(crate) fn request(&self, name: impl Into<String>, target: Target, kind: EventKind, payload: Payload) {
         let event = Event::request(target, kind, payload);
         self.outbox.fill(|outbox| outbox.request(name, Outgoing::Message(Box::new(event))));

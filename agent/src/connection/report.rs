@@ -22,13 +22,15 @@ pub(crate) struct Report<T> {
     pub(crate) name: &'static str,
     /// The report is sent only to a principal that has this feature.
     pub(crate) feature: Feature,
-    /// Decides whether the report is queued on this occasion.
+    /// Decides whether the report is queued, at the start of a session or after a change of the value. `update_and_queue` does
+    /// not ask it.
     pub(crate) is_due: fn(&T, Occasion) -> bool,
     /// Returns the event's payload, or `None` if no event should be sent for this value.
     pub(crate) document: fn(&T) -> Option<Value>,
 }
 
-/// A moment at which a report may be queued.
+/// The reason for which the agent considers sending a report, which is a new session or a changed value, and whether the
+/// principal supports that report.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Occasion {
     /// A session has just begun. Otherwise the value has changed.
@@ -56,7 +58,7 @@ impl<T: Clone + Default + PartialEq> ReportTopic<T> {
         self.value.lock().clone()
     }
 
-    /// Edits the value. If that changes it and the report is due, the report is queued.
+    /// Edits the value, and queues the report if the value has changed and the report's `is_due` agrees.
     pub(crate) fn update(&self, edit: impl FnOnce(&mut T)) {
         let is_due = {
             let mut value = self.value.lock();

@@ -27,7 +27,8 @@ use tonic::metadata::MetadataMap;
 
 use super::{Error, Grpc, MAX_RESPONSE_BYTES, response};
 
-/// The time between two visits of the other site, and the timeout of one. A site that was replaced hears of it within twice this time.
+/// The time between two requests to the site that does not serve this agent, and the timeout of one. They carry the newest term,
+/// so a site that was replaced hears of it within twice this time.
 const VISIT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// One of the two sites of a control plane. Either can be the active one.
@@ -58,7 +59,8 @@ struct KnownSites {
     in_use: Site,
     /// The site that has accepted the last session.
     last_session: Site,
-    /// The newest term, as the principal signed it.
+    /// The newest term that the agent has got, as the active site has signed it. Each failover begins a new term. It is `None` if
+    /// the control plane has sent none, as without a standby.
     term: Option<String>,
     /// The data of the ConfigMap, as it was last read or written.
     saved: BTreeMap<String, String>,
@@ -114,7 +116,8 @@ impl Sites {
         Self { maps: Some(Api::namespaced(client, namespace)), ..Self::default() }
     }
 
-    /// Restores the state from the ConfigMap, and waits while the API server is unavailable. Only the first call does anything.
+    /// Restores the state from the ConfigMap, and waits while the API server is unavailable. If the API server refuses the read,
+    /// the agent starts with the configured site. Only the first call does anything.
     async fn load(&self, first: &DialOptions) {
         let Some(maps) = &self.maps else { return };
         let reading = || async {

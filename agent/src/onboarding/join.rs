@@ -37,7 +37,7 @@ pub const CA_SECRET: &str = "argocd-agent-ca";
 const RPC_TIMEOUT: Duration = Duration::from_secs(30);
 /// The largest response of the principal that is accepted, in bytes.
 pub(super) const MAX_RESPONSE_BYTES: usize = 256 * 1024;
-/// How long joining is retried in all while the principal is busy.
+/// The total time for which joining is retried while the principal is overloaded. An unreachable address is not retried.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(120);
 /// The delays between attempts while the principal is busy. They have jitter, so that clusters which join together do not retry
 /// together.
@@ -162,7 +162,8 @@ pub async fn enrol(host: &str, port: u16, bus: Option<&Bus>, token: &JoinToken) 
     accept(answer, request.key)
 }
 
-/// Checks that an issued certificate matches its key, before they are stored.
+/// Builds the agent's credentials from the principal's answer and the `key` that was generated for it, after a join or a renewal.
+/// Fails if the certificate is missing or does not match the key. It stores nothing.
 pub(super) fn accept(answer: CertificateResponse, key: Secret) -> Result<Joined, Error> {
     let material = TlsCredentials::new(answer.certificate, key, answer.authorities);
     ClientTls::new(&material, Policy::default())?;
@@ -211,18 +212,21 @@ pub(super) async fn with_timeout<T>(
     }
 }
 
-/// Stores the result of joining in Secrets.
+/// Writes the certificate and key that an agent gets by joining, and the control plane's CAs, into two Secrets on its cluster.
 #[derive(Clone)]
 pub struct SecretStore {
     secrets: Api<KubeSecret>,
     namespace: String,
-    /// An existing certificate is overwritten. Otherwise it makes the write fail.
+    /// If true, an existing certificate is overwritten. Otherwise it makes the write fail. Existing CAs never do: they are
+    /// replaced.
     replace: bool,
-    /// The ID of the join token, which is written into an annotation of the certificate's Secret.
+    /// The ID of the join token, which is written into an annotation of the certificate's Secret, so that a repeated join with
+    /// the same token can be recognised. With `None`, no annotation is written.
     token_id: Option<String>,
 }
 
-/// Tells how the certificate that a cluster already has relates to a join token.
+/// Tells whether the cluster has a client certificate already and, if so, whether it comes from a given join token, from
+/// elsewhere, or belongs to another agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Present {
     /// The cluster has no certificate.

@@ -40,7 +40,8 @@ enum Error {
     Secret(#[from] kube::Error),
 }
 
-/// The task that renews the agent's client certificate.
+/// The task that has the principal issue a new client certificate before the agent's expires, and writes it into the agent's
+/// Secret. It leaves a Secret alone that lacks the label for renewal, which joining sets.
 pub(crate) struct Renewal {
     secrets: Api<KubeSecret>,
     name: String,

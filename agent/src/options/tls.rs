@@ -56,7 +56,8 @@ pub(super) struct TlsOptions {
     pub(super) tls_ciphersuites: Vec<String>,
 }
 
-/// The way in which the connection to the principal is secured.
+/// How the connection to the principal is secured: by TLS with certificates from files or Secrets, by TLS with those from SPIRE,
+/// or not at all. It does not choose between HTTP/2, WebSocket and NATS.
 #[derive(Debug, Clone)]
 pub enum Transport {
     /// The agent uses no TLS, because a service mesh adds it.
@@ -65,7 +66,8 @@ pub enum Transport {
     Tls {
         /// The CAs with which the principal's certificate is verified. With `None`, any certificate is accepted.
         roots: Option<Roots>,
-        /// The client certificate.
+        /// Where the agent's client certificate and key are read from. If they cannot be read, the agent goes on without them,
+        /// unless it logs in with that certificate.
         identity: KeyPair,
         policy: Policy,
     },

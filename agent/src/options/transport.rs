@@ -3,7 +3,9 @@
 use tiphys_core::process::options::{HostPort, Problem};
 use tiphys_net::transport::proxy::{BadProxy, Proxy};
 
-/// Finds the proxy for the principal in the environment (`HTTPS_PROXY`, `NO_PROXY`).
+/// Returns the HTTP proxy that `HTTPS_PROXY` names for the principal, or `None` if it is not set, `NO_PROXY` excludes the
+/// principal, or the principal is on this host. `variable` looks up an environment variable. Fails if the proxy's URL is
+/// unusable.
 pub(crate) fn proxy(
     server: &HostPort,
     variable: impl Fn(&str) -> Option<String>,

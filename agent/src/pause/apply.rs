@@ -50,12 +50,13 @@ impl Cluster {
         false
     }
 
-    /// Waits for the first list of each kind that this agent may read.
+    /// Waits for the first list of each of Argo CD's core kinds, except those that RBAC forbids this agent to list.
     async fn wait_for_lists(&self) {
         self.reconciler.stores.synced(|_| false, |_| {}).await;
     }
 
-    /// Returns the pauses that have sync windows in the AppProjects, or `None` if this agent may not read AppProjects.
+    /// Waits for the first lists, and returns the pauses that have sync windows in the AppProjects. Returns `None` if RBAC
+    /// forbids this agent to list AppProjects.
     async fn pauses_in_windows(&self) -> Option<Vec<Record>> {
         self.wait_for_lists().await;
         let projects = self.reconciler.stores.of(Kind::AppProject);

@@ -13,7 +13,8 @@ use super::{FleetState, PauseState};
 use crate::connection::{Error, Link, PauseClient};
 use crate::earlier_releases;
 
-/// The shortest time between two requests, so that quick answers do not flood the principal.
+/// The shortest delay after a successful request for the fleet's pauses, even if a shorter polling interval is configured, so
+/// that quick answers do not flood the principal.
 const SHORTEST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A connection for questions about pauses. It is reopened when its token expires or a request fails.
@@ -26,7 +27,8 @@ struct Connection<'a, L> {
     known_tag: String,
 }
 
-/// Tells the principal when to answer a question about pauses.
+/// Tells the principal when to answer a request for the fleet's pauses: at once, for an agent that polls, or when they change,
+/// for one that waits for the end of a shutdown.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Answer {
     AtOnce,

@@ -14,7 +14,8 @@ use crate::earlier_releases;
 const NAME: &str = "tiphys-control";
 
 impl PauseState {
-    /// Watches the ConfigMap with local commands, and applies each of its states. Returns only if the agent may not read it.
+    /// Watches the ConfigMap `tiphys-control`, and sets or ends this agent's own pause as that says. Returns only if RBAC forbids
+    /// the agent to read it; other errors are retried.
     pub(super) async fn follow_config_map(&self, maps: Api<ConfigMap>) {
         let mut states = Reflector::one(maps, NAME);
         loop {
@@ -35,7 +36,8 @@ impl PauseState {
         }
     }
 
-    /// Sets or ends the ConfigMap's pause, as its key `command` says. A missing ConfigMap or an unknown command ends it.
+    /// Sets or ends the ConfigMap's pause, as its key `command` says. A missing ConfigMap or an unknown command ends it. Other
+    /// pauses are not affected, and a pause that is set already keeps its first reason.
     fn set_config_map(&self, map: Option<&ConfigMap>) {
         let field =
             |key: &str| map.and_then(|map| map.data.as_ref()?.get(key)).map_or("", |text| text.trim());

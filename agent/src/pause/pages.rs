@@ -33,7 +33,9 @@ struct Parameters {
     /// How long a pause lasts. With `None`, it does not expire.
     #[serde(rename = "for")]
     length: Option<String>,
-    /// Asks to end the fleet's pauses or its shutdown for this agent, while it has no principal that could end them.
+    /// With `resume`, ends the fleet's pauses or its shutdown for this agent alone, instead of a local pause. This is meant for a
+    /// lost control plane, and is refused while a principal is connected and a pause of the fleet is active. Other commands
+    /// ignore it.
     #[serde(rename = "override")]
     is_override: bool,
 }

@@ -17,7 +17,8 @@ use tiphys_sync::pause::{Record, STORED_PAUSES};
 const KEY: &str = "pauses";
 /// The ConfigMap's key for the time of the last write.
 const CHANGED: &str = "changed";
-/// How long a change of the pauses counts as recent. Within this time, Argo CD looks at all Applications by itself.
+/// If the agent starts within this time after a change of the stored pauses, and none is active, it assumes that a pause has just
+/// ended, and refreshes the waiting Applications. After this time, Argo CD has looked at all of them by itself.
 const RECENT: SignedDuration = SignedDuration::from_mins(10);
 /// The delays between attempts to read the ConfigMap at the start.
 const BACKOFF: Schedule = Schedule::between(Duration::from_millis(500), Duration::from_secs(2));
@@ -26,7 +27,7 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 /// The ConfigMap is read this often while it has pauses, or should have. Agents have no permission to watch it.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The content of the ConfigMap at the agent's start.
+/// The fleet's pauses as an earlier process of this agent has stored them in a ConfigMap, read at the agent's start.
 pub(super) struct StoredPauses {
     /// The stored pauses, or `None` if the agent has never been paused, or the ConfigMap is lost, damaged or may not be read.
     pub(super) pauses: Option<Vec<Record>>,
@@ -57,11 +58,13 @@ pub(super) async fn check(maps: &Api<ConfigMap>) -> Option<Vec<Record>> {
     Some(found.and_then(parse).unwrap_or_default())
 }
 
-/// The result of one attempt to write the ConfigMap.
+/// The result of one attempt to write the ConfigMap with the stored pauses: it is written, the API server has refused it, or it
+/// has failed for a transient reason.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum WriteOutcome {
     Done,
-    /// The API server has refused the write, usually because the agent lacks the permission, for now or for good.
+    /// The API server has answered with a 4xx status other than 429, usually because the agent lacks the permission, for now or
+    /// for good.
     Refused,
     /// The API server is unavailable or has not answered in time, or the write is left to another replica of this agent.
     Failed,

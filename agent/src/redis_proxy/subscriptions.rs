@@ -17,11 +17,12 @@ use super::event;
 use super::metrics::Metrics;
 use super::translate::{KeyTranslator, LocalKey, Refused};
 
-/// Subscriptions of a connection expire this long after its last ping.
+/// The subscriptions of one of the principal's Redis client connections expire this long after that connection's last ping or new
+/// subscription.
 const SUBSCRIPTION_TTL: Duration = Duration::from_secs(600);
 /// How often expired subscriptions are removed.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
-/// The most subscriptions that the principal may have, which bounds the agent's memory.
+/// The most subscriptions that the principal may have in all, which bounds the agent's memory. Further ones are refused.
 const MAX_SUBSCRIPTIONS: usize = 16 * 1024;
 
 /// The principal's subscriptions to channels of this cluster's Redis, and the one connection that serves them.

@@ -22,14 +22,15 @@ pub(super) enum Refused {
     TooMany,
 }
 
-/// A key or channel in this cluster's Redis.
+/// The name of a key or channel in this cluster's Redis, with the local Application that it belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct LocalKey {
     pub(super) application: ResourceKey,
     pub(super) name: String,
 }
 
-/// Translates keys of the Applications that this cluster shares with the control plane.
+/// Translates keys and channels of the control plane's Redis into those of this cluster's, in which an Application may have
+/// another namespace. It refuses those that belong to no Application.
 #[derive(Clone, Debug)]
 pub(super) struct KeyTranslator {
     pub(super) principal: Arc<Principal>,
@@ -37,7 +38,9 @@ pub(super) struct KeyTranslator {
 }
 
 impl KeyTranslator {
-    /// Returns the local name of a key, or `None` if its Application is not on this cluster or not shared with the control plane.
+    /// Returns the name that a key of the control plane's Redis has in this cluster's, or `None` if its Application is not on
+    /// this cluster or not shared with the control plane. Fails for a key of no Application, or in a namespace that is not
+    /// allowed.
     pub(super) fn key(&self, key: &str) -> Result<Option<String>, Refused> {
         let local = self.channel(key)?;
         Ok(self.is_shared(&local.application).then_some(local.name))

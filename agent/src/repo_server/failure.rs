@@ -17,7 +17,7 @@ pub(super) enum Failure {
     Unavailable(String),
     #[error("the manifests have not come from the control plane in {}s; the agent goes on fetching them", .0.as_secs())]
     Slow(Duration),
-    /// The principal does not render manifests for this agent or this Application.
+    /// The principal has declined to render manifests for this agent or this Application, or it lacks that feature altogether.
     #[error("{0}")]
     Refused(String),
     #[error(

@@ -27,7 +27,8 @@ const LIFETIME: Duration = Duration::from_hours(10 * 365 * 24);
 /// The timeout that is assumed for a call without the header `grpc-timeout`. It is the controller's default.
 const TIME_LIMIT: Duration = Duration::from_secs(60);
 
-/// An open port that is not served yet.
+/// The TCP port at which the agent stands in for Argo CD's repo-server, with a generated TLS certificate. It is bound, but not
+/// served yet.
 pub struct Port {
     listener: TcpListener,
     tls: ServerTls,

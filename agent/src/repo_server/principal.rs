@@ -65,8 +65,9 @@ impl<L: Link> Renderer<L> {
         Ok(answer)
     }
 
-    /// Sends a query to the principal, and repeats it once on a new connection if it ends with a gRPC error. Sends nothing, and
-    /// fails, if the principal cannot render manifests.
+    /// Sends a query to the principal, and repeats it once on a new connection if it ends with a gRPC error. A query that still
+    /// fails counts as `Disconnected`. If the principal has not announced the feature for manifests, nothing is sent, and the
+    /// failure is `Refused`.
     async fn ask(&self, query: Query) -> Result<Answer, Failure> {
         if !self.principal.has(Feature::Manifests) {
             return Err(Failure::Refused(

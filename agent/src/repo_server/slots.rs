@@ -19,11 +19,13 @@ use tokio::time::Instant;
 
 use super::wanted::{Lookup, Match, Wanted};
 
-/// The number of answers that are stored for each Application.
+/// The most answers of the principal that are stored for one Application: the newest for its spec, and earlier ones or those for
+/// sync operations.
 pub(super) const SLOTS: usize = 4;
 /// The number of the slot that has the newest answer for the Application's spec.
 pub(super) const NEWEST: usize = 0;
-/// The time in which the controller asks for all sources of one Application. These calls are served from the same answer.
+/// For this long after the principal was asked, the application controller's requests for the later sources of the same
+/// Application are served from the same answer, without asking again.
 const ROUND_TIME: Duration = Duration::from_secs(10);
 /// How long an answer for a spec that names a commit or a version is served without asking the principal again. The controller
 /// calls after each change of a workload, which would be too often.
@@ -39,7 +41,8 @@ pub(super) struct Slot {
     pub(super) stored: Arc<Stored>,
     /// The answer is also in the slot's Secret, so it survives a restart.
     pub(super) is_persisted: bool,
-    /// When the principal was last asked for a newer answer, even if that has failed.
+    /// When the principal was last asked for a newer answer, even if that has failed. It is `None` if this process has not asked
+    /// yet, as for an answer that was read from its Secret.
     checked: Option<Instant>,
     /// The series of requests, one for each source, that this answer is serving, or `None` if none has begun.
     round: Option<Round>,
@@ -77,7 +80,7 @@ pub(super) struct Found {
     round: Option<Round>,
     /// The manifests were rendered for the cluster's present Kubernetes version and APIs.
     is_of_cluster: bool,
-    /// When the principal was last asked for a newer answer.
+    /// When the principal was last asked for a newer answer, or `None` if this process has not asked since it loaded this one.
     checked: Option<Instant>,
 }
 
@@ -98,7 +101,8 @@ impl Found {
     }
 }
 
-/// How readily a slot is given to a new answer. The first variant is preferred, and within a variant the oldest answer.
+/// The rank of a slot when a new answer needs room. A slot with the same commits is overwritten first, then an empty one, then
+/// the oldest other one, and that of the last sync only if no other is left.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Eviction {
     /// The slot has the same commits as the new answer, which makes it obsolete.

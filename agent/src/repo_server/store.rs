@@ -35,7 +35,8 @@ const ANSWER: &str = "answer";
 /// The Secret's key for the SHA-256 of the answer.
 const CHECKSUM: &str = "sha256";
 
-/// The stored answers of all Applications.
+/// The manifests that the principal has rendered for this cluster's Applications. They are kept in memory and in Secrets, so that
+/// Argo CD can heal workloads while the principal cannot be reached, also after the agent's restart.
 pub(super) struct Store {
     secrets: Api<Secret>,
     /// Tells whether the Secrets have been read.
@@ -52,7 +53,8 @@ pub(super) struct Store {
 #[derive(Debug, Default)]
 pub(super) struct ApplicationAnswers {
     pub(super) slots: Mutex<Slots>,
-    /// Is held by the task that may write this Application's Secrets.
+    /// Is held while a task asks the principal and stores its answer, rewrites a lost Secret, or deletes all of this
+    /// Application's Secrets. So an older answer is never stored after a newer one.
     pub(super) write_lock: tokio::sync::Mutex<()>,
 }
 

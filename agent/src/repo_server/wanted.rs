@@ -36,7 +36,8 @@ pub(super) struct Match {
     pub(super) is_commit: bool,
 }
 
-/// Tells by which revisions the sources of an answer can be found.
+/// Tells whether a request matches the sources of an answer only by their exact commits, or also by the branch, tag or range that
+/// those were resolved from. Names count only in an answer that is known to be the newest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Lookup {
     /// The answer may be old, so its branches may have moved, and only its exact commits count.
@@ -45,7 +46,7 @@ pub(super) enum Lookup {
     CommitOrName,
 }
 
-/// Tells how a wanted revision matches a rendered source.
+/// Tells whether a wanted revision is the exact commit of a rendered source, or the branch, tag or range that led to it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum MatchedBy {
     Commit,

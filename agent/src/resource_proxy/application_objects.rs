@@ -31,13 +31,16 @@ use crate::argocd_settings::ArgoCdSettings;
 
 /// The number of levels of owners above an object that are searched for an Application. A CronJob's pod needs two.
 const GENERATIONS: usize = 5;
-/// The most owners that are checked for each object and on each level, which bounds the requests for one check.
+/// The most owner references that are followed from one object, and the most owners that are checked on one level. Further ones
+/// are ignored, which bounds the requests for one check.
 const OWNERS: usize = 10;
 /// The most kinds in the cache of discovery results. A full cache is emptied.
 const KINDS: usize = 1000;
 const CRD_KIND: &str = "CustomResourceDefinition";
 
-/// Asks the API server whether objects belong to an Application.
+/// Checks for the resource proxy's policy `managed` whether an object belongs to an Application on this cluster. It reads the
+/// object and its owners from the API server with the agent's own permissions, and looks for Argo CD's tracking label or
+/// annotation.
 pub(super) struct ApplicationObjects {
     client: Client,
     /// The namespace of Argo CD.
@@ -80,7 +83,8 @@ impl ApplicationObjects {
         Self { client, namespace, applications, settings, kinds: Mutex::default() }
     }
 
-    /// Reads the object at `path`, and refuses the request unless the object or one of its owners belongs to an Application.
+    /// Reads the object at `path`, and refuses the request unless the object or one of its owners belongs to an Application. If
+    /// the API server refuses a read, for example because the object does not exist, the refusal has its status.
     pub(super) async fn check(&self, path: &ResourcePath) -> Result<(), Refusal> {
         let kind = GroupVersionKind::gvk(&path.group, &path.version, "");
         let resource = ApiResource::from_gvk_with_plural(&kind, &path.resource);
@@ -148,7 +152,8 @@ impl ApplicationObjects {
         )))
     }
 
-    /// Returns the method by which Argo CD marks its objects, or a refusal if the agent does not know that method.
+    /// Returns the method by which Argo CD marks its objects, which is the default one until its settings have been read. Returns
+    /// a refusal if `argocd-cm` names a method that this release does not support.
     fn tracking(&self) -> Result<Tracking, Refusal> {
         match self.settings.borrow().clone().unwrap_or_default().tracking {
             Tracking::Unknown(method) => Err(forbidden(format!(

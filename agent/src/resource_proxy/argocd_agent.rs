@@ -53,7 +53,8 @@ const MAX_RESPONSE_BYTES: usize = 32 << 20;
 /// The number of characters to which a request's ID is cut in logs.
 const MAX_LOGGED_ID: usize = 64;
 
-/// Handles API requests that arrive as events.
+/// Answers the requests of argocd-agent principals for this cluster's API, for logs and for terminals, which arrive as events. A
+/// Tiphys principal uses the tunnel instead.
 #[derive(Clone)]
 pub(super) struct EventRequests {
     /// The resource proxy, or `None` if it is disabled.
@@ -231,7 +232,8 @@ impl Proxy {
         Ok((named_status, merged))
     }
 
-    /// Refuses the request if the caller must be impersonated, because argocd-agent does not name it.
+    /// Refuses the request if the agent runs with `--proxy-impersonate`, because an argocd-agent principal does not name the user
+    /// to impersonate. Otherwise it checks nothing.
     fn check_caller(&self) -> Result<(), Refusal> {
         if self.config.impersonate {
             let why = "the agent impersonates the caller (--proxy-impersonate), but an argocd-agent principal does not name it";
@@ -270,7 +272,8 @@ impl Proxy {
         Ok((head.status, text))
     }
 
-    /// Forwards a request to the API server if the policy allows it.
+    /// Forwards a request of an argocd-agent principal to the API server, with the audit record's ID. Returns a refusal if the
+    /// policy forbids it, or if a condition that the policy sets does not hold.
     async fn forward_allowed(
         &self,
         record: &AuditRecord,

@@ -34,14 +34,15 @@ pub struct ProxySettings {
     pub policy: PolicySource,
     /// Allows only requests that read, even if the policy allows more.
     pub read_only: bool,
-    /// Impersonates the caller at the API server.
+    /// If true, each request runs at the API server as the user whom the principal names, so that this user's RBAC applies in
+    /// addition to the policy.
     pub impersonate: bool,
 }
 
 /// The resource proxy's policy as the options name it, with the path of its rules instead of the rules.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PolicySource {
-    /// Allows requests about objects that belong to an Application, and those that match a rule in the file.
+    /// Allows requests about objects that belong to an Application and, if a file is given, those that match one of its rules.
     Managed(Option<PathBuf>),
     /// Allows only the requests that match a rule in the file.
     AllowList(PathBuf),

@@ -13,7 +13,8 @@ use super::template::TemplateKind;
 pub(super) const OPENED_BY: &str = "the agent passes it only if it is started with --proxy-policy all, or if a rule in \
                                     --proxy-policy-file allows it";
 
-/// The set of API requests that the agent forwards for the control plane.
+/// The set of API requests that the agent forwards for the control plane: those about the objects of Applications, those that an
+/// allow-list names, or all. The cluster's RBAC still applies to each.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Policy {
     /// Allows requests about objects that belong to an Application, those that Argo CD needs to show them, and those that match a
@@ -25,7 +26,8 @@ pub enum Policy {
     All,
 }
 
-/// The decision of a policy about one request.
+/// The decision of a policy about one request: allowed, refused, or allowed on a condition that the agent still has to check at
+/// the API server.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Verdict {
     Allowed,
@@ -38,9 +40,10 @@ pub enum Verdict {
 /// A condition that the agent checks with the API server before it forwards a request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Condition {
-    /// This object belongs to an application.
+    /// The object at this path, or one of its owners, must belong to an Application on this cluster.
     Managed(ResourcePath),
-    /// The new object is made from its owner, which has one of these kinds and belongs to an application.
+    /// The object that is to be created at `path` must have an owner of one of these kinds that belongs to an Application, and
+    /// exactly the spec of that owner's template.
     MadeFrom { path: ResourcePath, templates: &'static [TemplateKind] },
 }
 

@@ -16,7 +16,8 @@ use super::policy::{AllowList, Policy};
 /// miss.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Returns a channel with the resource proxy's policy. If the policy has a file with rules, that is reloaded until `cancel`.
+/// Returns a channel with the resource proxy's policy. If the policy has a file with rules, that is reloaded until `cancel`, and
+/// the last valid rules stay while it is missing or invalid.
 ///
 /// An invalid file does not prevent the start: rules only allow requests, so fewer pass without them.
 pub(crate) fn policy(

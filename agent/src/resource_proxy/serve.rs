@@ -17,7 +17,8 @@ use tokio_util::sync::CancellationToken;
 use super::policy::{Condition, OPENED_BY, Verdict};
 use super::{Proxy, bad_request, forbidden, impersonation};
 
-/// The largest new object that the agent reads for its check, in bytes. API servers have the same limit.
+/// The largest new object that the agent reads to check its owner and spec, in bytes. A larger one is refused. API servers have
+/// the same limit.
 const MAX_NEW_OBJECT: usize = 3 << 20;
 /// The content types of patches that never create an object, unlike a server-side apply.
 const PATCHES: [&str; 3] =
@@ -157,7 +158,8 @@ impl Proxy {
         refusal
     }
 
-    /// Sends a request to the API server. A failed connection becomes status 502, with the whole error chain.
+    /// Sends a request to the API server, and returns its response, also one with an error status. Only a failed connection
+    /// becomes a refusal, with status 502 and the whole error chain.
     async fn send(&self, request: Request<Body>) -> Result<Response<Body>, Refusal> {
         self.config.api_server.send(request).await.map_err(|error| {
             let causes =

@@ -22,7 +22,8 @@ const WORKERS: usize = 4;
 /// Delay before a failed request to the API server is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// The component that asks the API server about missing resources, before their deletion is reported to the principal.
+/// The component that checks at the API server that a resource is really gone, before its deletion is reported to the principal.
+/// It handles copies on a managed cluster, and originals on an autonomous one.
 pub(super) struct AbsentObjects {
     outbound: Arc<Outbound>,
     /// The resources that wait for their check, each with its last known state.

@@ -28,7 +28,8 @@ use crate::sync::other_namespaces::OtherCopy;
 /// The delays between attempts to read the cluster's identity at the start.
 const BACKOFF: Schedule = Schedule::between(Duration::from_millis(500), Duration::from_secs(2));
 
-/// The names and server URLs under which this cluster's own Argo CD knows the cluster.
+/// The names and server URLs that the cluster Secrets of an autonomous cluster's Argo CD give to that cluster itself. The
+/// in-cluster URL and URLs with credentials are left out.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct OwnNames {
     pub(super) names: BTreeSet<String>,
@@ -66,12 +67,13 @@ impl OwnNames {
 pub(super) struct ClusterDescriber {
     outbound: Arc<Outbound>,
     client: Client,
-    /// The UID of the namespace `kube-system`, which identifies this cluster. It stays unset if the agent may not read it.
+    /// The UID of the namespace `kube-system`, which identifies this cluster. It stays unset if that namespace is missing, or the
+    /// API server refuses to let the agent read it.
     cluster: OnceLock<String>,
     /// A random ID of this process, by which the principal tells replicas of the agent apart.
     instance: String,
-    /// For each kind, the newest change at the control plane that the agent has heard of. The agent reports these when it connects,
-    /// so that a principal which lags behind can catch up first.
+    /// For each kind, the resource version of the control plane's newest change, as the last event has named it. The agent
+    /// reports these when it connects, so that a principal which lags behind can catch up first.
     newest_changes: Mutex<BTreeMap<Kind, u64>>,
     /// The number of the last session that this process has tried to open.
     last_session: Mutex<u64>,
@@ -162,7 +164,8 @@ impl ClusterDescriber {
         claims.with_newest_changes(&self.newest_changes.lock())
     }
 
-    /// Returns true if the agent watches any copy of a resource of the control plane.
+    /// Returns true if the agent's informers have any copy of one of Argo CD's core kinds, such as an Application or an
+    /// AppProject. Copies of optional kinds, such as fleet-wide keys, do not count.
     fn has_copies(&self) -> bool {
         let stores = &self.outbound.reconciler.stores;
         Kind::of_argocd().any(|kind| stores.of(kind).all().iter().any(|object| object.source_uid().is_some()))

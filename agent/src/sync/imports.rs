@@ -11,7 +11,8 @@ use tiphys_sync::protocol::key_removal::is_export;
 
 /// Accounts for the space that other clusters' catalog exports take in this cluster's ConfigMaps.
 pub(super) struct Imports {
-    /// The most bytes that all exports together may have.
+    /// The most bytes that all exports together may have when a new one is admitted. Changes of those that the cluster has
+    /// already may exceed it by a quarter.
     limit: u64,
     /// The size of each ConfigMap as it was last admitted, or 0 if it was refused. The informer's store shows it only later.
     decided: Mutex<BTreeMap<String, u64>>,

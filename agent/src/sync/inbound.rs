@@ -67,7 +67,8 @@ impl SyncTopic {
         }
     }
 
-    /// Returns the local resource with the name that an event is about, even if it has another UID.
+    /// Returns the local resource with the name that an event is about, even if it has another UID. Returns `None` if the event
+    /// carries no resource, its namespace is not allowed, or the informer has none of that name.
     fn local_object(&self, event: &Event) -> Option<(Kind, Arc<Object>)> {
         let kind = Kind::from_target(&event.target)?;
         let Payload::Object(object) = &event.payload else { return None };
@@ -75,7 +76,8 @@ impl SyncTopic {
         Some((kind, self.outbound.reconciler.stores.of(kind).get(&key)?))
     }
 
-    /// Returns the local key for a resource of the control plane, or the refusal if its name or namespace is not allowed.
+    /// Returns the local key for a resource of the control plane. Returns a refusal if it has no name, or for an Application in a
+    /// namespace that is neither the agent's own nor among `--allowed-namespaces`.
     fn key(&self, kind: Kind, object: &Object) -> Result<ResourceKey, Outcome> {
         self.outbound
             .principal
@@ -422,8 +424,9 @@ impl SyncTopic {
         Ok(())
     }
 
-    /// Handles the deletion of an Application in a namespace that this agent may not write to. If the cluster has no copy, it
-    /// reports that, so that the deletion can finish at the control plane. Otherwise, or if it cannot tell, it returns `refused`.
+    /// Handles the deletion of an Application in a namespace that `--allowed-namespaces` does not include. If the cluster has no
+    /// copy, it reports that, so that the deletion can finish at the control plane. Otherwise, or if it cannot tell, it returns
+    /// `refused`.
     async fn confirm_absence(&self, incoming: &Object, refused: Outcome) -> Outcome {
         let key = incoming.key(Kind::Application);
         if key.name.is_empty() {

@@ -24,7 +24,8 @@ const WORKERS: usize = 8;
 /// it sees the changed AppProject.
 const DELAYS: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(5), Duration::from_secs(20)];
 
-/// Selects the Applications of a changed AppProject that need a refresh.
+/// Selects the Applications of a changed AppProject that need a refresh: those with a running sync, when a pause begins, or those
+/// that wait, when syncs are allowed again or the AppProject is closed or reopened.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Late {
     /// Selects the Applications that wait for a sync, and those whose conditions do not match the AppProject any more.
@@ -36,7 +37,8 @@ pub(super) enum Late {
 /// The component that refreshes "late" Applications, whose state does not reflect a change of their AppProject yet.
 pub(super) struct LateApplications {
     outbound: Arc<Outbound>,
-    /// The AppProjects that allow other syncs than before, and wait for the refreshes of their Applications.
+    /// The AppProjects whose Applications wait for refreshes, because more or fewer syncs are allowed than before. Despite the
+    /// name, this includes those that a pause has just blocked.
     opened: WorkQueue<ResourceKey, Late>,
 }
 

@@ -61,21 +61,28 @@ enum OnRecreate {
 /// The settings that decide which resources are exchanged with the principal, and how.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SyncSettings {
-    /// The namespaces besides the agent's own in which Applications are managed.
+    /// The namespaces besides the agent's own to which it may write Applications. They matter only with destination-based
+    /// mapping, and an empty list allows only the agent's own.
     pub allowed_namespaces: Vec<NamePattern>,
-    /// Applications keep the namespace that they have at the control plane.
+    /// If true, Applications keep the namespace that they have at the control plane, except that those in Argo CD's namespace
+    /// there go to the agent's own. If false, all go to the agent's own.
     pub destination_based_mapping: bool,
-    /// The agent creates the namespace of an Application if it is missing.
+    /// If true, the agent creates the namespace in which an Application object is to be stored, if it is missing. This is not
+    /// about the Application's destination namespace.
     pub create_namespaces: bool,
-    /// The rules for a resource that already exists with the name of an incoming one.
+    /// The rules for a resource that already exists with the name of an incoming one: whether an object of the cluster's own is
+    /// adopted, and whether the copy of an earlier original is recreated or updated in place.
     pub policy: Policy,
-    /// The operation that an Application gets when it is recreated after a local deletion.
+    /// The operation, such as a sync, that an Application gets when it is recreated after a local deletion. With `None`, it is
+    /// recreated without one.
     pub on_recreate: Option<serde_json::Value>,
-    /// If set, the agent watches only resources that match this label selector.
+    /// If set, the agent watches only resources that match this label selector. Fleet-wide keys and settings are exempt.
     pub label_selector: Option<String>,
-    /// The mean time between two resyncs. With `None`, the agent resyncs only when it connects.
+    /// The mean time between two resyncs that the agent starts with a Tiphys principal. With `None`, and with an argocd-agent
+    /// principal, it has no periodic ones, but still resyncs when it connects.
     pub resync_interval: Option<Duration>,
-    /// The shortest time between two updates that the agent sends for one Application.
+    /// The shortest time between two updates that the agent sends for one Application; of those in between, only the newest is
+    /// sent. With `None`, each is queued at once.
     pub buffer_interval: Option<Duration>,
 }
 

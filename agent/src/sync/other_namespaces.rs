@@ -60,8 +60,8 @@ impl OtherCopy {
     }
 }
 
-/// Lists the Applications of all namespaces, or returns an empty list if this agent may not do that. It asks for the permission
-/// first, which keeps refusals out of the cluster's audit log, because most agents lack it.
+/// Lists the metadata of the Applications in all namespaces, or returns an empty list if RBAC does not allow that. It asks for
+/// the permission first, which keeps refusals out of the cluster's audit log, because most agents lack it.
 async fn list_everywhere(client: &Client) -> kube::Result<Vec<Identity>> {
     let (group, _, _, resource) = Kind::Application.info().api;
     let attributes = ResourceAttributes {
@@ -81,7 +81,8 @@ async fn list_everywhere(client: &Client) -> kube::Result<Vec<Identity>> {
     Ok(listed)
 }
 
-/// The component that removes copies which destination-based mapping has left in other namespaces.
+/// The component that deletes the copies which this agent has left in other namespaces before destination-based mapping was
+/// switched off. Their workloads stay, and each copy stays until the agent's own namespace has one of the same original.
 pub(super) struct OtherNamespaces {
     outbound: Arc<Outbound>,
     client: Client,
@@ -132,8 +133,9 @@ impl OtherNamespaces {
         true
     }
 
-    /// Lists the copies of Applications in other namespaces. The list is empty for an agent that is autonomous, maps by
-    /// destination, or may not list them.
+    /// Lists the copies of Applications in other namespaces, including those made for other agents. The list is empty if this
+    /// agent is autonomous or maps by destination, or if the API server refuses the list. Waits while the API server is
+    /// unavailable.
     pub(super) async fn copies_elsewhere(&self) -> Vec<OtherCopy> {
         let namespaces = self.outbound.principal.namespaces();
         if self.outbound.principal.mode() == Mode::Autonomous || namespaces.are_kept() {

@@ -148,7 +148,7 @@ impl Outbound {
         self.put(kind, object, created);
     }
 
-    /// Drops the delayed update of a resource, if it has one.
+    /// Drops the update of a resource that the debouncer is holding back, if any. An update that is in the outbox already stays.
     pub(super) fn discard_pending(&self, key: &ResourceKey) {
         if let Some(debouncer) = &self.debouncer {
             debouncer.lock().discard_pending(key);
@@ -200,7 +200,8 @@ impl Outbound {
         self.principal.outbox().fill(|outbox| outbox.report_gone(key, Outgoing::Object(last), same_uid));
     }
 
-    /// Queues the status of an Application's copy, if it exists. With a `source_uid`, only a copy of that original is sent.
+    /// Queues the status of the Application at `key`. It does nothing for other kinds, or if the Application does not exist. With
+    /// a `source_uid`, only a copy of that original is sent.
     pub(super) fn send_status(&self, key: &ResourceKey, source_uid: Option<&SourceUid>) {
         let copy = self.reconciler.stores.of(key.kind).get(key);
         if key.kind == Kind::Application
@@ -239,7 +240,9 @@ impl Outbound {
         (is_same && is_visible).then_some(present)
     }
 
-    /// Returns a resource as the control plane should see it in an event of this `kind`.
+    /// Returns a resource as the control plane should see it in an event of this `kind`: without kubectl's last-applied
+    /// annotation, and for an argocd-agent principal without its operation. A status gets a condition if the API server keeps
+    /// refusing the desired state. Under destination-based mapping, an Application gets its namespace at the control plane.
     fn payload(&self, key: &ResourceKey, object: &Object, kind: &EventKind) -> Object {
         let mut payload = object.clone();
         if let Some(annotations) = &mut payload.metadata.annotations {

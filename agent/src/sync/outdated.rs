@@ -20,7 +20,8 @@ const PACE: Duration = Duration::from_millis(50);
 /// The delay before a copy is checked again that waits for Argo CD's settings or for the AppProjects.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The component that rewrites copies whose translation for this cluster is outdated.
+/// The component of a managed agent that rewrites copies which an earlier release has written differently, or which do not suit
+/// the present settings of this cluster's Argo CD. It needs no connection to the principal.
 pub(super) struct OutdatedCopies {
     outbound: Arc<Outbound>,
     outdated: WorkQueue<ResourceKey, ()>,

@@ -19,7 +19,8 @@ use crate::component::Component;
 /// Delay before a failed request to the API server is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// The component that restores overwritten resources from the backup in their annotation.
+/// The component that gives an autonomous cluster its own resources back, after copies have overwritten them while the agent ran
+/// in managed mode by mistake. It restores them from the backup in their annotation.
 pub(super) struct ReplacedObjects {
     outbound: Arc<Outbound>,
     replaced: WorkQueue<ResourceKey, ()>,

@@ -77,8 +77,8 @@ impl Component for ResourceWatch {
         futures::stream::iter(informers).for_each_concurrent(None, run).await;
     }
 
-    /// Waits for the first lists. A managed agent does not wait for kinds that it may not read, except Applications, because it
-    /// never deletes anything for being missing in a list.
+    /// Waits for the first lists of Argo CD's core kinds. A managed agent does not wait for kinds that RBAC forbids it to list,
+    /// except Applications, because it never deletes anything for being missing in a list.
     async fn ready(&self, waiting_for: WaitingFor<'_>) {
         let is_needed =
             |kind| self.outbound.principal.mode() == Mode::Autonomous || kind == Kind::Application;

@@ -41,7 +41,8 @@ impl Resync {
         LeafName { kind: key.kind, namespace, name: key.name.clone() }
     }
 
-    /// Returns the local key for a name in a hash tree, or `None` if this agent may not write to that namespace.
+    /// Returns the local key for a name in a hash tree. Returns `None` if the name is empty, or for an Application in a namespace
+    /// that is neither the agent's own nor among `--allowed-namespaces`.
     fn key_of(&self, name: &LeafName) -> Option<ResourceKey> {
         let namespace = match self.outbound.principal.mode() {
             Mode::Managed => name.namespace.as_str(),
@@ -111,7 +112,8 @@ impl Resync {
         originals
     }
 
-    /// Starts a resync with a Tiphys principal, by sending the root of the hash tree.
+    /// Starts a resync of the specs that the control plane owns, by sending a Tiphys principal the root of the hash tree of the
+    /// states that the agent has accepted.
     pub(super) fn start_resync(&self) {
         self.trees.clear();
         self.report(&exchange::summary(Scope::Spec, &self.tree(Scope::Spec)));

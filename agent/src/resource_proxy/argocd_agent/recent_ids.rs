@@ -11,7 +11,7 @@ const LONGEST: usize = 64;
 pub(super) struct RecentIds(VecDeque<String>);
 
 impl RecentIds {
-    /// Remembers an ID. Returns false if it was known.
+    /// Remembers an ID, and returns false if it was among the recent ones. An overlong ID always counts as new.
     pub(super) fn is_new(&mut self, name: &str) -> bool {
         if name.len() > LONGEST {
             return true;

@@ -26,7 +26,7 @@ use crate::connection::{Link, LogAndTerminalStreams};
 
 /// The most logs and terminals that are open at the same time. Further requests wait.
 const MAX_OPEN_STREAMS: usize = 128;
-/// The most requests that may wait. Further ones are dropped.
+/// The most requests for logs and terminals that may wait. Further ones are dropped without an answer.
 const MAX_WAITING_REQUESTS: usize = 64;
 /// The most bytes of output in one message to the principal.
 pub(super) const MAX_MESSAGE_BYTES: usize = 64 << 10;

@@ -32,7 +32,7 @@ use crate::connection::LogAndTerminalStreams;
 
 /// The most messages of one terminal that wait to be sent. A full queue slows down the reading of the output.
 const QUEUE: usize = 16;
-/// How long to wait for remaining output after the command's exit status.
+/// How long the agent goes on forwarding a command's output after its exit status, unless the socket closes earlier.
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Socket = WebSocketStream<TokioIo<Upgraded>>;
@@ -74,7 +74,7 @@ pub(super) async fn answer(
     .await
 }
 
-/// The side that ended the terminal.
+/// The side that ended a terminal: the command, with its result, or the principal, by ending its stream.
 enum EndedBy {
     Command(CommandResult),
     /// The principal ended the stream, so the command is stopped.

@@ -15,7 +15,7 @@ const STRATEGIC_PATCH: &str = "application/strategic-merge-patch+json";
 pub(super) const ALL_GROUPS: &str = "/apis";
 /// The name of the parameter in which the principal sends the content type of a patch.
 const PATCH_TYPE: &str = "content-type";
-/// The longest query string that is forwarded, in bytes.
+/// The longest query string that is forwarded, in bytes. A request with a longer one is refused.
 const QUERY: usize = 16 << 10;
 /// The characters that are percent-encoded in a query: all but letters, digits and `-._~`.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');

@@ -10,7 +10,8 @@ use crate::resource_proxy::template::TemplateKind;
 /// for all. A row without a subresource is about the object itself.
 type Row = (&'static str, &'static str, &'static str, &'static str, Answer);
 
-/// The answer of the policy to the requests that match a row.
+/// How the policy `managed` treats the requests that match a row: it allows them outright, or only if their object, or the owner
+/// of a new one, belongs to an Application. Some rows refuse them on autonomous clusters.
 #[derive(Clone, Copy)]
 enum Answer {
     Allowed,

@@ -4,7 +4,7 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 use tiphys_core::model::api_request::{ApiRequest, ResourcePath, Target};
 
-/// The most rules in an allow-list. Each request may be compared with all of them.
+/// The most rules in an allow-list, because each request may be compared with all of them. A longer list is invalid as a whole.
 const MAX_RULES: usize = 1000;
 
 /// A list of rules that allows each request which matches at least one of them. An empty list allows nothing.

@@ -18,12 +18,14 @@ use super::failed;
 use super::watermark::Watermark;
 use crate::sync::SyncTopic;
 
-/// The reason for which an Application cannot be edited at the moment.
+/// The reason for which the agent cannot apply a user's request, such as a sync, to an Application. After a temporary one, the
+/// principal repeats the event; after a permanent one, the agent normally refuses it.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Blocker {
     /// The obstacle will go away, so the principal should repeat the event.
     Temporary(&'static str),
-    /// The event is refused, unless the agent has accepted the principal's Application and has yet to create it here.
+    /// The Application is missing on this cluster, or has another UID. The event is refused, unless the agent has accepted the
+    /// principal's Application and has yet to create it here.
     Permanent(&'static str),
 }
 
@@ -147,8 +149,9 @@ impl SyncTopic {
         Some(refusal.clone())
     }
 
-    /// Returns a message for the user if the Application's AppProject is closed, and so allows no syncs. Argo CD itself notices
-    /// that only when it next compares the Application.
+    /// Returns a message for the user if the Application's AppProject, as the agent has accepted it from the control plane, is
+    /// closed: it allows no source repositories, and so no syncs. Argo CD itself notices that only when it next compares the
+    /// Application. Returns `None` for all other AppProjects, including the cluster's own.
     fn closed_project(&self, application: &Object) -> Option<String> {
         let name = project_of(application);
         let key = ResourceKey::new(Kind::AppProject, self.outbound.principal.namespaces().own(), name);
