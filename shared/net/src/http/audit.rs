@@ -25,14 +25,14 @@ const MAX_PATH_CHARS: usize = 1024;
 /// The audit record of one request. It is written to the log when it is dropped, so no request goes unlogged.
 #[derive(Debug)]
 pub struct AuditRecord {
-    /// The ID of the request, which is the same at both ends of the tunnel.
+    /// The ID of the request. For the resource proxy, it is the same at both ends of the tunnel.
     pub id: String,
     /// The name of the user who sent the request. It is empty if the caller is unknown.
     pub user: String,
     /// The name of the agent whose cluster the request is for. It is empty if the agent is unknown.
     pub agent: String,
     pub method: Method,
-    /// The Kubernetes verb of the request, such as `list`.
+    /// The Kubernetes verb of the request, such as `list`. It is empty unless the server that handles the request has set it.
     pub verb: &'static str,
     /// The path of the request's URL, without host and query.
     pub path: String,
@@ -62,7 +62,8 @@ pub async fn log(request: Request, next: Next) -> Response {
     response
 }
 
-/// How a request ended, as far as that is known yet.
+/// How a request has ended so far: abandoned, refused or answered. Each record begins as abandoned, and is logged so unless
+/// something else is recorded.
 #[derive(Debug)]
 enum Outcome {
     /// The request was dropped before it was answered.
@@ -100,7 +101,7 @@ impl AuditRecord {
         record
     }
 
-    /// Logs the start of a request that stays open.
+    /// Logs the start of a request that stays open, such as a watch or a terminal. Its end is still logged in a second line.
     pub fn log_start(&self) {
         let Self { id, user, agent, method, verb, path, .. } = self;
         tracing::info!(target: "audit", stage = "begin", id, user, agent, %method, verb, path);
@@ -126,7 +127,8 @@ impl AuditRecord {
         body::boxed(AuditedBody { body, record: Some(self) })
     }
 
-    /// Logs an upgraded connection that has ended. `outcome` has the number of bytes to the cluster, and from it.
+    /// Logs an upgraded connection that has ended. `outcome` has the number of bytes to the cluster, and from it. After an error,
+    /// the connection is logged as incomplete, with no bytes.
     pub fn finish_upgraded(mut self, outcome: Result<(u64, u64), std::io::Error>) {
         self.outcome =
             Outcome::Answered { status: StatusCode::SWITCHING_PROTOCOLS, complete: outcome.is_ok() };

@@ -103,7 +103,7 @@ pub struct Size {
     pub height: u16,
 }
 
-/// How a command in a container ended.
+/// How a command in a container ended: with success, with an exit code other than 0, or with an error that has no exit code.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CommandResult {
     Success,

@@ -53,8 +53,8 @@ fn find_in_lsof(fields: &str, local: SocketAddr, remote: SocketAddr) -> Option<u
     None
 }
 
-/// Returns true if the client runs as root or with the account of this process. Outside Linux, all clients on this host
-/// count.
+/// Returns true if the client is a process on this host that runs as root or with the account of this process. Returns false if
+/// its socket cannot be found, and for all connections with TLS. The version outside Linux accepts every client on this host.
 #[cfg(target_os = "linux")]
 pub(super) fn is_own(peer: &Peer) -> bool {
     let Some((client, server)) = peer.address.zip(peer.connected_to) else { return false };

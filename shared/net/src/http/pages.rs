@@ -23,12 +23,14 @@ use crate::transport::Peer;
 /// The size limit for the body of a request to these pages, in bytes.
 const MAX_BODY: usize = 4096;
 
-/// Which clients on this host may change something without a login.
+/// Which clients may change something without a login. Only those that connect over loopback qualify: in a pod all of them, and
+/// elsewhere only root and the account of this process.
 #[derive(Clone, Copy, Debug)]
 pub enum TrustedClients {
     /// All local clients are trusted. In a pod, the API server has authorised everyone who reaches the loopback address.
     Pod,
-    /// Only local clients that run as root, or with the same account as this process, are trusted.
+    /// Only local clients that run as root, or with the same account as this process, are trusted. Outside Linux, the account is
+    /// not checked.
     OwnAccount,
 }
 
@@ -45,7 +47,8 @@ impl TrustedClients {
     }
 }
 
-/// Applies the rules of this module to all pages of `router`: no caching, and changes only from trusted clients.
+/// Protects all pages of `router`: requests other than GET and HEAD are accepted only from `trusted` clients, and never from web
+/// pages. Reads stay open to everyone. It also limits the size of request bodies, and forbids caching.
 pub fn protect(router: Router, trusted: TrustedClients) -> Router {
     router.layer(from_fn_with_state(trusted, guard)).layer(DefaultBodyLimit::max(MAX_BODY))
 }
@@ -84,7 +87,8 @@ pub fn metrics(registry: Registry) -> Router {
     Router::new().route("/metrics", get(render)).with_state(registry)
 }
 
-/// Returns the route `/loglevel`, where GET shows the log levels and PUT changes them.
+/// Returns the route `/loglevel`, where GET shows the log levels and PUT changes them. It checks no permissions, so wrap it in
+/// `protect`.
 pub fn log_levels(levels: LevelControl) -> Router {
     let show = async |State(levels): State<LevelControl>| format!("{}\n", levels.current());
     let change = async |State(levels): State<LevelControl>, text: String| match levels.set(&text) {

@@ -17,7 +17,7 @@ use tokio::sync::Semaphore;
 
 /// The duration of a profile if the request has no `seconds` parameter.
 const DEFAULT_SECONDS: u64 = 30;
-/// The longest profile that a request may ask for.
+/// The longest profile that a request may ask for. A request for more is refused with status 400.
 const MAX_SECONDS: u64 = 120;
 /// How long after the end of the profile's duration the sampling process may take to finish.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(30);
@@ -30,7 +30,8 @@ const INDEX: &str = "\
 There are no other profiles.
 ";
 
-/// Returns the routes below `/debug/pprof`. Only one profile is taken at a time.
+/// Returns the routes below `/debug/pprof`, which offer only CPU profiles, and only on Linux. They check no permissions. While
+/// one profile is being taken, a request for another gets status 409.
 pub fn pages() -> Router {
     let missing = (StatusCode::NOT_FOUND, "not a Go program: only /debug/pprof/profile is available\n");
     Router::new()

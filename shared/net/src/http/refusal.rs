@@ -8,7 +8,8 @@ use tiphys_core::model::api_request::Invalid;
 
 use crate::body::{self, Body};
 
-/// The reason why the resource proxy refuses a request, from which the response is made.
+/// An error with which principal or agent answer a request that they should have forwarded, as to an API server or the runner. It
+/// covers refusals by a policy, bad requests, and failures such as a server that cannot be reached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
     pub code: StatusCode,

@@ -39,12 +39,12 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub type BoxedService = BoxCloneService<Request<Incoming>, Response<Body>, Infallible>;
 
-/// A port that is open, but not served yet.
+/// A bound TCP port, with the settings by which `serve` answers HTTP/1 and HTTP/2 on it. Nothing is served before that call.
 pub struct HttpServer {
     pub listener: TcpListener,
     /// The TLS configuration of the port, or `None` to serve plaintext.
     pub tls: Option<ServerTls>,
-    /// The limit of open connections. Further connections are closed at once.
+    /// The limit of open connections. Further ones are closed without a response, after their TLS handshake if the port has TLS.
     pub max_connections: usize,
     /// A callback that is told about each connection that fails before it is served.
     pub on_failure: Option<OnFailure>,
@@ -63,7 +63,8 @@ pub enum HeaderCase {
     Title,
 }
 
-/// Whether HTTP/2 clients may use extended CONNECT (RFC 8441), which carries upgrades through a tunnel.
+/// Whether HTTP/2 clients may use extended CONNECT (RFC 8441), which carries upgrades through a tunnel. It is allowed on the
+/// streams of `serve_stream`, and refused on ports.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ExtendedConnect {
     Allowed,
@@ -83,7 +84,8 @@ impl HttpServer {
         }
     }
 
-    /// Answers requests with `service` until `stop`. Each request has its [`transport::Peer`] as an extension.
+    /// Answers requests with `service` until `stop`, and then gives running requests two seconds to finish. Each request has its
+    /// [`transport::Peer`] as an extension.
     pub async fn serve<S, B>(self, service: S, stop: &CancellationToken)
     where
         S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible> + Clone + Send + 'static,

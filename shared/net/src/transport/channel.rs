@@ -12,7 +12,8 @@ use tower::{Service, ServiceExt as _};
 
 use super::error::Error;
 
-/// A connection to a principal, over which gRPC clients make their calls. Clones share the connection.
+/// The means by which gRPC clients make their calls to a principal. Over HTTP/2 it is one connection, which clones share and
+/// which is not reopened when it breaks. Over WebSocket, each call has a connection of its own.
 #[derive(Clone, Debug)]
 pub struct Channel {
     service: BoxCloneSyncService<Request<Body>, Response<Body>, StdError>,

@@ -20,9 +20,9 @@ use super::dial::DialOptions;
 use super::error::{CONNECTING, Error};
 use super::{Stream, bus, proxy};
 
-/// The TCP user timeout of a WebSocket: the kernel closes the connection if sent data stays unacknowledged for this long, as
-/// after a NAT has forgotten the connection. The WebSocket's own keepalive must wait longer, because answers to its pings
-/// queue behind whole messages.
+/// The TCP user timeout of a WebSocket that does not go through a proxy: the kernel closes the connection if sent data stays
+/// unacknowledged for this long, as after a NAT has forgotten the connection. The WebSocket's own keepalive must wait longer,
+/// because answers to its pings queue behind whole messages.
 #[cfg(target_os = "linux")]
 const TCP_USER_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(7);
 

@@ -27,7 +27,7 @@ use super::tunnel::ByteStream;
 /// The client of a connection. Every request on the connection has it as an extension.
 #[derive(Clone, Debug, Default)]
 pub struct Peer {
-    /// The client's address, or `None` if the client has connected through the bus.
+    /// The client's address, or `None` if it has come through the NATS broker, or on a stream that was passed to `serve_stream`.
     pub address: Option<SocketAddr>,
     /// The local address that the client has connected to. It is `None` for connections with TLS.
     pub connected_to: Option<SocketAddr>,
@@ -36,8 +36,9 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// Returns true if the client is on this host: both ends of the connection are loopback addresses. The client's address
-    /// alone is not enough, because the sidecars of service meshes connect from loopback, too, but to the pod's address.
+    /// Returns true if the client is on this host: both ends of the connection are loopback addresses. It is always false with
+    /// TLS, where the local address is not recorded. The client's address alone is not enough, because the sidecars of service
+    /// meshes connect from loopback, too, but to the pod's address.
     pub fn is_same_host(&self) -> bool {
         let is_loopback = |address: Option<SocketAddr>| {
             address.is_some_and(|address| address.ip().to_canonical().is_loopback())
@@ -46,7 +47,8 @@ impl Peer {
     }
 }
 
-/// An accepted connection. It fails as soon as its client certificate is revoked.
+/// An accepted connection over TCP or through the NATS broker, after its TLS handshake if the port has TLS. Its reads and writes
+/// fail as soon as its client certificate is revoked.
 #[derive(Debug)]
 pub struct Connection {
     stream: Stream,
@@ -108,8 +110,8 @@ impl Connection {
         }
     }
 
-    /// Makes the connection disconnect a peer that sends HTTP/2 pings more often than `min_interval` allows. Must be called
-    /// before the connection is served, because the frames are parsed from the first byte.
+    /// Makes the connection disconnect a peer that keeps sending HTTP/2 pings more often than `min_interval` allows; `None`
+    /// allows any rate. Must be called before the connection is served, because the frames are parsed from the first byte.
     pub(super) fn limit_pings(self, min_interval: Option<Duration>) -> Self {
         Self { pings: min_interval.map(|interval| Box::new(PingLimiter::new(interval))), ..self }
     }

@@ -38,14 +38,16 @@ pub struct DialOptions {
     pub websocket: bool,
     /// The HTTP proxy to connect through, or `None` to connect directly.
     pub proxy: Option<Proxy>,
-    /// The NATS broker to connect through, instead of TCP and the proxy. `host` is then only the name in the certificate.
+    /// The NATS broker to connect through, or `None` to use TCP. With a broker, `proxy` is ignored, and `host` is only the name
+    /// in the server's certificate.
     pub bus: Option<Bus>,
     /// The time allowed for connecting, including the proxy and TLS, until the server has sent its first HTTP/2 frame.
     pub connect_timeout: Duration,
     /// How long an attempt may stay unanswered before another one starts beside it. Another server at the same address may
     /// answer that one.
     pub attempt_interval: Duration,
-    /// The most attempts to connect that are made within `connect_timeout`.
+    /// The most attempts to connect that are made within `connect_timeout`, which they share. They may overlap, and the first
+    /// that succeeds is used.
     pub attempts: usize,
     /// The interval of pings, or `None` for no pings. Pings are sent only during calls, because argocd-agent's
     /// principal closes connections that have pings but no calls.
@@ -58,7 +60,7 @@ pub struct DialOptions {
     pub connection_window: Option<u32>,
     /// The largest HTTP/2 frame that is accepted, in bytes, or `None` for the library's default.
     pub max_frame_size: Option<u32>,
-    /// How many requests may wait to be sent over the HTTP/2 connection.
+    /// How many requests may wait to be sent over the HTTP/2 connection. Further callers wait for room.
     pub queue: usize,
 }
 

@@ -97,7 +97,8 @@ pub enum Error {
     Bus(#[from] bus::Error),
 }
 
-/// The thing that must change before a retry can succeed. `Time` means that waiting is enough.
+/// The thing that must change before a retry can succeed: only time must pass; or a certificate or a permission at the NATS
+/// broker must change, which needs no restart; or the configuration of either side must.
 #[derive(PartialEq, Eq)]
 enum Remedy {
     Time,

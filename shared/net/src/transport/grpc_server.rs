@@ -29,7 +29,8 @@ pub struct Keepalive {
 pub const KEEPALIVE: Keepalive =
     Keepalive { interval: Duration::from_secs(30), timeout: Duration::from_secs(20) };
 
-/// The limit of concurrent calls on the connection of a peer that is not authenticated.
+/// The limit of concurrent calls on a connection of `serve_grpc_briefly`, whose peer has no client certificate yet. The
+/// connections of `serve_grpc` do not have this limit.
 const MAX_UNAUTHENTICATED_CALLS: u32 = 4;
 
 /// Serves gRPC on the incoming connections until `stop`, and then waits for the open calls to end. Each request has its

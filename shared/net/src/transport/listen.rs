@@ -43,8 +43,8 @@ pub struct Limits {
     pub handshake_timeout: Duration,
     /// The limit of concurrent handshakes. Further connections wait in the kernel's queue.
     pub max_handshakes: usize,
-    /// Peers that keep sending HTTP/2 pings at shorter intervals are disconnected with `too_many_pings`. `None` allows any
-    /// rate.
+    /// Peers that keep sending HTTP/2 pings at shorter intervals are disconnected with `too_many_pings`. `None` allows any rate.
+    /// WebSockets, and peers that request their first certificate, are not limited.
     pub min_ping_interval: Option<Duration>,
     /// A callback that can count failed connections in metrics. They are logged whether or not it is set.
     pub on_failure: Option<OnFailure>,
@@ -194,8 +194,8 @@ impl Incoming {
         Self { bus: Some(bus), ..self }
     }
 
-    /// Sends connections of peers that request their first certificate to `enrolments`. They are closed if the channel
-    /// is full.
+    /// Sends connections of peers that request their first certificate to `enrolments`, so that `next` does not return them. They
+    /// are closed if the channel is full.
     pub fn with_enrolments(self, enrolments: mpsc::Sender<Connection>) -> Self {
         Self { enrolments: Some(enrolments), ..self }
     }
@@ -282,7 +282,7 @@ impl Incoming {
         None
     }
 
-    /// Reports a connection that is closed because too many are open.
+    /// Logs a connection as turned away because too many are open, and tells `on_failure`. The caller closes it, by dropping it.
     pub fn turn_away(&self, connection: &Connection) {
         self.report(connection.peer().address, HandshakeError::TooMany);
     }

@@ -36,7 +36,8 @@ use super::Stream;
 use crate::body::Body;
 use crate::headers;
 
-/// The limit of concurrent requests in one tunnel.
+/// The limit of concurrent requests in one tunnel, or for each agent in a tunnel between principals. Senders keep to it by
+/// calling `Requester::reserve`.
 pub const MAX_REQUESTS: usize = 2048;
 /// The flow-control window of the gRPC connection that carries a tunnel, in bytes. It allows 1 Gbit/s at a latency of 130 ms.
 ///
@@ -59,7 +60,8 @@ const SEND_BUFFER: usize = 512 << 10;
 /// resource proxy has for its clients, because the proxy adds headers.
 const MAX_HEADER_LIST: u32 = 128 << 10;
 
-/// The principal's end of the tunnel, which sends requests. Clones share the tunnel.
+/// The end of a tunnel that sends requests. Usually that is the principal's end of the tunnel to an agent; principals also use it
+/// to reach each other, and agents to reach their runner. Clones share the tunnel.
 #[derive(Clone, Debug)]
 pub struct Requester {
     sender: SendRequest<Body>,
@@ -72,8 +74,9 @@ pub struct Requester {
 /// The permit for one request in a tunnel. Hold it until the response has been forwarded.
 pub type RequestPermit = OwnedSemaphorePermit;
 
-/// Opens the principal's end of a tunnel. The returned future drives it: it must be polled, and completes when the tunnel
-/// ends. With `ping_interval`, it also ends if the other end does not answer a ping within that time.
+/// Opens the end of a tunnel that sends requests, as an HTTP/2 client over `io`. The returned future drives it: it must be
+/// polled, and completes when the tunnel ends. With `ping_interval`, it also ends if the other end does not answer a ping within
+/// that time.
 pub async fn open(
     io: Box<dyn Stream>,
     ping_interval: Option<Duration>,
@@ -118,7 +121,8 @@ impl Requester {
         Arc::clone(&self.slots).try_acquire_owned().ok()
     }
 
-    /// Sends a request and waits for the head of its answer.
+    /// Sends a request and waits for the head of its answer, without a timeout. It takes no permit: to keep to the limit of
+    /// concurrent requests, the caller must hold one from `reserve`.
     ///
     /// # Errors
     /// If the tunnel breaks, or the other end resets the request.

@@ -247,7 +247,8 @@ impl Connection {
         self.client.flush().await.map_err(lost)
     }
 
-    /// Waits for an error of the connection, after which messages may have been lost. This is cancel safe.
+    /// Waits until the connection is lost, or the broker reports an error such as a missing permission, and returns that error.
+    /// Messages may have been lost then. This is cancel safe.
     pub(super) async fn fault(&mut self) -> Error {
         self.faults.recv().await.unwrap_or(Error::Lost(None))
     }

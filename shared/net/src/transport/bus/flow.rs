@@ -21,7 +21,8 @@ const MIN_COST: usize = 512;
 /// messages.
 pub(super) const MAX_MESSAGES: usize = 2 * WINDOW as usize / MIN_COST;
 
-/// A way in which the messages that arrive for a stream break its protocol.
+/// A way in which the messages that arrive for a stream break its protocol: a chunk is missing, a message is malformed, or the
+/// sender has exceeded its window. Each ends the stream, because no chunk is ever sent again.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
     #[error("chunk {got} came instead of chunk {expected}")]
@@ -32,7 +33,8 @@ pub enum Violation {
     Overrun,
 }
 
-/// The meaning of a valid message from the other side.
+/// The meaning of a valid message from the other side: the next chunk of data, an acknowledgement that makes room in this side's
+/// window, or the end of the other side's data.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Received {
     /// The next chunk of the stream's data, which is never empty.

@@ -25,14 +25,16 @@ const BACKOFF: Schedule = Schedule::between(Duration::from_millis(100), Duration
 /// The name under which the principal appears in the broker's list of connections.
 const CLIENT_NAME: &str = "principal";
 
-/// Receives agents' requests for streams until it is dropped. It connects again whenever the broker is lost.
+/// The principal's subscription at the NATS broker, which receives agents' requests for streams until it is dropped. It connects
+/// again whenever the broker is lost.
 pub struct Listener {
     bus: Bus,
     requests: mpsc::Receiver<Subjects>,
     _task: AbortOnDropHandle<()>,
 }
 
-/// An agent's request for a stream.
+/// An agent's request to open a byte stream through the NATS broker. The principal has not authenticated the agent yet: TLS and
+/// the login follow inside the stream.
 pub(in crate::transport) struct Request {
     bus: Bus,
     subjects: Subjects,

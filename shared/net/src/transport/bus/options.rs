@@ -57,7 +57,8 @@ impl BusOptions {
         Ok(Some(bus))
     }
 
-    /// Validates the options like [`Self::check`], but takes those that are not given from `other`.
+    /// Validates the options like [`Self::check`], but takes each one that is not given here from `other`, and also the agent's
+    /// name in the subjects. Returns `None` if no server results.
     ///
     /// # Errors
     /// If an address is invalid, or the credentials would cross a network unencrypted.

@@ -14,8 +14,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 use tokio_util::sync::PollSender;
 
-/// How many chunks may wait between a tunnel and its gRPC connection. The queue is short, because waiting chunks delay all
-/// later ones.
+/// How many chunks may wait between a byte stream and the gRPC connection or NATS broker that carries it. A full queue makes the
+/// writer wait. It is short, because waiting chunks delay all later ones.
 pub const QUEUE: usize = 4;
 /// The largest chunk that is sent, in bytes. An HTTP/2 frame of the tunnel, including its header, fits into one.
 const MAX_CHUNK: usize = 48 << 10;

@@ -38,7 +38,7 @@ use crate::transport::{Connection, HandshakeError, HandshakeFailure, Keepalive, 
 
 /// The time that a client has to send the headers of its handshake request.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long running calls may continue after the principal was told to stop.
+/// How long running calls may continue after the principal was told to stop. Then their connections are dropped.
 const GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// The size limit of a received message, in bytes, for methods that have no limit of their own. It equals gRPC's default.
 const DEFAULT_MAX_MESSAGE: usize = 4 << 20;

@@ -37,7 +37,8 @@ const BUFFER_SIZE: usize = 16 << 10;
 /// allows 123 bytes.
 const MAX_CLOSE_REASON: usize = 120;
 
-/// Why a call ended early.
+/// The reason why a gRPC call over WebSocket ended early: the connection was closed, broke or fell silent, the other side
+/// violated the protocol, or this side could not send its own messages.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CallError {
     #[error("the other side closed the websocket{0}")]
