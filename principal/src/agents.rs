@@ -51,7 +51,8 @@ const MAX_VERSION_LENGTH: usize = 64;
 /// slow for ever.
 const LAG_SHOWN_FOR: Duration = Duration::from_mins(5);
 
-/// An agent that has connected since this process started. Its outbox is kept between sessions.
+/// An agent that has connected since this process started, to this principal or to another one that has reported it. It stays
+/// after the agent has disconnected, and its outbox is kept between sessions.
 #[derive(Debug)]
 pub(crate) struct Agent {
     pub(crate) name: AgentName,
@@ -146,13 +147,14 @@ impl Agent {
         self.features.lock().as_ref().is_some_and(|features| features.has(feature))
     }
 
-    /// Returns true if the agent understands resources of this kind. Otherwise it must be sent no event about them.
+    /// Returns true if the features of the agent's last session cover this kind. Otherwise it must be sent no event about it.
     pub(crate) fn knows(&self, kind: Kind) -> bool {
         let none = Features::default();
         self.features.lock().as_ref().unwrap_or(&none).knows(kind)
     }
 
-    /// Returns true if the agent's cluster receives copies of the control plane's resources of this kind.
+    /// Returns true if the agent's cluster receives copies of the control plane's resources of this kind. The agent must support
+    /// the kind. An autonomous agent receives only fleet maps.
     pub(crate) fn gets(&self, kind: Kind) -> bool {
         kind.mode_at(self.mode) == Mode::Managed && self.knows(kind)
     }
@@ -205,21 +207,23 @@ pub struct AgentStatus {
     pub connected_since: Option<Timestamp>,
     /// When the agent's last session ended, or `None` while it is connected.
     pub disconnected_since: Option<Timestamp>,
-    /// The number of changes that the agent has not acknowledged yet.
+    /// The number of changes in this principal's outbox that the agent has not acknowledged yet, including unsent ones.
     pub outbox: usize,
-    /// The age of the oldest change that the agent has not acknowledged.
+    /// The age of the oldest change in this principal's outbox that the agent has not acknowledged, or zero if there is none.
     pub behind: Duration,
-    /// How long the agent took to acknowledge its last change, or `None` if that was more than five minutes ago.
+    /// How long the agent took to acknowledge its last change, or `None` if it has acknowledged none here within five minutes.
     pub lag: Option<Duration>,
     /// The version of the agent's software. It is empty if the agent has not logged in since this process started.
     pub version: String,
-    /// When the client certificate of the agent's last login expires.
+    /// When the client certificate of the agent's last login here expires, or `None` if it had none or has not logged in here.
     pub certificate_expiry: Option<Timestamp>,
-    /// When the client certificate of the agent's last login [should be renewed](Certificate::due).
+    /// When the client certificate of the agent's last login [should be renewed](Certificate::due). It is `None` without one, and
+    /// also for a short-lived one from SPIRE, which needs no alert.
     pub certificate_due: Option<Timestamp>,
     /// Whether the agent acknowledges changes promptly. If it is connected to another principal, that one reports this.
     pub(crate) delivery: Delivery,
-    /// The agent's explanation of why it cannot use its cluster's API server.
+    /// The agent's explanation of why it cannot use its cluster's API server or, on a machine without Kubernetes, its runner. It
+    /// is `None` if the agent reports no problem, or is disconnected.
     pub cluster_problem: Option<String>,
 }
 
@@ -229,11 +233,11 @@ fn is_short_svid(certificate: &Certificate) -> bool {
     certificate.has_spiffe_id() && certificate.lifetime() <= Duration::from_hours(48)
 }
 
-/// Details of an agent's last login.
+/// The software version and the client certificate with which an agent last logged in at this principal.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Login {
     pub(crate) version: String,
-    /// The client certificate.
+    /// The client certificate, or `None` if the connection had none.
     pub(crate) certificate: Option<Arc<Certificate>>,
 }
 
@@ -246,7 +250,8 @@ impl Login {
     }
 }
 
-/// All agents that have connected since this process started.
+/// All agents that have connected since this process started, to this principal or to another one that has reported them. They
+/// stay after they have disconnected.
 #[derive(Debug, Default)]
 pub(crate) struct Agents {
     agents: Mutex<BTreeMap<AgentName, Arc<Agent>>>,

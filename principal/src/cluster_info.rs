@@ -46,7 +46,8 @@ pub struct ClusterViewConfig {
     pub compression: Compression,
 }
 
-/// The agents whose entries have to be written, and their last counts.
+/// The pending updates of Argo CD's cluster view in Redis: the agents whose entries have to be written, and the numbers of
+/// Applications, APIs and resources that each has last reported.
 #[derive(Debug, Default)]
 pub(crate) struct ClusterView {
     marked: Mutex<BTreeSet<AgentName>>,
@@ -105,7 +106,8 @@ impl ClusterInfoTopic {
         }
     }
 
-    /// Stores the problem that the agent reports, or that it has none. Warns if the agent had no problem before.
+    /// Stores why the agent cannot use its API server or, on a machine without Kubernetes, its runner, or that it can. Warns if
+    /// the agent had no problem before, and has its entry in Argo CD's cluster view written again.
     fn set_health(&self, Health { problem }: Health) {
         let problem = problem.as_deref().map(shortened);
         let former = self.health.replace_problem(problem.clone());
@@ -273,7 +275,7 @@ impl ClusterViewWriter {
     }
 }
 
-/// The state of an agent's connection to this principal.
+/// The state of an agent's connection to this principal: not seen since this process started, ended, or open since a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Connection {
     /// The agent has not connected since this process started.

@@ -30,8 +30,8 @@ pub(crate) struct ResourceChange<'a> {
 /// A callback with which a component tells the readiness check why it is not ready yet.
 pub(crate) type WaitingFor<'a> = &'a (dyn Fn(&str) + Sync);
 
-/// The place of a component on the way of a change. Components become ready, and are told of changes, stage by stage,
-/// so each can rely on those of earlier stages.
+/// The place of a component on the way of a change: it reads, records, holds back, or acts, in this order. Components become
+/// ready, and are told of changes, stage by stage, so each can rely on those of earlier stages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Stage {
     /// Reads which resources, clusters and agents exist.
@@ -83,7 +83,8 @@ pub(crate) trait Component: Any + Send + Sync {
     /// true if the messages about this Application were dropped until now, because the rollout had no spec for it yet.
     fn on_hold(&self, _agent: &AgentName, _application: &ResourceKey, _was_withheld: bool) {}
 
-    /// Is called when an agent has been accepted, before its event stream starts.
+    /// Is called when an agent has been accepted, before its event stream starts. `claims` is the agent's description of its
+    /// cluster, and is empty for an agent that sends none, such as argocd-agent.
     fn on_connect(&self, _session: &SessionHandle, _claims: &ClusterClaims) {}
 
     /// Is called shortly after an agent's event stream has ended, unless a newer session had replaced it. The agent may

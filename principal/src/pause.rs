@@ -74,7 +74,8 @@ struct Log {
     relevant: Vec<Record>,
 }
 
-/// The component that watches the log of commands, and applies it to all agents.
+/// The component that watches the log of operators' commands to pause, resume and shut down agents. It computes each agent's
+/// pauses, holds its outbox during them, and tells the agent.
 pub(crate) struct PauseController {
     maps: Api<ConfigMap>,
     log: RwLock<Log>,
@@ -100,7 +101,8 @@ impl Component for PauseController {
         self.follow_log().await;
     }
 
-    /// Waits until the log has been read. Otherwise a restart of the principal would resume a paused fleet.
+    /// Waits until the log has been read. Otherwise a restart of the principal would resume a paused fleet. If the principal
+    /// lacks the permission to list the log, it starts without it.
     async fn ready(&self, waiting_for: WaitingFor<'_>) {
         self.status.ready(waiting_for).await;
     }
@@ -344,7 +346,8 @@ impl PauseController {
         }
     }
 
-    /// Holds the agent's outbox while the agent is paused, and releases it otherwise.
+    /// Holds the agent's outbox while the agent is paused, and releases it otherwise. AppProjects are never held, because they
+    /// carry the deny sync windows.
     ///
     /// An agent that has just connected may have a pause of its own. So its outbox is also held until it has
     /// acknowledged its pauses, or until this is called after [`ANSWER_TIMEOUT`].

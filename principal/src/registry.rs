@@ -171,8 +171,8 @@ impl AgentRegistry {
         self.entry(agent).cluster
     }
 
-    /// Returns true if the agent has a cluster Secret, was ever accepted, or is connected. A destination that names
-    /// such an agent is not a typing error.
+    /// Returns true if the agent has a cluster Secret, is connected, or was once accepted and not forgotten since, as it is after
+    /// its last Secret is deleted. A destination that names such an agent is not a typing error.
     pub(crate) fn is_known(&self, agent: &AgentName) -> bool {
         self.clusters.has(agent) || self.entry(agent).accepted || self.agents.get_connected(agent).is_some()
     }

@@ -102,8 +102,9 @@ impl Component for Rollouts {
         self.follow(all).await;
     }
 
-    /// Waits until the rollouts and their records have been read. Otherwise a restart of the principal would send the
-    /// newest specs to all clusters at once.
+    /// Waits until the rollouts and their records have been read. Otherwise a restart of the principal would send the newest
+    /// specs to all clusters at once. It does not wait if their CRDs are missing, or the principal lacks the permission to list
+    /// them.
     async fn ready(&self, waiting_for: WaitingFor<'_>) {
         self.wait_until_read(waiting_for).await;
     }

@@ -47,7 +47,8 @@ use crate::agents::{Agent, SessionHandle};
 use crate::component::Component;
 use crate::routing::cluster_references::ClusterNames;
 
-/// The parts that a session uses to synchronise resources.
+/// The component that gives each new session its `SyncTopic`, which exchanges Argo CD's resources with the agent. It has the
+/// parts that the topics of all sessions share, and no task of its own.
 struct Synchronizer {
     inventory: Arc<Inventory>,
     removals: Arc<Removals>,
@@ -87,7 +88,8 @@ struct SyncTopic {
     is_first: bool,
 }
 
-/// The synchronisation's state about one agent, which is kept between its connections.
+/// The synchronisation's state about one agent. It is kept in memory between the agent's connections, and is lost when the
+/// principal restarts or the agent changes its mode.
 #[derive(Debug, Default)]
 pub(crate) struct SyncState {
     /// The hash trees of the agent's resources, for the resync in progress.

@@ -184,7 +184,8 @@ impl Topology {
         text.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default()
     }
 
-    /// Writes a snapshot of an agent's edges to Redis.
+    /// Writes a snapshot of an agent's edges to Redis, where it expires after a week. Does nothing without Redis, and does not
+    /// retry after a failure.
     async fn store(&self, agent: &AgentName, edges: &Edges) {
         let Some(redis) = &self.redis else { return };
         let _permit = self.redis_permits.acquire().await;

@@ -11,7 +11,8 @@ use tonic::{Code, Request, Status};
 pub(crate) struct Authenticator {
     pub(crate) issuer: Issuer,
     pub(crate) rule: AuthRule,
-    /// A client certificate must name the agent even if the authentication method does not use certificates.
+    /// If a client certificate is sent, its common name must be the agent's name, even if the authentication method does not use
+    /// certificates. A request without one passes. With mTLS, the name is always checked and this has no effect.
     pub(crate) match_subject: bool,
     /// The metric that counts refused requests, by cause.
     pub(crate) refusals: IntCounterVec,

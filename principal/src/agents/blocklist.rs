@@ -66,7 +66,7 @@ pub(crate) fn describe(registry: &impl Register) -> Result<(), Error> {
 /// API server is unavailable, the last known blocklist is used. `rule` is `--auth`, which names the agent of a certificate.
 ///
 /// # Errors
-/// The blocklist cannot be read. No agent may connect without it.
+/// The blocklist cannot be read. No agent may connect without it. A missing ConfigMap is no error, but an empty blocklist.
 pub async fn follow(
     client: Client,
     namespace: &str,

@@ -111,7 +111,7 @@ impl AgentEventRecorder {
         self.0.record(about, Event::normal("DestinationIgnored", "Synchronize", &note));
     }
 
-    /// Records that the destination of an Application is not the cluster of any agent.
+    /// Records on an Application that its destination is invalid, or no longer leads to the agent that keeps its copy.
     pub(crate) fn leads_nowhere(&self, application: &Object, why: &str) {
         let note = format!(
             "{why}; what it has deployed is kept, and no change is sent until the destination is corrected"

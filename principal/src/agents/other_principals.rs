@@ -75,8 +75,8 @@ impl Agents {
         self.principals.running.store(others, Ordering::Relaxed);
     }
 
-    /// Returns true if no connected principal has a lower address than this one. This picks one principal for the work
-    /// that only one of them should do.
+    /// Returns true if no connected principal has a lower address than this one, and always without `--peer-host`. This picks one
+    /// principal for the work that only one of them should do. Principals that cannot reach each other may each get true.
     pub(crate) fn has_lowest_address(&self) -> bool {
         let others = self.principals.connections.lock();
         self.own_address.get().is_none_or(|own| others.iter().all(|other| other.address >= *own))
@@ -113,7 +113,8 @@ impl Agents {
         elsewhere.into_iter().chain(self.own_dormant()).collect()
     }
 
-    /// Sends a GET request to the operator API of each other principal, and returns their answers.
+    /// Sends a GET request to the operator API of each other principal that this one is connected to, and returns their answers.
+    /// One that runs but is not connected is left out without an error.
     ///
     /// # Errors
     /// [`NoAnswer`] names the first principal that gives no usable answer.

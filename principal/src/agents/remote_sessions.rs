@@ -17,7 +17,8 @@ use super::session::opens_tunnel;
 use super::{Agent, Agents};
 use crate::agents::roster::{AgentState, Dormant};
 
-/// One line of the stream in which a principal tells the others about its agents.
+/// One line of the stream in which a principal tells the others about its agents: about a session, a tunnel, or an agent that has
+/// shut down and waits for the end of the shutdown.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Report {

@@ -11,10 +11,11 @@ use tiphys_sync::pause::{Command, Record};
 
 use super::{Agent, AgentStatus};
 
-/// An agent that never had a cluster Secret is listed for this long after its last session.
+/// An agent that never had a cluster Secret is listed for this long after its last session, or longer if it has Applications.
 const LISTED_WITHOUT_SECRET: Duration = Duration::from_hours(24);
 
-/// Whether an agent keeps up with its changes, judged by how long the oldest one has waited for an acknowledgement.
+/// Whether an agent keeps up with its changes, judged by how long the oldest one has waited for an acknowledgement. It is slow
+/// from ten seconds on, and stuck from five minutes on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Delivery {
@@ -35,7 +36,7 @@ impl Delivery {
     }
 }
 
-/// An agent that waits for the end of a shutdown.
+/// An agent that an operator has shut down. It has no session, and waits in a long poll for the end of the shutdown.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Dormant {
     /// The number of the agent's long-polling requests that are open at this principal.
@@ -61,8 +62,8 @@ pub(crate) struct ListedAgent {
 impl ListedAgent {
     /// Returns the word for the agent's state.
     ///
-    /// A disconnected agent is `refused`, else `dormant` if it has shut down, else `away`. A connected one is `unreachable`
-    /// if it cannot use its API server, because its other reports are then outdated. Otherwise, during a pause, it is
+    /// A disconnected agent is `refused`, else `dormant` if it has shut down, else `away`. A connected one is `unreachable` if it
+    /// cannot use its API server or runner, because its other reports are then outdated. Otherwise, during a pause, it is
     /// `pausing`, `paused`, `held`, `advisory` or `dormant`, however long its changes have waited. Without a pause, or if it
     /// has opted out, it is `connected`, `slow` or `stuck`.
     pub(crate) fn state(&self) -> &'static str {

@@ -133,7 +133,7 @@ pub(super) struct ActiveSession {
 pub(crate) struct SessionHealth(Arc<Mutex<Health>>);
 
 impl SessionHealth {
-    /// Records the problem that the agent reports, or that it has none. Returns the problem that it had before.
+    /// Records why the agent cannot use its API server or runner, or with `None` that it can. Returns the former problem.
     pub(crate) fn replace_problem(&self, problem: Option<String>) -> Option<String> {
         std::mem::replace(&mut self.0.lock().problem, problem)
     }
@@ -149,7 +149,7 @@ struct Tunnel {
     cancel: CancellationToken,
 }
 
-/// Why an agent's cluster cannot be reached.
+/// Why there is no tunnel to an agent's cluster: the agent is disconnected, or is connected but has opened none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Unavailable {
     Disconnected {
@@ -160,8 +160,8 @@ pub(crate) enum Unavailable {
     NoTunnel,
 }
 
-/// One open session, held by the task that serves the agent's event stream. `cancel` is cancelled when a newer session
-/// replaces this one.
+/// One open session, held by the task that serves the agent's event stream. `cancel` is cancelled when a newer session, here or
+/// at another principal, replaces this one, when the agent is to move to another principal, and when this principal stops.
 #[derive(Debug)]
 pub(crate) struct SessionHandle {
     pub(crate) agent: Arc<Agent>,
@@ -211,8 +211,8 @@ impl Agent {
         self.session.lock().ended
     }
 
-    /// Returns the agent's explanation of why it cannot use its cluster's API server. Returns `None` if it reports no
-    /// problem, or is connected to no principal.
+    /// Returns the agent's explanation of why it cannot use its cluster's API server or, on a machine without Kubernetes, its
+    /// runner. Returns `None` if it reports no problem, or is connected to no principal.
     pub(crate) fn cluster_problem(&self) -> Option<String> {
         let session = self.session.lock();
         match &session.active {
@@ -281,7 +281,8 @@ impl Agent {
         own.or_else(|| session.remote.as_ref().map(|remote| remote.cancel.clone()))
     }
 
-    /// Returns true if the agent's last session was with another principal, which is then responsible for the agent.
+    /// Returns true if the agent's last session was with another principal, which is then responsible for the agent. It stays
+    /// true after that session has ended, until the agent connects here.
     pub(crate) fn is_elsewhere(&self) -> bool {
         self.session.lock().is_elsewhere
     }

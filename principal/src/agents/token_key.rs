@@ -2,13 +2,13 @@
 
 use std::path::PathBuf;
 
-/// The source of the JWT signing key.
+/// Where the principal gets the key that signs agents' tokens: from a file, from a Secret, or by generating one at each start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TokenKey {
     /// The key is in this PEM file.
     File(PathBuf),
     /// The key is in the Secret with this name.
     Secret(String),
-    /// The key is generated at each start.
+    /// The key is generated at each start and stored nowhere, so a restart invalidates all tokens.
     Generated,
 }

@@ -53,7 +53,8 @@ pub struct AgentPort {
     pub passwords: Option<Passwords>,
     /// The verifier of agents' JWT-SVIDs, for the authentication method `spiffe-jwt`.
     pub svids: Option<TokenVerifier>,
-    /// A client certificate's common name must be the agent's name, with every authentication method.
+    /// If an agent sends a client certificate, its common name must be the agent's name. An agent without one is not refused for
+    /// that. With mTLS authentication, the name is always checked and this has no effect.
     pub client_cert_subject_match: bool,
     /// The settings for creating a cluster Secret when an agent logs in, or `None` if that is turned off.
     pub registration: Option<RegistrationConfig>,
@@ -167,7 +168,7 @@ impl AgentPort {
 }
 
 /// Returns the gRPC services for agents: version, pauses, event stream, manifests, login, and those of the resource
-/// proxy. All of them authenticate requests as `login` does.
+/// proxy. They authenticate requests as `login` does, except for the event stream's ping.
 fn services(
     login: AuthService,
     control_plane: Arc<ControlPlane>,

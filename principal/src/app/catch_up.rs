@@ -31,7 +31,9 @@ const CATCH_UP_INTERVAL: Duration = Duration::from_millis(10);
 const WATCH_TIME: Duration = Duration::from_millis(500);
 
 impl ControlPlane {
-    /// Waits until this principal has seen all changes that the agent was told of.
+    /// Waits until this principal has seen all changes that the agent was told of, perhaps by another principal. If a managed
+    /// agent does not say which those are, its Applications are compared with the API server, unless only this principal has
+    /// served it.
     ///
     /// # Errors
     /// Returns `Unavailable` if that takes too long. The agent should try again, perhaps at another principal.

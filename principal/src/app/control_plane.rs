@@ -63,7 +63,7 @@ pub struct ControlPlaneConfig {
     pub repo_server: Option<RepoServerConfig>,
     /// The Kafka cluster that the fleet's events are published to, or `None` if they are not published.
     pub kafka: Option<KafkaConfig>,
-    /// The size limit of a message to an agent, in bytes.
+    /// The size limit of a message on an agent's event stream, in both directions, in bytes.
     pub max_message_size: usize,
     pub registry: Registry,
 }
@@ -85,7 +85,8 @@ impl ControlPlaneConfig {
     }
 }
 
-/// A control plane whose resources have been read.
+/// The running core of a principal, without any port: its components, which have read the control plane's resources and keep
+/// watching them. Agents' sessions are opened on it.
 pub struct ControlPlane {
     pub(super) client: kube::Client,
     pub(super) agents: Arc<Agents>,

@@ -10,8 +10,8 @@ use tiphys_core::process::options::Problem;
 use crate::options::SiteSettings;
 
 /// Returns the last known failover settings if a ConfigMap records that this site is one of two. Without them, an
-/// operator who forgets `--ha-enabled` could have both sites serve agents. Returns `None` if no such record can be
-/// read.
+/// operator who forgets `--ha-enabled` could have both sites serve agents. Automatic promotion is off in the result. Returns
+/// `None` if there is no such record, and also if reading it fails for any reason.
 ///
 /// # Errors
 /// Fails if the record says that this site is the standby, which cannot run without its options.

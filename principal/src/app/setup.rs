@@ -76,8 +76,8 @@ pub async fn connect(settings: &Settings, registry: &Registry) -> Result<ApiServ
     Ok(ApiServerAccess { client, server })
 }
 
-/// Opens and closes each port that the principal will listen on, before any Secret is read, so that all busy ports are
-/// reported together.
+/// Opens and closes the ports that the principal will listen on, except those for metrics and health, before any Secret is read,
+/// so that all busy ports are reported together.
 ///
 /// # Errors
 /// Returns a problem for each port that is in use, and each address that is not this machine's.
@@ -425,7 +425,7 @@ impl ServerTlsLoader<'_> {
     }
 
     /// Returns a port's TLS with a certificate from files or a Secret, and reloads it whenever that changes. `ca` is
-    /// the CA that signs the certificates of the port's clients.
+    /// the CA that signs the certificates of the port's clients. With `None`, as for the Redis proxy, no CA is loaded.
     async fn load_stored(
         &self,
         kind: &'static str,
@@ -478,7 +478,8 @@ async fn generated_tls(
         .map_err(|error| Problem::new(error.to_string(), "give a certificate with --tls-cert and --tls-key"))
 }
 
-/// Prepares the connection to Argo CD's repo-server. If a CA file is given, it is loaded, and reloaded when it changes.
+/// Prepares the connection to Argo CD's repo-server. If a CA file is given, it is loaded, and reloaded when it changes. Without
+/// one, the repo-server's certificate is not verified.
 async fn repo_server(
     settings: &RepoServerSettings,
     reader: &Reader,

@@ -225,7 +225,7 @@ impl Pauses {
         }
     }
 
-    /// Returns true if the agent has answered on its present stream, and its pauses have been recomputed since then.
+    /// Returns true if the agent has acknowledged its pauses on its present stream, and they have been recomputed since then.
     pub(crate) fn is_heard(&self) -> bool {
         self.state.lock().is_heard
     }
@@ -261,7 +261,7 @@ impl Pauses {
         state.reported.is_none() && state.unfinished().is_none_or(|unfinished| !unfinished.is_empty())
     }
 
-    /// Returns true if the agent asks for its pauses at an interval.
+    /// Returns true if the agent said in its last acknowledgement that it polls for its pauses, so a command may reach it late.
     pub(crate) fn is_polling(&self) -> bool {
         self.state.lock().is_polling
     }

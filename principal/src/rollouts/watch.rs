@@ -31,7 +31,8 @@ const WATCH_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const UNAVAILABLE: &str = "rollouts take no steps";
 
-/// Whether the API server has the CRDs of rollouts.
+/// Whether the API server has the CRDs of rollouts: not asked yet, no answer, missing, or served. Once they are served, that is
+/// not checked again.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) enum Crds {
     #[default]
@@ -65,7 +66,8 @@ impl Rollouts {
         tokio::join!(self.follow_rollouts(all), self.follow_records(all));
     }
 
-    /// Waits until the rollouts and their records have been read, or their CRDs are known to be missing.
+    /// Waits until the rollouts and their records have been read, their CRDs are known to be missing, or the API server has
+    /// refused to list them for lack of permission.
     pub(super) async fn wait_until_read(&self, waiting_for: WaitingFor<'_>) {
         let is_known = |crds: &Crds| {
             if let Crds::Unavailable(why) = crds {

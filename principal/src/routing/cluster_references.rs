@@ -37,7 +37,8 @@ pub struct ClusterNames {
     pub former: Vec<Self>,
 }
 
-/// The result of matching a cluster with a pattern in an AppProject's destination.
+/// The result of matching a cluster with a pattern in an AppProject's destination: the pattern does not concern the cluster,
+/// allows it, or denies it with a leading `!`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Match {
     No,
@@ -150,7 +151,8 @@ impl ClusterNames {
         (self.match_name(destination.name()), self.match_server(destination.server()))
     }
 
-    /// Returns true if an AppProject's destination allows this cluster, by name or by URL.
+    /// Returns true if one destination of an AppProject allows this cluster, by a present name or URL. Another destination may
+    /// still deny it.
     pub(crate) fn is_destination(&self, destination: &Value) -> bool {
         let (name, server) = self.match_destination(destination);
         name == Match::Yes || server == Match::Yes

@@ -20,7 +20,8 @@ use crate::routing::cluster_references::ClusterNames;
 /// Argo CD does not read it.
 pub const MACHINE: &str = "machine";
 
-/// Names and server URLs from the cluster Secrets. Clones share them.
+/// The clusters that Argo CD's cluster Secrets describe, with or without an agent: their names, URLs, AppProjects and labels, but
+/// no credentials. Clones share the table.
 #[derive(Clone, Debug, Default)]
 pub struct Clusters(Arc<RwLock<ClusterTable>>);
 
@@ -54,7 +55,8 @@ struct ClusterTable {
     changed: Arc<Notify>,
 }
 
-/// Where the destination of an Application leads.
+/// Where the destination of an Application leads: to an agent's cluster, to a cluster without an agent, or nowhere because it is
+/// invalid. Before the cluster Secrets are read, that is unknown.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Destination {
     /// The destination is the cluster of this agent. A name without a cluster Secret is taken for an agent's name, so the
@@ -280,12 +282,12 @@ impl Clusters {
         self.0.read().namespaces.get(agent).is_some_and(|own| own == namespace)
     }
 
-    /// Returns true if the agent has a cluster Secret.
+    /// Returns true if the agent has a cluster Secret, or the Secret of a machine. It is false until the Secrets have been read.
     pub(crate) fn has(&self, agent: &AgentName) -> bool {
         self.0.read().of_agent(agent).next().is_some()
     }
 
-    /// Returns the agent of each cluster Secret that has one.
+    /// Returns the agent of each cluster Secret that has one. An agent with several Secrets appears several times.
     pub(crate) fn agents(&self) -> Vec<AgentName> {
         self.0.read().clusters.keys().filter_map(|key| key.agent.clone()).collect()
     }

@@ -76,7 +76,7 @@ struct SettingEntry {
     label_selector: LabelSelector,
 }
 
-/// Why no setting could be got from a ConfigMap.
+/// Why no setting could be got from a ConfigMap: the request failed, the text is no YAML, or the YAML has the wrong shape.
 #[derive(Debug, thiserror::Error)]
 enum SettingError {
     #[error(transparent)]
@@ -126,7 +126,7 @@ pub(crate) enum FirstRead {
     Awaited,
     /// The last attempt has failed for this reason.
     Failed(String),
-    /// The setting has been read. Later failures do not change this state.
+    /// The ConfigMaps have been read, even if neither has a valid setting. Later failures do not change this state.
     Done,
 }
 
@@ -239,7 +239,8 @@ impl GlobalProjects {
         self.setting.read().clone().unwrap_or_default()
     }
 
-    /// Returns true if a valid setting was found. It is false without Argo CD, or if both ConfigMaps are lost.
+    /// Returns true if a valid setting was found, even an empty one. It is false if Argo CD's ConfigMap has been missing or
+    /// invalid since this process started, and no last valid setting is stored.
     pub(crate) fn is_known(&self) -> bool {
         self.setting.read().is_some()
     }
@@ -388,8 +389,8 @@ async fn remember(maps: &Api<ConfigMap>, setting: &str) -> Result<(), kube::Erro
     compare_and_swap::update_known(maps, LAST_VALID, last_valid(maps).await?, change).await.map(drop)
 }
 
-/// Waits until the setting was read: without it, AppProjects would be sent without their restrictions. `note` gets the
-/// reason for the wait.
+/// Waits until the setting was read, or found to be missing or invalid: before that, AppProjects would be sent without their
+/// restrictions. `note` gets the reason for the wait.
 pub(crate) async fn wait_until_read(mut first_read: watch::Receiver<FirstRead>, note: impl Fn(&str)) {
     loop {
         match &*first_read.borrow_and_update() {

@@ -51,7 +51,8 @@ pub(crate) trait Holds: Debug + Send + Sync {
 pub(crate) type Resolve<'a> =
     &'a (dyn Fn(AgentName, ResourceKey) -> BoxFuture<'a, Result<Revisions, String>> + Sync);
 
-/// How a rollout decides about the spec that a cluster gets for an Application.
+/// Which spec a cluster gets for an Application: the original's if no rollout holds it, none while a rollout has yet to write its
+/// entry, or the one that the entry decides on.
 #[derive(Debug)]
 pub(crate) enum Hold {
     /// No rollout holds the Application, so the cluster gets the original's spec.

@@ -21,7 +21,7 @@ use crate::routing::clusters::{Clusters, Destination};
 pub struct Mapping {
     /// Argo CD's namespace at the control plane, which has the AppProjects and repositories.
     pub namespace: String,
-    /// The namespaces from which Applications are read.
+    /// The namespaces from which Applications are read. With `by_destination`, Argo CD's own namespace is read too.
     pub allowed: Vec<NamePattern>,
     /// Whether the destination of an Application decides about its agent. Otherwise its namespace does.
     pub by_destination: bool,
@@ -38,9 +38,9 @@ pub struct Mapping {
 /// A condition for sending a resource to an agent. All rules for the resource's kind must hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
-    /// The resource has no label that excludes it.
+    /// The resource does not have the label `ignore-sync` with the value `true`.
     NotIgnored,
-    /// Resources of this kind are read from the resource's namespace.
+    /// The resource is in a namespace that the principal serves for its kind: for an Application, an allowed one.
     Served,
     /// The Application leads to the agent, by its namespace or its destination.
     NamesAgent,
@@ -50,7 +50,8 @@ pub enum Rule {
     NotDenied,
     /// The AppProject accepts Applications from the agent's namespace.
     SourceNamespace,
-    /// The agent's cluster renders its manifests by itself.
+    /// The agent's cluster renders its manifests by itself, so it needs the credentials of repositories. This is false for the
+    /// agents in `--repo-server-agents`.
     GitAccess,
     /// The agent may have the repository's AppProject. If the repository has none and [`Mapping::used_urls`] is set, an
     /// Application of the agent uses it.
@@ -137,7 +138,8 @@ impl Mapping {
                 .any(|destination| secrets.iter().any(|secret| secret.is_destination(destination.json())))
     }
 
-    /// Returns true if the agent has no Git access, so that the control plane renders its manifests.
+    /// Returns true if the agent matches `--repo-server-agents`: it has no Git access, and the control plane renders its
+    /// manifests.
     pub fn renders_for(&self, agent: &AgentName) -> bool {
         self.rendered.iter().any(|pattern| pattern.matches(agent.as_str()))
     }
@@ -313,18 +315,21 @@ impl Mapping {
             && !named(application).is_some_and(|named| self.clusters.names(agent).is_meant_by(named))
     }
 
-    /// Returns true if an Application's destination is the control plane's own cluster, or another one without an agent.
+    /// Returns true if an Application's destination is the control plane's own cluster, or another one without an agent. It is
+    /// false if the destination's name equals the Application's namespace, because that probably means this namespace's agent.
     pub(crate) fn is_for_direct_cluster(&self, application: &Object) -> bool {
         let named = Application::of(application).spec().destination();
         named.name() != application.namespace() && self.clusters.resolve(named.json()) == Destination::Other
     }
 
-    /// Returns false if no agent may have the resource, because it has the label `ignore-sync` or is in another namespace.
+    /// Returns false if no agent may have the resource, because it has the label `ignore-sync` or is in a namespace that the
+    /// principal does not serve. It says nothing about the state of any copy.
     pub(crate) fn is_synchronised(&self, kind: Kind, object: &Object) -> bool {
         object.label(label::IGNORE_SYNC) != Some("true") && self.serves(kind, object.namespace())
     }
 
-    /// Returns the agent that an Application leads to, or `None` if it leads to none or is not synchronised.
+    /// Returns the agent that an Application leads to, which need not exist. Returns `None` if it leads to none, has the label
+    /// `ignore-sync`, or is in a namespace that is not served.
     pub(crate) fn agent_of_application(&self, application: &Object) -> Option<AgentName> {
         if !self.is_synchronised(Kind::Application, application) {
             return None;
@@ -335,8 +340,8 @@ impl Mapping {
         }
     }
 
-    /// Returns the managed agent that an Application belongs to, or `None` if it has none or is a copy from an autonomous
-    /// agent.
+    /// Returns the agent that an original Application belongs to, or `None` if it has none or is a copy from an autonomous agent.
+    /// Only the name is computed: the agent may not exist, or may be autonomous.
     pub(crate) fn owner_of_original(&self, application: &Object) -> Option<AgentName> {
         if is_copy_of_agents(application) {
             return None;
@@ -354,7 +359,8 @@ impl Mapping {
         }
     }
 
-    /// Returns true if the agent may have this AppProject.
+    /// Returns true if this AppProject is to be sent to the agent: all rules for AppProjects hold, so it allows the agent's
+    /// cluster and, without destination-based mapping, the agent's namespace.
     pub(crate) fn project_matches(&self, project: &Object, agent: &AgentName) -> bool {
         let kind = Kind::AppProject;
         self.rules(kind).iter().all(|rule| self.rule_allows(*rule, kind, project, agent, None))

@@ -11,8 +11,8 @@ use crate::agents::remote_sessions::SessionReport;
 
 /// Answers questions about the pauses of agents. It changes nothing.
 pub(crate) trait PauseStatus: Send + Sync {
-    /// Returns true if a pause holds back the agent's changes. `connected` is the agent if it has a session. Its own
-    /// state decides then, and otherwise the fleet's log does.
+    /// Returns true if a pause holds back the agent's changes, even if the agent has not confirmed it yet. `connected` is the
+    /// agent if it has a session. Its own state decides then, and otherwise the fleet's log does.
     fn is_paused(&self, name: &AgentName, connected: Option<&Agent>, now: Timestamp) -> bool;
 
     /// Returns the reason of a pause that applies to the agent, or `None` if it is not paused or has opted out of pauses.

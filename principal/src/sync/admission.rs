@@ -19,7 +19,8 @@ use crate::routing::mapping::is_copy_of_agents;
 use crate::sync::inventory::Inventory;
 use crate::sync::removals::Removals;
 
-/// Why an agent is refused. The message names the remedy.
+/// Why an authenticated agent gets no session: its mapping, mode, name, cluster, namespace or control plane does not fit, or its
+/// AppProjects would lose the restrictions of global projects. The message names the remedy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Mismatch {
     #[error(
@@ -89,7 +90,8 @@ pub enum Mismatch {
 }
 
 impl Mismatch {
-    /// Returns the reason that the registry stores, and the UID of the cluster or control plane that a person can approve.
+    /// Returns the reason that the registry stores, and the UID of the cluster or control plane that a person can approve. The
+    /// UID is `None` unless another cluster or another control plane is the cause.
     fn as_refusal(&self) -> (RefusalReason, Option<&String>) {
         match self {
             Self::OnlyAgentMapsByDestination | Self::OnlyPrincipalMapsByDestination => {
@@ -108,7 +110,8 @@ impl Mismatch {
     }
 }
 
-/// Decides whether a connecting agent may begin a session.
+/// Decides whether an agent that is authenticated already may begin a session. It refuses one whose mode, options or cluster do
+/// not fit this control plane, before either side can overwrite or delete the other's resources.
 #[derive(Debug)]
 pub(crate) struct Admission {
     pub(crate) inventory: Arc<Inventory>,
@@ -119,7 +122,8 @@ pub(crate) struct Admission {
 }
 
 impl Admission {
-    /// Checks an authenticated agent against the `claims` that it makes about its cluster.
+    /// Checks an authenticated agent against the `claims` that it makes about its cluster. argocd-agent and older releases make
+    /// none: they are refused only if they are managed, and the control plane has copies from their time in autonomous mode.
     ///
     /// # Errors
     /// If the agent does not fit this control plane. The refusal is logged, recorded as an Event and stored in the registry.
@@ -187,7 +191,8 @@ impl Admission {
         }
     }
 
-    /// Refuses an agent whose AppProjects would lose their restrictions, because the global projects are unknown here.
+    /// Refuses an agent whose AppProjects have restrictions of global projects, if this principal has found no valid setting
+    /// `globalProjects`. The projects that it would send would lack those restrictions.
     fn unknown_global_projects(&self, claims: &ClusterClaims) -> Option<Mismatch> {
         let would_lose_them = claims.has_global_restrictions && !self.inventory.global_projects().is_known();
         would_lose_them.then_some(Mismatch::UnknownGlobalProjects)

@@ -42,7 +42,8 @@ const INVALID_SPEC: &str = "InvalidSpecError";
 const WORKERS: usize = 8;
 /// The delay before a failed write of a status is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How long agents have to connect after a start, before those without a cluster Secret count as removed.
+/// The delay between the start and the check of all Applications' destinations. With destination-based mapping, an agent that has
+/// neither a cluster Secret nor an entry in the registry must connect within it, or its Applications are shown as invalid.
 const RECONNECT_TIME: Duration = Duration::from_secs(10);
 
 /// The component that notices changed destinations, and writes the status of Applications that have no agent.
@@ -52,7 +53,8 @@ pub(crate) struct Destinations {
     removals: Arc<Removals>,
     pub(super) registry: Arc<AgentRegistry>,
     queue: WorkQueue<ResourceKey, Unrouted>,
-    /// Whether the cluster Secrets and the names of all known agents have been read. Until then, changes are ignored.
+    /// Whether the cluster Secrets and the names of all known agents have been read. Until then, the destination of a changed
+    /// Application is not checked, although a move to another agent is remembered.
     is_ready: AtomicBool,
 }
 

@@ -109,7 +109,9 @@ impl SyncTopic {
         incoming
     }
 
-    /// Writes the result of `decide` to the API server, and returns the answer for the agent's event.
+    /// Writes the result of `decide` to the API server, and returns the answer for the agent's event. That is `Retry` if the API
+    /// server stays unavailable, and `Refused` if it rejects the write. An agent without resyncs also gets `Retry` for a
+    /// rejection that an administrator can end, such as by a quota.
     async fn reconcile(
         &self,
         key: &ResourceKey,

@@ -185,7 +185,8 @@ impl Inventory {
         true
     }
 
-    /// Returns all originals of Argo CD's kinds that a managed agent must have copies of.
+    /// Returns the Applications, AppProjects, repositories and GPG keys that a managed agent must have copies of. The optional
+    /// kinds, such as fleet maps and Argo CD's settings, are left out.
     pub(crate) fn originals_for(&self, agent: &AgentName) -> Vec<(Kind, Arc<Object>)> {
         let of_kind =
             |kind| self.originals_of_kind(kind, agent).into_iter().map(move |object| (kind, object));
@@ -207,7 +208,8 @@ impl Inventory {
         originals
     }
 
-    /// Returns the control plane's key for a resource that the agent calls by this namespace and name.
+    /// Returns the control plane's key for a resource that the agent calls by this namespace and name. `namespace` counts only
+    /// for Applications with destination-based mapping; without that, an Application is in the namespace named after the agent.
     pub(crate) fn key_of(&self, agent: &Agent, kind: Kind, namespace: &str, name: &str) -> ResourceKey {
         let namespace = match kind {
             Kind::Application if self.mapping.by_destination => namespace,
@@ -217,7 +219,8 @@ impl Inventory {
         ResourceKey::new(kind, namespace, name)
     }
 
-    /// Returns the original with this key if it exists and the agent must have a copy of it.
+    /// Returns the original with this key if it exists, the agent supports its kind, and must have a copy of it. An AppProject
+    /// comes with the restrictions of its global projects. An original that is being deleted is returned too.
     pub(crate) fn original_for(&self, agent: &Agent, key: &ResourceKey) -> Option<Arc<Object>> {
         let original = self.as_restricted(key.kind, &self.stores.of(key.kind).get(key)?);
         (agent.knows(key.kind) && self.belongs_to(key.kind, &original, &agent.name)).then_some(original)

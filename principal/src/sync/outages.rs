@@ -34,7 +34,7 @@ use crate::registry::AgentRegistry;
 use crate::sync::inventory::Inventory;
 use crate::sync::resync_messages::request_state;
 
-/// How often the agents are checked for outages, and the delay before a failed write is repeated.
+/// How often the agents are checked for outages. It is also the first delay before a failed write is repeated, which doubles.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The shorter grace period of an Application whose requested refresh waits. An agent can restart within this time.
 const REFRESH_GRACE: Duration = Duration::from_secs(5);
@@ -48,7 +48,8 @@ const PACE: Duration = Duration::from_millis(20);
 const WORKERS: usize = 8;
 
 /// The component that marks the Applications of unreachable clusters with the status `Unknown` and a condition, and has
-/// those marks replaced when the cluster is back.
+/// those marks replaced when the cluster is back. A cluster is also unreachable if its agent is connected, but cannot use its
+/// API server.
 #[derive(Debug)]
 pub(crate) struct Outages {
     inventory: Arc<Inventory>,

@@ -26,7 +26,7 @@ use crate::sync::inventory::Inventory;
 use crate::sync::operation_ids::OperationIds;
 use crate::sync::removals::Removals;
 
-/// The kind of event in which the state of an object is sent.
+/// Whether the state of an object is queued as a creation, for an agent that may lack a copy, or as an update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SendAs {
     /// The agent may not have a copy yet.
@@ -276,8 +276,9 @@ impl Outbound {
         self.metrics.count(Kind::Application, if old.is_some() { Verb::Updated } else { Verb::Created });
     }
 
-    /// Sends one agent the change of an original. `before` or `after` is `None` if the original did not or does not
-    /// belong to the agent. A copy is never deleted here: it is queued for `Deletions`, which decides about that.
+    /// Sends one agent the change of an original, unless no part that agents see has changed. `before` or `after` is `None` if
+    /// the original did not or does not belong to the agent. A copy is never deleted here: it is queued for `Deletions`, which
+    /// decides about that.
     fn send_change(
         &self,
         agent: &Agent,
@@ -300,8 +301,8 @@ impl Outbound {
 
     /// Queues an object for an agent: an original for a managed one, or a copy with a user's request for an autonomous one.
     ///
-    /// An original Application with a deletion timestamp makes the agent delete its copy. So it is sent only if its deletion
-    /// is released, and otherwise the copy is queued for `Deletions`, which decides about that.
+    /// An original Application with a deletion timestamp makes the agent delete its copy. So it is sent only if its deletion has
+    /// passed the limit or was confirmed, and otherwise the copy is queued for `Deletions`, which decides about that.
     pub(crate) fn send(&self, agent: &Agent, kind: Kind, original: &Arc<Object>, send_as: SendAs) {
         if agent.mode == Mode::Managed
             && kind == Kind::Application

@@ -37,6 +37,7 @@ enum FinishError {
     RemoveFinalizer(#[from] tiphys_sync::backend::Error),
 }
 
+/// The component that removes Argo CD's finalizer from a deleted AppProject once no Application uses it.
 pub(crate) struct ProjectFinalizer {
     client: kube::Client,
     inventory: Arc<Inventory>,

@@ -103,7 +103,8 @@ impl Removals {
         });
     }
 
-    /// Returns true if this control plane has or had the original with this UID.
+    /// Returns true if this control plane has or had the original with this UID, according to the record of deletions. It makes
+    /// no request, and does not tell whether the original still exists.
     pub(crate) fn knows(&self, uid: &SourceUid) -> bool {
         self.state.lock().rules.knows(uid)
     }
@@ -120,7 +121,7 @@ impl Removals {
         uids.iter().any(|uid| state.rules.is_confirmed(agent, uid, reason))
     }
 
-    /// Lists a copy that caused the refusal of its agent, so that a person can confirm its deletion.
+    /// Puts a copy that caused the refusal of its agent on the list of held deletions, so that a person can confirm its deletion.
     pub(crate) fn list(&self, agent: &AgentName, key: ResourceKey, uid: SourceUid, reason: Reason) {
         self.change(|state| state.rules.held.add((agent.clone(), key), uid, None, reason, clock::now()));
     }
@@ -249,7 +250,8 @@ impl Removals {
         self.state.lock().moved.contains(&(agent.clone(), key.clone()))
     }
 
-    /// Requests the deletion of the control plane's copy of an original that an autonomous agent has deleted.
+    /// Requests the deletion of the control plane's copy of an original that an autonomous agent has deleted. The deletion limit
+    /// does not apply, and a missing CRD does not hold it. The worker records the deletion first, and then has it carried out.
     pub(crate) fn remove_shown(&self, agent: &AgentName, key: ResourceKey, uid: SourceUid) {
         let removal = Removal {
             copy: (agent.clone(), key),
@@ -261,12 +263,14 @@ impl Removals {
         self.request(removal);
     }
 
-    /// Requests a deletion, which is then released or held, and wakes the worker.
+    /// Requests a deletion, and wakes the worker. That later carries it out, or holds it for a person's confirmation, as when it
+    /// exceeds its limit. An earlier hold on the same original applies at once.
     pub(crate) fn request(&self, removal: Removal) {
         self.change(|state| state.rules.request(removal, clock::now()));
     }
 
-    /// Returns true if the agent may be told of the original's deletion: that is released, or confirmed for this agent.
+    /// Returns true if the agent may be told of the original's deletion: that has passed the limit, or a person has confirmed it
+    /// for this agent. It is false while the deletion is held, and also while it is undecided.
     pub(crate) fn is_allowed(&self, agent: &AgentName, uid: &SourceUid) -> bool {
         self.state.lock().rules.is_released_for(agent, uid)
     }

@@ -19,8 +19,8 @@ use super::{SyncState, SyncTopic, keys};
 use crate::routing::holds::Hold;
 
 impl Renderer for SyncTopic {
-    /// Builds the event for an outbox item about a resource. Returns `None` if the agent does not know the kind, or the
-    /// Application has to wait for its rollout.
+    /// Builds the event for an outbox item about a resource. Returns `None` if the agent's session does not support the kind, or
+    /// the Application has to wait for its rollout.
     fn render(&self, key: &Key, item: &Item<Outgoing>) -> Option<Event> {
         let (Key::Resource(key), Outgoing::Object(object)) = (key, item.value()) else { return None };
         let kind = key.kind;

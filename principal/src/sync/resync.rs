@@ -42,7 +42,7 @@ impl Resync {
     }
 
     /// Starts a comparison with an agent: by hash trees if it has that feature, and otherwise by argocd-agent's protocol.
-    /// Returns true if the comparison has to be repeated periodically.
+    /// Returns true if the comparison has to be repeated periodically, which is so only for hash trees.
     pub(crate) fn compare(&self, agent: &Agent, peer: &Features) -> bool {
         if peer.has(Feature::Resync) {
             let scope = match agent.mode {

@@ -8,23 +8,26 @@ use tiphys_sync::reconciler::NamespaceCreation;
 /// Which resources are exchanged with agents, and how.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SyncSettings {
-    /// The namespaces whose Applications are sent to agents. If the list is empty, none are.
+    /// The namespaces whose Applications are sent to agents. An empty list allows none. With destination-based mapping, the
+    /// principal's own namespace is always allowed, too.
     pub allowed_namespaces: Vec<NamePattern>,
     /// Whether an Application belongs to the agent of its destination, instead of the agent that is named like its
     /// namespace.
     pub destination_based_mapping: bool,
-    /// Whether an Application that belongs to an agent by its namespace may have another agent's cluster as its
-    /// destination.
+    /// Whether an Application goes to the agent of its namespace even if its destination is somebody else's cluster. If this is
+    /// false, such an Application is not sent, and is shown as invalid. It has no effect with destination-based mapping.
     pub ignore_destinations: bool,
     /// The rules for creating missing namespaces for the Applications of autonomous agents, or `None` if none are
     /// created.
     pub namespace_creation: Option<NamespaceCreation>,
-    /// A label selector that limits which resources the principal watches.
+    /// A label selector that limits which resources the principal watches, or `None` for all. If an original stops matching, its
+    /// copies are held, not deleted.
     pub label_selector: Option<String>,
-    /// The mean time between two resyncs with an agent, or `None` if there is one only when the agent connects.
+    /// The mean time between two resyncs with a Tiphys agent, or `None` if there is one only when the agent connects. The
+    /// principal starts no periodic ones with argocd-agent.
     pub resync_interval: Option<Duration>,
-    /// The time after which the Applications of an unreachable cluster get the status `Unknown`, or `None` if they
-    /// never do.
+    /// The time after which the Applications of an unreachable cluster get the status `Unknown`, or `None` if this principal
+    /// never gives them that. An Application with a requested refresh gets it sooner.
     pub disconnect_grace_period: Option<Duration>,
     /// Whether clusters get the application controller's part of `argocd-cm`.
     pub controller_settings: bool,
@@ -32,8 +35,9 @@ pub struct SyncSettings {
     pub unscoped_repositories: bool,
     /// Whether the principal exports the application controller's metrics about Applications and clusters.
     pub argocd_metrics: bool,
-    /// The number of workloads and credentials that may be deleted at once without a confirmation, or `None` for no
-    /// limit.
+    /// The number of workloads and credentials that may be deleted within a minute without a confirmation, or `None` for no
+    /// limit. An AppProject's annotation overrides it, even if it is `None`. It also limits the keys removed from fleet maps, but
+    /// not the deletions that autonomous agents report.
     pub deletion_limit: Option<usize>,
 }
 

@@ -170,7 +170,8 @@ pub(super) struct Undo {
     if_version: Option<u64>,
 }
 
-/// Undoes the last pause, shutdown or resume by storing the opposite commands. Answers with the last of them.
+/// Undoes the last pause, shutdown or resume by storing the opposite commands. Answers with the last of them, or with 404 if
+/// there is nothing to undo, as after another undo.
 pub(super) async fn undo_last(
     Running(fleet): Running<PauseController>,
     user: Option<Extension<User>>,

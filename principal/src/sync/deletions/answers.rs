@@ -89,7 +89,8 @@ impl Deletions {
         }
     }
 
-    /// Collects the evidence about an original that the informer lacks.
+    /// Collects the evidence about an original that the informer lacks: whether it exists unparsed or without the selected
+    /// labels, whether a list has shown it absent, and whether the record knows its UID. It makes no request.
     fn search(&self, kind: Kind, uid: &SourceUid, listed: &ListedUids) -> Search {
         Search {
             is_unreadable: self.inventory.store(kind).has_unreadable(uid),

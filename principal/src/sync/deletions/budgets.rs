@@ -23,9 +23,10 @@ pub(super) struct FormerLimit {
 }
 
 impl Deletions {
-    /// Returns the budget that a deletion counts towards, or `None` if it has no limit.
+    /// Returns the AppProject and the limit that a deletion counts towards, or `None` if it has no limit.
     ///
-    /// Only deletions that destroy a workload or credentials have a limit.
+    /// Only two deletions have one: that of an Application with a cascading finalizer, and that of a repository's Secret. The
+    /// project's annotation takes precedence over the principal's limit. Keys of fleet maps are counted elsewhere.
     pub(super) fn budget(
         &self,
         kind: Kind,

@@ -62,7 +62,8 @@ impl LoggedProblems {
         }
     }
 
-    /// Turns a lasting refusal of access to the record into a warning and `None`: the principal then works without it.
+    /// Turns a final refusal of the record's ConfigMap into a warning and `None`: the principal then works without it. Any 4xx
+    /// response counts as final, except 409 and 429. Other errors are passed on.
     fn allowed<T>(&mut self, accessed: Result<T, kube::Error>) -> Result<Option<T>, kube::Error> {
         match accessed {
             Err(error) if !is_transient(&error) && !is_conflict(&error) => {
@@ -74,7 +75,8 @@ impl LoggedProblems {
     }
 }
 
-/// Reads and writes the two ConfigMaps: the record of deletions, and the list of held ones.
+/// Reads and writes two ConfigMaps: `tiphys-known-originals`, the record of all originals and of the decisions about their
+/// deletions, and `tiphys-held-deletions`, the list of held deletions with people's confirmations.
 pub(super) struct DeletionStore {
     pub(super) client: kube::Client,
     pub(super) inventory: Arc<Inventory>,
@@ -149,7 +151,8 @@ impl DeletionStore {
     /// Reads the decisions of earlier principals, the list of held deletions and its confirmations into memory.
     ///
     /// # Errors
-    /// If the API server is unavailable. Without the record, nothing may be deleted.
+    /// If the API server is unavailable. A final refusal of the record, as for lack of permission, is only a warning: the
+    /// principal then starts with an empty one.
     pub(super) async fn load_record(&self, warned: &mut LoggedProblems) -> Result<(), kube::Error> {
         let maps = self.maps();
         let term = read_term(&maps).await?;
@@ -213,7 +216,8 @@ impl DeletionStore {
     /// Reads the record, decides about the deletions that wait, and writes the decisions. They take effect only after the
     /// write, so that neither a restart nor another principal can miss them.
     ///
-    /// Returns false if this principal may not write the record. The decisions then take effect in this process alone.
+    /// Returns false if the API server finally refuses to read or write the record: with any 4xx response except 409 and 429, not
+    /// only for lack of permission. The decisions then take effect in this process alone. It is true if no write was needed.
     ///
     /// # Errors
     /// If the API server is unavailable, or if others changed the record at each try.

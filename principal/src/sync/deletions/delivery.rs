@@ -20,7 +20,8 @@ use crate::sync::outbound::{SendAs, put};
 use crate::sync::removals::rules::{Cause, Place, Removal};
 
 impl Deletions {
-    /// Releases the held deletions that a person has confirmed, except for agents of other principals.
+    /// Queues the held deletions that a person has confirmed to be carried out, regardless of the deletion limit. Those of an
+    /// agent whose last session was with another principal are left to that one.
     pub(super) fn release_confirmed(&self) {
         let confirmed = self.removals.state.lock().rules.confirmed();
         if confirmed.is_empty() {

@@ -14,7 +14,8 @@ use crate::routing::mapping::{Rule, project_of_repository};
 use crate::routing::used_urls;
 use crate::sync::removals::rules::{Place, Question};
 
-/// Returns which principal is responsible for an agent: the one that has, or last had, its session.
+/// Returns which principal is responsible for an agent: the one that has, or last had, its session. The result is `Unknown` if
+/// the agent has connected to none since this process started.
 pub(super) fn place(agents: &Agents, agent: &AgentName) -> Place {
     match agents.get(agent) {
         None => Place::Unknown,
@@ -23,7 +24,7 @@ pub(super) fn place(agents: &Agents, agent: &AgentName) -> Place {
     }
 }
 
-/// A copy that is in question, with its agent and its original.
+/// A copy on an agent's cluster that may have to be deleted, with everything that is needed to judge it and to act on that.
 pub(super) struct QuestionedCopy<'a> {
     pub(super) deletions: &'a Deletions,
     pub(super) agent: &'a Agent,

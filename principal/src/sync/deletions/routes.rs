@@ -37,7 +37,8 @@ struct Confirmation {
     confirmed: usize,
 }
 
-/// Stores a user's confirmation of the held deletions in the body. With `dry_run`, it is only checked.
+/// Stores a user's confirmation of the held deletions in the body, which are then carried out in the background. If one is no
+/// longer listed with the same reasons, the answer is 409 and none is confirmed. With `dry_run`, it is only checked.
 async fn confirm(
     State(parts): State<Parts>,
     Query(Options { dry_run }): Query<Options>,

@@ -105,7 +105,8 @@ impl Deletions {
         });
     }
 
-    /// Does [`Task::Answer`].
+    /// Answers the queued questions about copies, and decides about the deletions that are due. With `must_write`, the record is
+    /// exchanged even if none is due. A failure of the API server is logged, and becomes part of the outcome.
     async fn answer(&self, must_write: bool, warned: &mut LoggedProblems) -> Outcome {
         let record = match self.answer_and_decide(must_write, warned).await {
             Ok(true) => RecordAccess::Usable,
@@ -119,8 +120,8 @@ impl Deletions {
         Outcome::Answered { record, has_unwritten }
     }
 
-    /// Answers the queued questions, and decides about the deletions that are due. Returns false if this principal may
-    /// not write the record.
+    /// Answers the queued questions, and decides about the deletions that are due. Returns false if the API server has finally
+    /// refused the record, for lack of permission or another reason. Questions that fail are queued again.
     async fn answer_and_decide(
         &self,
         must_write: bool,
@@ -145,7 +146,7 @@ impl Deletions {
         }
     }
 
-    /// Does [`Task::CarryOut`].
+    /// Carries out the deletions that have passed the limit or that a person has confirmed, and announces the newly held copies.
     fn carry_out_released(&self) -> Outcome {
         self.release_confirmed();
         let released = self.removals.with(|state| state.rules.take_released());
@@ -156,7 +157,8 @@ impl Deletions {
         Outcome::CarriedOut
     }
 
-    /// Does [`Task::Publish`].
+    /// Writes the list of held deletions to its ConfigMap if it has changed, and then updates the metrics and warnings about
+    /// them.
     async fn publish(&self, warned: &mut LoggedProblems, reported: &mut Reported) -> Outcome {
         let Ok(published) = self.store.publish_held(warned).await else { return Outcome::PublishFailed };
         if let Some(counts) = published {

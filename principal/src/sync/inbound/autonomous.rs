@@ -25,7 +25,8 @@ struct NameTaken {
 }
 
 impl SyncTopic {
-    /// Handles an event from an autonomous agent, and refuses those that such an agent may not send.
+    /// Handles an event from an autonomous agent: a new, changed or deleted Application or AppProject, or a resync message of
+    /// argocd-agent. Every other event is refused.
     pub(super) async fn autonomous(&self, event: &Event) -> Outcome {
         let kind = Kind::from_target(&event.target);
         match (kind.filter(|kind| kind.info().published != Published::No), &event.kind, &event.payload) {
@@ -138,7 +139,8 @@ impl SyncTopic {
         agents.event_recorder.taken_over(agent, kind, replaced);
     }
 
-    /// Requests the deletion of the control plane's copy of a resource that the agent has deleted.
+    /// Requests the deletion of the control plane's copy of a resource that the agent has deleted. The deletion limit does not
+    /// apply, and the event is acknowledged before the copy is gone. It is refused if another owner has the AppProject's name.
     fn remove_copy(&self, kind: Kind, incoming: &Object) -> Outcome {
         let key = match self.sync.inventory.mirror_location(&self.agent.name).key(kind, incoming.name()) {
             Ok(key) => key,

@@ -13,7 +13,8 @@ use crate::routing::mapping::Rule;
 use crate::sync::SyncTopic;
 
 impl SyncTopic {
-    /// Handles an event from a managed agent, and refuses those that such an agent may not send.
+    /// Handles an event from a managed agent: the status, the deletion or the failure of an Application's copy, or a resync
+    /// message of argocd-agent. Every other event, such as a changed spec, is refused.
     pub(super) async fn managed(&self, event: &Event) -> Outcome {
         match (&event.target, &event.kind, &event.payload) {
             (Target::Application, EventKind::StatusUpdate, Payload::Object(application)) => {
@@ -37,7 +38,8 @@ impl SyncTopic {
 
     /// Returns the control plane's key for the Application that an event is about.
     ///
-    /// If the event must not be applied, the error is the answer for the agent.
+    /// If the event must not be applied, the error is the answer for the agent. For an Application of another agent that is
+    /// `Done`, so the event is dropped without a refusal.
     fn application_key(&self, incoming: &Object) -> Result<ResourceKey, Outcome> {
         let name = incoming.name();
         if name.is_empty() {
@@ -113,7 +115,7 @@ impl SyncTopic {
         self.reconcile(&key, |existing| status::finish_deletion(existing, incoming)).await
     }
 
-    /// Shows on an Application that the agent could not apply it.
+    /// Shows on an original that the agent could not apply it: its health becomes `Degraded`, and a condition has the message.
     async fn failed(&self, failure: &Failure) -> Outcome {
         let mut named =
             Object::new(&failure.resource_name, &tiphys_kube::kinds::api_resource(Kind::Application));

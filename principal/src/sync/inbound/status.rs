@@ -90,7 +90,8 @@ fn has_newer_approval(copy: &Object, original: &Object) -> bool {
     original.source_uid().is_none() && annotations::later_approval(Some(original), copy).is_some()
 }
 
-/// Gives an Application the operation that runs on the cluster, and removes the requests that the cluster has completed.
+/// Gives an Application the operation that runs on the cluster, and removes the requests that the cluster has completed. With
+/// `may_be_older`, `incoming` may not have seen the requests yet, so they stay.
 fn end_requested(shown: &mut Object, incoming: &Object, may_be_older: bool) {
     operations::copy_running_operation(shown, incoming, may_be_older);
     if !may_be_older {

@@ -28,7 +28,8 @@ impl Inventory {
         NamesOnBothSides { there, here: self.mapping.clusters.names(&agent.name) }
     }
 
-    /// Returns the agent that `object` would be a copy from, or `None` if that agent is known to be managed.
+    /// Returns the agent that `object` would be a copy from, by its namespace or source namespace. It does not check that
+    /// `object` is a copy, or that the agent exists. Returns `None` if that names no agent, or one that is known to be managed.
     pub(crate) fn source_agent(&self, kind: Kind, object: &Object) -> Option<AgentName> {
         let name = agent_of_copy(kind, object)?;
         let mode = self.agents.get(&name).map(|agent| agent.mode);

@@ -81,7 +81,8 @@ impl Inventory {
     }
 
     /// Returns true if an Application of this project calls the agent's cluster `in-cluster`, as users of argocd-agent do.
-    /// The project's sync windows and service accounts for `in-cluster` then apply to that cluster.
+    /// The project's sync windows and service accounts for `in-cluster` then apply to that cluster. A deleted Application counts
+    /// while the agent keeps its copy. With destination-based mapping, the result is always false.
     pub(crate) fn is_called_in_cluster(&self, agent: &Agent, project: &str) -> bool {
         if self.mapping.by_destination {
             return false;

@@ -12,18 +12,18 @@ const RECONNECT_TIME: Duration = Duration::from_secs(60);
 /// If two checks of the agents are further apart than this, the principal was frozen or had lost its API server.
 const MAX_GAP: Duration = Duration::from_secs(10);
 
-/// Why no statuses come from a cluster.
+/// Why no statuses come from a cluster: its agent is disconnected, reports a problem, or has stopped answering.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Cause {
     /// The agent is not connected. The time is the end of its last session, if this principal has seen one.
     Disconnected(Option<Timestamp>),
-    /// The agent cannot use its API server. The text is the error that it has reported.
+    /// The agent cannot use its API server or, on a machine without Kubernetes, its runner. The text is its own report.
     ApiServer(String),
     /// The agent does not answer, but its connection has not timed out yet.
     Silent,
 }
 
-/// A time during which a cluster is unreachable.
+/// The present outage of one cluster: its cause, when this principal noticed it, and when its grace period begins.
 #[derive(Clone, Debug)]
 pub(super) struct Outage {
     pub(super) cause: Cause,

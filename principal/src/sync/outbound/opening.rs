@@ -18,7 +18,8 @@ use crate::agents::Agent;
 impl Outbound {
     /// Queues the messages that an agent needs when its stream opens. Unacknowledged ones are in the outbox already.
     ///
-    /// `is_first` tells that this is the agent's first session with this process.
+    /// `is_first` tells that this is the agent's first session with this process, or its first since it was connected to another
+    /// principal. `peer` are the features of the session.
     pub(crate) fn on_open(&self, agent: &Agent, is_first: bool, peer: &Features) {
         match agent.mode {
             Mode::Managed if is_first => self.open_first_session(agent, peer),

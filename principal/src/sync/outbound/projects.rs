@@ -190,7 +190,7 @@ impl Outbound {
     /// Applications names that project.
     ///
     /// With it, Argo CD on the cluster reports the same error as it would at the control plane. The project `default` is
-    /// left out, because each cluster has its own.
+    /// left out, because each cluster has its own. Nothing happens for an agent without the feature `ExcludingProjects`.
     pub(crate) fn ask_about_excluding_project(&self, agent: &Agent, name: &str) {
         let is_excluding = |project: &Arc<Object>| {
             let rule = self.inventory.missing_rule(Kind::AppProject, project, &agent.name);
