@@ -73,7 +73,8 @@ pub(crate) struct Catalog {
     status: ReadStatus,
 }
 
-/// A summary of the exports in an agent's ConfigMap at the control plane.
+/// The services in an agent's ConfigMap at the control plane, as the watch has last seen it, and whether that ConfigMap marks
+/// the agent as disconnected.
 #[derive(Clone)]
 struct StoredExports {
     summary: Arc<Summary>,
@@ -97,7 +98,8 @@ impl StoredExports {
     }
 }
 
-/// The reason why an agent's exports were not written.
+/// The reason why an agent's exports were not written: the request to the API server has failed, or the ConfigMap of that name
+/// was not written for this agent.
 #[derive(Debug, thiserror::Error)]
 enum WriteError {
     #[error("{}", api_message(.0))]
@@ -171,7 +173,8 @@ impl Catalog {
     }
 
     /// Returns the services that all agents export, sorted by service and then by agent. Returns `None` until the
-    /// ConfigMaps have been read. No instance of a disconnected agent counts as passing.
+    /// ConfigMaps have been read. Once an agent's ConfigMap marks it as disconnected, which happens only after a grace period,
+    /// none of its instances counts as passing.
     pub(crate) fn services(&self) -> Option<Vec<ExportedService>> {
         let mut all = Vec::new();
         for (agent, StoredExports { summary, disconnected_since }) in self.stored.lock().iter() {

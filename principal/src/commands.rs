@@ -60,7 +60,8 @@ pub(crate) enum SelectionError {
     TooMany(usize),
 }
 
-/// The runs of remote commands. A run is one execution of a command on a set of agents.
+/// The component that records the runs of remote commands, and delivers them to the agents' runners. A run is one execution of a
+/// command on a set of agents.
 pub(crate) struct Runs {
     store: Store,
     agents: Arc<Agents>,
@@ -68,7 +69,8 @@ pub(crate) struct Runs {
     registry: Arc<AgentRegistry>,
     /// Checks again and again that users still have the permission for their waiting runs, followed output and terminals.
     reviews: Reviews,
-    /// Whether the principal offers remote commands to agents. Otherwise it delivers no runs.
+    /// Whether the principal offers remote commands to agents, which it does only with `--web-port`. Otherwise it neither
+    /// watches nor delivers runs.
     is_offered: bool,
     /// A reference to this value, for the tasks that deliver runs.
     this: Weak<Self>,
@@ -134,7 +136,7 @@ impl Runs {
         tokio::join!(self.store.follow(), deliver, clean_up);
     }
 
-    /// Returns those of `names` that no known agent has.
+    /// Returns those of `names` that the registry does not list as agents. An agent that is only disconnected is not among them.
     pub(crate) fn unknown<'a>(&self, names: impl IntoIterator<Item = &'a AgentName>) -> Vec<&'a AgentName> {
         names.into_iter().filter(|name| !self.registry.is_listed(name)).collect()
     }
@@ -151,7 +153,8 @@ impl Runs {
         Err(SelectionError::UnknownAgents(some_of(unknown)))
     }
 
-    /// Returns the agents that a selection chooses, each with whether it is connected.
+    /// Returns the agents that a selection chooses, each with whether it is connected to any principal. Agents that it names
+    /// explicitly are returned even if they do not exist: `require_known` checks that.
     ///
     /// # Errors
     /// If the selector is invalid, or if it chooses no agent or too many.
@@ -216,7 +219,8 @@ impl Runs {
         View { read_only: Some(read_only), ..run.view() }
     }
 
-    /// Asks the runner of each connected agent of a run whether it would start the command.
+    /// Asks the runner of each connected agent of a run whether it would start the command. Disconnected agents get no report,
+    /// and one whose connection fails is reported as waiting for its return.
     async fn ask_for_verdicts(&self, run: &Run) -> Vec<(AgentName, Report)> {
         let ask = async |name: AgentName| {
             let runner = self.runner(&name).ok()?;

@@ -20,7 +20,8 @@ pub(crate) trait Feed: Send + Sync {
     fn push(&self, record: &Record<'_>);
 }
 
-/// An event in the fleet, which becomes the JSON value of a Kafka record.
+/// An event in the fleet, which becomes the JSON value of a Kafka record: an agent's connection, an Application's status, a use
+/// of another cluster's services, or the proposal, a vote or the result of a rollout's wave.
 #[derive(Debug, Serialize)]
 #[serde(untagged, rename_all_fields = "PascalCase")]
 pub(crate) enum Record<'a> {

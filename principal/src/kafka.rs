@@ -68,7 +68,7 @@ pub(crate) trait Steering: Send + Sync {
     async fn steer(&self, rollout: &str, command: &Command, user: &str) -> SteeringOutcome;
 }
 
-/// The result of giving a rollout a command.
+/// The result of giving a rollout a command from Kafka: it was accepted, was refused for good, or has failed and is tried again.
 pub(crate) enum SteeringOutcome {
     /// The rollout has accepted the command.
     Taken,

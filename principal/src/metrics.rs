@@ -175,7 +175,8 @@ impl Metrics {
         self.proxy_duration.with_label_values(&[class]).observe(took.as_secs_f64());
     }
 
-    /// Drops the series of an agent that is no longer listed.
+    /// Drops the series of counters and histograms that have this agent's name. Call it when the agent has left the list of
+    /// agents, and not when it merely disconnects.
     pub(crate) fn remove_agent(&self, agent: &AgentName) {
         for counters in [
             &self.agent_connections,

@@ -55,9 +55,10 @@ pub struct EnrolmentConfig {
     pub ca_secret: String,
     /// The CA certificates that agents use to verify the principal.
     pub ca_certificates: FileOrSecret,
-    /// Lifetime of issued certificates.
+    /// Lifetime of the issued certificates, both those of agents and those of Argo CD in cluster Secrets.
     pub lifetime: Duration,
-    /// Host and port at which Argo CD reaches the resource proxy. If this is `None`, no cluster Secrets are created.
+    /// Host and port at which Argo CD reaches the resource proxy, for the cluster Secret that a join creates. If this is `None`,
+    /// a join creates none: the proxy is turned off, or self-registration creates the Secret at the agent's login.
     pub proxy: Option<String>,
     /// Limit on the open connections without a client certificate. The same number may wait for their turn. Agents beyond
     /// that are refused, and retry.
@@ -65,7 +66,7 @@ pub struct EnrolmentConfig {
 }
 
 impl EnrolmentConfig {
-    /// Default of [`Self::max_connections`].
+    /// The limit on the open connections of joining agents, which have no client certificate yet. No option changes it.
     pub const DEFAULT_MAX_CONNECTIONS: usize = 256;
 }
 
@@ -78,7 +79,8 @@ pub(crate) struct Onboarding {
     tasks: Tasks,
 }
 
-/// The services of onboarding that the port for agents uses. Each is `None` if it is turned off.
+/// The services of onboarding that the port for agents uses: self-registration, the renewal of certificates, and joining with a
+/// token. Each is `None` if it is turned off.
 #[derive(Default)]
 pub(crate) struct OnboardingServices {
     /// Creates the cluster Secret of an agent that logs in.

@@ -104,8 +104,8 @@ pub struct Connections {
     pub bus: Option<Bus>,
     /// Whether agents may connect over WebSocket, too.
     pub websocket: bool,
-    /// The shortest time that a client must leave between two HTTP/2 pings. A connection that pings more often is
-    /// closed.
+    /// The shortest time that a client must leave between two HTTP/2 pings, or `None` for no limit. A connection that pings more
+    /// often is closed.
     pub min_ping_interval: Option<Duration>,
 }
 
@@ -122,7 +122,8 @@ pub struct Settings {
     pub health: Option<ListenAddress>,
     pub transport: Transport,
     pub authentication: AuthRule,
-    /// Whether an agent's client certificate must be issued to the name that the agent logs in with.
+    /// Whether the common name of an agent's client certificate must be the name that the agent logs in with. This does not make
+    /// a certificate required, and has no effect with `--auth mtls`, which takes the name from the certificate anyway.
     pub match_certificate_subject: bool,
     pub token_key: TokenKey,
     /// The size limit of a gRPC message, in bytes.
@@ -141,7 +142,8 @@ pub struct Settings {
     /// The resource proxy, or `None` if it is turned off.
     pub proxy: Option<ProxySettings>,
     pub onboarding: OnboardingSettings,
-    /// The Redis with Argo CD's cluster view, or `None` if that view is not updated.
+    /// The control plane's Redis, in which the principal updates Argo CD's cluster view. If this is `None`, that view is not
+    /// updated, and the Redis proxy is off, too.
     pub redis: Option<tiphys_sync::redis::Access>,
     /// The compression that Argo CD uses for the values in Redis.
     pub redis_compression: Compression,
@@ -319,7 +321,8 @@ impl Options {
         })
     }
 
-    /// Returns the value of `--auth`, or else its default with SPIRE or with `--embedded`. Otherwise it has no default.
+    /// Returns the value of `--auth`, or else its default with SPIRE or with `--embedded`. Without those it has no default, and
+    /// the result is `None`, which `validate` reports as a missing option.
     fn authentication_rule(&self) -> Option<String> {
         if let Some(given) = &self.authentication.auth {
             return Some(given.clone());

@@ -34,7 +34,7 @@ use tokio::net::TcpListener;
 use self::discovery::Discovery;
 use crate::servers::{Port, Principal, Server};
 
-/// Name of the port for other principals.
+/// The name, in logs and in the readiness check, of the port at which other replicas of the principal connect.
 pub(crate) const PORT: &str = "peers";
 /// The lifetime of the peer port's certificate. It is long so that it never needs renewing: the certificate is
 /// generated at each start, and its key never leaves the process.
@@ -45,7 +45,8 @@ const CERTIFICATE_NAME: &str = "tiphys-principal";
 /// How long a stopping principal tries to delete its Lease.
 const LEASE_DELETION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The server of the port that other principals connect to.
+/// The settings of the port at which other replicas of the principal connect. Running it as a `Server` also publishes this
+/// principal's Lease, connects to the others and rebalances the agents.
 pub struct PeersConfig {
     /// The address at which the other principals reach this one.
     listen: SocketAddr,

@@ -46,7 +46,8 @@ const CONCURRENT_RESOLUTIONS: usize = 4;
 /// Settings for rendering manifests at the control plane.
 #[derive(Clone, Debug)]
 pub struct RepoServerConfig {
-    /// Patterns for the names of the agents whose clusters have no Git access.
+    /// Patterns for the names of the agents whose clusters have no Git access. The control plane renders their manifests, and
+    /// sends them no repository Secrets.
     pub agents: Vec<NamePattern>,
     /// How to connect to the control plane's repo-server.
     pub dial: DialOptions,
@@ -294,7 +295,8 @@ impl RepoServer {
         self.client.as_ref().ok_or_else(|| Error::Disabled(agent.clone()))
     }
 
-    /// Asks the repo-server for the current revision of each branch that an Application follows.
+    /// Asks the repo-server for the current revision of each branch that an Application follows. This uses the original's own
+    /// spec, even if a rollout pins the cluster to another one.
     async fn resolve(&self, agent: &AgentName, key: &ResourceKey) -> Result<Revisions, Error> {
         let name = rule::name_on_cluster(&self.originals.applications.mapping, key);
         let original = self.original(agent, &name)?;

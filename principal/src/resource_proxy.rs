@@ -107,8 +107,8 @@ struct AgentStreams {
 }
 
 impl AgentStreams {
-    /// Returns the agent that has sent a gRPC request. The agent must have a session, and this waits briefly for one,
-    /// because a session with another principal may become known here a moment later.
+    /// Authenticates the agent that has sent a gRPC request, and returns it. The agent must have a session with this or another
+    /// principal. This waits briefly for one, because a session with another principal may become known here a moment later.
     fn agent<'a, T>(
         &'a self,
         request: &tonic::Request<T>,

@@ -38,7 +38,8 @@ pub struct Port {
     /// Whether the expiry of the port's certificate is reported. It is not if the port shares the certificate of the
     /// agents' port, or has one that never needs renewing.
     pub has_own_certificate: bool,
-    /// A feature that is offered to agents only if this server runs.
+    /// The protocol feature, such as the tunnel or remote commands, that is offered to agents only if this server runs. It is
+    /// `None` if no feature depends on this server.
     pub feature: Option<Feature>,
 }
 
@@ -47,7 +48,7 @@ pub struct Port {
 pub trait Server: Send + Sync {
     fn port(&self) -> Port;
 
-    /// Serves until the principal stops.
+    /// Serves on `listener`, which is bound already, until the principal stops. This is called once the control plane is read.
     async fn run(self: Box<Self>, listener: TcpListener, principal: Arc<Principal>);
 }
 
@@ -113,9 +114,10 @@ pub struct Principal {
     pub(crate) issuer: Issuer,
     /// The certificates whose expiry is reported, each with the name of its server.
     pub(crate) certificates: Vec<(&'static str, ServerTls)>,
-    /// The options that all principals of a control plane should agree on.
+    /// The options that decide whether an agent is accepted and which resources it gets. Replicas publish them in their Leases,
+    /// and only warn if they differ.
     pub(crate) shared_options: principal_lease::Options,
-    /// The features that this principal offers to agents.
+    /// The additions to argocd-agent's protocol that this principal offers to agents.
     pub(crate) features: Features,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) readiness: Readiness,
@@ -128,7 +130,7 @@ pub struct Principal {
     pub(crate) stop: CancellationToken,
 }
 
-/// A server whose port is open.
+/// A server whose port is bound, but not served until `run` is called.
 pub(crate) struct BoundServer {
     server: Box<dyn Server>,
     listener: TcpListener,

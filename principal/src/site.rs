@@ -61,7 +61,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(5);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delays between attempts to reach the other site, or this site's API server.
 const RETRY: Schedule = Schedule::between(Duration::from_millis(500), Duration::from_secs(2));
-/// Default of [`SiteConfig::time_limit`].
+/// The time without an answer after which the other site counts as lost. It is the default of [`SiteConfig::time_limit`].
 pub const LOSS_TIMEOUT: Duration = Duration::from_secs(20);
 /// The author that is recorded for the role which a site takes at its first start.
 const BY_DEFAULT: &str = "--ha-preferred-role";
@@ -117,7 +117,8 @@ pub struct Site {
     maps: Api<ConfigMap>,
     /// The role and term of this site, as its ConfigMap has them.
     record: watch::Sender<Record>,
-    /// The observations that `tiphys ha status` shows.
+    /// This site's observations, such as the other site's last answer and the progress of the copy. They are written to the
+    /// site's ConfigMap for `tiphys ha status`, and also decide about an automatic failover.
     status: Mutex<Status>,
     /// The registry of the agents that this site serves. It is set when an active site has read its control plane.
     served: OnceLock<Arc<AgentRegistry>>,
@@ -141,7 +142,7 @@ struct KnownRoster {
 #[derive(Default)]
 struct SignedTerm {
     term: u64,
-    /// How often the signing key had been rotated.
+    /// How many times the JWT signing key had been rotated when the token was signed.
     key_generation: u64,
     token: String,
 }
@@ -215,7 +216,8 @@ impl Site {
     }
 
     /// Changes this site's record by compare-and-swap, in its ConfigMap and then in memory. `next` gets the stored record,
-    /// and returns the new one, or `None` to keep it.
+    /// and returns the new one, or `None` to keep it. If the ConfigMap has no readable record, `next` is not called, and the
+    /// record in memory becomes the default one.
     async fn change(&self, next: impl Fn(Record) -> Option<Record>) -> Result<(), kube::Error> {
         let record = site_record::change(&self.maps, |record| next(record?)).await?;
         self.set_record(record.unwrap_or_default());
@@ -347,7 +349,7 @@ impl Site {
         let _ = self.record.subscribe().wait_for(|record| record.role == role).await;
     }
 
-    /// Returns a signed token with the term of this site, which agents pass on to the other site.
+    /// Returns a signed token with the term of this site, which agents pass on to the other site. It is empty if signing fails.
     pub(crate) fn signed_term(&self) -> String {
         let term = self.term();
         let key_generation = *self.issuer.rotations().borrow();
@@ -507,8 +509,9 @@ impl Site {
         };
     }
 
-    /// Runs the tasks of an active site: it watches its own role, the other site and the agents, and reports its status.
-    /// Returns as soon as this site has become the standby.
+    /// Runs the tasks of an active site, and returns as soon as it has become the standby. That happens if a user demotes it, if
+    /// the other site has taken over or, with automatic failover, if it has lost both the other site and most agents. Meanwhile
+    /// it reports its status.
     pub(crate) async fn guard(&self) {
         self.clear_standby_status();
         self.metrics.lag.set(0.0);
@@ -548,8 +551,9 @@ impl Site {
         }
     }
 
-    /// Determines the role of this site at the start. An active site first asks the other one, which may have taken over
-    /// meanwhile. Returns false if `cancel` comes first.
+    /// Determines the role of this site at the start, and retries until its ConfigMap can be read. An active site first asks the
+    /// other one, which may have taken over meanwhile. Returns true once the role is known, whichever it is, and false if
+    /// `cancel` comes first.
     pub async fn start(&self, cancel: &CancellationToken) -> bool {
         let starting = async {
             let warn = |error: &BoxError, _| {

@@ -31,7 +31,8 @@ pub struct Question {
     pub name: String,
 }
 
-/// The reason why a resource cannot be explained.
+/// The reason why a question gets no answer: the name is invalid, the control plane has no such resource, or its API server
+/// cannot be read. That the agent does not get the resource is no error.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("{0:?} is not the name of a resource")]
@@ -111,8 +112,9 @@ fn refusal(error: &Error) -> Refused {
     Refused(status, error.to_string())
 }
 
-/// Reads the resource of a question with `client`, and evaluates each rule that decides whether the agent gets it. `mode` is
-/// the agent's mode, if that is known.
+/// Reads the resource of a question from the control plane with `client`, and evaluates each rule that decides whether the
+/// agent gets it. The agent's cluster is not asked. `mode` is the agent's mode; if it is `None`, the rule that only managed
+/// agents get the resource is left out.
 ///
 /// # Errors
 /// If the name is invalid, or the resource does not exist or cannot be read.
@@ -205,8 +207,9 @@ fn notes(
     notes
 }
 
-/// Returns a note with the newest Kubernetes Event that says an agent has refused the resource of `answer`, if there is one.
-/// The CLI calls this with the user's own `client`, because principals may not read Events.
+/// Returns a note with the newest Kubernetes Event that says an agent has refused the resource of `answer`. Returns `None` if
+/// none exists, if the Events cannot be read, or if `answer` has no UID in `events_of` to look for. The CLI calls this with the
+/// user's own `client`, because RBAC does not let principals read Events.
 pub async fn last_refusal(client: &Client, answer: &Answer) -> Option<String> {
     let Answer { name, namespace, events_of, .. } = answer;
     let fields = format!("involvedObject.name={name},involvedObject.uid={}", events_of.as_ref()?);

@@ -59,7 +59,8 @@ pub struct WebConfig {
     pub argocd_url: Option<String>,
 }
 
-/// The data that only the port of the web page has. Handlers get it as an extension of the requests at that port.
+/// The data that only the port of the web page has: the history for its charts, and `--web-argocd-url`. Handlers get it as an
+/// extension of the requests at that port.
 #[derive(Default)]
 pub(super) struct Page {
     history: History,
@@ -102,8 +103,8 @@ fn pages(operator_api: OperatorApi, page: Arc<Page>, access: Access, allowed: Ar
         .layer(map_response(protect))
 }
 
-/// Returns a router that serves the page's files in front of `api`, which has to answer `GET /api/…` as a principal does. It
-/// checks no login, so it answers only requests whose host name is `localhost` or a loopback address.
+/// Returns the router for `tiphys dashboard`, which serves the page's files in front of `api`. That has to answer `GET /api/…`
+/// as a principal does. No login is checked, so only requests whose host name is `localhost` or a loopback address are served.
 pub fn local_web_page(api: Router) -> Router {
     files::router().merge(api).layer(from_fn(access::require_loopback_name)).layer(map_response(protect))
 }
@@ -120,7 +121,7 @@ pub(super) struct FleetOptions {
 }
 
 /// Answers with the overview of all agents. Other principals are asked about their agents, unless the request comes from one or
-/// has `own=true`.
+/// has `own=true`. The runs of remote commands and the charts' history are empty except at the port of the web page.
 pub(super) async fn fleet(
     State(parts): State<Parts>,
     Running(pauses): Running<PauseController>,
@@ -157,7 +158,8 @@ pub(super) async fn agent(
     Ok(Json(agent))
 }
 
-/// Adds the headers that keep browsers from caching a response, and from exposing it to other sites.
+/// Adds the headers that keep browsers from caching a response and from exposing it to other web sites, and the page's Content
+/// Security Policy.
 async fn protect(mut response: Response) -> Response {
     let headers = response.headers_mut();
     for (name, value) in [

@@ -39,7 +39,8 @@ pub(super) fn marked(agent: &AgentName, present: Option<ConfigMap>, since: Times
     Some(map)
 }
 
-/// The write that makes an agent's ConfigMap hold its exports.
+/// How to make an agent's ConfigMap hold its exports: no write is needed, it is created or replaced, or it must be left alone
+/// because it was not written for this agent.
 #[derive(Debug, PartialEq)]
 pub(super) enum Decision {
     Nothing,

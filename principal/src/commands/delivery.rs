@@ -67,7 +67,7 @@ struct Postponement {
     backoff: Backoff,
 }
 
-/// The limits that apply during one iteration over the agents of a run.
+/// The limits on asking runners during one iteration over the agents of a run, and whether the next iteration must follow soon.
 struct Round {
     now: Instant,
     /// How many more agents may run the command, according to `--max-parallel`.
@@ -80,7 +80,8 @@ struct Round {
     must_poll: bool,
 }
 
-/// Delivers a run until it has ended or is deleted.
+/// Delivers a run to the agents that are connected to this principal, until it has ended or is deleted, or until its record
+/// cannot be written for a reason that retrying does not mend.
 ///
 /// Each iteration writes the collected reports to the record, sends the requests that the record then calls for, and waits
 /// for an answer, a change or a deadline.

@@ -46,7 +46,7 @@ fn exec_request(generator: &mut SchemaGenerator) -> Schema {
     schema
 }
 
-/// Returns the row of a GET request that is forwarded to an agent's runner, for users who may see the fleet.
+/// Returns the row of a GET request that is forwarded to an agent's runner, for users who may see the fleet or that one agent.
 fn pass(path: &'static str, about: &'static str) -> Row {
     Row::get(path, FLEET, about, runners::show)
 }

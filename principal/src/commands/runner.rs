@@ -43,13 +43,14 @@ pub(crate) const HANDLER: (&str, ForwardedHandler) =
 /// failure can be grouped.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Failure {
-    /// The agent has no runner.
+    /// The agent has not announced a runner. The text tells the user how to get one.
     #[error("{0}")]
     NoRunner(&'static str),
-    /// The agent is disconnected, or the connection broke. The runner may have got the request all the same.
+    /// The agent is disconnected or has no tunnel, or the connection broke. The runner may have got the request all the same.
     #[error("{0}")]
     Link(String),
-    /// The runner, or its agent, has answered with this HTTP error.
+    /// An HTTP error with its message. The runner or its agent has answered with it, or this principal has made it, as when the
+    /// tunnel is full, or the answer is late or unreadable.
     #[error("{1}")]
     Answer(StatusCode, String),
 }
@@ -114,7 +115,8 @@ impl Runner {
         self.pauses.reason(&self.agent)
     }
 
-    /// Sends a request through the agent's tunnel, and returns the response even if its status is an error.
+    /// Sends a request through the agent's tunnel, by way of another principal if the agent is connected to that one. Returns
+    /// the response even if its status is an error.
     pub(crate) async fn send(&self, request: Request<Body>) -> Result<Response<Body>, Failure> {
         self.require_runner()?;
         self.send_through(self.agent.tunnel().await, request).await

@@ -25,9 +25,10 @@ use super::audit;
 pub(crate) use super::config_map::RunRecord;
 use super::config_map::{self, LABEL, PREFIX};
 
-/// The record of a run is deleted this long after the run was created.
+/// The record of a run is deleted this long after the run was created, even if it has not ended.
 const KEPT_FOR: SignedDuration = SignedDuration::from_hours(30 * 24);
-/// Limit on the number of finished runs that are kept, and separately on the number of unfinished ones.
+/// Limit on the number of finished runs, beyond which the oldest are deleted. Separately, it limits the unfinished ones, beyond
+/// which new runs are refused.
 const KEPT: usize = 1000;
 /// If the principal may not list the ConfigMaps, it tries again after this time, or when a request needs them. The delay is
 /// long because many principals are deliberately installed without remote commands.
@@ -68,7 +69,7 @@ pub(crate) enum WriteMode {
     Always,
 }
 
-/// How far the store is with listing the ConfigMaps of runs.
+/// Whether the first list of the runs' ConfigMaps is still awaited, was forbidden by RBAC, or is done.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum ListState {
     Awaited,
@@ -77,7 +78,7 @@ enum ListState {
     Done,
 }
 
-/// The entry of one run in the index in memory.
+/// The entry of one run in the index in memory: its summary and, while it has not ended, its whole record.
 struct IndexedRun {
     summary: View,
     /// The resource version of its ConfigMap. It is 0 from the start of a relist until that has shown the run again.
@@ -448,7 +449,7 @@ impl Store {
     /// Applies `change` to a run and writes it. After a conflict, the run is read again and `change` is called again.
     ///
     /// `change` can refuse with a message for the user, and otherwise says whether the run is written even if it is unchanged.
-    /// Each write goes into the audit log. A run with an invalid signature is never written. This is not
+    /// Each write goes into the audit log. For a run with an invalid signature, this fails without calling `change`. This is not
     /// `compare_and_swap::update`, because each read has to pass through the index, which detects restored records.
     pub(crate) async fn update(
         &self,

@@ -28,9 +28,10 @@ pub(crate) use self::token::{Identity, Token};
 
 /// The non-resource URL on which RBAC grants permissions for remote commands. `/COMMAND/AGENT` follows it.
 pub(crate) const RUN_URL: &str = "/tiphys/run";
-/// Successful logins and permission checks are cached for this time, because the page sends a request every few seconds.
+/// Successful logins and permission checks are cached for this time, because the page sends a request every few seconds. The
+/// permissions to start a remote command and to read its output have a shorter time of their own.
 const CACHE_TIME: Duration = Duration::from_secs(60);
-/// Limit on the number of successful checks in the cache.
+/// Limit on the number of successful checks in the cache. While it is reached, further ones succeed without being cached.
 const MAX_CACHED: usize = 1024;
 /// Each login with wrong credentials is delayed by this time, to slow down guessing.
 const REFUSAL_DELAY: Duration = Duration::from_millis(200);
@@ -41,7 +42,8 @@ const PAGE_HEADER: &str = "x-tiphys-page";
 #[derive(Clone, Copy)]
 pub(crate) struct WebPort;
 
-/// The access control of one port. Clones share the cache of successful logins.
+/// The access control of one port of the operator API: how users log in, and which requests need no login. Clones share the
+/// cache of successful logins.
 #[derive(Clone)]
 pub struct Access {
     /// How users log in, or `None` if the port has no login.
@@ -57,30 +59,33 @@ enum Login {
     Kubernetes(Arc<kube::Config>),
 }
 
-/// The requests that a port allows without a login. A request that needs a known author needs a login in any case.
+/// The requests that a port allows without a login: none, reads, or changes too, depending on whether the client is a trusted one
+/// on the same host. Only the metrics port has trusted clients. A request that needs a known author needs a login in any case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WithoutLogin {
     /// Every request needs a login.
     Nothing,
-    /// The port's [`TrustedClients`] may read.
+    /// Trusted clients on the same host may read without a login. Their changes, and all requests of others, need one.
     SameHostReads,
-    /// Every client may read.
+    /// Every client may read without a login. Changes need one, even from the same host.
     OnlyReads,
-    /// The port's [`TrustedClients`] may read and change.
+    /// Trusted clients on the same host may read and change without a login. All requests of others need one.
     SameHost,
-    /// Every client may read, and the port's [`TrustedClients`] may also change.
+    /// Every client may read without a login, and trusted clients on the same host may also change without one.
     Reads,
 }
 
-/// The conditions under which a request, which is one row of the table, is allowed.
+/// The conditions under which a request of the operator API is allowed: the RBAC permission that it needs, and whether it needs
+/// a login in any case, or the port of the web page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Permission {
     /// The verb that RBAC has to allow the user on the non-resource URL `url`.
     pub(crate) verb: &'static str,
     pub(crate) url: &'static str,
-    /// Where the path names an agent or approver, if a permission for that one alone suffices.
+    /// The position of an agent's or approver's name in the request's path, if a permission for that name alone suffices, too.
+    /// If this is `None`, only the permission on `url` counts.
     pub(crate) name_at: Option<NameInPath>,
-    /// True if the request needs a login even from a trusted client.
+    /// True if the request needs a login even where the port allows others without one, because its author must be known.
     pub(crate) needs_user: bool,
     /// True if the permission depends on a remote command, so that the handler checks it.
     pub(crate) is_by_command: bool,
@@ -127,13 +132,15 @@ pub(crate) enum Refused {
     /// The user is authenticated, but not authorised.
     #[error("{} may not {verb} {url}: a ClusterRole has to allow it under nonResourceURLs", name_of(user))]
     NotAllowed { user: User, verb: &'static str, url: String },
-    /// The request is a change, and the port has no login with which changes are allowed.
+    /// The request is a change that this port cannot allow: the user has logged in with a password, which is only for reading,
+    /// or the port has no login.
     #[error("changes need --web-auth kubernetes, or a token on the port of the metrics")]
     ReadOnly(User),
     /// The API server could not check the credentials.
     #[error("the API server cannot check the token: {0}")]
     ApiServerFailed(String),
-    /// A remote command needs the user's name, which the port's login or the API server cannot tell.
+    /// A remote command needs the user's name from Kubernetes, but the port has no login by token, or the API server does not
+    /// tell the name of the token's user.
     #[error(
         "remote commands need a principal with --web-auth kubernetes, and an API server that names its users (1.28)"
     )]
@@ -163,7 +170,8 @@ impl Access {
         Self { login, without_login, allowed: Cache::default() }
     }
 
-    /// Returns the access control of a port without a login: every client may read, and only trusted ones may change.
+    /// Returns the access control of a port without a login: every client may read, and only trusted ones on the same host may
+    /// change. The web port and the port for other principals trust no client, so it makes them read-only.
     pub fn everybody() -> Self {
         Self::new(None, WithoutLogin::Reads)
     }
@@ -179,7 +187,7 @@ impl Access {
         Self::new(Some(Login::Kubernetes(Arc::new(server))), WithoutLogin::Nothing)
     }
 
-    /// Additionally allows these requests without a login.
+    /// Allows these requests without a login, in the place of those that were allowed so far.
     #[must_use]
     pub fn or_without_login(self, without_login: WithoutLogin) -> Self {
         Self { without_login, ..self }
@@ -282,7 +290,8 @@ impl Access {
     }
 }
 
-/// A user whose token is valid, and whose permissions have not been checked yet.
+/// The user of a request about a remote command. The Kubernetes token is valid, but no permission has been checked yet: the
+/// handler has to do that.
 #[derive(Clone)]
 pub(crate) struct Operator {
     pub(crate) identity: Identity,

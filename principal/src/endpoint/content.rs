@@ -8,7 +8,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator};
 /// OpenAPI document is requested.
 pub(crate) type SchemaFn = fn(&mut SchemaGenerator) -> Schema;
 
-/// The type of a request or response body.
+/// The type of a request or response body in the OpenAPI document: JSON with a schema, or only a media type.
 #[derive(Clone, Copy)]
 pub(crate) enum Content {
     Json(SchemaFn),

@@ -28,7 +28,7 @@ pub(crate) struct Row<S = Parts> {
     pub(crate) takes: &'static [Parameter],
     /// The type of the response body, for the OpenAPI document.
     pub(crate) gives: Option<Content>,
-    /// The type of the request body, for the OpenAPI document.
+    /// The type of the request body, for the OpenAPI document, or `None` if that describes no body.
     pub(crate) reads: Option<Content>,
     /// True if only the port of the web page serves the request. Other ports answer 404.
     pub(crate) is_web_only: bool,

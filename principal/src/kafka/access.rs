@@ -27,7 +27,7 @@ pub struct Access {
 pub struct Tls {
     /// The file with the CA that signs the brokers' certificates, or `None` to trust the system's CAs.
     pub ca: Option<PathBuf>,
-    /// The client certificate and its key.
+    /// The files with the client certificate and its key, or `None` to present no certificate.
     pub identity: Option<(PathBuf, PathBuf)>,
 }
 

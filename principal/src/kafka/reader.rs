@@ -27,14 +27,15 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often the reader asks for the topic's partitions and their ends. Besides new partitions, that reveals a lost
 /// broker or a missing ACL, for which polls return no error.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How long an unknown topic is asked for again. A topic that the broker creates on demand is unknown at first.
+/// How long the reader keeps asking for a topic that the broker reports as unknown, before that counts as a failure. A topic
+/// that the broker creates on demand is unknown at first.
 const CREATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// The size limit of a batch of records after decompression, in bytes. A larger batch is skipped.
 const MAX_BATCH: usize = 8 << 20;
 /// How far this principal's watch of rollouts may be behind. A vote can arrive before the watch has reported the
 /// proposal that it answers, so a request that matches no rollout is kept for this long.
 const WATCH_LAG: Duration = Duration::from_secs(3);
-/// The delay before a request is tried again, after its write has failed or while its rollout has a mistake.
+/// The delay before a request is tried again, after its write has failed or while its rollout is invalid and cannot take it.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The number of requests that may wait for their rollout or for another try. Beyond that, those that match no rollout
 /// are given up first.
@@ -53,7 +54,8 @@ struct Reader<'a> {
     topic: Topic,
     /// The topic's name in Kafka, with the prefix.
     name: String,
-    /// The ends of the partitions when the connection began. Records before them may have been read already.
+    /// The ends of the partitions when the connection began. Records before them count as replayed: this or an earlier process
+    /// may have read them already.
     replayed: Offsets,
     pending: VecDeque<PendingRequest>,
     warnings: RateLimiter<()>,
@@ -65,7 +67,7 @@ struct PendingRequest {
     position: Position,
     /// The record was in the topic before this connection began, so it may have been read before.
     is_replayed: bool,
-    /// The request is given up if it matches no rollout by this time.
+    /// The request is given up if it matches no rollout at or after this time. It does not limit the retries of a failed write.
     until: Instant,
     /// When the request is to be written to its rollout, or `None` while it matches no rollout.
     due: Option<Instant>,

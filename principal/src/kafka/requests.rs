@@ -24,7 +24,7 @@ const CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(10);
 /// The state of each rollout, by the rollout's name.
 pub(crate) type States = BTreeMap<String, Arc<State>>;
 
-/// A request that a Kafka record makes of a rollout.
+/// A request that another Kafka client makes of a rollout: an approver's vote on a wave, or the retry of a rejected change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Request {
     Vote {
@@ -141,7 +141,8 @@ impl Request {
     }
 
     /// Returns the name of the rollout that this request is for, and the command to give it. Returns `None` if the
-    /// request has been carried out already. The command checks the rollout's state again when it is written.
+    /// request has been carried out already, and an error if it matches no open wave or rejected change in `states`, or is older
+    /// than the rejection. The command checks the rollout's state again when it is written.
     pub(super) fn command<'a>(&self, states: &'a States) -> Result<Option<(&'a str, Command)>, Ignored> {
         match self {
             Self::Vote { proposal, voter, is_yes, reason } => {

@@ -8,7 +8,7 @@ use super::AGENT;
 use crate::agents::roster::ListedAgent;
 
 /// Registers the gauges about each agent's state, connection, certificate and outbox. At each scrape, they are filled
-/// from the result of `roster`.
+/// from the result of `roster`, without the agents that are connected to another principal.
 pub(crate) fn register_roster(
     registry: &impl Register,
     roster: impl Fn() -> Vec<ListedAgent> + Send + Sync + 'static,

@@ -46,7 +46,8 @@ struct CertificateTimes {
     expiry: Timestamp,
     /// From this time on, it is reported as a problem that the certificate has not been renewed.
     overdue_at: Timestamp,
-    /// When the principal renews the certificate, or `None` if that is left to somebody else.
+    /// When the principal renews the certificate or, after an attempt, tries again. It is `None` if the principal only watches
+    /// the certificate's expiry.
     renew_at: Option<Timestamp>,
 }
 

@@ -68,7 +68,8 @@ impl JoinTokens {
         Ok(token)
     }
 
-    /// Deletes a token from its Secret. Of several simultaneous requests with the same token, only one succeeds.
+    /// Deletes a token from its Secret, and fails if it is gone or changed already. So of several simultaneous requests with the
+    /// same token, only one succeeds.
     pub(super) async fn consume(&self, token: &ValidToken) -> Result<(), Refusal> {
         let _guard = self.locks[join_secret::number(&token.id)].lock().await;
         let is_first = join_secret::remove_entry(&self.secrets, &token.id, &token.entry).await?;

@@ -20,15 +20,15 @@ use crate::agents::authenticator::Authenticator;
 use crate::agents::{Agents, Login};
 use crate::onboarding::registration::Registration;
 
-/// Each refused login is delayed by this time, to slow down the guessing of credentials.
+/// The refusal of wrong credentials, or of a wrong authentication method, is delayed by this time, to slow down guessing.
 const REFUSAL_DELAY: Duration = Duration::from_millis(200);
 
 /// The gRPC service at which agents log in, and get the JWTs for their other gRPC requests.
 pub(crate) struct AuthService {
     pub(crate) authenticator: Authenticator,
-    /// Users and passwords for the authentication method `userpass`.
+    /// Users and passwords for the authentication method `userpass`. If this is `None`, logins by that method fail.
     pub(crate) passwords: Option<Passwords>,
-    /// Verifies the agents' JWT-SVIDs for the authentication method `spiffe-jwt`.
+    /// Verifies the agents' JWT-SVIDs for the authentication method `spiffe-jwt`. If this is `None`, logins by that method fail.
     pub(crate) svids: Option<TokenVerifier>,
     pub(crate) namespace: String,
     pub(crate) agents: Arc<Agents>,
@@ -135,7 +135,9 @@ impl AuthService {
         Ok(Subject { agent, mode })
     }
 
-    /// Runs the remaining checks on an authenticated agent, and registers its cluster if that is turned on.
+    /// Checks the client certificate, mode and name of an agent whose credentials are valid. With self-registration, it then
+    /// creates or renews the agent's cluster Secret, and a failure of that refuses the login. The identity of the agent's cluster
+    /// is not checked here.
     async fn admit(&self, request: &Request<AuthRequest>, agent: AgentName) -> Result<Subject, Status> {
         self.authenticator.check_certificate(request, &agent)?;
         let subject = self.check_mode_and_name(agent, request.get_ref())?;
@@ -208,7 +210,8 @@ impl Authentication for AuthService {
         Ok(self.response(pair, String::new(), body.version.clone()))
     }
 
-    /// Issues a new access token for a refresh token. The client certificate is checked again, but not the login's credentials.
+    /// Issues a new access token for a refresh token. If `--auth` or an option requires the client certificate to name the agent,
+    /// that is checked again. Other credentials of the login are not.
     async fn refresh_token(
         &self,
         request: Request<RefreshTokenRequest>,

@@ -33,7 +33,7 @@ pub(crate) struct OnboardingOptions {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OnboardingSettings {
-    /// Whether the principal issues client certificates to agents.
+    /// Whether agents can join with a token and renew their client certificates. It has no effect on a principal without TLS.
     pub enrolment: bool,
     /// The lifetime of the client certificates that the principal issues.
     pub lifetime: Duration,

@@ -20,12 +20,12 @@ use tonic::Status;
 
 use crate::agents::authenticator::Authenticator;
 
-/// How often writing a Secret is tried while another client changes it at the same time.
+/// How many times writing a cluster Secret is tried in all, if each attempt conflicts with another client's write.
 const ATTEMPTS: usize = 5;
 /// How many Secrets are read with one list request.
 const PAGE: u32 = 100;
 
-/// Settings for the cluster Secrets of agents that log in.
+/// Settings of self-registration, with which the principal creates a cluster Secret for each agent that logs in.
 #[derive(Clone)]
 pub struct RegistrationConfig {
     pub reader: Reader,
@@ -111,10 +111,11 @@ impl Registration {
         owner.is_ok_and(|owner| owner == *agent) && self.issuer.is_signed_by_current_key(token)
     }
 
-    /// Registers an agent that is logging in or connecting. A failure is logged, and counted as a refusal.
+    /// Creates or renews the cluster Secret of an agent that is logging in or connecting. A failure is logged, and counted as a
+    /// refused authentication.
     ///
     /// # Errors
-    /// If the agent must try again later.
+    /// `Unavailable` if the Secret cannot be built or written, so that the agent is refused and tries again later.
     pub(crate) async fn admit(&self, agent: &AgentName, authenticator: &Authenticator) -> Result<(), Status> {
         self.register(agent).await.map_err(|error| {
             authenticator.count_refusal("registration");
@@ -123,8 +124,8 @@ impl Registration {
         })
     }
 
-    /// Renews all cluster Secrets whenever the signing key or the client certificate changes, until `cancel`. Renewing them
-    /// at login is not enough, because agents may stay connected for longer than either is valid.
+    /// Renews all self-registered cluster Secrets whenever the JWT signing key or their shared client certificate changes, until
+    /// `cancel`. Renewing them at login is not enough, because agents may stay connected for longer than either is valid.
     pub(crate) async fn renew_on_change(self: Arc<Self>, cancel: CancellationToken) {
         let mut rotations = self.issuer.rotations();
         let replaced = Arc::new(Notify::new());

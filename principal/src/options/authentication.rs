@@ -69,8 +69,8 @@ pub(super) fn default_rule(method: Method) -> &'static str {
     }
 }
 
-/// Parses the value of `--auth`, and checks the password file if it names one. A deprecated form adds a warning to
-/// `notices`.
+/// Parses the value of `--auth`, and checks the password file if it names one. The option is required: `text` is `None` if it
+/// was not given and no default applies, and that is an error. A deprecated form adds a warning to `notices`.
 pub(super) fn parse(text: Option<&str>, notices: &mut Vec<String>) -> Result<AuthRule, Problem> {
     let Some(text) = text else {
         return Err(Problem::new("--auth is missing: how agents prove who they are", EXAMPLE));

@@ -83,8 +83,8 @@ impl EmbeddedOptions {
         problems.finish(|| Some(Some(EmbeddedSettings { folder, listen, names })))
     }
 
-    /// Returns the address of `port` on the host at which local clients reach the embedded API server. Returns `None`
-    /// if `--embedded` is not set.
+    /// Returns the address of another port of this process, such as the resource proxy's, with the host at which local clients
+    /// reach the embedded API server. Returns `None` if `--embedded` is not set, or if that host is invalid.
     pub(super) fn neighbour(&self, port: u16) -> Option<HostPort> {
         if !self.is_enabled() {
             return None;

@@ -60,7 +60,7 @@ pub(super) struct TlsOptions {
     pub(super) tls_ciphersuites: Vec<String>,
 }
 
-/// Encryption of the agents' connections.
+/// Whether the agents' port serves TLS, and with which certificates, or plaintext behind a service mesh.
 #[derive(Debug, Clone)]
 pub enum Transport {
     /// The principal does not encrypt connections, and leaves that to a service mesh.
@@ -74,7 +74,7 @@ pub enum Transport {
     },
 }
 
-/// The source of the principal's own certificate.
+/// The source of the certificate of the agents' port: files or a Secret, one that is generated at each start, or SPIRE.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Identity {
     /// The certificate is read from files or from a Secret.
@@ -92,7 +92,8 @@ impl TlsOptions {
     }
 
     /// Checks the TLS options, and returns the transport of the agents' port. Client certificates are required with
-    /// `--require-client-certs` or mTLS `authentication`. Insecure choices add a warning to `notices`.
+    /// `--require-client-certs` or mTLS `authentication`, which is `None` if `--auth` is missing or invalid. Insecure choices add
+    /// a warning to `notices`.
     pub(super) fn check(
         &self,
         authentication: Option<&AuthRule>,

@@ -63,16 +63,16 @@ pub struct WebSettings {
     pub runs_namespace: Option<String>,
 }
 
-/// The users who may see the page.
+/// The login at the web port, as `--web-auth` chooses it: a Kubernetes token, a password, a token only for changes, or none.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Viewers {
     /// Users whom the API server's RBAC allows to get the URL `/tiphys/fleet` may see the page.
     Kubernetes,
-    /// The users in this password file may see the page.
+    /// The users in this password file may see the page, but can change nothing.
     Passwords(PathBuf),
     /// Everybody who reaches the loopback port may see the page, but changes need a Kubernetes token.
     Local,
-    /// Everybody who reaches the loopback port may see the page, and the port has no login at all.
+    /// Everybody who reaches the loopback port may see the page. The port has no login at all, so it refuses all changes.
     Everybody,
 }
 
@@ -82,7 +82,8 @@ fn is_loopback(host: &str) -> bool {
 
 impl WebOptions {
     /// Checks the options of the web page, and returns its settings, or `None` if it is turned off. `transport` is that
-    /// of the agents' port, whose TLS the page shares unless it is served on the loopback interface.
+    /// of the agents' port, whose TLS the page shares unless it is served on the loopback interface. It is `None` only if the TLS
+    /// options have a mistake, which is reported elsewhere.
     pub(super) fn check(&self, transport: Option<&Transport>) -> Result<Option<WebSettings>, Problem> {
         if self.web_port == 0 {
             return Ok(None);

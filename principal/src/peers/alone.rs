@@ -16,8 +16,9 @@ use tiphys_kube::self_review;
 
 use crate::servers::Principal;
 
-/// Watches the Leases of principals, and keeps this one unready while another one is running. Returns at once if this
-/// principal may not watch Leases.
+/// Runs at a principal without `--peer-host`, and keeps it unready while the Lease of another running principal exists. Only
+/// principals with `--peer-host` have a Lease, so two without it do not notice each other. Returns at once if RBAC does not let
+/// this principal watch Leases.
 pub(crate) async fn watch_others(client: Client, principal: Arc<Principal>) {
     // The manifests grant this permission only if there are several replicas. Asking first keeps refusals out of the
     // audit log.

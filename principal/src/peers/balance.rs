@@ -13,9 +13,10 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// No agents are moved until the number of principals has been the same for this long. During a rolling update, they
 /// would only have to move again.
 const QUIET: Duration = Duration::from_secs(60);
-/// In each interval, a principal moves at most one in this many of its agents.
+/// In each interval, a principal moves at most one in this many of its agents. The number is rounded up, so one can always move.
 const SHARE: usize = 100;
-/// A principal may have this many agents beyond a fifth above the average, so that small fleets are left alone.
+/// A principal begins to move agents away only when it has more than the average, plus a fifth of that, plus this number. So
+/// small fleets are left alone.
 const TOLERATED: usize = 2;
 
 /// Checks every second whether this principal has too many agents, and ends a few of their sessions if so. Their next

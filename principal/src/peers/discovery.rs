@@ -37,7 +37,8 @@ pub(super) struct Discovery {
     identity: Identity,
     own_name: String,
     started: Timestamp,
-    /// The time since which every renewal of this principal's Lease has succeeded, or `None` if the last one failed.
+    /// The time since which every renewal of this principal's Lease has succeeded. It is `None` before the first renewal, and if
+    /// the last one failed.
     renewing_since: Mutex<Option<Instant>>,
     principal: Arc<Principal>,
     /// This becomes ready once this principal's Lease is written and the signatures of all other Leases are verified.
@@ -295,6 +296,7 @@ impl Discovery {
     }
 
     /// Deletes the Leases whose renewal this principal has not seen for [`EXPIRY`], unless they have changed meanwhile.
+    /// It deletes none unless all renewals of its own Lease have succeeded for that long.
     async fn delete_expired(&self, known: &BTreeMap<String, PeerLease>) {
         // This principal must have reached the API server for all that time. Otherwise the others could not renew
         // either.

@@ -25,7 +25,7 @@ pub(super) const AGENTS_HOST: &str = "agents";
 /// The query parameter with which a principal asks that the reports about agents include the dormant ones, which wait without
 /// a session for the end of a shutdown of the fleet.
 pub(super) const WITH_DORMANT: &str = "dormant";
-/// A principal that does not answer a ping within this time counts as gone.
+/// The other principal is pinged this often, and the connection counts as broken if an answer takes as long.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The size limit of one line about an agent, in bytes. A longer line ends the connection.

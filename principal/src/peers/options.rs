@@ -23,7 +23,8 @@ impl PeerOptions {
         self.peer_host.clone().map(|host| ListenAddress { host: Some(host), port: self.peer_port })
     }
 
-    /// Checks that other principals can reach `--peer-host`, and can have the same JWT signing key as this one.
+    /// Checks that `--peer-host`, if it is set, is no wildcard address, and that the JWT signing key is not a generated one,
+    /// which other principals could not share. `key` is `None` if its own options have a mistake.
     pub(crate) fn check(&self, key: Option<&TokenKey>) -> Problems {
         let mut problems = Problems::default();
         let Some(host) = self.listen().and_then(|listen| listen.host) else { return problems };

@@ -66,7 +66,7 @@ pub(super) async fn serve(listener: TcpListener, tls: ServerTls, principal: &Arc
 #[derive(Clone)]
 struct PeerServer {
     principal: Arc<Principal>,
-    /// The other side has proven that it is a principal of this control plane.
+    /// True once the other side has proven, with a token on this connection, that it is a principal of this control plane.
     is_admitted: Arc<AtomicBool>,
 }
 
@@ -99,8 +99,8 @@ impl PeerServer {
         handler(Arc::clone(&self.principal), agent, request).await
     }
 
-    /// Passes another principal's request to the operator API, without a further login. Principals only ask each other
-    /// questions: a command is given to one principal, and all of them read it from the API server.
+    /// Passes another principal's request to the operator API, without a further login. Only reads are allowed, which suffices:
+    /// a command is given to one principal, and all of them read it from the API server.
     async fn ask_operator_api(&self, request: Request<Incoming>) -> Response<Body> {
         let mut request = request.map(axum::body::Body::new);
         request.extensions_mut().insert(OtherPrincipal);

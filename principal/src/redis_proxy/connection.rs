@@ -40,7 +40,8 @@ const MAX_DRAINED: u64 = 1 << 20;
 /// A connection without data in either direction for at least this long is closed.
 const IDLE: Duration = Duration::from_secs(3600);
 
-/// The reason why a connection ends, other than a regular close by either side.
+/// The reason why a client's connection ends, other than a regular close by either side: a malformed command, replies that do not
+/// arrive, idleness, or an I/O error.
 #[derive(Debug, thiserror::Error)]
 enum ConnectionError {
     #[error("Protocol error: {0}")]
@@ -64,7 +65,8 @@ impl ConnectionError {
     }
 }
 
-/// The action that is due when a marker, an awaited byte string, appears in the replies of Redis.
+/// The action that is due when a marker, an awaited byte string, appears in the replies of Redis: to ask an agent for a key, to
+/// subscribe on a cluster, or to note the protocol version.
 enum MarkerAction {
     /// The agent is asked for the key, and its answer replaces the marker.
     Ask { agent: AgentName, key: String },

@@ -23,10 +23,11 @@ use crate::agents::pending_requests::{NoAnswer, PendingRequests};
 
 /// How often a subscription is renewed. The agent ends it after ten times this period.
 const PING_INTERVAL: Duration = Duration::from_secs(60);
-/// Limit on the Redis requests to one agent that wait for their answer.
+/// Limit on the Redis requests to one agent that wait for their answer. Further ones fail at once.
 const MAX_PENDING: usize = 512;
 
-/// The reason why a request to the Redis of a cluster has failed.
+/// The reason why a request to the Redis of a cluster has failed: no answer came, the agent or the principal that has its
+/// session answered with an error, or the answer does not fit the request.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Failure {
     #[error(transparent)]

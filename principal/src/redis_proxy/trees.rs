@@ -22,7 +22,8 @@ use super::subscriptions::{Follower, MessageNumber, Subscriptions};
 use crate::agents::Agent;
 use crate::agents::pending_requests::NoAnswer;
 
-/// How long readers wait for a new tree before they get the cached one.
+/// For this time after a request for a new tree was sent, readers wait for it. Then they get the outdated one from the cache. If
+/// none is cached, they wait until the request ends.
 const REFRESH_WAIT: Duration = Duration::from_millis(200);
 /// Trees that were not read for this long are dropped.
 const IDLE: Duration = Duration::from_secs(600);
@@ -44,7 +45,8 @@ struct CachedTree {
     /// The channel on which the cluster announces changes of the tree.
     channel: String,
     value: Option<Bytes>,
-    /// The latest message on `channel` at the time when `value` was requested.
+    /// The latest message on `channel` at the time when `value` was requested. It is `None` if the agent was not subscribed
+    /// then, and such a tree never counts as current.
     message: Option<MessageNumber>,
     request: Option<TreeRequest>,
     last_read: Instant,
@@ -64,7 +66,7 @@ struct TreeRequest {
     until: Instant,
 }
 
-/// The result of looking for a tree in the cache.
+/// The result of looking for a tree in the cache: it is current, or a request for it is under way.
 enum Lookup {
     /// The cached tree is still the one that the cluster has.
     Current(Option<Bytes>),
@@ -90,7 +92,8 @@ impl Trees {
     }
 
     /// Reads a key from the Redis of an agent's cluster. Resource trees come from the cache while they are current. If the
-    /// cluster is slow to send a newer tree, the reader gets the outdated one, and a notification later.
+    /// cluster is slow to send a newer tree, the reader gets the outdated one, and a notification later. If the request fails
+    /// quickly, the reader gets the error, even if an outdated tree is cached.
     ///
     /// # Errors
     /// If the agent does not answer, or answers with an error.

@@ -24,7 +24,8 @@ const READERS: usize = 4;
 const WINDOW: u32 = 256 << 10;
 /// Errors of the repo-server are cut to this many bytes, because the cluster's controller gets them in a header.
 const MAX_ERROR: usize = 8 << 10;
-/// How often rendering is tried if a branch that other sources refer to (`ref`) gets a new commit during each attempt.
+/// How many times rendering is tried in all, if a branch that other sources refer to (`ref`) gets a new commit during each
+/// attempt. Errors are not retried.
 const ATTEMPTS: usize = 3;
 
 type Connection = RepoServerServiceClient<Channel>;

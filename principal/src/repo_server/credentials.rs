@@ -106,7 +106,7 @@ pub(super) struct Repository {
     url: String,
     /// The values by the name of their key. Empty values and flags that are false are left out.
     values: Map<String, Value>,
-    /// The reason why Argo CD would not use this Secret, if one of its values is invalid.
+    /// The reason why this Secret cannot be used, if one of its values is invalid. Only renderings that need it then fail.
     problem: Option<String>,
 }
 

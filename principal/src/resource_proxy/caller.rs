@@ -57,7 +57,8 @@ pub(super) struct Caller {
     pub(super) query: Option<String>,
 }
 
-/// The agents that an authenticated client may reach.
+/// The agents that an authenticated client may reach: the one that its credentials are for or, for a client in
+/// `--resource-proxy-operators`, all that match its pattern.
 enum Reach<'a> {
     Agent(AgentName),
     Operator(&'a NamePattern),

@@ -285,7 +285,8 @@ fn append_header(headers: &mut HeaderMap, name: HeaderName, text: &str) -> Resul
     Ok(())
 }
 
-/// Refuses a request that could change the cluster while its agent is under a strict pause.
+/// Refuses a request that could change the cluster while its agent is under a strict pause. That includes `exec`, port-forwards
+/// and dry runs of writes. An ordinary pause refuses nothing.
 pub(super) fn check_pause(
     pauses: &dyn PauseStatus,
     agent: &Agent,

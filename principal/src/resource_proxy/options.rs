@@ -69,7 +69,8 @@ impl ProxyOptions {
     }
 
     /// Checks the options of the resource proxy, and returns its settings, or `None` if it is turned off. The proxy
-    /// shares the `host` and the TLS `policy` of the agents' port.
+    /// shares the `host` (`None` for all interfaces) and the TLS `policy` of the agents' port. `policy` is `None` only if its
+    /// options have a mistake, and then no settings are returned.
     pub(crate) fn check(
         self,
         host: Option<String>,

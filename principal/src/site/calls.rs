@@ -26,7 +26,8 @@ const ENTRY: &str = "calls";
 /// The registered agents of an active site, each with whether it is connected.
 pub(super) type Roster = BTreeMap<AgentName, bool>;
 
-/// The situation of an agent that tries to connect to the standby.
+/// The situation of an agent that tries to connect to the standby: the active site serves it, or it has lost that site. The
+/// second case is separate for argocd-agent, which tries less often.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum Caller {

@@ -181,7 +181,8 @@ impl Link {
         self.get(STATUS_HOST).await
     }
 
-    /// Asks for the other site's registered agents. Returns `None` if that site is a standby.
+    /// Asks for the other site's registered agents, each with whether it is connected. Returns `None` if that site is a standby,
+    /// or has not read its control plane yet.
     pub(super) async fn roster(&self) -> Result<Option<Roster>, Error> {
         self.get(ROSTER_HOST).await
     }

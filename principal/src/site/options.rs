@@ -37,7 +37,8 @@ pub(crate) struct SiteOptions {
 pub struct SiteSettings {
     /// The role that this site takes at its first start.
     pub preferred: Role,
-    /// The address of the other site.
+    /// The address of the other site's port for agents. It can be `None` only at a site that prefers the active role. The other
+    /// site can then copy this one, but not the other way round.
     pub other: Option<HostPort>,
     /// The percentage of agents that must have lost the other site for this standby to promote itself, or `None` if
     /// only an operator promotes it. More than half are needed in any case.
@@ -46,7 +47,8 @@ pub struct SiteSettings {
 
 impl SiteOptions {
     /// Checks the options for failover, and returns their settings, or `None` without `--ha-enabled`. `is_alone` is
-    /// true if this principal is the only one of its control plane.
+    /// true if this principal is the only one of its control plane. `key` is the source of the JWT signing key, which both sites
+    /// must share, or `None` if its own options have a mistake.
     pub(crate) fn check(
         self,
         key: Option<&TokenKey>,

@@ -154,7 +154,8 @@ fn is_behind(site: &Site, other: &OtherSite) -> bool {
     other.role == Role::Active || other.term > site.term()
 }
 
-/// The reason why a copy cannot be brought in line with its original.
+/// The reason why a copy cannot be brought in line with its original: the write at this site has failed, or a deletion is held
+/// back because the kind's CRD at the other site is unreadable or has changed.
 #[derive(Debug, thiserror::Error)]
 enum Failure {
     #[error("cannot {0}")]
@@ -179,13 +180,14 @@ struct Backlog {
     deleted: BTreeSet<Key>,
     /// The last list of originals that has been searched for missing ones, by kind.
     compared: BTreeMap<CopiedKind, ListGeneration>,
-    /// The reason why copies are kept although their originals are missing, by kind.
+    /// The reason why copies are kept although their originals are missing, by kind: so many are missing that a user has to
+    /// confirm it, or this site's objects cannot be listed.
     held: BTreeMap<CopiedKind, String>,
     /// How many objects only this site has, by kind. A warning is logged when the number changes.
     own: BTreeMap<CopiedKind, usize>,
 }
 
-/// Whether the standby has all resources of the active site.
+/// Whether the standby has all resources of the active site, is still copying, or is held up by a failure.
 enum CopyStatus {
     InSync,
     InProgress,
@@ -379,7 +381,8 @@ impl<'a> Replica<'a> {
         }
     }
 
-    /// Fails if the CRD of a resource has been deleted or replaced at the other site since the first call for its kind.
+    /// Fails if the CRD of a resource, or that of ApplicationSets, has been deleted or replaced at the other site since the first
+    /// call for its kind. Only Argo CD's kinds are checked.
     ///
     /// Kubernetes deletes all resources of a kind with their CRD. That is no decision about these resources, so their copies
     /// have to stay.

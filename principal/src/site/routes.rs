@@ -75,7 +75,7 @@ type Answering = BoxFuture<'static, Result<Json<Record>, Refused>>;
 /// Returns the handler that promotes, demotes or resyncs this site.
 ///
 /// Unless the request has `force`, a promotion first waits until this standby is in sync, and a demotion first checks that the
-/// other site can take over.
+/// other site can take over. The check before a resync applies even with `force`.
 fn order(
     order: SiteRequest,
 ) -> impl Fn(State<SiteParts>, Extension<User>, Parameters) -> Answering + Clone + Send + Sync {

@@ -127,7 +127,8 @@ pub(super) struct Session {
     certificate_due: Option<Timestamp>,
 }
 
-/// The fields of an [`Agent`] that are read from the answer of another principal.
+/// One agent in another principal's answer to `/api/fleet` or `/api/agents/NAME`, reduced to whether it is connected there, and
+/// to its queue, counters and certificate.
 #[derive(Debug, Deserialize)]
 pub(super) struct Reported {
     name: AgentName,

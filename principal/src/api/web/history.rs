@@ -14,7 +14,7 @@ const INTERVAL: Duration = Duration::from_secs(30);
 /// How many samples are kept, which makes one hour.
 const MAX_SAMPLES: usize = 120;
 
-/// The most recent samples, the oldest first.
+/// The number of connected agents and their longest lag, sampled over the last hour, the oldest first. It is only in memory.
 #[derive(Debug, Default)]
 pub(super) struct History(Mutex<VecDeque<Sample>>);
 

@@ -29,7 +29,8 @@ const MAX_REVISIONS: usize = 5;
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(in crate::api) struct Search {
-    /// Words, separated by spaces, that must all match the Application.
+    /// Words, separated by spaces. Each must occur in the Application's name, namespace, project or agent, be its sync status
+    /// or health, or begin one of its revisions.
     search: String,
     /// If this is true, only Applications that are Degraded, Missing or OutOfSync, or have an error, match.
     problems: bool,

@@ -51,7 +51,8 @@ impl Operator {
         Err(Refused(StatusCode::FORBIDDEN, why))
     }
 
-    /// Reviews the user's `permissions` for a command on an agent periodically, and returns when one has been revoked.
+    /// Reviews the user's `permissions` for a command on an agent periodically, and returns when one has been denied twice in a
+    /// row after it was allowed. Reviews that fail, or that have never allowed the permission, do not make it return.
     pub(super) async fn until_revoked(
         &self,
         permissions: &[CommandPermission],

@@ -125,8 +125,9 @@ async fn require_view(operator: &Operator, run: &Run) -> Result<(), Refused> {
     })
 }
 
-/// Starts a new run with the command of an earlier one, on the agents where that one never started, or only checks it for a dry
-/// run. Agents that no longer exist are marked as missed. Fails if the signature of the earlier run is invalid.
+/// Starts a new run with the command of an earlier one, or only checks it for a dry run. By default it has the agents where the
+/// earlier one never started; the request's body can add those where it failed. Agents that no longer exist are marked as missed.
+/// Fails if the signature of the earlier run is invalid.
 pub(super) async fn again(
     Running(runs): Running<Runs>,
     Extension(operator): Extension<Operator>,
@@ -152,7 +153,7 @@ pub(super) async fn again(
     submit(&runs, run, again.check).await
 }
 
-/// Records the user's approval of a run, if the user may approve its command on all its agents.
+/// Records the user's approval of a run, if the user may approve its command on all its agents. The run's author is refused.
 pub(super) async fn approve(
     Running(runs): Running<Runs>,
     Extension(operator): Extension<Operator>,

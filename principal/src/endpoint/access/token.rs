@@ -103,7 +103,8 @@ impl Token {
         Ok(identity.filter(|identity| !identity.name.is_empty()))
     }
 
-    /// Returns true if RBAC allows the token's user a verb on a non-resource URL.
+    /// Returns true if RBAC allows the token's user a verb on a non-resource URL. A yes is cached, and a no is not. It is false,
+    /// too, if the API server forbids the review itself, or does not support it.
     pub(crate) async fn may(&self, verb: &str, url: &str) -> Result<bool, Refused> {
         let ask = async {
             let attributes =

@@ -15,7 +15,8 @@ const MAX_STRINGS: usize = 1 << 20;
 const MAX_HEADER_BYTES: usize = 13;
 const LINE_END: &[u8] = b"\r\n";
 
-/// Result of parsing the start of the buffer.
+/// The result of parsing the start of the buffer: too few bytes yet, a piece of an overlong command to pass on unparsed, or a
+/// complete command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// More bytes are needed.

@@ -12,7 +12,7 @@ pub struct ReplyMarkers<T> {
     expected: VecDeque<(Vec<u8>, T)>,
 }
 
-/// Result of searching the start of the buffer.
+/// The result of searching the replies of Redis: a number of bytes without a marker, or the position of the first marker.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Found<T> {
     /// This many bytes have no marker, and can be passed on. Any bytes after them may be the start of a marker.

@@ -10,7 +10,8 @@ use super::super::bad_request;
 use crate::agents::Agent;
 use crate::agents::pending_requests::{ANSWER_TIMEOUT, NoAnswer, PendingRequests};
 
-/// Limit on the requests of one type that wait for one agent. It is low because each answer may be as large as a message.
+/// Limit on the requests of one type (API requests, logs or terminals) that wait for one agent. Further ones get 429. It is low
+/// because each answer may be as large as a message.
 const MAX_PENDING: usize = 64;
 
 /// Returns the token that is cancelled when the agent's session ends. Fails if the agent is not connected.

@@ -147,7 +147,7 @@ fn handshake(
     Ok((version, accept))
 }
 
-/// The reason why a terminal ends.
+/// The reason why a terminal ends: the command or its stream has ended, the principal or the agent has gone, or the client has.
 enum Ending {
     /// The command has ended, or the agent's stream has failed.
     Command(CommandResult),

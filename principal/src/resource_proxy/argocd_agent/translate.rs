@@ -32,7 +32,8 @@ pub(super) struct AgentRequest {
     pub(super) form: Form,
 }
 
-/// How the answer of argocd-agent is converted for the client.
+/// How the answer of argocd-agent is converted for the client: not at all, or from the agent's list of all API groups into the
+/// discovery document of `/api` or of `/apis`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Form {
     /// The client gets the answer unchanged.
@@ -119,7 +120,8 @@ fn require_media_type(given: Option<&str>, supported: &str) -> Result<(), Refusa
     if given == Some(supported) { Ok(()) } else { Err(unsupported_media_type(given, supported)) }
 }
 
-/// Returns the JSON with which the principal itself answers a request for `/version`.
+/// Returns the JSON with which the principal itself answers a request for `/version` of a cluster with argocd-agent. The version
+/// in it is a constant, and not that of the cluster.
 pub(super) fn version() -> String {
     let version = json!({
         "major": "1", "minor": "28", "gitVersion": VERSION, "gitCommit": "", "gitTreeState": "",

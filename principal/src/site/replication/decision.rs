@@ -7,7 +7,8 @@ use tiphys_sync::protocol::ownership::{self, Decision};
 
 use crate::site::copied_kind::CopiedKind;
 
-/// The state that a copy should have, according to its original at the active site.
+/// The state that a copy at the standby should have, according to its original at the active site: equal to it, being deleted,
+/// gone, or unchanged because the original's fate is unknown.
 pub(super) enum Wanted {
     /// The original exists, and the copy should be this object.
     Copy(Box<Object>),
@@ -19,7 +20,7 @@ pub(super) enum Wanted {
     Unknown,
 }
 
-/// How a copy that differs from its original is brought up to date.
+/// How a copy that differs from its original is brought up to date: by replacing it or, if it is immutable, by deleting it first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Update {
     InPlace,
