@@ -23,7 +23,8 @@ pub struct ApiRequest {
     pub target: Target,
     /// True if the response has no fixed end, as for watches, followed logs and `exec`.
     pub long_running: bool,
-    /// True if the request has `dryRun=All`, so that the API server stores nothing.
+    /// True if a request about a resource has `dryRun=All` in its query, so that the API server stores nothing. A dry run
+    /// that is only asked for in the body, as in `DeleteOptions`, is not seen.
     pub dry_run: bool,
 }
 
@@ -107,7 +108,8 @@ impl ApiRequest {
     }
 
     /// Returns true if the request cannot change anything. `exec`, `attach`, `portforward` and `proxy` never count as
-    /// read-only, even with GET, and neither does a dry run of a write.
+    /// read-only, even with GET, and neither does a dry run of a write. A self review such as `SelfSubjectAccessReview` does,
+    /// although it uses POST.
     pub fn is_read_only(&self) -> bool {
         match &self.target {
             // Commands and servers in the pod can do anything.

@@ -50,15 +50,19 @@ pub mod field {
 pub mod annotation {
     pub use crate::model::object::{FIRST_UID, SOURCE_UID};
 
-    /// Users set this on an AppProject at the control plane to override `--deletion-limit` for that project.
+    /// Users set this on an AppProject at the control plane to override `--deletion-limit` for that project. The value `0`
+    /// means no limit, and one that is no number is ignored.
     pub const DELETION_LIMIT: &str = "tiphys.io/deletion-limit";
     /// The ID of the token with which an agent joined. It is on the Secret with the agent's certificate.
     pub const JOIN_TOKEN: &str = "tiphys.io/join-token";
     /// The identity of the control plane that a copy came from.
     pub const PRINCIPAL_UID: &str = "argocd.argoproj.io/principal-uid";
-    /// Says how to treat a copy that has another source UID than the incoming resource: `recreate` or `upsert`.
+    /// Set on an original, this overrides `--source-uid-mismatch-policy`. It says whether a copy of an earlier original with
+    /// the same name and other content may be deleted and created again (`recreate`), or is always updated in place
+    /// (`upsert`).
     pub const MISMATCH_POLICY: &str = "argocd.argoproj.io/source-uid-mismatch-policy";
-    /// Says whether an existing resource may be adopted, that is, turned into a copy: `always` or `never`.
+    /// Says whether an existing resource may be adopted, that is, turned into a copy: `always` or `never`. It is read from
+    /// that existing resource, not from the incoming one, and overrides `--adoption-policy`.
     pub const ADOPTION_POLICY: &str = "argocd.argoproj.io/adoption-policy";
     /// This is `true` on an Application whose namespace differs from the one that it has at the control plane.
     pub const NAMESPACE_REMAPPED: &str = "argocd.argoproj.io/namespace-remapped";
@@ -82,7 +86,8 @@ pub mod annotation {
     pub const ELSEWHERE: &str = "true";
     /// The value of [`RELEASED`] if no other cluster gets the original.
     pub const WITHDRAWN: &str = "withdrawn";
-    /// The time at which the other side's state was last written into this object.
+    /// The time of an Application's last status, which earlier releases of the principal wrote. This release never sets it,
+    /// and removes it when it writes a status.
     pub const LAST_UPDATED: &str = "argocd-agent.argoproj.io/last-updated";
     /// The state of Argo CD's notifications controller. Each side keeps its own.
     pub const NOTIFIED: &str = "notified.notifications.argoproj.io";
@@ -95,7 +100,8 @@ pub mod annotation {
     /// Is set on the copy of an Application whose spec a rollout controls. It has a version, by which the agent refuses
     /// an older spec. See `protocol::rollout_mark`.
     pub const ROLLOUT: &str = "tiphys.io/rollout";
-    /// A backup, in JSON, of the cluster's own object that a copy has replaced. It is kept on the copy.
+    /// A backup, in JSON, of the cluster's own object that an agent has adopted, and so turned into a copy. It is kept on the
+    /// copy, so that the object can become the cluster's own again when the original is gone.
     pub const REPLACED: &str = "tiphys.io/replaced";
     /// Records, in JSON, which entries of a cluster's own ConfigMap were merged in from the control plane.
     pub const MERGED: &str = "tiphys.io/merged";
@@ -114,7 +120,8 @@ pub mod annotation {
 }
 
 pub mod label {
-    /// If this is `true`, the resource is not synchronised.
+    /// If this is `true` on an original, the resource is not sent to the other side. Adding it does not by itself delete the
+    /// copies that agents already have.
     pub const IGNORE_SYNC: &str = "argocd-agent.argoproj-labs.io/ignore-sync";
     /// The name of the agent that a cluster Secret represents.
     pub const AGENT_NAME: &str = "argocd-agent.argoproj-labs.io/agent-name";
@@ -138,7 +145,8 @@ pub mod label {
 
 /// The name of the ConfigMap with Argo CD's settings.
 pub const SETTINGS: &str = "argocd-cm";
-/// The type of the condition that is added to an Application if its agent refuses it.
+/// The type of the condition on an Application at the control plane that says why its agent has refused it, or has failed to
+/// apply it.
 pub const AGENT_ERROR: &str = "AgentError";
 /// The name of the ConfigMap that stores the identity of a control plane.
 pub const PRINCIPAL_IDENTITY: &str = "argocd-agent-principal-identity";

@@ -23,7 +23,8 @@ pub struct CacheKey<'a> {
 }
 
 impl<'a> CacheKey<'a> {
-    /// Parses a key. Returns `None` if it is not about one Application, or if Argo CD would not write it in this form.
+    /// Parses a key. Returns `None` unless it is that of one Application's resource tree or managed resources, in a form that
+    /// Argo CD would write.
     pub fn parse(key: &'a str) -> Option<Self> {
         if key.len() > MAX_LENGTH {
             return None;

@@ -75,20 +75,22 @@ pub const KEY_MAPS: &str = "key-";
 /// catalog. Each client address has one.
 pub const CALLER_MAPS: &str = "caller-";
 
-/// Returns true for the name of a ConfigMap that a cluster's catalog writes, or may write later.
+/// Returns true if a cluster's catalog uses this name for a ConfigMap of its own, or may do so later. An agent refuses a
+/// ConfigMap from the control plane that has such a name.
 pub fn is_reserved(name: &str) -> bool {
     [SETTINGS, EXPORTS, USES].contains(&name)
         || [KEY_MAPS, CALLER_MAPS].iter().any(|start| name.starts_with(start))
 }
 
-/// The name of the Lease on a cluster that its agent renews while it is connected to a principal. The catalog learns from
-/// it whether its fleet-wide key/value entries are current.
+/// The name of the Lease on a cluster that its agent renews while it is connected to a principal that sends fleet-wide
+/// key/value entries. The catalog learns from it whether those entries are current.
 pub const LINK: &str = "link";
 /// How often an agent renews the Lease [`LINK`].
 pub const LINK_RENEWAL: Duration = Duration::from_secs(10);
 
-/// Returns true if these globs are allowed in [`EXPORTED_TO`]. They must be few, short and simple, because agents choose
-/// them, and principals match them against every agent.
+/// Returns true if these globs for the names of agents are allowed in [`EXPORTED_TO`]: at most 60, each of 1 to 63 lower-case
+/// letters, digits, `-`, `*` and `?`. They are limited because agents choose them, and principals match them against every
+/// agent.
 pub fn are_readers(globs: &[String]) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-*?".contains(&byte);
     globs.len() <= 60 && globs.iter().all(|glob| (1..64).contains(&glob.len()) && glob.bytes().all(is_plain))

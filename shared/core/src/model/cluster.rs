@@ -92,11 +92,12 @@ impl Counts {
     }
 }
 
-/// An agent's report about its cluster's API server.
+/// An agent's report whether it can use its cluster's API server or, on a machine without Kubernetes, run commands.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Health {
-    /// Why the agent cannot use its API server, or `None` if it can.
+    /// Why the agent cannot use its API server or, on a machine without Kubernetes, cannot run commands. It is `None` if all
+    /// is well.
     ///
     /// The principal does more than show a problem: it marks the cluster's Applications as `Unknown` after the grace period, and
     /// rollouts count the cluster as disconnected. So this field must not carry a mere warning.

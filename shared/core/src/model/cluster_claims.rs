@@ -23,11 +23,14 @@ const MAX_NAME_LENGTH: usize = 253;
 pub struct ClusterClaims {
     /// True if Applications keep the namespace that they have at the control plane (`--destination-based-mapping`).
     pub destination_based_mapping: bool,
-    /// The source UIDs of the Applications on the cluster that are copies.
+    /// The source UIDs of up to 12 Applications on the cluster that are copies. By them, the principal notices an agent that
+    /// was started in autonomous mode on a managed cluster.
     pub copies: Vec<SourceUid>,
-    /// The names of the agents that the copies on the cluster were made for.
+    /// The names of up to 12 agents that the copies of Applications on the cluster were made for. Copies of other kinds do
+    /// not count.
     pub copies_of: BTreeSet<String>,
-    /// The UIDs of the control planes that the copies came from, each with its number of copies.
+    /// The UIDs of the control planes that the cluster's copies of Applications came from, each with its number of such
+    /// copies.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub control_planes: BTreeMap<String, usize>,
     /// True if the restrictions of global projects are merged into copies of AppProjects on the cluster.
@@ -42,7 +45,8 @@ pub struct ClusterClaims {
     /// One sample copy for each agent in `namespaces_of`, given by the UIDs of its control plane and of its original.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub copies_elsewhere: BTreeMap<String, (String, SourceUid)>,
-    /// The identity of the cluster, which is the UID of its namespace `kube-system`.
+    /// The identity of the cluster, which is the UID of its namespace `kube-system`. With `None`, the principal does not
+    /// check that the agent's name belongs to this cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
     /// The names that the cluster's own Argo CD has for it, other than `in-cluster`. Only autonomous agents send them.
@@ -54,14 +58,16 @@ pub struct ClusterClaims {
     /// A random ID of the agent's process, which tells two processes with the same agent name apart.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub instance: Option<String>,
-    /// True if another process has replaced this one as the agent. It then wants a session only if the other one has none.
+    /// True if the sending process has lost its session to another process with the same agent name. It then wants a session
+    /// only if the other one has none.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_replaced: bool,
     /// The number of this session, which is larger than that of any earlier one. If several principals believe that the
     /// agent is connected to them, the one with the largest number is right.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub session: Option<u64>,
-    /// The version of the agent. It is sent here if the agent did not log in for this connection.
+    /// The version of the agent, which it sends here only if it has reused its token instead of logging in. If it is set, the
+    /// principal does the work of the login when the stream opens.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
     /// The resource version of the newest change to Applications at the control plane that a principal had seen when it
@@ -79,7 +85,8 @@ pub struct ClusterClaims {
 const MAX_NAMESPACES: usize = 30;
 
 impl ClusterClaims {
-    /// Adds to the claims, for each kind, the resource version of the newest change that the agent has heard of.
+    /// Stores in the claims, for each kind, the resource version of the newest change at the control plane that the agent has
+    /// heard of. Versions that the claims had before are replaced.
     #[must_use]
     pub fn with_newest_changes(self, newest: &BTreeMap<Kind, u64>) -> Self {
         let others = newest.iter().filter(|(kind, _)| **kind != Kind::Application);
@@ -90,7 +97,8 @@ impl ClusterClaims {
         }
     }
 
-    /// Returns the resource version of the newest change to `kind` that the agent has heard of.
+    /// Returns the resource version of the newest change to `kind` at the control plane that the agent has heard of, or
+    /// `None` if it states none.
     pub fn newest_change(&self, kind: Kind) -> Option<u64> {
         match kind {
             Kind::Application => self.newest_change,

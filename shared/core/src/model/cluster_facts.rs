@@ -29,7 +29,8 @@ pub struct ClusterFacts {
 }
 
 impl ClusterFacts {
-    /// Normalises the version, and removes the facts that exceed the [`LIMITS`]. Returns the keys of the removed facts.
+    /// Shortens the version, or clears it if it is invalid, and removes the facts that exceed the [`LIMITS`]. Of too many
+    /// facts, those whose keys sort first stay. Returns the keys of the removed facts.
     pub fn drop_invalid(&mut self) -> Vec<String> {
         self.kubernetes_version = self.kubernetes_version.as_deref().and_then(plain_version);
         let Some(facts) = &mut self.facts else { return Vec::new() };

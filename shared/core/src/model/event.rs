@@ -29,7 +29,8 @@ pub struct Event {
     /// The `namespace/name` of the object, if the event is about one.
     pub subject: Option<String>,
     pub sent_at: Option<Timestamp>,
-    /// The identity of the control plane. Principals set it on events about Applications.
+    /// The UUID of the control plane. Principals set it on events about Applications, and it is `None` on those about other
+    /// kinds and on an agent's updates.
     pub principal_uid: Option<String>,
     /// The CloudEvents extensions that have no field of their own, such as the reason of a refusal and the trace context.
     pub extensions: BTreeMap<String, String>,
@@ -53,7 +54,8 @@ pub const fn newest_change(kind: Kind) -> &'static str {
 }
 
 impl Event {
-    /// Creates an event with a new UUID as its ID, instead of an ID made from a resource.
+    /// Creates an event whose ID and resource ID are a new UUID, instead of being made from a resource. Despite the name, it
+    /// is also used for responses and reports.
     pub fn request(target: Target, kind: EventKind, payload: Payload) -> Self {
         let id = random_uuid();
         Self {
@@ -182,7 +184,8 @@ wire_names! {
         ResourceResync = "resourceResync",
         /// A command for the cluster's Redis, or the response to it.
         Redis = "redis",
-        /// The numbers of Applications, kinds and resources on the agent's cluster.
+        /// The numbers of Applications, kinds and resources on the agent's cluster. The agent's `cluster-health` reports have
+        /// this target, too.
         ClusterCacheInfo = "clusterCacheInfoUpdate",
         ContainerLog = "containerlog",
         Terminal = "terminal",
@@ -209,18 +212,22 @@ impl Target {
 wire_names! {
     /// The type of an event, which is its `type` attribute without the prefix.
     EventKind, Verb: "A type without the prefix: the HTTP method of a resource request.", {
-        /// A heartbeat, to which the peer must answer with `pong`.
+        /// A heartbeat that an agent sends to keep proxies from closing an idle connection. It is not repeated if its
+        /// acknowledgement is missing, and Tiphys neither sends nor expects a `pong`.
         Ping = "ping",
         Pong = "pong",
         Create = "create",
         Delete = "delete",
-        /// The owner changed the resource.
+        /// The owner of a resource sends its new state. In the other direction, from a principal to an autonomous agent, it
+        /// only carries a user's requests and approvals for an Application, such as a refresh.
         SpecUpdate = "spec-update",
-        /// The cluster reports a new state of the resource.
+        /// A managed agent reports the present state of its copy of an Application. With the target `clusterFacts`, an agent
+        /// reports its cluster's Kubernetes version and facts instead.
         StatusUpdate = "status-update",
-        /// Asks the peer to start an operation on an Application, such as a sync.
+        /// Asks an agent to start an operation on an Application, such as a sync. If the Application in the event has no
+        /// operation, the event withdraws the request that it names.
         SetOperation = "set-operation",
-        /// Asks the peer to stop the running operation of an Application.
+        /// Asks an agent to stop the running operation of an Application.
         TerminateOperation = "terminate-operation",
         /// Tells an agent all pauses that are in force for it.
         ControlSet = "control-set",
@@ -232,7 +239,8 @@ wire_names! {
         UsesSet = "uses-set",
         /// Acknowledges another event.
         Processed = "processed",
-        /// Requests a resource from the cluster's API server.
+        /// A type of argocd-agent's protocol that Tiphys does not send. Its requests to a cluster's API server have the HTTP
+        /// method as their type, as `Verb`.
         Get = "get",
         /// Answers a request to the cluster's API server.
         Response = "response",
@@ -251,10 +259,12 @@ wire_names! {
         /// Asks for the parts that make up some checksums of a `resync-report`, to narrow a difference down.
         ResyncQuery = "resync-query",
         ClusterCacheInfoUpdate = "cluster-cache-info-update",
-        /// Reports that the agent has lost its API server, or reaches it again. It is only sent between Tiphys peers.
+        /// Reports that the agent cannot use its API server or, on a machine without Kubernetes, cannot run commands, or that
+        /// it can again. It is only sent between Tiphys peers.
         ClusterHealth = "cluster-health",
         TerminalRequest = "terminal-request",
-        /// The peer failed to apply an event.
+        /// A managed agent reports that it has failed to apply an Application. The principal shows that as a condition of the
+        /// original.
         Error = "error",
     }
 }
@@ -312,7 +322,7 @@ pub struct RequestUpdate {
     pub checksum: Checksum,
 }
 
-/// Reports a change that the sender failed to apply.
+/// A managed agent's report that it has failed to apply a change to an Application. Failures for other kinds are only logged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Failure {

@@ -117,7 +117,8 @@ pub trait ObjectExt {
     /// Returns the nested field at `path`, such as `["spec", "project"]`. `null` counts as absent. A part of the status
     /// stays parsed in memory from then on, which [`Object::parse_status`] avoids.
     fn at(&self, path: &[&str]) -> Option<&Value>;
-    /// Returns the UID of the original, or `None` if this object is not a copy.
+    /// Returns the UID of the original from the annotation `source-uid`, or `None` if that is missing or empty, which means
+    /// that this object is not a copy.
     fn source_uid(&self) -> Option<SourceUid>;
     /// Returns the UID of the original if this object is a copy, and otherwise its own UID.
     fn origin_uid(&self) -> SourceUid;

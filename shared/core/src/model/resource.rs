@@ -30,7 +30,8 @@ pub trait Watched: Copy + Ord + Hash + fmt::Debug + fmt::Display + Send + Sync +
     fn dependents(self) -> Dependents;
 }
 
-/// The fate of the objects that a resource owns, when that resource is deleted.
+/// Whether the objects that a resource owns through owner references are deleted with it, by Kubernetes' garbage collector,
+/// or are orphaned. It does not concern the workload that Argo CD's finalizer deletes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dependents {
     Delete,
@@ -71,7 +72,8 @@ impl Kind {
     /// All kinds, in the order of their declaration.
     pub const ALL: [Self; Self::COUNT] = *Self::VARIANTS.first_chunk().unwrap();
 
-    /// Returns Argo CD's core kinds: those that every peer knows, and whose first list a process waits for.
+    /// Returns Argo CD's core kinds, which are GPG keys, AppProjects, repositories and Applications. Every peer knows them,
+    /// and a process waits for their first lists.
     pub fn of_argocd() -> impl DoubleEndedIterator<Item = Self> {
         Self::ALL.into_iter().filter(|kind| !kind.is_optional())
     }
@@ -306,7 +308,8 @@ pub struct KindInfo {
     /// True if resources of this kind can be in any namespace of the control plane, not only in that of Argo CD.
     pub is_in_all_namespaces: bool,
     pub finalizer: Finalizer,
-    /// True if changes to this kind are not applied on a cluster while it is paused.
+    /// True if the principal keeps changes to this kind in the outbox of a paused agent, until the pause ends. It is false
+    /// only for AppProjects, whose sync windows carry the pause to Argo CD.
     pub is_held_by_pauses: bool,
     pub published: Published,
     pub adoption: Adoption,
@@ -327,7 +330,8 @@ pub enum Part {
     Catalog,
 }
 
-/// The unit in which deletions of a kind count towards the deletion limit.
+/// The unit in which deletions of a kind count towards the deletion limit: whole objects, or the single entries of a
+/// ConfigMap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Counted {
     Objects,
@@ -338,7 +342,8 @@ pub enum Counted {
 /// Whether an agent adopts an object that already exists on its cluster, that is, turns it into a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Adoption {
-    /// The object is adopted if the adoption policy allows it.
+    /// The object is adopted if its own annotation `adoption-policy` allows it or, without one, the agent's
+    /// `--adoption-policy` does.
     ByPolicy,
     /// The object is adopted only if its own annotation allows it. This is for Secrets, whose former content is lost by
     /// adoption: backups are kept in annotations, which are shown to people who may not read Secrets.
@@ -348,7 +353,8 @@ pub enum Adoption {
     Merge(Entries),
 }
 
-/// The unit in which the control plane's ConfigMap is merged into a cluster's own.
+/// The unit in which the control plane's ConfigMap is merged into a cluster's own: the lines of a value, the certificates in
+/// it, or whole values by their key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Entries {
     Lines,
@@ -358,7 +364,8 @@ pub enum Entries {
     Keys,
 }
 
-/// The effect of Argo CD's finalizer on a resource of some kind. It is the same for originals and copies.
+/// The effect of Argo CD's finalizer on a resource of some kind: it has none, it waits for the Applications of an AppProject,
+/// or it deletes an Application's workload. It is the same for originals and copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Finalizer {
     /// Argo CD sets no finalizer on this kind.
@@ -393,7 +400,8 @@ pub enum Removal {
     Keep,
 }
 
-/// Selects some of the objects of an API resource, such as the Secrets that are repositories.
+/// Selects which objects of an API resource belong to a kind: all, those with a label, such as the Secrets that are
+/// repositories, or the one with a name. It is fixed in the code, and is not the user's `--label-selector`.
 pub enum Selector {
     All,
     /// Selects the objects in which this label has one of these values.

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-/// The longest delay before reconnecting after a connection that worked.
+/// The longest delay before reconnecting after a connection that lasted for the schedule's `stable_after`. The actual delay
+/// is random, and at most the schedule's `max`.
 const RECONNECT: Duration = Duration::from_millis(500);
 
 /// The limits within which the delays of a [`Backoff`] grow.

@@ -1,4 +1,5 @@
-//! Limits how often a change is reverted, so that two controllers do not fight without end.
+//! Limits how often something is done per key. Its main use is reverting changes, so that two controllers do not fight
+//! without end.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -10,10 +11,12 @@ use tokio::time::Instant;
 /// How many actions one key may have within a [`WINDOW`]. Further ones must wait until the window ends.
 const MAX_ACTIONS: u32 = 10;
 const WINDOW: Duration = Duration::from_secs(5);
-/// Once this many keys are stored, those whose window has ended are removed.
+/// Once this many keys are stored, those whose window has ended are removed. It is no hard limit: the others stay, however
+/// many they are.
 const MAX_KEYS: usize = 1024;
 
-/// Counts recent actions per key, and says when a key has had too many.
+/// Counts actions per key, and says when a key has had ten within a window of five seconds. It neither blocks nor delays:
+/// callers ask `is_limited`, and `record` their actions.
 #[derive(Debug)]
 pub struct RateLimiter<K>(Mutex<HashMap<K, RecentActions>>);
 
@@ -37,7 +40,8 @@ impl<K> Default for RateLimiter<K> {
 }
 
 impl<K: Eq + Hash> RateLimiter<K> {
-    /// Counts one action for `key`.
+    /// Counts one action for `key`, even if that is over its limit. The first action after a window has ended begins a new
+    /// one.
     pub fn record(&self, key: K, now: Instant) {
         let mut by_key = self.0.lock();
         if by_key.len() >= MAX_KEYS {

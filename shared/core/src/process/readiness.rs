@@ -57,7 +57,8 @@ impl Readiness {
         Condition { readiness: self.clone(), position: parts.len() - 1 }
     }
 
-    /// Returns a readiness that has the parts of both, and so is only ready if both are.
+    /// Returns a readiness that has the parts of both, and so is only ready if both are. Parts that are added to either of
+    /// them later count, too.
     #[must_use]
     pub fn and(mut self, other: &Self) -> Self {
         self.also.push(other.clone());
@@ -78,7 +79,8 @@ impl Readiness {
     }
 }
 
-/// Keeps the process unready until [`Guard::ready`] is called.
+/// A named check of the process's readiness that keeps it unready until [`Guard::ready`] is called. Dropping the guard before
+/// that leaves the process unready for good.
 #[derive(Debug)]
 pub struct Guard {
     condition: Condition,

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use super::backoff::{Backoff, Schedule};
 
-/// The time limit for an operation that is retried without end.
+/// The value to pass as the `limit` of `retry`, so that transient errors are retried without end.
 pub const FOREVER: Duration = Duration::MAX;
 /// Delays that start short. They suit requests to an API server, whose failures are mostly brief.
 pub const QUICK: Schedule = Schedule::between(Duration::from_millis(75), Duration::from_secs(7));

@@ -17,11 +17,13 @@ use crate::security::pem::{self, TlsCredentials};
 use crate::security::spire::{Method, REMEDY, Spire, TokenVerifier};
 use crate::security::tls;
 
-/// How long a starting process waits for its first SVID or bundle. SPIRE needs some seconds to attest a new pod.
+/// How long a starting process waits for its first SVID or bundle before it fails. SPIRE needs some seconds to attest a new
+/// pod.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const BACKOFF: Schedule = Schedule::between(Duration::from_millis(500), Duration::from_secs(10));
 
-/// The trust domains whose CAs are used to verify peers.
+/// The SPIFFE trust domains whose CAs are used to verify peers: that of this process, that of a given SPIFFE ID, or this
+/// process's together with all federated ones.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Trust {
     /// Only the trust domain of this process is trusted.
@@ -51,7 +53,8 @@ impl Spire {
         }
     }
 
-    /// Waits for the keys that sign JWT-SVIDs, and follows their rotation until `cancel`.
+    /// Waits up to 30 seconds for the public keys that verify JWT-SVIDs, and returns a verifier that follows their rotation
+    /// until `cancel`.
     pub async fn token_verifier(&self, cancel: &CancellationToken) -> Result<TokenVerifier, Problem> {
         let open = |client: WorkloadApiClient| async move { client.stream_jwt_bundles().await };
         self.follow("JWT bundles", open, cancel).await.map(TokenVerifier)

@@ -26,7 +26,7 @@ pub enum Error {
     AlreadySetUp(String),
 }
 
-/// The standard streams to which log lines are written.
+/// The standard streams to which log lines are written: stdout or stderr depending on the level, or stderr only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Destination {
     /// Warnings and errors go to stderr, and the rest to stdout, as in argocd-agent. Servers use this.
@@ -67,7 +67,9 @@ impl LevelControl {
         self.current.lock().to_string()
     }
 
-    /// Applies levels such as `info` or `warn,grpc-event=debug`. If one is invalid, nothing changes.
+    /// Replaces all levels by those in `text`, such as `info` or `warn,grpc-event=debug`. Components that it does not name
+    /// lose their own level, and without a default level that is `info` again. If a level or component is unknown, nothing
+    /// changes.
     pub fn set(&self, text: &str) -> Result<(), Error> {
         let levels = LogLevels::new(text.trim().split(',')).map_err(|invalid| {
             Error::Levels(invalid.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))

@@ -12,7 +12,8 @@ use tokio_util::sync::CancellationToken;
 /// The delay before a failed key is retried stops doubling at this length, or at the base delay if that is longer.
 const MAX_DELAY: Duration = Duration::from_secs(300);
 
-/// The result of processing a key.
+/// The result of processing a key: it is done, it cannot be processed yet and is retried after a fixed delay, or it has
+/// failed and is retried after a growing one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
     Done,
@@ -47,7 +48,7 @@ struct Queued<V> {
     start: Start,
 }
 
-/// When a queued key may be processed.
+/// When a queued key may be processed: at once unless it waits for a retry, at once in any case, or only after a delay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Start {
     /// The key is processed at once, unless it is waiting for a retry.
@@ -82,7 +83,8 @@ impl<K: Ord + Clone, V: Clone> WorkQueue<K, V> {
         self.add(key, Queued { value, replaces: true, failures: 0, start: Start::Now });
     }
 
-    /// Queues a key. If it is queued already, its earlier value is kept, because that may be more precise.
+    /// Queues a key. If it is queued already or waits for a retry, nothing changes: its earlier value is kept, because that
+    /// may be more precise. A key that is being processed counts as absent.
     pub fn enqueue_if_absent(&self, key: K, value: V) {
         let queued = Queued { value, replaces: false, failures: 0, start: Start::Normal };
         self.queued.lock().entry(key).or_insert(queued);

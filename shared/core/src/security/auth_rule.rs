@@ -10,7 +10,8 @@ use super::spire;
 use crate::model::agent::{AgentName, InvalidName};
 use crate::value::regex_fault;
 
-/// The field of a client certificate that contains the name of the agent.
+/// The field of a client certificate that contains the name of the agent: its subject, or a URI among its subject alternative
+/// names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CertificateField {
     /// The name is in the subject, in the form in which Go prints that.
@@ -19,7 +20,8 @@ pub enum CertificateField {
     Uri,
 }
 
-/// The method by which a principal authenticates agents and learns their names.
+/// The principal's `--auth`: the one method by which it authenticates agents and learns their names. That is a client
+/// certificate, a password, a header of a service mesh, or a JWT-SVID.
 #[derive(Clone, Debug)]
 pub enum AuthRule {
     /// Agents present a client certificate. The first group of `pattern`, matched against `source`, is the agent's name.
@@ -122,8 +124,9 @@ impl AuthRule {
         }
     }
 
-    /// Returns the name of the agent in a client certificate. Fails unless this is an `mtls` rule, the certificate may be
-    /// used by an agent, and the pattern matches.
+    /// Returns the name of the agent in a client certificate. Fails unless this is an `mtls` rule, there is a certificate, it
+    /// is not restricted to another purpose, and the pattern finds a valid name. Its signature, expiry and revocation are not
+    /// checked here.
     pub fn name_in_certificate(&self, certificate: Option<&Certificate>) -> Result<AgentName, Error> {
         let Self::Mtls { source, pattern } = self else {
             return Err(Error::WrongMethod(self.method()));

@@ -15,7 +15,8 @@ use super::auth_rule::AuthRule;
 use super::pki::{Certificate, Purpose};
 use crate::model::AgentName;
 
-/// The certificates that one entry of the blocklist revokes.
+/// The certificates that one entry of the blocklist revokes: a single one by its fingerprint, or all that were issued to an
+/// agent up to a time, with their renewals.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Revoked {
     /// Only the certificate with this fingerprint, which has the format of [`parse_fingerprint`], is revoked.
@@ -211,7 +212,8 @@ impl Blocklist {
         Ok(ConnectionGuard { state: Arc::clone(&self.state), id, revoked })
     }
 
-    /// Replaces all entries, and ends the open connections whose certificates are revoked now. Returns their number.
+    /// Replaces all entries, and tells the owners of the open connections whose certificates are revoked now to end them.
+    /// Returns the number of connections that this call has newly told.
     pub fn replace(&self, blocked: Entries) -> usize {
         let mut state = self.state.lock();
         let mut ended = Vec::new();

@@ -16,7 +16,8 @@ use crate::text;
 
 /// The bcrypt cost of new hashes. It is also the cost of checking an unknown user if the file has no users.
 const DEFAULT_COST: u32 = 10;
-/// Hashes with a higher cost are ignored: checking one takes many seconds, which blocks other logins.
+/// A line of the password file whose bcrypt hash has a higher cost counts as invalid, so its user cannot log in. Checking
+/// such a hash takes many seconds, which blocks other logins.
 const MAX_COST: u32 = 16;
 
 /// The number of characters that salt and digest take up at the end of a bcrypt hash.
@@ -120,7 +121,8 @@ impl Passwords {
         Ok(())
     }
 
-    /// Returns a number that changes with every reload. Cached results of [`Self::verify`] are then outdated.
+    /// Returns a number that changes with every successful reload, even of the same content. Cached results of
+    /// [`Self::verify`] are then outdated.
     pub fn generation(&self) -> u64 {
         self.inner.users.read().generation
     }

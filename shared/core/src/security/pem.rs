@@ -15,7 +15,8 @@ pub struct TlsCredentials {
     pub chain: Vec<u8>,
     /// The private key of the certificate. It is empty for a client without a certificate.
     pub key: Secret,
-    /// The CA certificates with which the peer's certificate is verified.
+    /// The CA certificates with which the peer's certificate is verified. If it is empty, a client that verifies host names
+    /// uses the system's trust store.
     pub ca: Vec<u8>,
 }
 

@@ -70,7 +70,7 @@ pub struct CertificateSpec<'a> {
     /// The DNS names and IP addresses for which the certificate is valid.
     pub hosts: &'a [String],
     pub usage: Usage,
-    /// The purpose to which a client certificate is restricted. With `None`, it may be used for everything.
+    /// The purpose to which a client certificate is restricted. With `None`, it may be used for every purpose of a client.
     pub mark: Option<Mark>,
     pub key: KeyAlgorithm,
 }
@@ -130,7 +130,8 @@ impl Ca {
         Self::from_pem(certificate.pem().as_bytes(), key_pem.as_bytes())
     }
 
-    /// Loads a CA from PEM text (`tls.crt` and `tls.key` of its Secret).
+    /// Loads a CA from PEM text (`tls.crt` and `tls.key` of its Secret). Only the first certificate is used. Fails if that is
+    /// no CA or the key does not belong to it, but not if it has expired.
     pub fn from_pem(certificate: &[u8], key: &[u8]) -> Result<Self, Error> {
         let parsed = Certificate::from_pem(certificate)?;
         if !parsed.is_ca {
@@ -192,7 +193,8 @@ impl Ca {
         self.issue(&leaf, now, lifetime)
     }
 
-    /// Issues a client certificate for `CN=name`, with `uris` (such as SPIFFE IDs) as subject alternative names.
+    /// Generates a key, and issues a client certificate for `CN=name`, with `uris` (such as SPIFFE IDs) as subject
+    /// alternative names. Unless one of them is a `tiphys:` URI, the certificate is not restricted to a purpose.
     pub fn issue_client<S: AsRef<str>>(
         &self,
         name: &str,
@@ -203,7 +205,8 @@ impl Ca {
         self.sign(client_parameters(name, uris, now, lifetime)?, &KeyAlgorithm::default().generate()?)
     }
 
-    /// Generates a key, and issues the certificate that `leaf` describes for it.
+    /// Generates a key, and issues the certificate that `leaf` describes for it. Unlike in `sign_request`, its lifetime is
+    /// not cut to that of the CA.
     pub fn issue(
         &self,
         leaf: &CertificateSpec<'_>,

@@ -128,7 +128,8 @@ impl TlsCredentials {
         leaf.map_err(bad_certificate(CHAIN))
     }
 
-    /// Checks the validity periods of the chain and of the CA bundle. In the bundle, one valid certificate is enough.
+    /// Checks that every certificate of the chain, and at least one of the CA bundle, is within its validity period at `now`.
+    /// An empty chain or bundle passes, and no signatures are checked.
     pub fn check_validity(&self, now: Timestamp) -> Result<(), Error> {
         for certificate in pki::Certificate::all_from_pem(&self.chain).map_err(bad_certificate(CHAIN))? {
             check_certificate_validity(&certificate, now)?;
@@ -233,7 +234,8 @@ impl ServerTls {
         Ok(Self { inner: Arc::new(ServerInner { policy, blocklist, config }) })
     }
 
-    /// Uses `material` from the next handshake on. On error the old configuration stays in use.
+    /// Uses `material` from the next handshake on. Open connections are not affected, even if their CA is no longer trusted.
+    /// On error the old configuration stays in use.
     pub fn replace(&self, material: &TlsCredentials) -> Result<(), Error> {
         let config = server_configs(material, &self.inner.policy, &self.inner.blocklist)?;
         *self.inner.config.write() = config;

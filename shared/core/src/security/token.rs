@@ -29,7 +29,7 @@ use crate::model::agent::{AgentName, Mode};
 pub const ISSUER: &str = "argocd-agent-server";
 pub const ACCESS_LIFETIME: Duration = Duration::from_secs(5 * 60);
 pub const REFRESH_LIFETIME: Duration = Duration::from_secs(24 * 3600);
-/// A refresh token that expires sooner than this is renewed together with the access token.
+/// When an agent refreshes its access token, it also gets a new refresh token if the present one expires sooner than this.
 pub const REFRESH_RENEWAL: Duration = Duration::from_secs(10 * 60);
 
 const RESOURCE_PROXY: &str = "resource-proxy";
@@ -88,12 +88,13 @@ pub struct TokenPair {
     pub refresh: Option<String>,
 }
 
-/// The purpose of a token that one principal issues for the other principals of the same control plane.
+/// The purpose of a token that one principal issues for the other principals of the same control plane: to vouch for its
+/// identity, to connect to them, or to vouch for a site's term or a run's record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PrincipalToken {
     /// The token vouches for the address and the certificate that its issuer publishes. It does not expire.
     Identity,
-    /// The token lets its issuer connect to another principal.
+    /// The token lets its issuer connect to another principal. It expires after five minutes.
     Access,
     /// The token vouches for the term of the issuer's site, a number that grows with each failover to a standby. It does not
     /// expire.
@@ -263,7 +264,8 @@ impl Issuer {
         self.sign(algorithm, purpose.audience(), subject, now, lifetime)
     }
 
-    /// Verifies a token that a principal with the same key has issued for `purpose`, and returns its subject.
+    /// Verifies a token that a principal has issued for `purpose` with any of the accepted keys, not only the current one,
+    /// and returns its subject.
     pub fn verify_of_principal(
         &self,
         purpose: PrincipalToken,
@@ -419,8 +421,8 @@ fn claim_time(seconds: f64) -> Result<Timestamp, Error> {
     Timestamp::from_second(seconds as i64).map_err(|_| Error::Malformed("a timestamp is out of range".into()))
 }
 
-/// Returns true if a token has the algorithm of [`Issuer::issue_hmac`], which shows that a Tiphys principal issued it,
-/// and not one of argocd-agent. The token is not verified.
+/// Returns true if a token has the algorithm of [`Issuer::issue_hmac`], which shows that a Tiphys principal issued it, and
+/// not one of argocd-agent. False proves nothing, because Tiphys also issues tokens with RS512. The token is not verified.
 pub fn is_of_tiphys(token: &str) -> bool {
     jsonwebtoken::decode_header(token).is_ok_and(|header| header.alg == Algorithm::HS512)
 }

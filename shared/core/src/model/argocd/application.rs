@@ -28,7 +28,8 @@ impl<'a> Application<'a> {
         ApplicationSpec::new(&self.0.data["spec"])
     }
 
-    /// Returns the operation that is requested or running.
+    /// Returns the top-level field `operation`: the operation that is requested or running, or `None` if there is none. One
+    /// that has ended is only in `last_operation`.
     pub fn operation(self) -> Option<Operation<'a>> {
         self.0.field(OPERATION).map(Operation::new)
     }

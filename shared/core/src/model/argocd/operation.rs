@@ -26,12 +26,14 @@ impl<'a> Operation<'a> {
         self.0["initiatedBy"]["automated"] == true
     }
 
-    /// Returns the name of the user who has started the operation.
+    /// Returns the name of the user who has started the operation, as its requester has written it. It is empty if none is
+    /// given, as for an automated sync.
     pub fn username(self) -> &'a str {
         text(&self.0["initiatedBy"]["username"])
     }
 
-    /// Returns how often a failed sync is repeated. A negative limit means for ever.
+    /// Returns the largest number of retries of a failed sync, or `None` if the operation sets none. A negative limit means
+    /// for ever.
     pub fn retry_limit(self) -> Option<i64> {
         self.0["retry"]["limit"].as_i64()
     }
@@ -106,7 +108,8 @@ impl<'a> OperationState<'a> {
         Operation(&self.0["operation"])
     }
 
-    /// Returns `None` until Argo CD has resolved the revisions.
+    /// Returns the sources and exact revisions that the sync deploys, or `None` until Argo CD has resolved them. A result
+    /// does not mean that the sync has ended or succeeded.
     pub fn sync_result(self) -> Option<SyncResult<'a>> {
         object(&self.0["syncResult"]).map(SyncResult)
     }

@@ -45,7 +45,8 @@ view! {
 }
 
 impl<'a> SyncWindow<'a> {
-    /// Returns true if syncs are allowed only during the window.
+    /// Returns true for a window of the kind `allow`, outside of which Argo CD holds syncs back, and false for `deny`. It
+    /// does not say whether the window is active now.
     pub fn is_allow(self) -> bool {
         self.0["kind"] == "allow"
     }

@@ -71,7 +71,8 @@ impl<'a> SourceHydrator<'a> {
         Source::new(&self.0["syncSource"])
     }
 
-    /// Returns the branch that is written, if that is not the one of [`Self::sync_source`].
+    /// Returns `hydrateTo`, the staging branch that the hydrator writes instead of that of [`Self::sync_source`]. If it is
+    /// not set, all fields of the result are empty.
     pub fn hydrate_to(self) -> Source<'a> {
         Source::new(&self.0["hydrateTo"])
     }
@@ -114,12 +115,13 @@ impl AutomatedSync<'_> {
         self.0["enabled"] != false
     }
 
-    /// Returns true if a sync deletes resources that have left Git.
+    /// Returns true if automated sync is set to delete resources that have left Git (`prune`). It does not check whether
+    /// automated sync is enabled.
     pub fn prunes(self) -> bool {
         self.0["prune"] == true
     }
 
-    /// Returns true if a sync may delete all resources of the Application.
+    /// Returns true if automated sync may go ahead even if that prunes all resources of the Application (`allowEmpty`).
     pub fn allows_empty(self) -> bool {
         self.0["allowEmpty"] == true
     }

@@ -46,7 +46,7 @@ impl<'a> Status<'a> {
         Health(self.health.get_or_init(|| self.parse(field::HEALTH)))
     }
 
-    /// Returns `None` if Argo CD has never run an operation.
+    /// Returns the progress of the running operation or the result of the last one, or `None` if the status has neither.
     pub fn operation_state(&self) -> Option<OperationState<'_>> {
         let state = self.operation_state.get_or_init(|| self.parse(field::OPERATION_STATE));
         object(state).map(OperationState::new)
@@ -96,6 +96,7 @@ impl<'a> Comparison<'a> {
         Revisions::new(self.0)
     }
 
+    /// Returns the sources and the destination for which the last comparison was made, which can be older than the spec.
     /// Returns `None` until Argo CD has looked at the Application.
     pub fn compared_to(self) -> Option<ComparedTo<'a>> {
         object(&self.0[field::COMPARED_TO]).map(ComparedTo)
@@ -182,7 +183,8 @@ impl<'a> ResourceStatus<'a> {
         text(&self.0["name"])
     }
 
-    /// Returns `None` for a hook, which Argo CD does not compare.
+    /// Returns whether the resource is on the cluster as it is in Git, or `None` if the status does not say, as for a hook,
+    /// which Argo CD does not compare.
     pub fn sync_status(self) -> Option<SyncStatus> {
         SyncStatus::read(&self.0["status"])
     }
@@ -234,7 +236,7 @@ pub fn condition(kind: &str, message: &str, since: Timestamp) -> Value {
     json!({ "type": kind, "message": message, "lastTransitionTime": since })
 }
 
-/// Appends a condition to the status of an Application.
+/// Appends a condition to the status of an Application in memory, even if that already has one of the same type.
 pub fn add_condition(application: &mut Object, condition: Value) {
     application.edit_status(|status| match status[field::CONDITIONS].as_array_mut() {
         Some(conditions) => conditions.push(condition),

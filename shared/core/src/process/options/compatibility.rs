@@ -52,7 +52,8 @@ pub enum Kind {
     Duration,
 }
 
-/// The reaction to a [`CompatibilityOption`] whose value is not the default.
+/// The reaction to a [`CompatibilityOption`] whose value is not the default: it is ignored either silently or with a log
+/// message, and is never an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
     /// The value is ignored silently, because it only matters to a feature that another option turns on.

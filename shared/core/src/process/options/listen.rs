@@ -56,7 +56,8 @@ impl ListenAddress {
     }
 }
 
-/// Reports options that name the same port. Port 0 means off and is ignored.
+/// Returns a problem for each two options that name the same port. `ports` has the name and the value of each option. Port 0
+/// means off and is ignored, and it is not checked whether a port is free.
 pub fn check_ports(ports: &[(&str, u16)]) -> Vec<Problem> {
     let mut problems = Vec::new();
     for (index, (name, port)) in ports.iter().enumerate() {

@@ -29,7 +29,7 @@ pub struct ConfigFile {
 
 const CONFIG: &str = "config";
 
-/// The layer from which an option has its value.
+/// The layer from which an option has its value: its default, the configuration file, an environment variable or a flag.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Origin {
     Default,

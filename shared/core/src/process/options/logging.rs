@@ -59,7 +59,8 @@ const COMPONENTS: [(&str, &str); 16] = [
 ];
 
 impl LogLevels {
-    /// Parses entries of the forms `level` and `component=level`. The last level without a component is the default.
+    /// Parses entries of the forms `level` and `component=level`. The last level without a component is the default, or
+    /// `info` if there is none. An unknown level is an error, but an unknown component is not.
     pub fn new<'a>(entries: impl IntoIterator<Item = &'a str>) -> Result<Self, Vec<InvalidValue>> {
         let mut levels = Self { default: LevelFilter::INFO, components: BTreeMap::new() };
         let mut invalid = Vec::new();

@@ -13,7 +13,8 @@ use crate::model::agent::is_dns_label;
 /// The glob that matches everything.
 const ANY: &str = "*";
 
-/// A name, a glob (`*`, `?`, `[a-z]`, `[!a-z]`, `{a,b}`), or a regular expression between slashes.
+/// A name, a glob (`*`, `?`, `[a-z]`, `[!a-z]`, `{a,b}`), or a regular expression between slashes. A name or glob must match
+/// a whole text, but a regular expression matches any part of it unless it is anchored.
 #[derive(Debug, Clone)]
 pub struct NamePattern {
     text: String,
@@ -55,7 +56,8 @@ impl NamePattern {
     }
 }
 
-/// Returns true if `text` matches a glob, by the rules of Argo CD. An invalid pattern matches nothing.
+/// Returns true if all of `text` matches a glob, by the rules of Argo CD, in which `*` also matches slashes. An invalid
+/// pattern matches nothing.
 pub fn glob_matches(pattern: &str, text: &str) -> bool {
     if pattern == ANY {
         return true;

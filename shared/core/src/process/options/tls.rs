@@ -6,7 +6,7 @@ use crate::security::pem;
 use crate::security::tls::{self, Policy, Version};
 use crate::text;
 
-/// Where a certificate chain and its private key are stored.
+/// Where a certificate chain and its private key are stored: in two PEM files, or in one Secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KeyPair {
     /// The chain and the key are in two PEM files.
@@ -46,7 +46,7 @@ impl KeyPair {
     }
 }
 
-/// Where the CA certificates that verify peers are stored.
+/// Where the CA certificates that verify peers are stored: in a PEM file, or in a Secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Roots {
     /// The certificates are in this PEM file.

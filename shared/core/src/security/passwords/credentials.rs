@@ -12,7 +12,8 @@ pub const CLIENT_ID: &str = "clientid";
 /// The key of the password in the credentials of an `Authenticate` call.
 pub const CLIENT_SECRET: &str = "clientsecret";
 
-/// The way in which an agent authenticates to the principal, as its option `--creds` selects it.
+/// The way in which an agent authenticates to the principal, as its option `--creds` selects it: with a password from a file,
+/// its client certificate, a header of a service mesh, or a JWT-SVID.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Credentials {
     /// The agent sends the user name and password in the first line of this file, which is `user:password`.
@@ -51,8 +52,8 @@ impl Credentials {
         }
     }
 
-    /// Returns the credentials to send in an `Authenticate` call. A password file is read each time, so that a new password
-    /// is used at once.
+    /// Returns the credentials to send in an `Authenticate` call, which are empty for `Mtls` and `Header`. A password file is
+    /// read, or a JWT-SVID fetched, at each call, so that a new password is used at once.
     pub async fn load(&self) -> Result<BTreeMap<String, String>, Error> {
         let path = match self {
             Self::UserPass { path } => path,

@@ -149,7 +149,7 @@ impl Certificate {
     }
 
     /// Returns the time by which the certificate should have been replaced: two weeks before it expires, or when a fifth of
-    /// its lifetime is left if that is later.
+    /// its lifetime is left if that is later. This deadline is for alerts. Automatic renewal follows `renew_at` instead.
     pub fn due(&self) -> Timestamp {
         let two_weeks_before = self.not_after.saturating_sub(Duration::from_hours(14 * 24));
         self.near_expiry(5).max(two_weeks_before.unwrap_or(self.not_before))

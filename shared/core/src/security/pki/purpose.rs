@@ -14,7 +14,8 @@ const SCHEME: &str = "tiphys:";
 const SINCE: &str = "?since=";
 const RENEWED: &str = "&renewed-by=principal";
 
-/// The one use to which a client certificate is restricted.
+/// The one use to which a client certificate is restricted: by an agent, by Argo CD for one cluster, by an operator, or by a
+/// principal of the other site.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
     /// The holder may connect to the principal as the agent that the common name names.
@@ -50,7 +51,8 @@ impl Purpose {
 /// The content of the URI with which Tiphys marks a client certificate: its purpose, and when it was first issued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mark {
-    /// The purpose, or `None` if this release does not know it. The certificate may then be used for nothing.
+    /// The purpose, or `None` if the URI names one that this release does not support, or has no valid time. The certificate
+    /// may then be used for nothing.
     purpose: Option<Purpose>,
     /// When the first certificate was issued. Renewed ones repeat this time, so that one revocation reaches all of them.
     since: Timestamp,

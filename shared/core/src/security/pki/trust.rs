@@ -27,7 +27,8 @@ pub enum VerifyError {
     Other(String),
 }
 
-/// Verifies the first certificate of `chain` against the CA bundle `ca` (both PEM).
+/// Verifies the first certificate of `chain` against the CA bundle `ca` (both PEM). One that is itself in the bundle needs no
+/// issuer. Host names and revocation are not checked.
 ///
 /// # Errors
 /// The outer error means that the input cannot be read, the inner one that the certificate is not trusted.

@@ -49,7 +49,7 @@ pub enum ClientCertificate {
     None,
 }
 
-/// The name that a client demands in a server's certificate.
+/// How a client verifies a server's certificate: by the host name that it connects to, by a SPIFFE ID, or not at all.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum ServerIdentity {
     #[default]
@@ -114,7 +114,8 @@ impl Policy {
         Self { client_certificate: ClientCertificate::Required, ..Self::default() }
     }
 
-    /// Returns the default settings, except that a client accepts any server.
+    /// Returns the default settings, except that a client accepts any server certificate, without checking its CA or its
+    /// name.
     pub fn unverified() -> Self {
         Self { server: ServerIdentity::Unverified, ..Self::default() }
     }

@@ -8,7 +8,8 @@ use sha2::{Digest as _, Sha512};
 use super::{Error, REFRESH_LIFETIME};
 use crate::security::secret::Secret;
 
-/// The largest number of keys whose signatures are accepted. If keys are replaced very often, the oldest are dropped first.
+/// The largest number of keys whose signatures are accepted, including the signing key. Further keys in the PEM text are
+/// ignored, and if keys are replaced very often, the oldest are dropped first.
 const MAX_KEYS: usize = 8;
 /// This label is hashed with a private key to derive its HMAC key, which separates that from other uses of the private key.
 const HMAC_LABEL: &[u8] = b"tiphys token hmac-sha-512\0";
