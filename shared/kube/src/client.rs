@@ -118,7 +118,8 @@ const PROCESS_READ_TIMEOUT: Duration = Duration::from_secs(65);
 /// The read timeout of CLI commands, which is shorter because a person waits for them.
 const CLI_READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Makes a client for a CLI command. No request is sent yet.
+/// Makes a client for a CLI command, with a read timeout of 30 seconds. No request is sent yet, but the kubeconfig's
+/// credential plugin runs, if it has one.
 pub async fn connect(access: &Access) -> Result<Client, Error> {
     client(&cli_config(access).await?)
 }
@@ -137,7 +138,8 @@ pub fn client(config: &Config) -> Result<Client, Error> {
     Ok(build(server, config, retry_while_busy, None))
 }
 
-/// Makes a client for a principal's operator API. Its errors do not name the server, so callers should add that.
+/// Makes a client with which the CLI calls a principal's operator API, not a Kubernetes API server. Its errors do not name
+/// the server, so callers should add that.
 pub fn client_of_principal(config: &Config) -> Result<Client, Error> {
     let service = ServiceBuilder::new()
         .option_layer(config.default_retry.then(|| RetryLayer::new(RetryPolicy::server_retry())))
@@ -182,7 +184,8 @@ pub async fn cli_config(access: &Access) -> Result<Config, Error> {
     read(access, EnvironmentProxy::Used).map(with_short_timeout)
 }
 
-/// Reads the configuration from the kubeconfig, or from the pod's service account if no kubeconfig exists.
+/// Reads the configuration from the kubeconfig. The pod's service account is used only if no kubeconfig is named and the
+/// default one does not exist: a named file that is missing is an error.
 fn read(access: &Access, environment: EnvironmentProxy) -> Result<Config, Error> {
     let path = access.kubeconfig.as_deref();
     let wrap = |source| {
@@ -218,7 +221,8 @@ pub fn is_conflict(error: &kube::Error) -> bool {
     has_status(error, StatusCode::CONFLICT)
 }
 
-/// Returns true if a retry may succeed. That holds for all errors except 4xx responses other than 429.
+/// Returns true if a retry may succeed: for 429, for 5xx, and for every error that is not a response, even one that will
+/// recur, such as a body that cannot be parsed. All other 4xx responses give false, including a conflict (409).
 pub fn is_transient(error: &kube::Error) -> bool {
     match error {
         kube::Error::Api(status) => {

@@ -31,7 +31,8 @@ pub fn server(address: &str, agent: &AgentName) -> String {
     format!("https://{address}?agentName={agent}")
 }
 
-/// Returns the name of the agent in a URL that [`server`] has made.
+/// Returns the query parameter `agentName` of a cluster's server URL, or `None` if it is missing or empty. It is not checked
+/// to be a valid name.
 pub fn agent_in_url(server: &str) -> Option<&str> {
     let (_, query) = server.split_once('?')?;
     query.split('&').find_map(|pair| pair.strip_prefix("agentName=")).filter(|name| !name.is_empty())
@@ -214,7 +215,8 @@ impl Cluster {
         secret.data.get_or_insert_default().extend(entries);
     }
 
-    /// Makes a new Secret with `labels` and the labels and annotations that Argo CD and argocd-agent expect.
+    /// Makes a new cluster Secret, named `cluster-AGENT`, with `labels` and the labels and annotations that Argo CD and
+    /// argocd-agent expect. One of these keeps the control plane's application controller from reconciling the cluster.
     pub fn into_secret(self, agent: &AgentName, mut labels: BTreeMap<String, String>) -> Secret {
         let mut made = Secret { type_: Some("Opaque".to_owned()), ..Secret::default() };
         made.metadata.name = Some(name(agent));

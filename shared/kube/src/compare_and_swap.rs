@@ -9,13 +9,15 @@ use serde::de::DeserializeOwned;
 
 use crate::client::{is_conflict, is_not_found};
 
-/// How often a write is attempted. One writer wins each round, so a write only fails if more than this many compete.
+/// The largest number of attempts to write an object, which is only repeated if another writer has changed, created or
+/// deleted it. One writer wins each round, so a write only runs out of attempts if more than this many compete.
 const ATTEMPTS: usize = 20;
 
 /// Reads an object, passes it to `change`, and writes the result if the object has not changed meanwhile. If it has, all
 /// this is repeated. Returns the object as the API server has it in the end, or `None` if it does not exist.
 ///
-/// `change` gets `None` for a missing object. Nothing is written if it returns `None` or an unchanged object.
+/// `change` gets `None` for a missing object, which is created if it returns one. Nothing is written, and nothing is deleted,
+/// if it returns `None` or an unchanged object.
 ///
 /// # Errors
 /// Fails if the API server is unavailable or refuses, and with the code 409 if another writer was faster in each attempt.

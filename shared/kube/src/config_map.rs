@@ -8,10 +8,12 @@ use kube::Api;
 
 use super::compare_and_swap;
 
-/// If a ConfigMap was created this much later than the time that its content states, it was restored from a backup.
+/// If a ConfigMap's `creationTimestamp` is this much later than the time that its content states, it is assumed to have been
+/// restored from a backup.
 pub const RESTORED_AFTER: SignedDuration = SignedDuration::from_mins(15);
 
-/// Replaces the data of a ConfigMap, or creates the ConfigMap. Its labels and annotations are kept.
+/// Replaces all data of a ConfigMap, or creates the ConfigMap. Entries that `data` lacks are removed, also those that another
+/// writer has just added. Its labels and annotations are kept.
 ///
 /// # Errors
 /// Fails if the API server is unavailable or refuses.

@@ -7,7 +7,8 @@ use tiphys_core::model::resource::{ApiNames, GROUP};
 
 use crate::client::{is_forbidden, is_not_found};
 
-/// The result of [`present_state`] for a CRD that exists, but whose UID this process may not read.
+/// Stands in for the UID in the result of [`present_state`] if RBAC forbids this process to read CRDs, but API discovery
+/// shows that the kind exists.
 pub const SERVED: &str = "served";
 /// The result of [`present_state`] for a CRD that is missing or is being deleted.
 pub const GONE: &str = "gone";

@@ -36,7 +36,7 @@ use super::event_recorder::EventRecorder;
 /// above them, which file watchers miss.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long a failed read of a Secret from the API server is retried.
+/// For how long a read of a Secret is retried after transient errors. A missing Secret or a missing permission fails at once.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Where one piece of PEM text, such as a certificate or a key, is stored.
@@ -156,7 +156,8 @@ impl Reader {
         Api::namespaced(self.client.clone(), &self.namespace)
     }
 
-    /// Reads the text at one location. Transient errors of the API server are retried for up to 30 seconds.
+    /// Reads the text in a file or a Secret. Transient errors of the API server are retried for up to 30 seconds. A missing
+    /// file, Secret or key of the Secret fails at once, and is not waited for.
     pub async fn read(&self, place: &FileOrSecret) -> Result<Vec<u8>, Problem> {
         match place {
             FileOrSecret::File(path) => {

@@ -35,7 +35,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Regarding {
     Object(ObjectRef),
-    /// Argo CD's cluster Secret for an agent. The Event is dropped if that does not exist.
+    /// Argo CD's cluster Secret for an agent, which is looked up when the Event is written. The Event is dropped if that
+    /// Secret does not exist.
     ClusterSecret(AgentName),
 }
 
@@ -128,7 +129,8 @@ fn clean(note: &str) -> String {
 /// Limits on how often Events are written, and on how many may wait.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// The minimum time between two writes of Events with the same reason about the same object.
+    /// The minimum time between two writes of Events with the same reason about the same object. A repetition waits in the
+    /// queue until then. The steps of a sequence (`Event::into_step`) count separately.
     pub pause: Duration,
     /// How many Events may be written in a row without any delay.
     pub burst: u32,
@@ -144,7 +146,8 @@ impl Default for Limits {
     }
 }
 
-/// Queues Events without blocking. Clones share the queue; the default drops all Events.
+/// Queues Kubernetes Events for a background task that writes them, so callers neither wait nor learn of a failure. Clones
+/// share the queue. The recorder from `Default` has no such task, and drops all Events.
 #[derive(Clone, Debug, Default)]
 pub struct EventRecorder {
     shared: Option<Arc<Shared>>,

@@ -40,7 +40,8 @@ pub enum Change {
         old: Option<Arc<Object>>,
         new: Arc<Object>,
     },
-    /// The object was deleted. This is its last known state.
+    /// The object was deleted, no longer matches the informer's selectors, or is missing from a new list, as after a restore
+    /// of the API server. This is its last known state.
     Deleted(Arc<Object>),
 }
 
@@ -64,7 +65,8 @@ impl Change {
     }
 }
 
-/// The in-memory cache of all resources that an informer watches. Clones share it.
+/// The in-memory cache of the resources of one kind that an informer watches. It is empty until the first list, and keeps its
+/// objects while the API server is unreachable. Clones share it.
 #[derive(Clone, Debug)]
 pub struct Store<K = Kind> {
     kind: K,
@@ -117,11 +119,14 @@ struct Content<K> {
     objects: BTreeMap<ResourceKey<K>, Arc<Object>>,
     /// The objects whose current state cannot be parsed, with the reason. `objects` keeps their last readable state, if any.
     unreadable: BTreeMap<ResourceKey<K>, Unreadable>,
-    /// The resource whose change is being delivered, with its former state.
+    /// The resource for whose creation or update `on_change` is running, with its former state, which is `None` if it is new.
+    /// The field is `None` at all other times.
     reporting: Option<(ResourceKey<K>, Option<Arc<Object>>)>,
-    /// The newest resource version that the watch has reported, or that of the last list.
+    /// The resource version of the newest object, deletion or completed list that the informer has seen. Bookmarks do not
+    /// advance it, and it starts from 0 with each list.
     watched: u64,
-    /// The resource version of the newest object or deletion.
+    /// The resource version of the newest object or deletion that the informer has seen. Unlike `watched`, it does not
+    /// include the version of a list itself.
     changed: u64,
     /// A counter that grows when a list begins and when it ends, so it is odd while a list is being read.
     lists: u64,
@@ -207,7 +212,8 @@ impl<K: Watched> Store<K> {
         self.kind
     }
 
-    /// Returns true once the first list has been read.
+    /// Returns true once the first list has been read. It stays true while the watch is broken, so it does not mean that the
+    /// cache is up to date.
     pub fn is_synced(&self) -> bool {
         self.first_list.get() == Some(&FirstList::Read)
     }
@@ -219,7 +225,8 @@ impl<K: Watched> Store<K> {
         self.status.outdated.notify_one();
     }
 
-    /// Returns the resource version up to which all changes are in the cache.
+    /// Returns the resource version up to which all changes are in the cache and have been reported. It is 0 before the first
+    /// list, and can fall if the API server is restored.
     pub fn reached(&self) -> u64 {
         self.status.reached.load(Ordering::Acquire)
     }
@@ -231,7 +238,8 @@ impl<K: Watched> Store<K> {
         self.status.is_current.load(Ordering::Acquire)
     }
 
-    /// Returns true if the API server was restored from an older state since this informer began.
+    /// Returns true if the informer has noticed at any time since it began that the API server was restored from an older
+    /// state. It stays true after the resources have been listed again.
     pub fn was_restored(&self) -> bool {
         self.status.was_restored.load(Ordering::Acquire)
     }
@@ -291,7 +299,8 @@ impl<K: Watched> Store<K> {
         self.own_writes.get_or_init(|| Observer(Box::new(observer)));
     }
 
-    /// Waits for the first list, or for the end of the informer.
+    /// Waits until the first list has been read, however long that keeps failing. It also returns if the informer ends
+    /// without one, so `is_synced` may still be false.
     pub async fn synced(&self) {
         self.first_list.wait().await;
     }
@@ -309,7 +318,8 @@ impl Store {
     }
 }
 
-/// The reason for each kind whose first list has not succeeded yet.
+/// For each kind whose first list has failed and not succeeded since, the latest error. A kind that is still at its first
+/// attempt has no entry, and failures after the first list are not recorded.
 pub type ListErrors<K = Kind> = BTreeMap<K, ListError>;
 
 /// Why the first list of a kind has failed.

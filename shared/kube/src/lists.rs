@@ -17,7 +17,8 @@ use serde_json::from_str;
 use serde_json::value::RawValue;
 use tiphys_core::model::Object;
 
-/// An object that the API server has, but whose content this process cannot read.
+/// An object that the API server has, but that this process cannot parse, because it is nested too deeply or malformed. This
+/// has nothing to do with permissions.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{} cannot be read: {reason}", place(object))]
 pub struct Unreadable {
@@ -48,7 +49,8 @@ const PAGE: u32 = 500;
 
 type ListRequest = fn(&Request, &ListParams) -> Result<http::Request<Vec<u8>>, request::Error>;
 
-/// Lists all objects that `selection` selects, also those that cannot be read.
+/// Lists all objects that `selection` selects, page by page. An object that cannot be parsed does not fail the list, but is
+/// returned in it as an `Unreadable`.
 ///
 /// # Errors
 /// Fails if the API server is unavailable or refuses.

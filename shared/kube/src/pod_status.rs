@@ -9,11 +9,12 @@ use kube::ResourceExt as _;
 use tiphys_core::process::options::Problem;
 use tiphys_core::text::with_cause;
 
-/// A pod that takes longer than this to start is reported as failing. It usually waits for a volume or a Secret, which
-/// only its Events show.
+/// `NotRunning::suspected` reports a pod as failing if it is still starting this long after its creation. It usually waits
+/// for a volume or a Secret, which only its Events show.
 const LONGEST_START: SignedDuration = SignedDuration::from_mins(5);
 
-/// The chance that a pod will run if one just waits. The variants are ordered from best to worst.
+/// The chance that a pod which does not run will do so if one just waits: it is still starting, is retried after a failure,
+/// has an invalid spec, or has ended. The variants are ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Outlook {
     /// Nothing has failed so far.
@@ -66,8 +67,8 @@ impl NotRunning {
         diagnose_pod(pod).map(|diagnosis| Self::new(pod, diagnosis))
     }
 
-    /// Like [`Self::of`], for callers that need only the container `name`: returns `None` if that one runs, even if
-    /// its sidecars fail.
+    /// Like [`Self::of`], for callers that need only the container `name`: returns `None` if that one runs, even if its
+    /// sidecars fail. Otherwise the result describes the whole pod, and may be about another container.
     pub fn of_container(pod: &Pod, name: &str) -> Option<Self> {
         let mut containers = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
         let runs = containers.any(|container| {

@@ -37,7 +37,8 @@ pub enum Select<'a> {
     Labels(&'a str),
 }
 
-/// A change to one object. `old` is `None` if the object is new, and `new` is `None` if it is gone.
+/// A change to one object. `old` is `None` if the object is new, and `new` is `None` if it is gone or the reflector's `read`
+/// leaves it out. After a list, unchanged objects are reported too, so both can be equal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change<V> {
     pub name: String,
@@ -115,7 +116,8 @@ impl<K: Followed> Reflector<'_, K> {
         Self::new(api, Select::Name(name), Some)
     }
 
-    /// Waits for the next state of the object, and returns it, or `None` if the object does not exist. Cancel safe.
+    /// Waits for the next change of the object or the next list, and returns the object, or `None` if it does not exist.
+    /// After a list, the result can equal the previous one. Cancel safe.
     ///
     /// # Errors
     /// See [`Self::changed`].

@@ -13,8 +13,8 @@ pub enum WriteResult {
         from: String,
         object: Arc<Object>,
     },
-    /// An object of the cluster itself became an agent's copy, or the reverse. This write is not added to the informer's
-    /// store, so the watch reports it as a change.
+    /// The write has turned an object of the cluster itself into an agent's copy, or the reverse. It has nothing to do with
+    /// owner references. This write is not added to the informer's store, so the watch reports it as a change.
     ChangedOwner,
     /// The API server has accepted the deletion. Finalizers may still keep the resource for a while.
     Deleted,

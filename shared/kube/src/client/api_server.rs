@@ -29,8 +29,8 @@ pub struct ApiServer {
 }
 
 impl ApiServer {
-    /// Makes a service for the API server of `config`. It has no read timeout, because a proxied request such as `exec`
-    /// can be idle for any time.
+    /// Makes a service for the API server of `config`, without connecting yet. It has no read timeout, because a proxied
+    /// request such as `exec` can be idle for any time.
     pub fn connect(config: &Config) -> Result<Self, Error> {
         renewing(&without_read_timeout(config), None)
     }

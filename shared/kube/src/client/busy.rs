@@ -10,8 +10,8 @@ use tiphys_net::body::BoxError;
 use tokio::time::{Sleep, sleep};
 use tower::retry::Policy;
 
-/// A retry policy that repeats a request after a 429 or 503 with `Retry-After`. kube's own policy would also repeat it
-/// after a 504, although such a request may have been carried out.
+/// A retry policy that repeats a request after a 429 or 503 with `Retry-After`, as long as the delays add up to at most 40
+/// seconds. kube's own policy would also repeat it after a 504, although such a request may have been carried out.
 #[derive(Clone, Debug)]
 pub(super) struct WhileBusy {
     /// How much longer this request may wait in all. Each delay is subtracted from it.

@@ -20,7 +20,8 @@ use tiphys_core::security::pki::{self, Certificate};
 
 use super::Error;
 
-/// How long a plugin may run if it has no terminal. This is generous, because it may wait for a login in a browser.
+/// How long a credential plugin may run before it is killed. This is generous, because it may wait for a login in a browser.
+/// An interactive plugin, which reads from the terminal, has no limit.
 const TIMEOUT: Duration = Duration::from_secs(300);
 /// A token is no longer used when it expires within this many seconds, so that it does not expire on its way.
 const EXPIRY_MARGIN_SECONDS: i64 = 10;
@@ -62,8 +63,9 @@ pub(super) fn is_used(user: &AuthInfo) -> bool {
     user.exec.is_some() && user.auth_provider.is_none() && !has_token && !has_password && !has_certificate
 }
 
-/// Runs the plugin of `user`, and replaces it in `user` by the token or certificate that it prints. Returns when these
-/// credentials expire, if that is known. Blocks the thread while the plugin runs.
+/// Runs the plugin of `user`, and replaces it in `user` by the token or certificate that it prints. If the user has other
+/// credentials, the plugin is removed without being run. Returns when the plugin's credentials expire, or `None` if that is
+/// unknown or no plugin ran. Blocks the thread while the plugin runs.
 pub(super) fn take_credentials(user: &mut AuthInfo) -> Result<Option<Timestamp>, Error> {
     let is_used = is_used(user);
     // An unused plugin is removed, too, so that kube does not run it.

@@ -18,7 +18,8 @@ use super::kubeconfig::{self, EnvironmentProxy};
 use super::{Access, Error, plugin};
 use crate::client::api_server::ApiServer;
 
-/// How often credentials that still work are checked for changes.
+/// The shortest time between two checks whether credentials that still work have changed. No timer runs: the first request
+/// after this time starts the check.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The delays between checks of credentials that have expired or were refused. They grow, because each run of a plugin
 /// may open a browser.
@@ -57,7 +58,8 @@ fn with_context(access: &Access) -> Option<Access> {
 
 /// Holds the credentials that a client uses, and replaces them when they change or expire.
 struct Renewal {
-    /// The kubeconfig and context to read again at each check, if any.
+    /// The kubeconfig and context to read again at each check. With `None`, only the certificate files and the credential
+    /// plugin of the original configuration are checked.
     access: Option<Access>,
     current: Mutex<Arc<Current>>,
     /// The outcome of the last check. It is locked during a check, so only one runs at a time.
@@ -177,7 +179,8 @@ impl Renewal {
         Ok(())
     }
 
-    /// Reads the kubeconfig again. Returns `None` if it is gone or broken, lacks the user, or names another API server.
+    /// Reads the kubeconfig again. Returns `None`, so that the former configuration stays in use, if this client follows no
+    /// kubeconfig, or if that is gone or broken, lacks the user, or names another API server.
     fn read_again(&self, former: &Config) -> Option<Config> {
         let mut config = super::read(self.access.as_ref()?, EnvironmentProxy::Ignored).ok()?;
         config.read_timeout = former.read_timeout;

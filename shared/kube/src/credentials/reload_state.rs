@@ -29,7 +29,8 @@ pub(super) struct ReloadState {
     last_refusal: String,
     /// True if the last new credentials were refused because they are outside their validity period.
     awaits_validity: bool,
-    /// The last credentials that could not be taken into use. They are not tried again.
+    /// The last credentials that the `Replace` function has refused. They are not tried again, unlike those that are only
+    /// outside their validity period.
     unusable: Option<TlsCredentials>,
 }
 
@@ -60,14 +61,16 @@ impl ReloadState {
         }
     }
 
-    /// Returns the validity period to warn about if the credentials in use expire soon, and counts the warning as given.
+    /// Returns the validity period to warn about if at most a fifth of it is left for the credentials in use, and `None`
+    /// otherwise. It notes that a warning was given, which delays the next check, but returns the period again at each call.
     pub(super) fn take_expiry_warning(&mut self, now: Timestamp) -> Option<Validity> {
         let validity = self.validity.filter(|validity| validity.is_late(now))?;
         self.has_warned_of_expiry = true;
         Some(validity)
     }
 
-    /// Passes the credentials that were just read to `replace`, if they are new and valid now.
+    /// Passes the credentials that were just read to `replace`, if they differ from those in use, are valid now, and are not
+    /// the last ones that it has refused. On any failure the old ones stay in use, and a repeated failure gives `NothingNew`.
     pub(super) fn reload(
         &mut self,
         read: Result<TlsCredentials, Problem>,

@@ -12,7 +12,8 @@ use super::{Event, Limits, Regarding};
 pub(super) struct Key {
     pub(super) regarding: Regarding,
     pub(super) reason: &'static str,
-    /// The note of an Event that is one step of a sequence, which keeps the steps apart.
+    /// The note of an Event that is one step of a sequence, which keeps the steps from being merged. It is `None` for all
+    /// other Events, which are merged whatever their notes are.
     pub(super) step: Option<Box<str>>,
 }
 

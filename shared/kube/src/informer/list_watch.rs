@@ -46,9 +46,9 @@ const EARLY_END_MARGIN: Duration = Duration::from_secs(1);
 const BACKOFF: Schedule = Schedule::between(Duration::from_millis(75), Duration::from_secs(15));
 /// After a watch that lasted this long, the delays between retries are short again.
 const STABLE: Duration = Duration::from_secs(1);
-/// After an interruption, a new list is read if the last one is this old. A restored API server may already have passed
-/// the old version, by its own writes at the start or by `etcdctl snapshot restore --bump-revision`. Only a list shows
-/// that.
+/// After a watch or a request has failed, a new list is read if the last one is at least this old, or older still for a large
+/// list. Healthy watches cause no periodic lists. A restored API server may already have passed the old version, by its own
+/// writes at the start or by `etcdctl snapshot restore --bump-revision`, and only a list shows that.
 const BETWEEN_LISTS: Duration = Duration::from_secs(60);
 /// A large list is repeated less often than [`BETWEEN_LISTS`]: after this time for each of its objects. 10,000
 /// Applications are 100 MB, which must not be read every minute if a proxy ends each watch after 20 s.
@@ -105,8 +105,8 @@ pub struct ListWatch<K> {
 /// State that a [`ListWatch`] shares with the users of its resources.
 #[derive(Debug, Default)]
 pub(super) struct WatchStatus {
-    /// An interruption sets this to false. It is true again once the API server is known to continue from the last
-    /// version, or has been listed.
+    /// True if the API server is known to continue from the last version, and so not to have been restored. It is false
+    /// before the first list, and after an interruption until the version has been compared or a new list has been read.
     pub(super) is_current: AtomicBool,
     /// True if the API server has been seen with an older state than before at least once.
     pub(super) was_restored: AtomicBool,
@@ -188,12 +188,14 @@ where
         }
     }
 
-    /// Returns the newest resource version that the API server has reported.
+    /// Returns the resource version of the last list, change or bookmark, or 0 before the first list or if that is no number.
+    /// It sends no request.
     pub fn version(&self) -> u64 {
         number(&self.version)
     }
 
-    /// Logs, once for each list, that the API server has an older state than before.
+    /// Records for `Store::was_restored` that the API server has an older state than before, and logs that once for each
+    /// list. It does not start a new list.
     pub(super) fn note_restored(&mut self) {
         self.status.was_restored.store(true, Ordering::Release);
         if !self.has_logged_restore {
@@ -203,7 +205,8 @@ where
         }
     }
 
-    /// Records that a request or a watch has failed, so that the API server may have been restored unnoticed.
+    /// Records that a request or a watch has failed, so that the API server may have been restored unnoticed. The next
+    /// request is delayed, and the cache does not count as current until that is ruled out.
     fn interrupt(&mut self) {
         self.must_back_off = true;
         self.was_interrupted = true;

@@ -18,9 +18,11 @@ pub struct WatchOptions<'a> {
     pub namespace: &'a str,
     /// The namespace of Applications, or `None` for all namespaces.
     pub applications: Option<&'a str>,
-    /// The user's label selector.
+    /// The user's `--label-selector`, or `None` if it is not set. It limits only Argo CD's core kinds, not its configuration
+    /// ConfigMaps or those of the edge catalog.
     pub labels: Option<&'a str>,
-    /// The kinds of the edge catalog are watched, too. Otherwise they have no informer, and their stores are never synced.
+    /// If true, the kinds of the edge catalog are watched, too. Otherwise they have no informer, and their stores are never
+    /// synced.
     pub catalog: bool,
 }
 
@@ -38,7 +40,8 @@ pub struct Stores {
 }
 
 impl Stores {
-    /// Makes the informers of all synchronised kinds, and their stores.
+    /// Makes the stores of all synchronised kinds, and the informers of those that are turned on. Nothing is watched until
+    /// the caller runs these informers.
     pub fn watch(client: &kube::Client, options: WatchOptions<'_>) -> (Self, Vec<Informer>) {
         let WatchOptions { namespace, applications, labels, catalog } = options;
         let relisted = Arc::new(Notify::new());
@@ -70,8 +73,8 @@ impl Stores {
         &self.stores[kind as usize]
     }
 
-    /// Returns false for an optional kind that is off or has not been listed yet. A resource that is missing from the
-    /// store of such a kind may still exist.
+    /// Returns false for an optional kind that is off or has not been listed yet. A resource that is missing from the store
+    /// of such a kind may still exist. For Argo CD's core kinds it always returns true, even before their first list.
     pub fn is_known(&self, kind: Kind) -> bool {
         !kind.is_optional() || self.of(kind).is_synced()
     }
@@ -80,8 +83,9 @@ impl Stores {
         self.of(Kind::Application)
     }
 
-    /// Waits until each of Argo CD's kinds has been listed once, or the informers have ended. A kind that this process
-    /// may not read is waited for only if `is_needed` says so. Meanwhile, `note` is told why a list fails.
+    /// Waits until each of Argo CD's core kinds has been listed once, or the informers have ended. Optional kinds are never
+    /// waited for, and a kind whose list is forbidden (403) only if `is_needed` says so. Meanwhile, `note` is told why a list
+    /// fails.
     pub async fn synced(&self, is_needed: impl Fn(Kind) -> bool, note: impl Fn(&str)) {
         tokio::select! {
             biased;
