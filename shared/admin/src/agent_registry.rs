@@ -17,7 +17,8 @@ pub use crate::earlier_releases::LEGACY_CLUSTERS;
 
 /// The label of the registry's ConfigMaps.
 pub const LABEL: &str = "tiphys.io/agent-registry";
-/// Number of ConfigMaps. They just hold 50,000 entries with the longest names, even if all agents were replaced and refused.
+/// Number of ConfigMaps over which the agents' entries are spread. Together they just hold 50,000 entries with the longest
+/// names, even if all agents were replaced and refused.
 const SHARDS: u8 = 16;
 /// While a refused agent keeps trying, a principal renews the refusal in the registry this often.
 pub const REFUSAL_INTERVAL: SignedDuration = SignedDuration::from_mins(5);
@@ -31,16 +32,20 @@ pub struct Entry {
     /// True once a principal has accepted the agent. It stays false for an agent that was only ever refused.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub accepted: bool,
-    /// Identifies the agent's cluster by the UID of its namespace `kube-system`. Other clusters are refused under this name.
+    /// Identifies the agent's cluster by the UID of its namespace `kube-system`. Other clusters are refused under this name,
+    /// unless a user allows a replacement. While it is `None`, any cluster is admitted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
-    /// The cluster that had the name before, whose agent may still run.
+    /// The UID of the cluster that had this agent's name before the present one, and whose agent may still run. It is `None`
+    /// if no cluster was ever replaced.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replaced: Option<String>,
-    /// Until this time, the first other cluster that connects takes over the agent's name.
+    /// Until this time, the first other cluster that connects takes over the agent's name, except the one that was replaced
+    /// last. It is `None` if no user has announced a replacement.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replace_until: Option<Timestamp>,
-    /// The UIDs from [`Refusal::other`] that a user has approved.
+    /// The UIDs that a user has approved after a refusal: of clusters that may take over the agent's name, and of other
+    /// control planes from which its cluster may move here.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub approved: BTreeSet<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -48,7 +53,8 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Returns the agent's refusal, or `None` if it has none, or if that is old because the agent has stopped trying.
+    /// Returns the agent's refusal, or `None` if it has none, or if that was not renewed for ten minutes, as when the agent
+    /// has stopped trying.
     pub fn refusal(&self, now: Timestamp) -> Option<&Refusal> {
         self.refused.as_ref().filter(|refusal| now.duration_since(refusal.at) < 2 * REFUSAL_INTERVAL)
     }
@@ -75,7 +81,8 @@ impl Entry {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refusal {
     pub reason: RefusalReason,
-    /// UID of the refused cluster, or of the control plane whose copies it has. Only these refusals can be approved.
+    /// UID of the refused cluster, or of the other control plane whose copies it has. It is `None` for reasons that concern
+    /// neither, and such a refusal cannot be approved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub other: Option<String>,
     pub at: Timestamp,
@@ -94,9 +101,10 @@ pub enum RefusalReason {
     OtherAgent,
     /// Only one of agent and principal has `--destination-based-mapping`.
     OtherMapping,
-    /// The agent runs in managed mode although its cluster is known as autonomous, or the other way round.
+    /// The agent runs in managed mode although the control plane shows its cluster as autonomous, or in autonomous mode
+    /// although its cluster has copies of this control plane's Applications.
     OtherMode,
-    /// The agent runs in another namespace than the one that has its Applications.
+    /// The agent runs in another namespace of its cluster than the one that has its copies from this control plane.
     OtherNamespace,
     /// The cluster's AppProjects would lose the restrictions of global projects, because `argocd-cm` at the control plane is
     /// missing or invalid.
@@ -155,7 +163,8 @@ pub fn entries(map: &ConfigMap) -> Entries {
     map.data.iter().flatten().filter_map(entry).collect()
 }
 
-/// Changes the entries of some agents in a ConfigMap, and leaves the others as they are. Empty entries are removed.
+/// Calls `change` for the entry of each of `agents` in `map`, or in a new ConfigMap if that is `None`, and returns the result
+/// without writing it. A missing or unreadable entry starts empty, and one that ends up empty is removed.
 pub fn change<'a>(
     map: Option<ConfigMap>,
     agents: impl IntoIterator<Item = &'a AgentName>,
@@ -188,7 +197,8 @@ pub async fn read(maps: &Api<ConfigMap>, agent: &AgentName) -> Result<Entry, kub
     Ok(entry)
 }
 
-/// Changes the entry of one agent.
+/// Changes the entry of one agent by compare-and-swap, so `edit` may run several times. An unknown agent starts with an empty
+/// entry. The ConfigMap of earlier releases, whose cluster takes precedence in `read`, is neither read nor changed.
 ///
 /// # Errors
 /// If the API server is unavailable or refuses.

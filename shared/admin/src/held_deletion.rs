@@ -20,7 +20,7 @@ pub const KNOWN_ORIGINALS: &str = "tiphys-known-originals";
 pub const LISTING: &str = "listing";
 /// Key in [`CONFIG_MAP`] of the confirmations, one per line, see [`Confirmed`]. Written by `tiphys deletions confirm`.
 pub const CONFIRMED: &str = "confirmed";
-/// Maximum number of deletions in a [`Listing`].
+/// Maximum number of deletions in a [`Listing`]. Further ones are held all the same, and are counted in its `total`.
 pub const MAX_LISTED: usize = 2000;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -300,10 +300,12 @@ impl TryFrom<String> for Confirmation {
     }
 }
 
-/// Confirmations, each with the reasons that its copies were listed with when a user confirmed them. The principal adds the reasons.
+/// Confirmations, each with the reasons that its copies were listed with when a user confirmed them. In the ConfigMap, a new
+/// confirmation has no reasons until the principal adds them.
 pub type Confirmed = BTreeMap<Confirmation, BTreeSet<Reason>>;
 
-/// Returns the confirmations for exactly these copies, each limited to its agent.
+/// Returns the confirmations for exactly these copies, each limited to its agent and with the reasons for which it is held.
+/// They stand for the list that a user was shown, and are not stored here.
 pub fn shown<'a>(held: impl IntoIterator<Item = &'a HeldDeletion>) -> Confirmed {
     let mut shown = Confirmed::new();
     for held in held {

@@ -36,12 +36,13 @@ pub async fn read(maps: &Api<ConfigMap>) -> Result<(Option<ConfigMap>, Listing),
     Ok((map, listing))
 }
 
-/// Confirms the deletions that were `shown` to a user. After a conflict with another writer, the list is read and checked
-/// again. With `dry_run`, the API server checks the write, but stores nothing. This is not `compare_and_swap::update`,
-/// which has no dry run, and cannot fall back to a patch.
+/// Records that a user confirms the deletions that were `shown` to them. The principal carries them out later. After a
+/// conflict with another writer, the list is read and checked again. With `dry_run`, the API server checks the write, but
+/// stores nothing. This is not `compare_and_swap::update`, which has no dry run, and cannot fall back to a patch.
 ///
 /// # Errors
-/// [`Error::Changed`] if they are no longer listed with the same reasons, because a confirmation would then have another effect.
+/// [`Error::Changed`] if any of them is no longer listed with the same reasons, because a confirmation would then have
+/// another effect. None is confirmed then.
 pub async fn confirm(maps: &Api<ConfigMap>, shown: &Confirmed, dry_run: bool) -> Result<(), Error> {
     let mut attempts = 1;
     loop {
@@ -57,7 +58,8 @@ pub async fn confirm(maps: &Api<ConfigMap>, shown: &Confirmed, dry_run: bool) ->
     }
 }
 
-/// Adds the confirmations to `map`, and writes it unless it has changed since it was read.
+/// Adds the confirmations to `map` and writes it, with a patch if an update is forbidden. Fails with a conflict (409) if the
+/// ConfigMap has changed since it was read.
 async fn write(
     maps: &Api<ConfigMap>,
     mut map: ConfigMap,

@@ -81,7 +81,8 @@ pub fn to_secret(name: String, entries: impl IntoIterator<Item = (String, ByteSt
     secret
 }
 
-/// Returns a patch that adds an entry to a Secret, and removes those with the IDs in `gone`.
+/// Returns a patch that adds the token `id` to a Secret, and removes the tokens with the IDs in `gone`. It has no resource
+/// version, so it also applies if the Secret has changed since it was read.
 pub fn add_entry(id: &str, entry: &ByteString, gone: &[String]) -> Patch<Value> {
     let mut data: BTreeMap<&str, Option<&ByteString>> = gone.iter().map(|id| (id.as_str(), None)).collect();
     data.insert(id, Some(entry));
@@ -115,6 +116,7 @@ pub async fn remove_entry(secrets: &Api<Secret>, id: &str, entry: &ByteString) -
     }
 }
 
+/// Parses the `entry` that a Secret stores under the token ID `id`. It does not check whether the token has expired.
 pub fn read(id: &str, entry: &ByteString) -> Result<StoredToken, InvalidEntry> {
     let wrong = |part| InvalidEntry { part };
     let TokenJson { agent, expires, hash } = serde_json::from_slice(&entry.0).map_err(|_| wrong("JSON"))?;
@@ -126,7 +128,7 @@ pub fn read(id: &str, entry: &ByteString) -> Result<StoredToken, InvalidEntry> {
     })
 }
 
-/// Returns the tokens in a Secret. Invalid entries are skipped.
+/// Returns the tokens in a Secret, including expired ones. Entries that cannot be parsed are skipped.
 pub fn all(secret: &Secret) -> Vec<StoredToken> {
     let entries = secret.data.iter().flatten();
     entries.filter_map(|(id, entry)| read(id, entry).ok()).collect()

@@ -28,8 +28,9 @@ pub enum Error {
     Unread(#[from] kube::Error),
 }
 
-/// Checks that Argo CD would sync the Application of the exemption `pass` during `pauses`. `namespace` is the one with the
-/// control plane's AppProjects. The project's sync windows are not checked if the caller may not read it.
+/// Checks that Argo CD would sync the Application of the exemption `pass` during `pauses`. If all of these pause only the
+/// agents, and not Argo CD, it is enough that the Application exists. `namespace` is the one with the control plane's
+/// AppProjects, whose sync windows are not checked if RBAC forbids the caller to read them.
 pub async fn check(client: &Client, namespace: &str, pass: &Record, pauses: &[Record]) -> Result<(), Error> {
     let application = find(client, &pass.application).await?;
     let application = application.ok_or_else(|| Error::Missing(pass.application.clone()))?;

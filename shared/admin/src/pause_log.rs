@@ -49,7 +49,7 @@ pub fn read(map: &ConfigMap) -> Option<Record> {
     Some(record)
 }
 
-/// Returns the damage of a ConfigMap of the log, or `None` if [`read`] returns its command as it was given.
+/// Returns why a ConfigMap of the log cannot be parsed as a command, or `None` if it is intact.
 pub fn damage(map: &ConfigMap) -> Option<Damage> {
     parse(map).err()
 }
@@ -142,7 +142,8 @@ fn write(record: &Record) -> serde_json::Result<ConfigMap> {
     })
 }
 
-/// Reads all commands of the log, in the order of their versions.
+/// Reads all commands of the log, in the order of their versions. A damaged pause or shutdown is returned as a pause, and
+/// other damaged commands are left out.
 pub async fn list(maps: &Api<ConfigMap>) -> Result<Vec<Record>, kube::Error> {
     let mut page = ListParams::default().labels(LABEL).limit(PAGE);
     let mut records = Vec::new();
@@ -156,7 +157,8 @@ pub async fn list(maps: &Api<ConfigMap>) -> Result<Vec<Record>, kube::Error> {
     Ok(records)
 }
 
-/// The place in the log at which a command may be added.
+/// Says how to add a command to the log if another writer has added one meanwhile: fail with a conflict, or add it after that
+/// one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Position {
     /// The command must directly follow the one that it was decided on, and is refused if another has come between.

@@ -15,7 +15,7 @@ pub const NAME_PREFIX: &str = "tiphys-principal-";
 pub const IDENTITY: &str = "tiphys.io/principal-identity";
 /// Annotation with the address for other principals.
 pub const ADDRESS: &str = "tiphys.io/principal-address";
-/// Annotation with the number of connected agents.
+/// Annotation on a principal's Lease with the number of agents that are connected to that principal, not to all of them.
 pub const AGENTS: &str = "tiphys.io/connected-agents";
 /// Annotation with the [`Options`], in JSON.
 pub const OPTIONS: &str = "tiphys.io/principal-options";
@@ -24,7 +24,7 @@ pub const OPTIONS: &str = "tiphys.io/principal-options";
 pub const MOVE_PREFIX: &str = "move.tiphys.io/";
 /// How often a principal renews its Lease.
 pub const RENEWAL: Duration = Duration::from_secs(10);
-/// A principal that has not renewed its Lease for this long is gone.
+/// A principal that has not renewed its Lease for this long is shown as `gone`, and the other principals delete that Lease.
 pub const EXPIRY: Duration = Duration::from_secs(60);
 /// The [`Principal::state`] of a principal that renews its Lease on time.
 pub const RUNNING: &str = "running";
@@ -35,7 +35,7 @@ const GONE: &str = "gone";
 pub type Options = BTreeMap<String, String>;
 
 /// Describes the options for which two principals have different values, or returns `None` if they agree. An option that only
-/// one of them knows is no difference.
+/// one of them lists, for example because it runs a newer release, is no difference.
 pub fn differences(one: &Options, other: &Options) -> Option<String> {
     let mut differences = Vec::new();
     for (flag, value) in one {

@@ -62,22 +62,25 @@ pub struct Record {
     pub is_automatic: bool,
 }
 
-/// A standby counts as in sync for this time after it had all resources, because a burst of changes takes some time.
+/// A standby still counts as in sync for this long after it last had all resources of the other site, because copying a burst
+/// of changes takes some time.
 const COPY_AGE: SignedDuration = SignedDuration::from_secs(45);
 
-/// Agents notice within this time that their site is lost.
+/// The longest time that an agent is assumed to need to notice that the active site has failed, and to try the standby.
 pub const NOTICE_TIME: Duration = Duration::from_secs(150);
 /// Maximum number of names in an [`AgentSample`].
 const SAMPLE_SIZE: usize = 10;
 
-/// The other site counts as lost if it had not answered for this long when the last principal stopped.
+/// When a principal starts, it looks at the last status that was written at its site. If the other site had then been silent
+/// for longer than this, it counts as having been down, so that no change of it was missed meanwhile.
 const CONTACT_AGE: SignedDuration = SignedDuration::from_secs(10);
 
 /// After a user has accepted the other site's deletions, a copy that carries them out may begin within this time.
 const ACCEPTANCE: SignedDuration = SignedDuration::from_mins(10);
 
 impl Record {
-    /// Returns the record after the user `by` has promoted this site. Its term is higher than any that `status` knows of.
+    /// Returns the record after the user `by` has promoted this site: active, in a term higher than its own and any that
+    /// `status` knows of. It neither checks that the promotion is safe nor stores the record.
     pub fn promoted(&self, status: &Status, by: &str) -> Self {
         let others = status.others_term();
         // The other site may have taken the next term unnoticed, and agents cannot choose between equal ones.
@@ -107,7 +110,7 @@ impl Record {
         self.role == Role::Standby && self.is_automatic && status.others_term() <= self.term
     }
 
-    /// Returns true if a user has recently allowed this standby to copy all deletions of the other site.
+    /// Returns true if a user has, within the last ten minutes, allowed this standby to copy all deletions of the other site.
     pub fn accepts_deletions(&self, now: Timestamp) -> bool {
         self.accepted.is_some_and(|accepted| now.duration_since(accepted) < ACCEPTANCE)
     }
@@ -212,12 +215,14 @@ pub struct Status {
 }
 
 impl Status {
-    /// Returns the number of agents in the fleet, of which the shares that decide about a failover are taken.
+    /// Returns the size of the fleet, from which the shares that decide about a failover are computed: the number of
+    /// registered agents, or of those that the other site last reported as connected if that is larger.
     pub fn all_agents(&self) -> usize {
         self.registered_agents.max(self.other.as_ref().map_or(0, |other| other.agents))
     }
 
-    /// Returns true if more than half of the agents, and at least `share` percent of them, have lost the other site.
+    /// Returns true if more than half of all agents, and at least `share` percent of them, cannot reach the other site and
+    /// try this one instead.
     pub fn is_lost_by(&self, share: usize) -> bool {
         self.lost_agents * 2 > self.all_agents() && self.lost_agents * 100 >= self.all_agents() * share
     }
@@ -228,7 +233,8 @@ impl Status {
         AgentSample { count, names: self.missing_names.clone() }
     }
 
-    /// Returns when either site last reached the other.
+    /// Returns the last time at which the other site answered this one or asked for its role, or `None` if it has done
+    /// neither.
     pub fn contact(&self) -> Option<Timestamp> {
         self.other_seen.max(self.asked)
     }
@@ -254,7 +260,9 @@ impl Status {
         }
     }
 
-    /// Adds the knowledge of this site's other principals, from the status that was last `reported` in the ConfigMap.
+    /// Adds the knowledge of this site's other principals, from the status that was last `reported` in the ConfigMap. Only
+    /// the newest term and the time of the other site's last question are taken over, and `has_missed` is cleared, with a new
+    /// `in_sync`, if another principal has caught up.
     pub fn merge(&mut self, reported: &Self) {
         self.newest_term = self.newest_term.max(reported.newest_term);
         self.asked = self.asked.max(reported.asked);
@@ -307,6 +315,8 @@ pub fn check(map: &ConfigMap) -> Result<(), Damaged> {
     if read(map).is_none() && (is_set("role") || is_set("term")) { Err(Damaged) } else { Ok(()) }
 }
 
+/// Reads the status that a principal last wrote into the site's ConfigMap. Returns `None` if it is missing or cannot be
+/// parsed.
 pub fn read_status(map: &ConfigMap) -> Option<Status> {
     serde_json::from_str(map.data.as_ref()?.get(STATUS)?).ok()
 }
@@ -325,8 +335,9 @@ fn entries(record: &Record) -> BTreeMap<String, String> {
     ])
 }
 
-/// Changes the record by compare-and-swap, and returns the one that is then stored. `decide` gets the present record, and returns
-/// the next one, or `None` to keep it.
+/// Changes the site's record by compare-and-swap, creating its ConfigMap if needed, and returns the record that is then
+/// stored. `decide` gets the present record, or `None` if there is no valid one, and returns the next, or `None` to write
+/// nothing. It runs again after each conflict.
 pub async fn change(
     maps: &Api<ConfigMap>,
     decide: impl Fn(Option<Record>) -> Option<Record>,

@@ -25,7 +25,8 @@ pub struct SiteState {
     pub status: Status,
 }
 
-/// Reads the role and status of this site. Returns `None` for a control plane that is not one of two sites.
+/// Reads the role and status of this site. Returns `None` for a control plane that is not one of two sites, and also if the
+/// site's ConfigMap has no valid role or term. A missing or unreadable status is returned as an empty one.
 pub async fn read(maps: &Api<ConfigMap>) -> Result<Option<SiteState>, kube::Error> {
     let Some(map) = maps.get_opt(site_record::NAME).await? else { return Ok(None) };
     let status = site_record::read_status(&map).unwrap_or_default();
@@ -40,13 +41,16 @@ pub fn no_site(namespace: &str) -> Problem {
     )
 }
 
+/// A user's command to a site of the control plane: become the active site, become a standby, or copy the other site anew.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SiteRequest {
     /// Make this standby the active site, in a new term.
     Promote,
-    /// Make this site a standby that does not serve again by itself.
+    /// Make this site a standby that does not serve again by itself. This also applies to a site that has already stopped
+    /// serving on its own, after it lost the other site and most agents.
     Demote,
-    /// Copy the other site anew, with all its deletions.
+    /// Let this standby copy the other site anew, even if that is now another control plane, and accept all its deletions for
+    /// the next ten minutes.
     Resync,
 }
 
@@ -78,12 +82,13 @@ fn is_within(time: Option<Timestamp>, now: Timestamp, seconds: i64) -> bool {
     time.is_some_and(|time| now.duration_since(time).as_secs().abs() <= seconds)
 }
 
-/// Returns true if an answer of the other site, or a complete copy of it, from this `time` still describes the present.
+/// Returns true if `time` is within 20 seconds of `now`, so that an answer of the other site, or a complete copy of it, from
+/// then still describes the present. `None` is not recent.
 pub fn is_recent(time: Option<Timestamp>, now: Timestamp) -> bool {
     is_within(time, now, ANSWER)
 }
 
-/// Returns true if a principal of the site has written this status recently, and so is taken to be running.
+/// Returns true if a principal of the site has written this status within the last 45 seconds, and so is taken to be running.
 pub fn has_principal(status: &Status, now: Timestamp) -> bool {
     is_within(Some(status.time), now, SILENCE)
 }
@@ -113,8 +118,9 @@ pub async fn until_in_sync<E: From<Problem>, F: Future<Output = Result<SiteState
     Ok(())
 }
 
-/// Checks whether this site may be promoted. Returns true if it may, and false if that is not known yet, so that the caller should
-/// ask again. `began` is when the user gave the command.
+/// Checks whether it is safe to promote this site. Returns true if it is, and false while a fresh answer or the last changes
+/// of the other site are still awaited, so that the caller should ask again. A refusal is an error, never false. `began` is
+/// when the user gave the command.
 ///
 /// # Errors
 /// The reason against a promotion, with its remedy.
