@@ -11,13 +11,13 @@ pub(super) struct AgentSetup {
     pub(super) has_catalog: bool,
 }
 
-/// An agent in the live view.
+/// The connection and the queues of one agent, as the demo's live view shows them.
 #[derive(Clone)]
 pub(super) struct AgentState {
     pub(super) name: String,
     pub(super) is_connected: bool,
-    /// The number of changes that the agent has not acknowledged yet.
+    /// The number of changes in the principal's outbox for this agent, which the agent has not acknowledged yet.
     pub(super) queued_down: usize,
-    /// The number of changes that the principal has not acknowledged yet.
+    /// The number of changes in the agent's outbox, which the principal has not acknowledged yet.
     pub(super) queued_up: usize,
 }

@@ -15,7 +15,8 @@ use crate::failure::{Failure, OrFail as _};
 /// The number of Applications that are created concurrently.
 const WRITERS: usize = 32;
 
-/// Writes `count` applications for every agent.
+/// Creates `count` guestbook Applications at the control plane for each cluster with a running agent, and starts their
+/// measurement in `ledger`. It does not wait until they arrive on the clusters.
 pub(super) async fn write_all(fleet: &Fleet, ledger: &Ledger, count: usize) -> Result<(), Failure> {
     let keys = fleet
         .clusters
@@ -33,7 +34,8 @@ pub(super) async fn write_all(fleet: &Fleet, ledger: &Ledger, count: usize) -> R
         .or_fail("cannot write an application")
 }
 
-/// Changes the revision of one application, if a site is active.
+/// Gives one Application a new `targetRevision` at the active site, and starts its measurement in `ledger`. Does nothing while
+/// no site is active. An Application that a user has deleted is no error, and is dropped from the ledger.
 pub(super) async fn change(fleet: &Fleet, ledger: &Ledger, key: Key) -> Result<(), Failure> {
     let Some(site) = fleet.active_site() else { return Ok(()) };
     let (agent, name) = &key;

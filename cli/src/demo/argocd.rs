@@ -141,7 +141,8 @@ fn fail_sync(status: &mut Value) {
     });
 }
 
-/// Watches the Applications of a control plane until `stop`, and records their statuses and deletions in the ledger.
+/// Watches the Applications of a control plane until `stop`, and records their statuses in the ledger. Deletions are recorded
+/// only while the site is active.
 pub(super) async fn observe(site: Site, ledger: Arc<Ledger>, stop: CancellationToken) {
     let mut events = pin!(events(kinds::api(&site.cluster.client, Kind::Application, None), stop));
     while let Some(event) = events.next().await {

@@ -9,7 +9,7 @@ use tiphys_kube::client::api_server::ApiServer as PassingApiServer;
 /// Namespace of Argo CD on all clusters.
 pub(super) const NAMESPACE: &str = "argocd";
 
-/// A cluster's API server.
+/// A handle to one of the demo's embedded API servers, which stands for a workload cluster or for a control plane.
 #[derive(Clone)]
 pub(super) struct Cluster {
     pub(super) name: String,

@@ -38,7 +38,8 @@ use crate::daemon::embedded::kubeconfig_file::{Entry, document, user_with_token}
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::{file, output};
 
-/// Starts the child processes. The tasks that supervise them belong to the fleet's layers.
+/// Starts the principals and agents of `demo --distributed` as child processes. The tasks that restart and stop them do not
+/// belong to it, but to the `Layer` that each start is given.
 pub(super) struct Launcher {
     options: DistributedOptions,
     /// The demo's temporary directory, which gets the children's kubeconfigs.

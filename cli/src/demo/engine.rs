@@ -8,7 +8,8 @@ use super::distributed;
 use super::layer::Layer;
 use crate::failure::Failure;
 
-/// How long each layer may take to shut down. It leaves time to kill a child process that ignores SIGTERM.
+/// How long each group of tasks (agents, principals, API servers) may take to shut down before it is aborted. It leaves time to
+/// kill a child process that ignores SIGTERM.
 const DRAIN: Duration = distributed::GRACE_PERIOD.saturating_add(Duration::from_secs(1));
 
 /// Owns the demo's tasks and its temporary directory.

@@ -40,14 +40,16 @@ const SPARE: &str = "spare";
 /// The most clusters that get a catalog. Each cluster stores the exports of all others, and each catalog needs four sockets.
 const MAX_CATALOGS: usize = 50;
 
-/// Handles to everything that runs.
+/// Handles to the demo's running control planes, clusters, principals and agents. Their tasks belong to the `Engine`, which
+/// shuts them down.
 pub(super) struct Fleet {
     /// The control plane of the site that is active at the start.
     pub(super) control: Cluster,
     pub(super) sites: Vec<Site>,
     /// The clusters that have a running agent.
     pub(super) clusters: Vec<Cluster>,
-    /// The cluster whose agent ran only during the start, so that users can see a disconnected one.
+    /// The cluster whose agent ran only during the start, so that users can see a disconnected one. It is `None` with `--once`,
+    /// with `--distributed`, and with fewer than three agents.
     pub(super) disconnected: Option<Cluster>,
     /// The labels that each cluster's Secret had at the start, by the cluster's name.
     pub(super) labels: BTreeMap<String, Labels>,
@@ -305,7 +307,8 @@ impl Fleet {
     }
 }
 
-/// Runs a cluster's agent until the control plane has the statuses of its applications.
+/// Starts a cluster's agent, deploys two Applications to it, and stops the agent for good once the control plane has their
+/// statuses. Returns when the principals report it as disconnected.
 async fn connect_briefly(
     cluster: &Cluster,
     control: &Cluster,

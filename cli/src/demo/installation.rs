@@ -33,7 +33,7 @@ const LIFETIME: Duration = Duration::from_secs(180 * 24 * 3600);
 const CA_LIFETIME: Duration = Duration::from_secs(3650 * 24 * 3600);
 const FAILED: &str = "cannot install the demo";
 
-/// The demo's CA.
+/// The demo's self-generated CA, with the one server certificate that the API servers, principals and resource proxies share.
 pub(super) struct Pki {
     pub(super) ca: Ca,
     /// One certificate for all servers, since they all listen on this machine.
@@ -81,7 +81,8 @@ pub(super) async fn at_control_planes(sites: &[Cluster], pki: &Pki) -> Result<()
     Ok(())
 }
 
-/// Registers a cluster and creates its agent's Secrets.
+/// Creates a cluster's Argo CD cluster Secret, with these `labels`, at the control plane, and the Secrets with its agent's client
+/// certificate and CA on the cluster itself.
 pub(super) async fn on_cluster(
     control: &Client,
     cluster: &Cluster,

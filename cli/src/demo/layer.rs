@@ -7,7 +7,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::failure::Failure;
 
-/// Tasks that are stopped together.
+/// A group of the demo's tasks that are stopped together, such as all agents, all principals or all API servers.
 #[derive(Default)]
 pub(super) struct Layer {
     pub(super) stop: CancellationToken,
@@ -32,7 +32,7 @@ impl Layer {
         }
     }
 
-    /// Waits until all tasks have ended, and logs their failures.
+    /// Waits until all tasks have ended, and logs the errors that they return. It does not tell them to stop.
     pub(super) async fn drain(&mut self) {
         while let Some(ended) = self.tasks.join_next().await {
             if let Ok(Err(failure)) = ended {
@@ -41,8 +41,8 @@ impl Layer {
         }
     }
 
-    /// Waits until a task ends, and returns that as a failure, because tasks run until they are stopped. `what` names the
-    /// tasks in the message.
+    /// Waits until a task ends, and returns that as a failure, because tasks run until they are stopped. Without tasks, it waits
+    /// for ever. The argument names the tasks in the message.
     pub(super) async fn broken(&mut self, what: &str) -> Failure {
         match self.tasks.join_next().await {
             Some(Ok(Ok(()))) => Failure::new(format!("{what} ended unexpectedly")),

@@ -10,7 +10,8 @@ use tokio::sync::watch;
 /// Identifies an application by its agent and its name.
 pub(super) type Key = (String, String);
 
-/// Tracks the newest revision of each application.
+/// The demo's measurement: it follows the newest revision of each Application from its write at the control plane to the cluster,
+/// and its status back, and collects the times. It also knows which Applications are degraded.
 #[derive(Debug)]
 pub(super) struct Ledger {
     book: Mutex<Book>,
@@ -77,7 +78,8 @@ impl Ledger {
         Ok(Self { book: Mutex::new(book), unsettled: watch::Sender::default() })
     }
 
-    /// Starts the measurement of a write, and returns the number of the revision to write. Call it just before the write.
+    /// Starts the measurement of a write, and returns the number of the revision to write. Call it just before the write. An
+    /// unfinished measurement of this application's previous revision is abandoned.
     pub(super) fn write(&self, key: Key) -> u64 {
         let mut book = self.book.lock();
         book.last_revision += 1;
@@ -90,7 +92,7 @@ impl Ledger {
         revision
     }
 
-    /// Records that a revision arrived on the cluster.
+    /// Records the time that a revision took to the cluster. Repeated calls, and any revision but the newest, are ignored.
     pub(super) fn delivered(&self, key: &Key, revision: u64) {
         let book = &mut *self.book.lock();
         if let Some(progress) = book.applications.get_mut(key)
@@ -102,7 +104,8 @@ impl Ledger {
         }
     }
 
-    /// Records that the status for a revision arrived at the control plane.
+    /// Records the time until the status for a revision was back at the control plane, with which the application has converged.
+    /// Repeated calls, and any revision but the newest, are ignored.
     pub(super) fn returned(&self, key: &Key, revision: u64) {
         let book = &mut *self.book.lock();
         if let Some(progress) = book.applications.get_mut(key)
@@ -135,7 +138,7 @@ impl Ledger {
         let _ = self.unsettled.subscribe().wait_for(|count| *count == 0).await;
     }
 
-    /// Describes the applications that have not converged.
+    /// Returns a line for each application whose newest revision has not arrived on its cluster, or whose status is not back.
     pub(super) fn outstanding(&self) -> Vec<String> {
         let book = self.book.lock();
         let open = book.applications.iter().filter(|(_, progress)| !progress.returned);

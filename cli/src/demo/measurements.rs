@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-/// The numbers of events that the principals have sent and received.
+/// The numbers of protocol events (not Kubernetes Events) that all principals together have sent to and received from agents.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub(super) struct Events {
     pub(super) sent: u64,

@@ -106,7 +106,8 @@ impl Members {
         children.into_iter().map(Memory::of_child).chain([Memory::of_this_process()]).collect()
     }
 
-    /// Waits for the next line about a child process that has ended, restarted or reconnected. It is cancel safe.
+    /// Waits for the next line about a child process that has ended, restarted or reconnected. Without `--distributed`, it never
+    /// returns. It is cancel safe.
     pub(super) async fn notice(&self) -> String {
         match self {
             Self::InProcess(_) => std::future::pending().await,

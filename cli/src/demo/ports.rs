@@ -8,7 +8,8 @@ use tokio::net::TcpSocket;
 /// The number of principals at each site. With `--once` and without `--distributed`, only one runs.
 pub(super) const REPLICAS: usize = 2;
 
-/// The addresses of the load balancers through which users and agents reach the principals.
+/// The addresses through which users and agents reach the principals: those of load balancers or, if only one principal runs,
+/// its own.
 #[derive(Clone, Copy)]
 pub(super) struct Addresses {
     /// The port for agents at the first site. Its principals tell the agents the address of the second site.
@@ -24,6 +25,7 @@ pub(super) struct Addresses {
 pub(super) struct Port {
     pub(super) address: SocketAddr,
     /// A bound socket that holds the port. Linux lets a listener share the port with it, but does not hand the port out as free.
+    /// On other systems this is `None`, and the port is not protected.
     _reservation: Option<TcpSocket>,
 }
 

@@ -72,7 +72,7 @@ struct SiteSettings {
     has_catalog: bool,
     /// Whether the site has more than one principal.
     has_peers: bool,
-    /// The site's part in a failover, or `None` if it is the only site.
+    /// Whether the site prefers to be active or the standby, and where the other site is. It is `None` if this is the only site.
     failover: Option<Failover>,
 }
 

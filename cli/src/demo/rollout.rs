@@ -70,8 +70,8 @@ pub(super) async fn create(fleet: &Fleet) -> Result<(), Failure> {
     rollouts(&fleet.control).create(&PostParams::default(), &rollout).await.map(drop).or_fail(FAILED)
 }
 
-/// Keeps a description of the rollout in `line`, and never returns. With `makes_commits`, it makes the next commit a while after
-/// each change has ended.
+/// Keeps a description of the rollout in `line`, and never returns. With `makes_commits`, it also commits to the stand-in for
+/// Git: first as soon as the rollout is idle, and then a while after each change has been accepted or rejected.
 pub(super) async fn play(fleet: &Fleet, makes_commits: bool, line: &watch::Sender<String>) {
     // This is the rollout's `change` at the time of the last commit. While it stays so, the rollout has not seen that commit.
     let mut change_at_commit = None;

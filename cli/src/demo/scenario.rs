@@ -43,7 +43,8 @@ fn labels_of(region: &str, env: &str) -> Labels {
     [("region", region), ("env", env)].map(|(key, value)| (key.to_owned(), value.to_owned())).into()
 }
 
-/// Deploys the guestbook to the connected clusters, and waits for their statuses.
+/// Deploys the guestbook to the connected clusters, and waits until each Application has any status. The third cluster gets the
+/// broken release, and the others the stable one.
 pub(super) async fn deploy(control: &Cluster, clusters: &[Cluster]) -> Result<(), Failure> {
     for (position, cluster) in clusters.iter().enumerate() {
         let release = if position == BROKEN_CLUSTER { BROKEN_RELEASE } else { STABLE_RELEASE };

@@ -7,7 +7,8 @@ use super::ledger::{Ledger, Percentiles};
 use super::measurements::{Events, Memory, megabytes};
 use crate::output::counted;
 
-/// Measurements of a run.
+/// The result of `demo --once`, which is printed as text or JSON: whether all Applications converged, how long that took, and
+/// the events and the memory that it needed.
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct Summary {
     agents: usize,

@@ -18,7 +18,7 @@ use crate::output::{self, Screen, Table, TerminalSize, counted};
 
 /// Time between two frames on a terminal.
 const FRAME: Duration = Duration::from_millis(500);
-/// Time between two lines if stdout is not a terminal.
+/// Time between two headlines with the fleet's totals, which replace the live view if stdout is not a terminal.
 const LINE: Duration = Duration::from_secs(5);
 /// The most lines about reverted changes and child processes that stay on the terminal.
 const NOTICES: usize = 4;
@@ -29,8 +29,8 @@ const FRAME_LINES: usize = 6;
 /// The number of rows that the table has even if the suggested commands then scroll off the terminal.
 const MIN_ROWS: usize = 3;
 
-/// Shows the fleet until the future is dropped, and changes one application every `change_every`. `rollout` has the current
-/// line about the rollout.
+/// Shows the fleet until the future is dropped, and changes one application every `change_every`, or none if that is zero.
+/// `rollout` has the current line about the rollout.
 pub(super) async fn show(
     change_every: Duration,
     fleet: &Fleet,

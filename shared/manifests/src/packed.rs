@@ -44,8 +44,8 @@ pub fn pack(response: ManifestResponse, known: &[Bytes]) -> io::Result<Rendered>
 }
 
 /// Reverses [`pack`], and returns the response that a repo-server would give to an Argo CD with the installation ID `to`. The
-/// manifests were rendered with the installation ID `from`, which is replaced in their annotations. If `from` is empty, the
-/// manifests stay as they are.
+/// manifests were rendered with the installation ID `from`, which is replaced in their annotations, or removed if `to` is empty.
+/// If `from` is empty, the manifests stay as they are.
 ///
 /// # Errors
 /// If the manifests are missing or damaged. Argo CD would prune those that a response lacks.

@@ -5,7 +5,8 @@ use prost::encoding::{WireType, decode_key, decode_varint, encode_key, encode_va
 use serde_json::{Map, Value};
 use tiphys_core::model::go_json;
 
-/// How many nested messages of an unknown field are searched for a value before the field counts as set.
+/// How many levels of nested messages `decode` searches to find out that an unknown field holds only zero values. A field that
+/// is nested deeper counts as set, which is no error.
 const MAX_DEPTH: usize = 8;
 
 /// One field of a message: its number in protobuf, its name in JSON, and its type.
@@ -22,7 +23,7 @@ pub enum Type {
     /// Kubernetes' `IntOrString`.
     IntOrText,
     Message(&'static [Field]),
-    /// A message whose fields stand among those of its parent in JSON.
+    /// A nested message in protobuf whose fields stand among those of its parent in JSON, like an embedded struct in Go.
     Inline(&'static [Field]),
     List(&'static Self),
     /// A map from strings to values of this type.

@@ -123,7 +123,7 @@ pub fn encode(source: &Value, path: &str) -> Result<Bytes, Error> {
 /// A decoded source, in a form in which those from the principal and from the application controller can be compared.
 #[derive(Clone, Debug)]
 pub struct Source {
-    /// The branch, tag, range or commit that the spec names.
+    /// The source's `targetRevision`: a branch, tag, range or commit. It is empty if the source names none.
     pub target: String,
     /// All other fields that are set.
     rest: Map<String, Value>,
@@ -148,7 +148,8 @@ impl Source {
         self.rest == other.rest
     }
 
-    /// Returns the name by which other sources refer to this one's files, without the `$`.
+    /// Returns the source's `ref`: the name by which other sources refer to its files, without the `$`. Returns `None` if it has
+    /// none.
     pub fn reference(&self) -> Option<&str> {
         self.rest.get("ref")?.as_str()
     }

@@ -9,15 +9,16 @@ use crate::record::{Change, Mode, Phase, State};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     Vote(Vote),
-    /// Tries a rejected change again. For a rollout that was released, it makes the rollout control its Applications again.
+    /// Tries a rejected change again. For a rollout that was released, it makes the rollout control its Applications again. It is
+    /// refused in all other states, because new commits and specs become changes by themselves.
     Propose,
     /// Tries the change with this number again, but only if it is the current one and was rejected. So a repeated command
     /// cannot affect a later change.
     Retry {
         change: u64,
     },
-    /// Rejects the change in progress, and returns its clusters to the accepted specs. Also rolls back a change that was
-    /// rejected before.
+    /// Rejects the change in progress, and returns its clusters to the accepted specs, whatever `onReject` says. Also rolls
+    /// back a change that was rejected before, but never an accepted one.
     Rollback,
     /// Lets Applications follow their originals again: all of them, or only those that the rollout no longer selects.
     Release {
@@ -30,7 +31,7 @@ pub enum Command {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Vote {
     pub is_yes: bool,
-    /// The name, among the wave's `approvers`, for which the user votes.
+    /// The name, among the wave's `approvers`, for which the user votes. With `None`, a yes overrides the whole wave.
     pub approver: Option<String>,
     /// If set, the vote is refused unless the open wave has this name.
     pub wave: Option<String>,
@@ -66,7 +67,8 @@ pub enum Refusal {
 impl Command {
     /// Returns the rollout's state after `user` has given this command.
     ///
-    /// `policy` is `None` if the rollout is deleted or has a mistake. Commands that stop a change work nevertheless.
+    /// `policy` is `None` if the rollout is deleted or has a mistake. `Propose`, `Retry` and votes for an approver are refused
+    /// then; all other commands still work.
     ///
     /// # Errors
     /// If the state does not allow the command.

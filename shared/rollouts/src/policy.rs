@@ -19,12 +19,12 @@ pub type Labels = BTreeMap<String, String>;
 /// The percentage of a wave's clusters that must vote yes, if the spec names none.
 const DEFAULT_QUORUM: i64 = 60;
 
-/// A `ProgressiveRollout`, whose spec may be invalid.
+/// A `ProgressiveRollout` as it was read. It exists even if the spec is invalid, and then has the mistake in place of a policy.
 #[derive(Clone, Debug)]
 pub struct Rollout {
     pub created: Timestamp,
     /// Selects the rollout's Applications. It is read even if another field has a mistake, so that new Applications still wait
-    /// for their entries.
+    /// for their entries. `None` selects nothing: the selector itself or the rollout's name is invalid.
     pub applications: Option<Selector>,
     /// The validated spec, or a message with its first mistake and the remedy.
     pub policy: Result<Policy, String>,
@@ -38,7 +38,8 @@ pub struct Policy {
     /// Maximum number of clusters that have been given a change and do not vote yes yet. As many no votes reject the change.
     /// `None` means no limit.
     pub max_parallel: Option<usize>,
-    /// How long a wave may ask its clusters without passing before the change is rejected. `None` means no limit.
+    /// How long a wave may take to pass before the change is rejected. Time in which it has no cluster to ask, as when all are
+    /// paused, does not count. `None` means no limit.
     pub deadline: Option<SignedDuration>,
     /// True for `onReject: rollback`: the clusters that have a rejected change return to their accepted specs.
     pub rolls_back: bool,
@@ -50,13 +51,15 @@ pub struct Policy {
 #[derive(Clone, Debug)]
 pub struct Wave {
     pub name: String,
-    /// Selects clusters by the labels of their Secrets. `None` selects all.
+    /// Selects clusters by the labels of their Secrets. `None` selects all. A cluster belongs to the first wave that takes it.
     pub agents: Option<Selector>,
-    /// The wave takes only clusters whose [`percentile`] is below this number.
+    /// The wave takes only clusters whose [`percentile`], a fixed number from 0 to 99 hashed from the agent's name, is below this
+    /// number. So it is an approximate share of the fleet, which includes the clusters that earlier waves have taken.
     percent: u32,
-    /// The percentage of the wave's clusters that must vote yes.
+    /// The percentage of the wave's clusters that must vote yes, rounded up. Clusters that are disconnected or paused, and have
+    /// not been given the change, are not counted.
     pub quorum: usize,
-    /// How long a cluster's vote must stay the same before it counts.
+    /// How long a cluster's vote, a no as well as a yes, must stay the same before it counts.
     pub soak: SignedDuration,
     /// The names for each of which a user must vote yes before the wave passes.
     pub approvers: BTreeSet<String>,
@@ -127,7 +130,7 @@ enum Operator {
 /// A mistake in the spec of a rollout. Its text names the field and the remedy.
 #[derive(Debug, thiserror::Error)]
 enum Mistake {
-    /// The field has a value that cannot be parsed.
+    /// The field is missing or unknown, or has a value that cannot be parsed.
     #[error("{field}: {message}")]
     Unreadable { field: String, message: String },
     #[error("spec.waves is empty: list at least one wave")]
@@ -298,8 +301,8 @@ impl LabelSelector {
 }
 
 impl Policy {
-    /// Returns the index of the first wave that selects a cluster, or `None` if no wave does. Such a cluster gets a change when
-    /// all waves have accepted it.
+    /// Returns the index of the first wave whose selector and percentage both take a cluster. Returns `None` if no wave does;
+    /// that cluster gets a change only after all waves have accepted it.
     pub fn wave_of(&self, agent: &AgentName, labels: &Labels) -> Option<usize> {
         self.waves.iter().position(|wave| {
             wave.agents.as_ref().is_none_or(|selector| selector.matches(labels))

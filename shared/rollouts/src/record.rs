@@ -21,28 +21,33 @@ pub type Entries = BTreeMap<String, Entry>;
 pub struct Entry {
     /// Name of the rollout that holds the Application.
     pub rollout: String,
-    /// Increases each time that the cluster gets another spec.
+    /// Increases each time that the cluster gets another pinned spec, or `at` or `rollout` changes. The agent refuses a spec with
+    /// a lower version than its copy has.
     pub version: u64,
     /// When `version` last increased.
     pub since: Timestamp,
     pub at: At,
-    /// The spec of the last accepted change. A rollback returns to it.
+    /// The spec of the last accepted change or, before any, the one with which the rollout took the Application over. A rollback
+    /// returns to it.
     pub accepted: Spec,
     /// True if the accepted spec comes from the cluster's own report, so that nobody may ever have written it at the control plane.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_reported: bool,
-    /// The spec of an unaccepted change, which the cluster has in place of the accepted one.
+    /// The spec of an unaccepted change, which the cluster has in place of the accepted one. It is `None` if the cluster has not
+    /// been given such a change, or was rolled back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trial: Option<Spec>,
     /// The spec that the last captured change has for this Application, or `None` if it has none or that was accepted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<Next>,
-    /// Since when the Application has been missing. If it is created again, it goes on with this entry.
+    /// Since when the Application has been missing at the control plane, or `None` while it exists. The entry is kept for a day,
+    /// and an Application that is created again in that time goes on with it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gone: Option<Timestamp>,
 }
 
-/// Says where the spec that a cluster gets comes from.
+/// Says which spec a cluster gets for an Application: the one that the rollout has pinned, or the original. It gets the original
+/// if it looks for new commits on the rollout's behalf, or if the rollout has released the Application.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum At {
@@ -56,7 +61,8 @@ pub enum At {
     Released,
 }
 
-/// An Application's part of the last captured change. It reaches the cluster only as a trial.
+/// The spec that the last captured change has for one Application. Storing it deploys nothing: the cluster gets it as a trial
+/// when its wave's turn comes, or when the change is accepted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Next {
@@ -106,7 +112,8 @@ impl Entry {
         self.at != At::Released
     }
 
-    /// Returns the spec that the cluster has unless it is a scout: the trial, or else the accepted one.
+    /// Returns the spec that the cluster gets while the entry is `At::Pinned`: the trial, or else the accepted one. The result
+    /// does not depend on `at`.
     pub fn pinned(&self) -> &Spec {
         self.trial.as_ref().unwrap_or(&self.accepted)
     }
@@ -124,7 +131,8 @@ impl Entry {
         self.next.as_ref().filter(|next| next.change == change.id)
     }
 
-    /// Makes the Application's part of this change its accepted spec.
+    /// Makes the spec that this change has for the Application the accepted one, and ends the trial. Does nothing if the entry
+    /// has no spec of this change.
     pub(crate) fn accept(&mut self, change: &Change) {
         if let Some(next) = self.next.take_if(|next| next.change == change.id) {
             self.accepted = next.spec;
@@ -141,7 +149,8 @@ impl Entry {
         self.trial.take().is_some()
     }
 
-    /// Returns the entry after an edit, with a new version if the cluster has to hear of it.
+    /// Returns a copy of the entry after `edit`. Its version increases only if the pinned spec that the cluster gets, `at` or the
+    /// rollout has changed.
     pub(crate) fn edited(&self, now: Timestamp, edit: impl FnOnce(&mut Self)) -> Self {
         let mut next = self.clone();
         edit(&mut next);
@@ -196,7 +205,8 @@ fn running_spec(copy: &Object) -> Spec {
     status::deployed(copy, &written).unwrap_or_else(|| written.without_automated_sync())
 }
 
-/// The stored state of one rollout.
+/// The stored state of one rollout as a whole: whether it controls its Applications, the accepted revisions, its newest change,
+/// and the commands of users that the planner has yet to carry out.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct State {
@@ -205,7 +215,7 @@ pub struct State {
     pub revisions: Revisions,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub change: Option<Change>,
-    /// True from `tiphys rollout propose` until the change is captured.
+    /// True from a user's request to try a rejected change again (`tiphys rollout propose`) until the change is captured.
     pub is_proposed: bool,
     /// True from `tiphys rollout release --unselected` until the entries of those Applications are released.
     pub releases_unselected: bool,
@@ -214,7 +224,7 @@ pub struct State {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
-    /// The rollout has not been ready yet.
+    /// The rollout does not control its Applications yet: it has never been ready, or was proposed again after a release.
     #[default]
     Unstarted,
     /// The rollout controls the specs that the clusters of its Applications get.
@@ -261,7 +271,8 @@ pub enum Phase {
     RolledBack,
 }
 
-/// The vote of one wave on a change.
+/// The record of one wave's voting on a change: when it began, who has approved, and whether the wave has passed. The votes of
+/// the clusters are not stored, but computed from their statuses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Proposal {
@@ -269,7 +280,7 @@ pub struct Proposal {
     pub id: String,
     pub wave: String,
     pub since: Timestamp,
-    /// The user who has voted for each approver.
+    /// The approvals so far: for each of the wave's `approvers` that has a yes, the user who gave it.
     #[serde(default)]
     pub approvals: BTreeMap<String, String>,
     /// True once the wave has accepted the change, by its votes or by a user's override.
@@ -296,7 +307,8 @@ impl Change {
         matches!(self.phase, Phase::Rejected | Phase::RolledBack)
     }
 
-    /// Returns the proposal of the wave that has not passed: the open one, or the one in which the change was rejected.
+    /// Returns the proposal of the wave that has not passed: the open one, or the one in which the change was rejected. Returns
+    /// `None` if no wave was opened yet, or the last opened one has passed.
     pub fn proposal(&self) -> Option<&Proposal> {
         self.proposals.last().filter(|proposal| !proposal.is_passed)
     }

@@ -17,7 +17,7 @@ const CLUSTER: [&str; 2] = ["name", "server"];
 /// The fields of a sync with which it can deploy something else than the spec.
 const SYNC_OVERRIDES: [&str; 5] = ["source", "sources", "revision", "revisions", "manifests"];
 
-/// The exact revision of each branch, by the names that [`Spec::branches`] returns.
+/// The exact revision that each followed branch, tag or version range stands for, by the names that [`Spec::branches`] returns.
 pub type Revisions = BTreeMap<String, String>;
 
 pub(crate) type Digest = [u8; 32];
@@ -38,7 +38,7 @@ pub struct Spec {
 struct Shape {
     /// The spec as canonical JSON text, which needs a tenth of the memory of parsed JSON.
     text: String,
-    /// The repository and the chart of each source.
+    /// The normalized repository URL and the Helm chart of each source. The chart is empty if the source names none.
     places: Vec<(String, String)>,
     /// The [`SourcesFingerprint::digest`] of the sources.
     sources: Digest,
@@ -58,7 +58,8 @@ pub(crate) struct SourcesFingerprint {
 }
 
 impl SourcesFingerprint {
-    /// Returns `None` if there is no source.
+    /// Computes the fingerprint of the sources that Argo CD uses. Returns `None` if there is none, or only a `source` without a
+    /// repository.
     pub(crate) fn of(sources: Sources<'_>) -> Option<Self> {
         let targets: Vec<_> =
             used_sources(sources).map(|source| source.target_revision().to_owned()).collect();
@@ -157,7 +158,8 @@ impl Spec {
         self.shape.places.iter().map(|(repository, _)| repository.as_str())
     }
 
-    /// Returns true if a source follows a branch, a tag or a range, instead of naming an exact revision.
+    /// Returns true if any source follows a branch, a tag or a range, instead of naming an exact revision. A version with three
+    /// numbers, such as `v1.2.3`, counts as exact even if it is a Git tag.
     pub fn floats(&self) -> bool {
         !self.targets.iter().all(|target| is_exact(target))
     }
@@ -189,7 +191,8 @@ impl Spec {
         Some(revisions)
     }
 
-    /// Returns true if `pinned` is this spec with its branches at some revisions.
+    /// Returns true if `pinned` equals this spec except for the revisions of those sources that follow a branch, tag or range
+    /// here.
     pub(crate) fn is_pinned_as(&self, pinned: &Self) -> bool {
         self.shape == pinned.shape
             && self.targets.iter().zip(&pinned.targets).all(|(own, other)| own == other || !is_exact(own))
@@ -291,8 +294,8 @@ impl<'de> Deserialize<'de> for Spec {
     }
 }
 
-/// Removes the sources, revisions and manifests from a requested sync, so that it can deploy only the spec. Argo CD's server puts
-/// the original's sources there, with the newest commit.
+/// Removes the sources, revisions and manifests from a requested sync, so that it deploys only the spec that the cluster has.
+/// Argo CD's server puts the original's sources there, with the newest commit, which would bypass the rollout.
 pub fn confine(operation: &mut Value) {
     if let Some(Value::Object(sync)) = operation.get_mut("sync") {
         sync.retain(|field, _| !SYNC_OVERRIDES.contains(&field.as_str()));

@@ -11,20 +11,21 @@ use tiphys_core::text::is_treacherous;
 use crate::report::Vote;
 use crate::spec::{Digest, Revisions, SourcesFingerprint, Spec};
 
-/// The health in a status that is not synced counts only after this time. Argo CD's times have whole seconds, so it may be from
-/// before the end of the sync.
+/// How long the vote of an Application that stays out of sync after a successful sync must be the same before it counts. Argo
+/// CD's times have whole seconds, so its health may be from before the end of the sync.
 const AMBIGUOUS_FOR: SignedDuration = SignedDuration::from_secs(5);
-/// Manifests that cannot be rendered are a no after this time. A short outage of Git must not reject a change.
+/// How long an Application's sync status must stay `Unknown`, as when its manifests cannot be rendered, before its no counts. A
+/// short outage of Git must not reject a change.
 const UNRENDERED_FOR: SignedDuration = SignedDuration::from_mins(5);
 /// A sync that is retried without a limit is a no after as many retries as Argo CD makes by default.
 const DEFAULT_RETRIES: u64 = 5;
-/// Maximum number of characters of a message from a cluster or a user.
+/// The number of characters to which `line` cuts a text from a cluster or a user.
 const MAX_MESSAGE: usize = 300;
 
 /// The parts of an Application's status that its vote depends on.
 #[derive(Clone, Debug, Default)]
 pub struct Status {
-    /// The spec that Argo CD has last compared the cluster with.
+    /// The spec that Argo CD has last compared the cluster with, or `None` if the status names none.
     compared: Option<ComparedSpec>,
     sync: Comparison,
     /// The exact revision of each source in that comparison.
@@ -78,7 +79,8 @@ struct Operation {
     message: String,
 }
 
-/// A vote with its reason.
+/// The vote of an Application or a cluster on a change (yes, no or wait), with its reason and how long it must stay the same
+/// before it counts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Verdict {
     pub(crate) vote: Vote,
@@ -142,7 +144,8 @@ impl Status {
         }
     }
 
-    /// Returns true if Argo CD has compared the cluster with this very spec, and not with an earlier one.
+    /// Returns true if Argo CD's last comparison used the sources, target revisions and destination namespace of this spec. Other
+    /// fields, such as the sync policy, are not checked.
     pub(crate) fn is_about(&self, spec: &Spec) -> bool {
         self.compared.as_ref().is_some_and(|compared| {
             spec.has_sources(&compared.sources.digest)
@@ -174,8 +177,8 @@ impl Status {
         self.failed_operation().map(|operation| operation.started.as_str())
     }
 
-    /// Returns the Application's vote on `spec`: yes if that is deployed and healthy; no if its sync has failed, it is
-    /// degraded, or Argo CD cannot compare it; and otherwise wait.
+    /// Returns the Application's vote on `spec`: yes if that is deployed and healthy; no if its sync has failed, it is degraded,
+    /// or Argo CD cannot compare it; and otherwise wait, also while the status is still about an earlier spec.
     ///
     /// `overruled` is the start time of a failed operation that does not count, because a user has asked for another try.
     pub(crate) fn vote(&self, spec: &Spec, overruled: Option<&str>) -> Verdict {
@@ -229,7 +232,8 @@ impl Status {
         }
     }
 
-    /// Returns the vote while an operation is requested or running. It is wait, unless a sync of `spec` keeps failing for ever.
+    /// Returns the vote while an operation is requested or running. It is wait, except that a sync of `spec` is a no once it has
+    /// been retried five times and has no retry limit, because it might never end.
     fn vote_while_syncing(&self, spec: &Spec) -> Verdict {
         let running = self.last_operation.as_ref().filter(|operation| !operation.has_ended());
         match running.filter(|operation| !operation.message.is_empty()) {
@@ -266,7 +270,8 @@ impl Status {
     }
 
     /// Finds a running sync that deploys something else than `spec`, which Argo CD does not stop when the spec changes. Returns
-    /// its start time, and whether it has failed before and is being retried.
+    /// its start time, and whether it has failed before and is being retried. Returns `None` until Argo CD has compared the
+    /// cluster with `spec`.
     pub(crate) fn outdated_sync(&self, spec: &Spec) -> Option<(&str, bool)> {
         let operation = self.last_operation.as_ref()?;
         let is_running = operation.phase == Some(OperationPhase::Running) && self.has_open_operation;

@@ -31,7 +31,8 @@ pub use self::request::{Again, MAX_AGENTS, MAX_ORDER, Plan, Request, Selection, 
 pub const TIMED_OUT: i32 = 124;
 /// Exit code of a command that has succeeded, but has left processes behind that had to be ended.
 pub const LEFT_BEHIND: u8 = 123;
-/// Exit code of `tiphys run` if the command did not run everywhere.
+/// Exit code of `tiphys run` if the command did not finish on every selected agent, or if the CLI itself failed, for example to
+/// start the run or to fetch its output.
 pub const NOT_RUN: u8 = 125;
 
 /// Name of a run, a command or a session. It is safe in paths of files and URLs, and in names of objects.
@@ -49,7 +50,8 @@ impl Name {
         Self::from_bits(uuid::Uuid::new_v4().as_u128())
     }
 
-    /// Returns the ID of the run that repeats this one. It is always the same, so that a second `again` starts nothing.
+    /// Returns the default ID of the run that repeats the run with this ID. It is derived from this ID by a hash, so a second
+    /// `tiphys runs again` finds the first repetition, and starts nothing.
     pub fn again(&self) -> Self {
         Self::from_bits(Sha256::digest(&self.0).iter().fold(0, |bits, byte| bits << 8 | u128::from(*byte)))
     }
@@ -266,7 +268,8 @@ impl Outcome {
         }
     }
 
-    /// Returns true if the command started and did not succeed, or if its outcome is unknown.
+    /// Returns true if the command exited with another code than 0, was cancelled after its start, or has an unknown outcome. A
+    /// command that never started, such as a refused or missed one, is no failure.
     pub fn is_failure(&self) -> bool {
         match self.state {
             State::Waiting | State::Running | State::Refused | State::Missed => false,

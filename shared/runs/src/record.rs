@@ -16,11 +16,12 @@ use super::request::{MAX_QUEUE, queue_seconds};
 use super::runner::{Intent, Start, StartError, Verdict};
 use super::{Again, Claim, Name, Outcome, Plan, Selection, State, View, Wait};
 
-/// The time that an agent has to start when it is its turn, and that a restarting runner has to come back.
+/// The least time that an agent has to start the command once it is its turn, and that a restarting runner has to come back. In a
+/// run that queues for disconnected agents, the time lasts at least as long as that queue.
 pub const GRACE: Duration = Duration::from_secs(30);
-/// How long a run waits for its approval.
+/// How long after its creation a run can be approved. Agents that still wait for the approval then become `missed`.
 const APPROVAL_TIME: Duration = Duration::from_hours(24);
-/// Maximum length in bytes of a runner's message in the record.
+/// The number of bytes to which a runner's message is cut in the record.
 const MAX_MESSAGE: usize = 240;
 const AWAY: &str = "the agent is not connected";
 
@@ -45,7 +46,8 @@ pub struct Run {
     pub invalid_signature: bool,
 }
 
-/// News about one agent of a run, from the principal that the agent is connected to.
+/// News about one agent of a run, which a principal applies to the record: the agent has reconnected, its runner would or would
+/// not start the command, the start is withheld, or the command has ended.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Report {
     /// The agent is connected again. It no longer waits for its connection, but for its turn to start.
@@ -54,7 +56,8 @@ pub enum Report {
     Checked(Verdict),
     /// The command must not start at this agent. If the agent is still waiting, it gets this final outcome.
     Withheld(Outcome),
-    /// The agent's runner cannot be asked.
+    /// The agent's runner could not be asked, or an earlier queued run has to end there first. The agent keeps waiting, or is
+    /// `refused` if the error names nothing to wait for.
     Hindered(StartError),
     /// The final outcome of a command that was running, or whose outcome was unknown.
     Ended(Outcome),
@@ -118,7 +121,7 @@ impl Run {
         self.agents.values().filter(|outcome| is_counted(outcome)).count()
     }
 
-    /// Returns the number of agents that may start now without exceeding `max_parallel`.
+    /// Returns how many more agents may run the command at once: `max_parallel` minus those that are `running`.
     pub fn room(&self) -> usize {
         let running = self.count(|outcome| outcome.state == State::Running);
         (self.plan.max_parallel as usize).saturating_sub(running)
@@ -145,7 +148,8 @@ impl Run {
         Deadlines { queued, turn, approval, all_ended }
     }
 
-    /// Returns the next time after `settled` at which [`Self::settle`] may change the run without any news.
+    /// Returns the next time after `settled` at which [`Self::settle`] may change the run without any news, or `None` if all
+    /// deadlines have passed by then.
     pub fn next_deadline(&self, settled: Timestamp) -> Option<Timestamp> {
         let Deadlines { queued, turn, approval, all_ended } = self.deadlines();
         [queued, turn, approval, all_ended].into_iter().filter(|deadline| *deadline > settled).min()
@@ -186,7 +190,8 @@ impl Run {
         }
     }
 
-    /// Applies news about agents to the record. Outdated reports change nothing.
+    /// Applies news about agents to the record, and then enforces the deadlines and `stop_after`. This is where a waiting agent
+    /// becomes `running`. Reports that do not fit an agent's present state are ignored.
     pub fn apply<'a>(&mut self, reports: impl IntoIterator<Item = &'a (AgentName, Report)>, now: Timestamp) {
         let (ends, others): (Vec<_>, Vec<_>) =
             reports.into_iter().partition(|(_, report)| matches!(report, Report::Ended(_)));
@@ -261,8 +266,8 @@ impl Run {
 
     /// Returns true if the run `later` has to wait for this one at `agent`.
     ///
-    /// Queued runs take place in the order of their creation. Terminals and runs that await approval hold nothing back, because
-    /// people can take hours.
+    /// That is so only if both runs queue for disconnected agents, this one is older, and it has not ended at `agent`. Terminals
+    /// and runs that await approval hold nothing back, because people can take hours.
     pub fn precedes(&self, later: &Self, agent: &AgentName) -> bool {
         let is_queued = |run: &Self| run.plan.queue_seconds > 0 && run.plan.order.terminal.is_none();
         let is_due =
@@ -288,7 +293,7 @@ impl Run {
     /// Records that `user` approves the run, so that the agents that wait for this can start. A second approval changes nothing.
     ///
     /// # Errors
-    /// The reason for which this user cannot approve the run.
+    /// If `user` has requested the run, no agent waits any more, or the run is older than 24 hours.
     pub fn approve(&mut self, user: &str, now: Timestamp) -> Result<(), String> {
         self.settle(now);
         if user == self.by {
@@ -332,7 +337,7 @@ impl Run {
     /// out those where it was refused or cancelled.
     ///
     /// # Errors
-    /// If the run cannot be repeated, no agent is left, or `again` has a mistake.
+    /// If the run had standard input, which is not kept, if no agent is left, or if `again` has a mistake.
     pub fn again(&self, again: &Again) -> Result<Plan, String> {
         if self.plan.order.stdin {
             return Err(format!("the input of run {} is not kept; start it with `tiphys run -i`", self.id));

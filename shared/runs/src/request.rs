@@ -17,7 +17,7 @@ pub const MAX_AGENTS: usize = 4000;
 pub const MAX_ORDER: usize = 8 << 10;
 /// The longest time for which a run may wait for disconnected or paused agents.
 pub(super) const MAX_QUEUE: Duration = Duration::from_hours(7 * 24);
-/// Number of agents that run a command at once, if the request names none.
+/// Maximum number of agents that run a command at once, if the request has no `max_parallel`.
 const DEFAULT_MAX_PARALLEL: u32 = 50;
 
 /// The body of `POST /api/runs`.
@@ -76,7 +76,7 @@ pub struct Again {
     pub check: bool,
 }
 
-/// The agents of a run, as the user has selected them.
+/// How the user has selected the agents of a run: by their names, by a label selector for their cluster Secrets, or all of them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Selection {
@@ -95,11 +95,13 @@ pub struct Plan {
     /// them.
     pub queue_seconds: u64,
     pub max_parallel: u32,
-    /// No more agents start once the command has failed on this many. With `None`, failures do not stop the run.
+    /// No more agents start once the command has failed, or has an unknown outcome, on this many. Running ones go on. With
+    /// `None`, failures do not stop the run.
     pub stop_after: Option<u32>,
 }
 
-/// Parses a duration, which may be in days. It needs a unit, because `--queue-for 3` is more likely to mean days than seconds.
+/// Parses a duration such as `30s` or `7d`. Any number but 0 needs a unit, because `--queue-for 3` is more likely to mean days
+/// than seconds.
 pub fn length(text: &str) -> Result<Duration, String> {
     if text.parse::<f64>().is_ok_and(|number| number != 0.0) {
         return Err(format!("{text} has no unit; write {text}s, {text}m, {text}h or {text}d"));
@@ -160,7 +162,7 @@ impl Request {
         })
     }
 
-    /// Returns the selected agents. Exactly one of `agents`, `selector` and `all` must be given.
+    /// Returns how the agents are selected, without looking them up. Exactly one of `agents`, `selector` and `all` must be given.
     fn selection(&self) -> Result<Selection, String> {
         match (self.agents.as_slice(), &self.selector, self.all) {
             ([], None, false) => Err("no agent is chosen; give agents, a selector or all".to_owned()),

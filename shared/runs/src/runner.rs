@@ -37,14 +37,15 @@ pub const MAX_INPUT: usize = 1 << 20;
 pub const PAUSE: HeaderName = HeaderName::from_static("tiphys-pause");
 const APPROVER: HeaderName = HeaderName::from_static("tiphys-approver");
 
-/// The sender of a request, as the principal has authenticated it.
+/// The user on whose behalf a request reaches a runner, as the principal has authenticated them, with the run's approval and any
+/// pause. It travels in the request's headers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Caller {
     pub user: String,
     pub groups: Vec<String>,
     /// The second user, who has approved the run, or `None` if it has no approval.
     pub approver: Option<String>,
-    /// The reason of a pause that is in force. Only `readOnly` commands start then.
+    /// The reason of a pause that is in force, or `None` without one. Only `readOnly` commands start during a pause.
     pub pause: Option<String>,
 }
 
@@ -108,7 +109,7 @@ pub struct Verdict {
     pub folder_age_seconds: u64,
     /// True if the command's file declares it `readOnly`, so that it may run during a pause, and may be repeated.
     pub read_only: bool,
-    /// The command is ended after this time.
+    /// How long the command may run after its start before the runner ends it.
     pub timeout_seconds: u64,
     /// Why the runner would not start the command, or `None` if it would.
     pub obstacle: Option<StartError>,
@@ -118,7 +119,7 @@ pub struct Verdict {
 }
 
 impl Verdict {
-    /// Turns the verdict into a refusal if the command needs standard input, and the runner is too old to know that.
+    /// Turns the verdict into a refusal if the command needs standard input, and the runner is too old to support that.
     #[must_use]
     pub fn about(mut self, order: &CommandRequest) -> Self {
         if let Some(message) = earlier_releases::refusal_of_stdin(order.stdin, self.knows_stdin) {
@@ -138,7 +139,8 @@ pub struct Taken {
 /// The reason for which a command cannot start at an agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StartError {
-    /// The event that the command can wait for, or `None` if waiting does not help.
+    /// The condition that has to change before the command can start. With `None`, waiting does not help, and the command is
+    /// refused at this agent.
     pub waits_for: Option<Wait>,
     pub message: String,
 }
@@ -152,7 +154,8 @@ pub struct Start {
     pub intent: Intent,
 }
 
-/// The purpose of a [`Start`]. The runner records its first answer for a run's ID, so a late request changes nothing.
+/// The purpose of a [`Start`]: to start the command, only to ask for its outcome, or to cancel it. The runner records its first
+/// answer for a run's ID, so a request to start that arrives after one of the others starts nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Intent {

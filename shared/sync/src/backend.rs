@@ -101,21 +101,23 @@ impl Error {
 /// Messages of etcd and of its client about objects above their limits.
 const TOO_LARGE: [&str; 2] = ["request is too large", "message larger than max"];
 
-/// Maximum number of writes for one change, while others keep changing the resource.
+/// Maximum number of attempts to write one change while others keep changing the resource. Then it fails as `Contended`.
 const TRIES: u32 = 8;
 
 /// A function that decides about a resource from its present state. It is a trait object, so that the binary contains the
 /// code that writes only once.
 pub(super) type Decide<'a> = &'a (dyn Fn(Option<&Object>) -> Decision + Sync);
 
-/// How the API server treats fields that its CRD lacks.
+/// Whether a write lets the API server silently drop fields that the CRD lacks, which is its default, or asks it to refuse the
+/// whole object (`fieldValidation=Strict`).
 #[derive(Clone, Copy)]
 enum UnknownFields {
     Drop,
     Refuse,
 }
 
-/// Carries out [`Decision`]s at one API server.
+/// Creates, updates and deletes resources at one API server as [`Decision`]s say, and decides again after a conflict. It keeps no
+/// state, and does not retry other errors.
 #[derive(Clone)]
 pub struct Backend {
     client: Client,
@@ -150,7 +152,7 @@ impl Backend {
         Ok(found.map(Arc::new))
     }
 
-    /// Creates the namespace of `key`, unless it exists.
+    /// Creates the namespace of `key` with these labels. If it exists already, this succeeds and leaves its labels as they are.
     pub async fn create_namespace(
         &self,
         key: &ResourceKey<impl Watched>,
@@ -167,7 +169,8 @@ impl Backend {
         }
     }
 
-    /// Changes the resource as `decide` says, starting from `known`, which may be outdated.
+    /// Changes the resource as `decide` says, starting from `known`, which may be outdated. `None` means that the resource is
+    /// taken to be absent. If `decide` wants no change to `known`, the API server is not asked at all.
     ///
     /// Each write carries the resource version that was decided on. After a conflict the resource is read again, and
     /// `decide` is called again. A caller that drops the future leaves at most one write done, besides the announcement
@@ -192,8 +195,8 @@ impl Backend {
         self.act(key, known, &decide, &self.write_params(), UnknownFields::Refuse).await
     }
 
-    /// Returns the result that [`reconcile`](Self::reconcile) would have, without writing. A deletion is not tried, and
-    /// gives [`WriteResult::Unchanged`].
+    /// Like [`reconcile`](Self::reconcile), but as a server-side dry run: the result has the object as the API server would store
+    /// it, after pruning and admission. A deletion is not tried, and gives [`WriteResult::Unchanged`].
     pub async fn dry_run(
         &self,
         key: &ResourceKey<impl Watched>,
@@ -208,8 +211,9 @@ impl Backend {
         self.act(key, known, &decide, &params, UnknownFields::Drop).await
     }
 
-    /// Decides and writes until a write succeeds. If the resource has changed since the decision, it is read again for the
-    /// next attempt. A deletion may take two rounds: the first writes the copy's last state, which announces the deletion.
+    /// Decides and writes. After a conflict, it reads the resource again and repeats both, for up to `TRIES` attempts; other
+    /// errors are returned at once. A deletion may take two rounds: the first writes the copy's last state, which announces the
+    /// deletion.
     async fn act(
         &self,
         key: &ResourceKey<impl Watched>,

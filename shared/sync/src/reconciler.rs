@@ -33,7 +33,8 @@ use crate::protocol::ownership::{self, AdoptionPolicy, Decision, Policy};
 use crate::protocol::resync::digest::Scope;
 use crate::protocol::{annotations, backup, refused};
 
-/// How long a change by the owner waits for an API server that is unavailable.
+/// How long `Reconciler::accept` retries a write while the API server is unavailable. It then returns the error, but the change
+/// is not lost: the background task goes on trying.
 pub const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Rules for the creation of missing namespaces.
@@ -45,12 +46,15 @@ pub struct NamespaceCreation {
     pub labels: BTreeMap<String, String>,
 }
 
-/// Reason to reconcile a resource in the background.
+/// Why a resource is queued for the reconciler's background task: it was changed, deleted or found missing on this side, or a
+/// write is still due.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Cause {
-    /// The resource was changed locally.
+    /// The object on this side differs from the state that its owner wants, as after a local edit, or exists although it should
+    /// not.
     Changed,
-    /// The state that the resource's owner wants has not been written yet.
+    /// A write by this process is due without any local change: of the state that the owner wants, or of the sync windows of
+    /// pauses.
     Unwritten,
     /// A copy of the original with this UID was deleted locally.
     Deleted(SourceUid),
@@ -65,20 +69,23 @@ pub struct Rules {
     pub scope: Scope,
     /// Decides about an existing object that has the name of a new original.
     pub policy: Policy,
-    /// The Kubernetes Event to record when a managed agent turns an object of its cluster into a copy.
+    /// The Kubernetes Event to record when a managed agent turns an object of its cluster into a copy. It is `None` at the
+    /// principal. Only if it is set does a write that changes an object's owner return `WriteResult::ChangedOwner`.
     pub on_adoption: Option<(EventRecorder, Event)>,
     /// Records Events about copies that the API server does not store as their owner wants them.
     pub recorder: EventRecorder,
     /// Says which missing namespaces are created. With `None`, none are.
     pub namespaces: Option<NamespaceCreation>,
-    /// The operation to start on an Application that is recreated after a local deletion.
+    /// The operation to start on an Application that is recreated after a local deletion. With `None`, the Application is still
+    /// recreated, but without an operation.
     pub on_recreate: Option<Value>,
     /// Delay before a resource that is missing from a list is recreated. It leaves time to learn that another process
     /// deleted the resource on purpose.
     pub missing_delay: Duration,
 }
 
-/// Hands a change by the owner to the background task if this value is dropped while it still has the key.
+/// A guard that queues a resource for the background task when it is dropped, unless `key` was set to `None`. So an accepted
+/// change is still written if the call that accepted it is cancelled or gives up.
 struct PendingWrite<'a> {
     reconciler: &'a Reconciler,
     key: Option<ResourceKey>,
@@ -90,7 +97,8 @@ impl Cause {
         *self != Self::Unwritten
     }
 
-    /// Returns the local change that the write `done` has reverted, if any.
+    /// Returns the local edit or deletion that the write `done` has reverted. Returns `None` for any other write, also for one
+    /// that recreates a resource that was only found `Missing`.
     pub fn reverted(&self, done: &WriteResult) -> Option<Reverted> {
         match (self, done) {
             (Self::Changed, WriteResult::Updated { object, .. }) => {
@@ -105,7 +113,7 @@ impl Cause {
     }
 }
 
-/// A reverted local change, with the object as it is now.
+/// A local edit or a local deletion of a copy that the reconciler has undone, with the object as it is now.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reverted {
     Change(Arc<Object>),
@@ -123,9 +131,9 @@ impl Drop for PendingWrite<'_> {
 /// Writes copies as their owner wants them, and reverts local changes to them.
 #[derive(Debug)]
 pub struct Reconciler {
-    /// The local resources.
+    /// The informers' caches of the resources at this side's API server.
     pub stores: Stores,
-    /// The resources that the owner wants.
+    /// The state that the owner of each resource, which is on the other side of the stream, has last reported.
     pub mirror: Mutex<Mirror>,
     pub rules: Rules,
     backend: Backend,
@@ -141,7 +149,8 @@ pub struct Reconciler {
     pauses: Mutex<Vec<Record>>,
     /// Pauses whose sync windows all AppProjects get. `None` leaves the windows as they are.
     windows: Mutex<Option<Vec<Record>>>,
-    /// The annotations that users have removed from copies, by the UID of the copy.
+    /// The annotations that mark an object as a copy, for each copy from which a user has removed them, by its UID. The next
+    /// write puts them back.
     stripped: Mutex<HashMap<String, BTreeMap<String, String>>>,
 }
 
@@ -168,8 +177,8 @@ impl Reconciler {
         *self.pauses.lock() = pauses;
     }
 
-    /// Gives all AppProjects the sync windows of these pauses, also those that are no copies, and takes those of other pauses
-    /// away.
+    /// Queues writes that give all AppProjects the sync windows of these pauses, also those that are no copies, and take the
+    /// windows of other pauses away. The background task carries them out later.
     pub fn set_windows(&self, pauses: Vec<Record>) {
         if self.windows.lock().replace(pauses.clone()).is_none_or(|former| former != pauses) {
             for project in self.stores.of(Kind::AppProject).all() {
@@ -212,7 +221,8 @@ impl Reconciler {
         self.pauses.lock().iter().any(|pause| pause.is_paused(now))
     }
 
-    /// Remembers the annotations that a user removes from a copy. Call this for each change of a managed agent's copies.
+    /// Remembers the annotations that mark an object as a copy if a user removes them, so that the next write puts them back.
+    /// Call this for each change of a managed agent's copies. It queues no write itself.
     ///
     /// Such an object has to stay a copy. Otherwise it would be taken for one of the cluster itself, and kept when its
     /// original is gone.
@@ -302,7 +312,8 @@ impl Reconciler {
         self.stores.applications().all().iter().any(names_project)
     }
 
-    /// Returns the policy for name conflicts of this kind. For some kinds, existing objects are never adopted.
+    /// Returns the policy for an existing object of this kind that has the name of a new original. It is the configured one, but
+    /// with `AdoptionPolicy::Never` for kinds whose objects must not be adopted.
     pub fn policy(&self, kind: Kind) -> Policy {
         let is_adopted = match self.rules.scope {
             Scope::Spec | Scope::Status => {
@@ -314,7 +325,8 @@ impl Reconciler {
         Policy { adoption, ..self.rules.policy }
     }
 
-    /// Writes the resource as its owner wants it, if it differs.
+    /// Creates, updates or deletes the resource now, if it differs from the state that its owner wants. Unlike `accept`, it
+    /// does not queue a retry after a failure.
     pub async fn reconcile(&self, key: &ResourceKey) -> Result<WriteResult, Error> {
         self.apply(key, |existing| self.decide(key, existing)).await
     }
@@ -487,7 +499,8 @@ impl Reconciler {
         self.mirror.lock().refuse(key, error.to_string(), !error.is_transient(), clock::now())
     }
 
-    /// Reconciles the resource soon, in the background.
+    /// Queues the resource for the background task, which gives it the state that its owner wants. During a pause, or if somebody
+    /// keeps changing the resource, that task may delay the write.
     pub fn mark(&self, key: ResourceKey, cause: Cause) {
         self.queue.enqueue(key, cause);
     }

@@ -47,7 +47,7 @@ pub struct Access {
     pub trust: Option<Trust>,
 }
 
-/// The source of the user name and password for Redis.
+/// Where the user name and password for Redis come from: directly from the options, or from files in a directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Login {
     /// The credentials are given in options. Empty values are not sent.
@@ -57,7 +57,7 @@ pub enum Login {
     Folder(PathBuf),
 }
 
-/// Verification of the certificate that Redis presents.
+/// How the certificate of Redis is checked on a TLS connection: against a CA, or not at all.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Trust {
     /// Any certificate is accepted.
@@ -252,7 +252,8 @@ impl Redis {
     }
 }
 
-/// Repeats commands, with backoff, until Redis accepts them. [`Redis`] logs why they fail.
+/// Calls `commands` again, with backoff and without a time limit, until it succeeds. Every error is retried, also a refusal by
+/// Redis. [`Redis`] logs why they fail.
 pub async fn until_accepted<F: Future<Output = Result<(), Error>>>(commands: impl FnMut() -> F) {
     // Every error is retried for ever, so the result is always `Ok`.
     let _ = retry_with(Schedule::default(), FOREVER, |_| true, |_, _| {}, commands).await;

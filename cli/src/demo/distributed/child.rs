@@ -73,7 +73,8 @@ pub(super) struct Process {
 }
 
 impl Supervisor {
-    /// Starts the process and waits until it is ready. An exit is an error here, because a restart would repeat it.
+    /// Starts the process for the first time, and waits until `/readyz` at `health` succeeds. Fails with the end of the log if
+    /// that takes too long, or if the process exits, because a restart would only repeat that.
     pub(super) async fn start(&self, health: SocketAddr) -> Result<Process, Failure> {
         let mut process = self.spawn()?;
         let problem = tokio::select! {
@@ -92,7 +93,7 @@ impl Supervisor {
             .remedy(format!("correct the option that the log names; all of it is in {}", log.display())))
     }
 
-    /// Restarts the process whenever it ends, until `stop`.
+    /// Restarts the process `restart_delay` after each end, even a successful one. At `stop`, it terminates the process.
     pub(super) async fn run(self, mut process: Process, stop: CancellationToken) -> Result<(), Failure> {
         let role = &self.role;
         let delay = self.restart_delay;

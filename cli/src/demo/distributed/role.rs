@@ -23,7 +23,7 @@ impl Role {
         }
     }
 
-    /// Returns the name of the process' log, pid file and kubeconfig, without the extension.
+    /// Returns the name that the process' log, pid file and kubeconfig share before their extensions, such as `principal-1`.
     pub(super) fn file_stem(&self) -> String {
         match self {
             Self::Principal(number) => format!("principal-{number}"),

@@ -10,7 +10,8 @@ use super::{Record, Unfinished};
 pub struct Acknowledgement {
     /// The highest of `versions`, or 0 if that list is empty.
     pub version: u64,
-    /// The versions of the fleet's pauses that the cluster is sure to follow. Agents of earlier releases send only `version`.
+    /// The versions of the fleet's pauses that the cluster is sure to follow. It is `None` for agents of earlier releases, which
+    /// send only `version`.
     pub versions: Option<Vec<u64>>,
     /// The pauses that were set at the agent itself.
     #[serde(default)]
@@ -24,7 +25,7 @@ pub struct Acknowledgement {
     /// The agent has a label selector, which may hide AppProjects and Applications from it.
     #[serde(default)]
     pub has_selector: bool,
-    /// The agent polls for pauses, and ignores those on the event stream.
+    /// The agent fetches the fleet's pauses by polling, and ignores those on the event stream.
     #[serde(default)]
     pub is_polling: bool,
 }

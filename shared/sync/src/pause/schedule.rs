@@ -44,10 +44,11 @@ pub enum InvalidSchedule {
 }
 
 impl Schedule {
-    /// Checks a cron expression, the length of each pause and a time zone. The length is rounded up to minutes.
+    /// Builds a schedule from a cron expression, the length of each pause and a time zone, which is UTC if empty. The length is
+    /// rounded up to minutes.
     ///
     /// # Errors
-    /// If Argo CD would not accept one of them for a sync window.
+    /// If one of them is invalid, the length is not from one minute to 31 days, or the expression names a day that no month has.
     pub fn new(schedule: &str, duration: Duration, time_zone: &str) -> Result<Self, InvalidSchedule> {
         if !(60..=MAX_DURATION).contains(&duration.as_secs()) {
             return Err(InvalidSchedule::Length);
@@ -74,7 +75,7 @@ impl Schedule {
         }
     }
 
-    /// Returns true if one of the schedule's pauses is in force at `now`.
+    /// Returns true if one of the schedule's pauses is in force at `now`. A schedule that cannot be parsed is never in force.
     ///
     /// This decides exactly as Argo CD does for a sync window, so that both hold at the same time. Argo CD adds the zone's
     /// present offset to all times, which moves a window that contains a change to or from summer time.

@@ -7,7 +7,8 @@ use jiff::Timestamp;
 
 use super::{Command, Record, pauses};
 
-/// Maximum number of pauses that an agent reports.
+/// Maximum number of the fleet's pauses that an agent reports back to the principal, in case the log has lost them. It reports
+/// the newest ones. This does not limit how many pauses it follows.
 pub const MAX_WITNESSED: usize = 16;
 
 /// Returns the pauses that an agent has reported in `witnessed`, that `log` lacks, and that have neither expired nor been ended

@@ -15,11 +15,13 @@ use super::ownership::Decision;
 pub enum AnnotationRole {
     /// A one-time request to Argo CD, which removes the annotation when it is done. It is sent to the cluster.
     Request,
-    /// State that controllers keep for themselves. Each side has its own value.
+    /// State that controllers keep for themselves. It is neither sent nor compared, and a copy keeps its own value at an update.
     LocalState,
-    /// The annotation describes only the object that it is on, so it is not copied.
+    /// The annotation describes only the object that it is on, such as kubectl's last applied configuration. It is neither sent
+    /// nor compared.
     ObjectState,
-    /// The annotation assigns the object to an Application on the same cluster.
+    /// The annotation assigns the object to an Application on the same cluster. It is not sent, because the cluster's Argo CD
+    /// could take the copy for a resource of its own Application of that name. It is part of the digest nevertheless.
     Tracking,
     /// The owner declares the annotation, like labels and spec, and copies follow it.
     Content,
@@ -80,7 +82,8 @@ fn with_role(object: &Object, wanted: AnnotationRole) -> impl Iterator<Item = (&
     object.metadata.annotations.iter().flatten().filter(move |(key, _)| role(key) == wanted)
 }
 
-/// Returns the annotations that a copy gets from its original.
+/// Returns the annotations of an original that are content, and so belong on its copy. Requests such as a refresh are not among
+/// them.
 pub fn copied(object: &Object) -> BTreeMap<String, String> {
     with_role(object, AnnotationRole::Content).map(|(key, value)| (key.clone(), value.clone())).collect()
 }
@@ -95,7 +98,8 @@ pub fn has_new_request(old: Option<&Object>, new: &Object) -> bool {
     requests(new).into_iter().any(|(key, value)| old.and_then(|old| old.annotation(key)) != Some(value))
 }
 
-/// Returns the approval of a deletion in `new` if it is later than the one in `old`. Argo CD never removes approvals.
+/// Returns the time in `new`'s annotation that approves a deletion, if `old` has no approval or an earlier one. Times are
+/// compared because Argo CD never removes approvals. A value that is no timestamp counts as no approval.
 pub fn later_approval<'a>(old: Option<&Object>, new: &'a Object) -> Option<&'a str> {
     let approved_at = |object: &Object| {
         let text = object.annotation(annotation::DELETION_APPROVED)?;
@@ -131,7 +135,8 @@ pub fn add_requests(
     }
 }
 
-/// Removes requests that the cluster no longer has, because Argo CD has completed them.
+/// Removes each request annotation, such as that for a refresh, from `application` at the control plane if the object
+/// `on_cluster` lacks it. That is taken to mean that Argo CD has completed the request.
 pub fn remove_completed_requests(application: &mut Object, on_cluster: &Object) {
     if let Some(annotations) = &mut application.metadata.annotations {
         annotations

@@ -22,7 +22,8 @@ use super::resync::digest::{self, Scope};
 /// If a cluster turns out to be autonomous, only backups younger than this are restored. After that time the cluster
 /// keeps the copy, because it has come to depend on it.
 const RESTORE_WINDOW: SignedDuration = SignedDuration::from_hours(24);
-/// Maximum size of a backup in bytes. Kubernetes allows 256 KiB of annotations.
+/// Maximum size of a backup in bytes; Kubernetes allows 256 KiB of annotations. A larger object is still replaced by the copy,
+/// but cannot be restored.
 const MAX_BACKUP_SIZE: usize = 128 * 1024;
 /// Annotations that only copies have.
 pub const COPY_ANNOTATIONS: [&str; 8] = [
@@ -45,12 +46,14 @@ struct Backup {
     annotations: Option<BTreeMap<String, String>>,
     finalizers: Option<Vec<String>>,
     content: Option<Value>,
-    /// Whether the object and its copy were the same Application at that time. Earlier releases did not record this.
+    /// Whether the object and the copy that replaced it deployed the same sources to the same namespace. It is `None` in
+    /// backups of earlier releases, which did not record this.
     is_same_application: Option<bool>,
 }
 
 impl Backup {
-    /// Writes the saved metadata and content into `object`, which keeps only its finalizers for hooks.
+    /// Replaces the labels, annotations and content of `object` by the saved ones. It gets the saved finalizers, and of its
+    /// present ones keeps only those of Argo CD's deletion hooks.
     fn restore(self, kind: Kind, object: &mut Object) {
         object.metadata.labels = self.labels;
         object.metadata.annotations = self.annotations;
@@ -181,7 +184,8 @@ pub fn give_back(kind: Kind, copy: &Object, ending: &Deletion, is_used: &dyn Fn(
     Some(own)
 }
 
-/// Returns true if the object is a copy, even if a user removed the annotation with the UID of its original.
+/// Returns true if the object is a copy: it has the annotation with its original's UID or, if a user removed that, still has the
+/// checksum annotation.
 pub fn is_copy(object: &Object) -> bool {
     object.source_uid().is_some() || object.annotation(annotation::CHECKSUMS).is_some()
 }

@@ -6,7 +6,8 @@ use tiphys_core::model::event::Checksum;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object, SourceUid, go_json};
 
-/// Returns the checksum of the fields that the owner declares: the spec without its destination, or the data.
+/// Returns argocd-agent's checksum of an object: that of its spec without the destination, or of its data. Labels, annotations
+/// and status are not covered.
 pub fn content(kind: Kind, object: &Object) -> Checksum {
     let mut text = String::new();
     match object.field(kind.content_field()) {

@@ -7,8 +7,8 @@ use tiphys_core::model::argocd::ProjectSpec;
 /// The pattern in `sourceRepos` that denies all repositories, including those that a global project allows.
 const NO_SOURCES: &str = "!**";
 
-/// Returns the spec that stands in for an AppProject that was deleted while Applications use it. The agent narrows this
-/// spec to the permissions of its existing copy.
+/// Returns the spec that stands in for an AppProject that was deleted while Applications use it. It denies all sources but allows
+/// all destinations, so that workloads can still be deleted. The agent narrows it to the permissions of its existing copy.
 pub fn deleted() -> Value {
     json!({
         "sourceRepos": [NO_SOURCES],

@@ -15,7 +15,8 @@ use std::time::{Duration, Instant};
 /// towards `Limits::quick`, so that another lane can start.
 const SLOW: Duration = Duration::from_secs(1);
 
-/// Received events of type `T`, in lanes with keys of type `K`.
+/// The queue of received events of type `T`. Events with the same key of type `K` form a lane and are handled one after the
+/// other; different lanes are handled concurrently, within the `Limits`.
 #[derive(Debug)]
 pub struct Inbox<K, T> {
     lanes: HashMap<K, Lane<T>>,
@@ -35,7 +36,8 @@ pub struct Inbox<K, T> {
     all_slow: SlowLanes,
 }
 
-/// Number of slow lanes in all inboxes whose events are written to one API server. Clones share it.
+/// Counts the lanes whose present event has been handled for a second or longer, over all inboxes that write to one API server.
+/// The more there are, the fewer lanes each inbox starts. Clones share the count.
 #[derive(Clone, Debug, Default)]
 pub struct SlowLanes(Arc<AtomicUsize>);
 
@@ -43,7 +45,7 @@ pub struct SlowLanes(Arc<AtomicUsize>);
 pub struct Limits {
     /// Maximum number of waiting events. The caller then stops reading, which slows the peer down.
     pub waiting: usize,
-    /// Maximum number of lanes that are handled at once, not counting slow ones.
+    /// Maximum number of lanes that are handled at once, not counting those whose event has taken a second or longer.
     pub quick: usize,
     /// Maximum number of lanes that are handled at once, counting the slow lanes of all inboxes. As slow lanes approach this
     /// number, fewer quick ones are started. An inbox that has no slow lane itself can always handle one lane, and urgent lanes
@@ -80,7 +82,8 @@ impl<K: Clone + Eq + Hash, T> Inbox<K, T> {
         self.waiting >= self.limits.waiting
     }
 
-    /// Adds an event. The first event of a lane decides whether the lane is urgent.
+    /// Adds an event to its lane, even if the inbox is full. `is_urgent` counts only if the lane has no waiting or running event;
+    /// otherwise the lane stays as urgent as it was.
     pub fn push(&mut self, lane: K, event: T, is_urgent: bool) {
         let new = || Lane { waiting: VecDeque::new(), running: false, is_new: true, is_urgent };
         let entry = self.lanes.entry(lane.clone()).or_insert_with(new);

@@ -59,7 +59,8 @@ impl fmt::Display for KeyRemoval {
     }
 }
 
-/// Which sorts of fleet maps with keys are left at a control plane.
+/// Says which of the edge catalog's ConfigMaps with fleet-wide keys are left at a control plane: none, only those with the
+/// exports of clusters, or also some that users wrote. Empty ones do not count.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Remaining {
     /// No fleet map with keys is left.
@@ -83,8 +84,8 @@ impl Remaining {
         }
     }
 
-    /// Returns true if the deleted map that `removal` describes was one of the last: no map is left, or users wrote it
-    /// and only exports are left.
+    /// Returns true if no ConfigMap with fleet-wide keys is left after the deletion that `removal` describes, or if users wrote
+    /// the deleted one and only exports are left. The principal holds such a deletion back.
     pub fn were_last(self, removal: KeyRemoval) -> bool {
         match self {
             Self::Nothing => true,
@@ -98,14 +99,14 @@ pub fn has_keys(map: &Object) -> bool {
     catalog::entries(map).next().is_some()
 }
 
-/// Returns an ID for this version of a fleet map. Decisions about the keys that the version removes use it in the place
-/// of a UID, so that they apply to no other version.
+/// Returns an ID for this version of a ConfigMap with fleet-wide keys: `UID@RESOURCE_VERSION`. Decisions about the keys that the
+/// version removes use it in the place of a UID, so that they apply to no other version.
 pub fn id_of_change(original: &Object) -> SourceUid {
     SourceUid(format!("{}{AT}{}", original.origin_uid(), original.resource_version()))
 }
 
-/// Returns the ID under which it is recorded that an edit of this map is held. Unlike a UID, it stays the same if the
-/// map is deleted and created again.
+/// Returns the ID under which the principal records that it holds back an edit of this ConfigMap with fleet-wide keys. The ID is
+/// made from the name, so unlike a UID, it stays the same if the ConfigMap is deleted and created again.
 pub fn id_of_edits(map: &ResourceKey) -> SourceUid {
     SourceUid(format!("{AT}{map}"))
 }

@@ -51,13 +51,15 @@ struct Added {
     /// Digests of the added lines or certificates, or of the whole value of a setting.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     digests: BTreeSet<String>,
-    /// The value that the cluster had for a setting before. It is restored when the original drops the setting.
+    /// The value that the cluster had for a setting before. It is restored when the original drops the setting; with `None`, the
+    /// key is removed then. Lists of lines or certificates do not use this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     replaced: Option<String>,
 }
 
-/// Returns the cluster's ConfigMap with the entries of `wanted`, and without those that `wanted` has added earlier and
-/// no longer has. `entries` says how values are divided into entries.
+/// Returns the cluster's ConfigMap `existing` with the entries of the control plane's `wanted`, and without those that `wanted`
+/// has added earlier and no longer has. The cluster's own entries stay, but a setting that both have gets the value of `wanted`.
+/// `entries` says how values are divided into entries.
 pub fn merge(entries: Entries, existing: &Object, wanted: &Object) -> Object {
     let mut next = existing.clone();
     let SourceUid(source) = wanted.origin_uid();

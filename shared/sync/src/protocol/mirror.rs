@@ -18,21 +18,23 @@ use super::stored_form::{self, Fitted};
 /// Maximum number of deleted originals whose UIDs are remembered. The oldest ones are forgotten first.
 const MAX_TOMBSTONES: usize = 4096;
 
-/// Desired state of a resource, set by its owner.
+/// The state that the owner of a resource wants its copy to have: present with this content, or deleted.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Desired {
     Present(Arc<Object>),
     Absent(Deletion),
 }
 
-/// Deletion of an original, which requires the deletion of its copy.
+/// An owner's request to delete a copy, because its original was deleted or no longer belongs on this side. It says which copy is
+/// meant, and whether Argo CD deletes the workload, too.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Deletion {
     pub uid: SourceUid,
     /// Cascade finalizers of an original that is being deleted: with one of them, Argo CD deletes the workload. Empty
     /// if the original is already gone, because that needs all finalizers to be removed.
     pub cascade: Vec<String>,
-    /// Last spec of an Application that is being deleted. Argo CD uses its destination, hooks and `Delete=confirm`.
+    /// Last spec of an Application that is being deleted. Argo CD uses its destination, hooks and `Delete=confirm`. With `None`,
+    /// the copy is deleted with the spec that it has.
     pub spec: Option<Value>,
     /// The value of the original's annotation `skip-reconcile`, which stops Argo CD and with it the deletion.
     pub skip_reconcile: Option<String>,
@@ -86,7 +88,7 @@ impl Deletion {
     }
 }
 
-/// Why the API server refused to store a desired state.
+/// Why this side's API server refused to store a desired state, and how often. Times in which it is unavailable do not count.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
     pub reason: String,
@@ -129,7 +131,8 @@ impl From<Desired> for MirroredResource {
     }
 }
 
-/// Desired states of all resources that the owner has reported.
+/// The in-memory record of the state that each resource's owner has last reported, to which the reconciler keeps the local
+/// copies. It also remembers the UIDs of deleted originals, and the states that the API server has refused or altered.
 #[derive(Debug, Default)]
 pub struct Mirror {
     desired: BTreeMap<ResourceKey, MirroredResource>,
@@ -140,7 +143,8 @@ pub struct Mirror {
 }
 
 impl Mirror {
-    /// Returns the desired state of a resource, or `None` if the owner has not reported it.
+    /// Returns the desired state of a resource, or `None` if the owner has not reported it or its deletion is complete. `None`
+    /// does not ask for a deletion.
     pub fn get(&self, key: &ResourceKey) -> Option<&Desired> {
         self.desired.get(key).map(|entry| &entry.wanted)
     }
@@ -180,7 +184,8 @@ impl Mirror {
         wanted.cloned()
     }
 
-    /// Stores the state that the owner has reported, and updates the tombstones of the originals with this name.
+    /// Makes the state that the owner has reported the desired one. An original that it deletes or replaces gets a tombstone, so
+    /// that a late copy of it is deleted; one that is present again loses its tombstone.
     pub fn accept(&mut self, key: ResourceKey, mut wanted: Desired) {
         if let Some(Desired::Present(old)) = self.get(&key) {
             match &mut wanted {
@@ -242,8 +247,8 @@ impl Mirror {
         }
     }
 
-    /// Requests the deletion of one copy. Adds no tombstone, because the original still exists and may have copies
-    /// elsewhere.
+    /// Makes the copy of `original` at this key unwanted, so that the reconciler deletes it and keeps its workload. Adds no
+    /// tombstone, because the original still exists and may have copies elsewhere.
     pub fn request_copy_deletion(&mut self, key: ResourceKey, original: SourceUid) {
         self.desired.insert(key, Desired::Absent(Deletion::keeping_workload(original)).into());
     }
@@ -351,7 +356,8 @@ impl Mirror {
         self.desired.entry(key).or_insert_with(|| wanted.into());
     }
 
-    /// Removes resources that have another owner from now on.
+    /// Forgets the desired states for which `is_theirs` returns true, so that those objects are no longer reverted or recreated.
+    /// This deletes no object, and adds no tombstone.
     pub fn remove_matching(&mut self, is_theirs: impl Fn(&ResourceKey, &Desired) -> bool) {
         self.desired.retain(|key, entry| !is_theirs(key, &entry.wanted));
     }

@@ -5,7 +5,7 @@
 
 use serde_json::{Map, Value, json};
 
-/// Argo CD ignores these fields when it decides whether `kustomize` is empty.
+/// Argo CD ignores these fields when it decides whether `kustomize` is empty, so one that sets only these is removed.
 const KUSTOMIZE_DETAILS: [&str; 5] = [
     "forceCommonLabels",
     "forceCommonAnnotations",

@@ -21,7 +21,7 @@ use super::ownership::Decision;
 use super::resync::digest::Digest;
 use crate::earlier_releases;
 
-/// Name of the `info` entry with the ID.
+/// Name of the entry in an operation's list `info` that holds the ID by which a cluster avoids running the operation twice.
 const ID_ENTRY: &str = "tiphys.io/operation";
 /// Prefix of the ID of an operation that a cluster runs and that the control plane only displays.
 const SHOWN_PREFIX: &str = "shown";
@@ -30,7 +30,8 @@ const SHOWN_PREFIX: &str = "shown";
 /// trusted as a user's request.
 const ADOPTED_PREFIX: &str = "adopted.";
 
-/// The meaning of the field `operation` of an Application at the control plane.
+/// The meaning of the field `operation` of an Application at the control plane: it is empty, only displays the operation that the
+/// cluster runs, or holds a user's request, with or without its ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Requested<'a> {
     /// The Application has no operation.
@@ -132,7 +133,8 @@ pub fn is_requested(application: &Object) -> bool {
     matches!(requested(application), Requested::WithoutId | Requested::WithId(_))
 }
 
-/// Returns the requested operation, or `None` if a part of it may have come from the cluster. It need not have its ID yet.
+/// Returns the operation that a user has requested, which need not have its ID yet. Returns `None` if no operation is requested,
+/// or if it began as the display of the cluster's operation, so that a part of it may have come from the cluster.
 pub fn written_by_user(application: &Object) -> Option<&Value> {
     let operation = operation_of(application)?;
     let is_users = is_requested(application) && !id_of(operation).is_some_and(is_of_cluster);
@@ -143,8 +145,9 @@ fn is_of_cluster(id: &str) -> bool {
     id.starts_with(SHOWN_PREFIX) || id.starts_with(ADOPTED_PREFIX)
 }
 
-/// Adds an ID that begins with `unique` to the operation that a user requested, so that repeated messages start it only
-/// once. An operation keeps a valid ID, unless that is `used`: the ID that it already had when it was requested.
+/// Decides to add an ID, made from `unique` and the operation's digests, to a requested operation, so that repeated messages
+/// start it only once. An operation that has a valid ID keeps it, unless that equals `used`, the ID that it already carried
+/// when the user requested it.
 pub fn assign_id(application: &Object, used: Option<&str>, unique: &str) -> Decision {
     match operation_of(application).filter(|operation| operation.is_object()) {
         Some(operation) if valid_id(application, operation).is_none_or(|id| Some(id) == used) => {
@@ -158,7 +161,7 @@ pub fn assign_id(application: &Object, used: Option<&str>, unique: &str) -> Deci
 }
 
 /// Derives an ID for an operation from a peer that sends none. The ID stays the same as long as the Application has the
-/// same requested operation and the same last operation.
+/// same requested operation and the same last operation. Returns `None` if the Application has no operation.
 pub fn derive_id(application: &Object) -> Option<String> {
     let operation = operation_of(application)?;
     let last = started_at(application).unwrap_or_default();
@@ -185,8 +188,9 @@ pub fn copy_running_operation(application: &mut Object, on_cluster: &Object, pen
     earlier_releases::remove_annotated_operation_id(application);
 }
 
-/// Merges the cluster's status with changes that Argo CD's server makes for a user: it removes the state of the last
-/// operation to start another, and sets the phase `Terminating` to stop the running one.
+/// Returns the status that `application` at the control plane gets: that of `on_cluster`, but without undoing two edits of Argo
+/// CD's server that the cluster has not seen yet. The server removes the state of the last operation to start another, and sets
+/// the phase `Terminating` to stop the running one. Returns `None` if the cluster has no status.
 pub fn merge_status(application: &Object, on_cluster: &Object) -> Option<PackedJson> {
     let has_unstarted_request = match requested(application) {
         Requested::WithoutId => true,
@@ -233,8 +237,9 @@ fn note_taken(application: &mut Object, request: Option<&str>) {
     }
 }
 
-/// Starts a requested operation, unless this cluster has already started it, is terminating another one, or deletes the
-/// Application: Argo CD would sync it before the deletion.
+/// Decides to set a requested operation on the cluster's Application, also in the place of a running one (see `must_wait`).
+/// Decides nothing if the cluster has already started it, is terminating an operation, or deletes the Application: Argo CD
+/// would sync it before the deletion.
 ///
 /// `request` is the operation's ID; `None` if the requesting side sends none.
 pub fn set_operation(existing: &Object, operation: &Value, request: Option<&str>) -> Decision {
@@ -303,8 +308,8 @@ fn is_taken(existing: &Object, operation: &Value, request: &str) -> bool {
     earlier_id.is_some_and(|id| has_taken(existing, &id))
 }
 
-/// Returns true if the Application has, or last had, the operation with the ID `request`. That is so from the start of
-/// the operation, and stays so after its end.
+/// Returns true if the Application has, or last had, the operation with the ID `request`. That is so from the moment at which the
+/// operation is set, even before Argo CD starts it, and stays so after its end.
 pub fn has_taken(application: &Object, request: &str) -> bool {
     application.annotation(annotation::OPERATION_TAKEN) == Some(request)
         || operation_of(application).and_then(id_of) == Some(request)
@@ -386,7 +391,8 @@ pub fn removes_operation(existing: Option<&Object>, decision: &Decision) -> bool
     existing.is_some_and(has_operation) && matches!(decision, Decision::Replace(next) if !has_operation(next))
 }
 
-/// Changes a decision so that it does not show an operation again that a user has withdrawn.
+/// Takes the field `operation` out of an update if `existing` has none, so that the cluster's status does not bring back an
+/// operation that a user has withdrawn. Other decisions are returned as they are.
 pub fn keep_withdrawn(existing: Option<&Object>, decision: Decision) -> Decision {
     match (existing, decision) {
         (Some(existing), Decision::Replace(mut next)) if !has_operation(existing) => {

@@ -13,7 +13,8 @@ use super::closed_project::is_closed;
 use super::ownership::Decision;
 use super::stored_form::{EFFECTS, Effect, has_denial};
 
-/// Fields of `syncPolicy.automated` with which Argo CD does more.
+/// The fields of `syncPolicy.automated` that let Argo CD do more if they are true. They are turned off on a copy even if the API
+/// server refuses the rest of the update that turns them off.
 const SWITCHES: [&str; 3] = ["prune", "selfHeal", "allowEmpty"];
 
 /// Changes a managed agent's copy so that it allows no more than `wanted`, the state that the API server has refused. An
@@ -39,7 +40,8 @@ pub fn restrict(kind: Kind, existing: &Object, wanted: &Object) -> Decision {
 }
 
 /// Returns the spec with which the copy of an Application is deleted if the API server refuses the original's `last` spec.
-/// That is the copy's present spec with the sync options of `last`, because these can protect the workload.
+/// That is the copy's present spec with the sync options of `last`, because these can protect the workload. Returns `None` if the
+/// copy has no spec.
 pub fn last_spec(existing: &Object, last: &Value) -> Option<Value> {
     let mut spec = existing.field("spec").filter(|spec| spec.is_object())?.clone();
     // Unlike the view, this tells a field that is `null` from an absent one.

@@ -16,7 +16,8 @@ use tiphys_core::model::object::ObjectExt as _;
 /// users set that on an original at a principal that does not know rollouts.
 const RELEASED: &str = "released";
 
-/// Says which version of a rollout's record a copy has. Its text in the annotation is `ROLLOUT VERSION SINCE [released]`.
+/// The annotation that says which version of a rollout's record an Application's copy has, so that the agent can refuse an older
+/// spec. Its text is `ROLLOUT VERSION SINCE [released]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mark {
     pub rollout: String,
@@ -66,8 +67,9 @@ pub fn is_rollout_name(text: &str) -> bool {
     text.len() <= 63 && text.split('.').all(is_dns_label)
 }
 
-/// Returns why `copy` must not get the spec of `incoming`, or `None` if it may. It always may if `principal_uid`, the sender's
-/// control plane, is not the one that the copy came from, or if the annotation of `incoming` is just `released`.
+/// Returns why the agent must not give `copy` the spec of `incoming`, as a message for users: the copy has a rollout's mark, and
+/// `incoming` has an older one or none. Returns `None` otherwise, and always if `principal_uid`, the sender's control plane, is
+/// not the one that the copy came from, or if the annotation of `incoming` is just `released`.
 pub fn refusal(copy: &Object, incoming: &Object, principal_uid: Option<&str>) -> Option<String> {
     if copy.annotation(PRINCIPAL_UID) != principal_uid {
         return None;

@@ -7,7 +7,8 @@ use tiphys_core::model::Kind;
 use super::closed_project::close;
 use super::resync::digest::Scope;
 
-/// The content to keep on a cluster whose API server does not store the desired one.
+/// The spec or data that a copy keeps if its API server drops or changes fields of the desired one, with the affected fields. It
+/// is the stored form or, for an AppProject that would allow too much in that form, a narrower one.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Fitted {
     pub content: Value,
@@ -17,7 +18,8 @@ pub struct Fitted {
     pub is_narrowed: bool,
 }
 
-/// Effect of a field of an AppProject on what Applications may do.
+/// Whether a field of an AppProject allows something, denies something or does neither. This decides how to keep the project from
+/// allowing more if the API server drops a part of that field.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Effect {
     /// Each item allows something. An item that lost a field would allow more, so it is left out.

@@ -13,7 +13,7 @@ pub enum Tracking {
     Annotation,
     /// Resources name their Application in the label with this key.
     Label(String),
-    /// A method that this version does not know.
+    /// `argocd-cm` names a method that this release does not support. No resource is then attributed to an Application.
     Unknown(String),
 }
 
@@ -37,8 +37,8 @@ impl Tracking {
         }
     }
 
-    /// Returns the name of the Application that a resource says it belongs to. An Application in another namespace than
-    /// Argo CD's is called `NAMESPACE_NAME`.
+    /// Returns the name of the Application that a resource says it belongs to, or `None` if it names none or the method is
+    /// unsupported. An Application in another namespace than Argo CD's is called `NAMESPACE_NAME`.
     pub fn application<'a>(&self, resource: &'a ObjectMeta) -> Option<&'a str> {
         let name = match self {
             Self::Annotation => {

@@ -17,7 +17,8 @@ use crate::protocol::ownership::Decision;
 
 /// Number of resources that are reconciled concurrently.
 const WORKERS: usize = 8;
-/// Delay before a failed resource is tried again. It doubles as long as the API server refuses the resource.
+/// Delay before a queued resource is tried again. It doubles as long as the API server refuses the resource, but not while the
+/// API server is unavailable or a pause holds the write back.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 impl Reconciler {
@@ -70,7 +71,7 @@ impl Reconciler {
     /// Failures are retried, except for final refusals. If others keep changing a resource, further reverts are delayed.
     ///
     /// - `is_ours` returns false for resources that are left to another process.
-    /// - `on_mended` is called after each write.
+    /// - `on_mended` is called after each write that has changed a resource, unless it changed the resource's owner.
     /// - `on_refusal` is called once for each reason why the API server refuses a resource, and with `None` when it accepts
     ///   the resource again.
     pub async fn run(

@@ -181,7 +181,8 @@ impl Reconciler {
         Ok(is_altered)
     }
 
-    /// Records a warning Event on a copy if the API server has dropped or changed some of its fields.
+    /// Records a warning Event on a copy if the API server has dropped or changed some of its fields. Fields that it has only
+    /// added are not reported.
     fn report_alteration(&self, key: &ResourceKey, stored: &Object) {
         if let Some(alteration) = self.mirror.lock().alteration(key)
             && !alteration.lost.is_empty()
@@ -252,7 +253,8 @@ impl Reconciler {
     }
 }
 
-/// A way to find out, before it is too late, that the API server would store something else than it is sent.
+/// A way to find out that the API server would store something else than it is sent, before Argo CD can see the result: dry runs,
+/// or a write with strict field validation.
 enum Precaution {
     /// Dry runs come before the write.
     DryRun,
@@ -260,14 +262,15 @@ enum Precaution {
     StrictWrite,
 }
 
-/// A write that has succeeded.
+/// The result of a write that has succeeded, and whether a dry run before it showed that the API server alters the content.
 struct Written {
     result: WriteResult,
     /// True if a dry run has shown that the API server alters the owner's state, so that the altered form was written.
     was_altered_in_dry_run: bool,
 }
 
-/// Facts about the last object that was sent to the API server.
+/// The content of the last object that was sent to the API server, for comparison with the stored one, and whether that write
+/// changes the object's owner.
 #[derive(Default)]
 struct SentWrite {
     /// The object's spec or data.

@@ -14,7 +14,7 @@ const NO_REDIS: &str = "none";
 /// Redis options of the principal or the agent. Pairs begin with the name of the flag, for error messages.
 #[derive(Clone, Copy, Debug)]
 pub struct RedisOptions<'a> {
-    /// The flag and its value, `HOST[:PORT]`. The value `none` turns Redis off.
+    /// The flag and its value, `HOST[:PORT]`. An empty value or `none` turns Redis off.
     pub address: (&'a str, &'a str),
     pub username: Option<&'a str>,
     pub password: Option<&'a str>,
@@ -22,7 +22,7 @@ pub struct RedisOptions<'a> {
     /// `password`.
     pub folder: Option<&'a Path>,
     pub tls: bool,
-    /// True if any certificate of Redis is accepted.
+    /// True if any certificate of Redis is accepted. It is ignored without `tls`, and with `tls` an error if `ca_path` is set.
     pub insecure: bool,
     pub ca_path: (&'a str, Option<&'a Path>),
     /// Name of the Secret with the CA, which is used if `ca_path` is not set.

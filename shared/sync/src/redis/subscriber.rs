@@ -11,7 +11,8 @@ use super::{CONNECT_TIMEOUT, Config, Error, REPLY_TIMEOUT};
 /// Time without a message after which a ping checks the connection.
 const PING_AFTER: Duration = Duration::from_secs(30);
 
-/// A connection for subscriptions. It cannot be used again after an error.
+/// A connection to Redis that subscribes to channels, and tells on which of them a message arrives. It does not reconnect: after
+/// an error, the caller needs a new one, and has to subscribe again.
 pub struct Subscriber {
     sink: PubSubSink,
     messages: PubSubStream,
@@ -36,7 +37,8 @@ impl Subscriber {
         Ok(timeout(REPLY_TIMEOUT, self.sink.unsubscribe(channel)).await??)
     }
 
-    /// Returns the channel of the next message. Fails if the connection is lost or a ping is not answered. Cancel safe.
+    /// Waits for the next message, and returns the name of its channel; the content is discarded. Fails if the connection is
+    /// lost or a ping is not answered. Cancel safe.
     pub async fn next(&mut self) -> Result<String, Error> {
         loop {
             match timeout(PING_AFTER, self.messages.next()).await {

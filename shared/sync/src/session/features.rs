@@ -14,7 +14,8 @@ pub const METADATA_KEY: &str = "tiphys-features";
 /// the namespace only here.
 pub const NAMESPACE_KEY: &str = "tiphys-namespace";
 
-/// An extension of the protocol, used only if both sides know it. Its name on the wire follows from that of the variant.
+/// An extension of argocd-agent's protocol, used only if the agent offers it and the principal confirms it. Its name on the wire
+/// follows from that of the variant.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, EnumString, IntoStaticStr, VariantArray,
 )]
@@ -80,7 +81,8 @@ impl Features {
         Self(Feature::VARIANTS.iter().copied().collect())
     }
 
-    /// Returns the features that a process offers: all of them, but those of the edge catalog only if `catalog` is on.
+    /// Returns the features that a process starts its offer from: all of them, but those of the edge catalog only if `catalog` is
+    /// on. Principal and agent remove further ones that their options turn off.
     pub fn offered(catalog: bool) -> Self {
         if catalog {
             Self::all()
@@ -108,7 +110,8 @@ impl Features {
         self.0.contains(&feature)
     }
 
-    /// Returns true if resources of this kind may be sent to the peer, and named in comparisons.
+    /// Returns true if a peer with these features supports resources of this kind, so that they may be sent to it, and named in
+    /// comparisons.
     pub fn knows(&self, kind: Kind) -> bool {
         match kind {
             // All peers know these. Another kind needs a feature.

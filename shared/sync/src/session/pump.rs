@@ -29,19 +29,21 @@ use crate::session::features::{Feature, Features};
 /// The limits of each stream's inbox. If an admission webhook hangs, up to 160 requests wait at the API server. By default, a
 /// kube-apiserver handles about 245 requests of all service accounts at once, and other clients need some of those.
 const LIMITS: Limits = Limits { waiting: 1024, quick: 16, running: 160 };
-/// Time for the peer to name its features; after that it counts as a peer without any. A principal of argocd-agent
-/// sends its response metadata only with its first event, which may take long.
+/// How long the first comparisons of a stream wait for the peer's features. They then run as for a peer without any, and again if
+/// the features still arrive. A principal of argocd-agent sends its response metadata only with its first event, which may be
+/// late.
 const FEATURES_TIMEOUT: Duration = Duration::from_secs(2);
-/// A Tiphys peer counts as gone if it sends nothing for this long while an acknowledgement is due. Regular comparisons
-/// of resources ensure that messages are exchanged.
+/// The stream is ended if nothing has been received for this long and an acknowledgement is due. This applies only to peers with
+/// the feature `Resync`, whose regular comparisons keep messages flowing, unless `--resync-interval` is 0 or longer than this.
 const PEER_TIMEOUT: Duration = Duration::from_secs(100);
 /// Reading pauses while this many acknowledgements wait to be sent. Otherwise a peer that does not read them could use
 /// up the memory.
 const MAX_ACKS: usize = 1024;
-/// Reading pauses while the received events have this many bytes. One event can be larger.
+/// Reading pauses while the received events that wait or are being handled have this many bytes. It is no limit for a single
+/// event.
 const MAX_HELD_BYTES: usize = 16 << 20;
 
-/// The reason for which a stream has ended.
+/// Why a stream has ended: this side cancelled it, the peer closed it or fell silent, or the transport failed.
 #[derive(Debug, thiserror::Error)]
 pub enum End {
     #[error("cancelled")]
@@ -147,7 +149,7 @@ impl Received {
     }
 }
 
-/// The features of the peer, which are `None` until it has named them.
+/// The features of the peer. The value is `None` until the peer has named them, and counts as no features in that time.
 type PeerFeatures = watch::Receiver<Option<Features>>;
 
 /// When a topic next compares its state with the peer's.

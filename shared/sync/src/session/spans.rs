@@ -43,11 +43,12 @@ use super::topic::Outcome;
 const TRACEPARENT: &str = "traceparent";
 /// An agent's event continues the trace of the last event received about its resource, if that is not older than this.
 const CONTINUATION_WINDOW: Duration = Duration::from_secs(60);
-/// Maximum number of sent events, and of received ones, whose spans are remembered for each peer.
+/// Maximum number of sent events, and of received ones, whose spans are remembered for each peer. A full map is emptied as a
+/// whole.
 const MAX_ENTRIES: usize = 1024;
-/// Maximum number of spans that wait for export. Further ones are dropped.
+/// Maximum number of spans that wait for export, unless `OTEL_BSP_*` variables set the sizes. Further spans are dropped.
 const MAX_QUEUED: usize = 512;
-/// Maximum number of spans in one export request.
+/// Maximum number of spans in one export request, unless `OTEL_BSP_*` variables set the sizes.
 const MAX_BATCH: usize = 128;
 /// The largest number of attributes that a span gets. Their memory is allocated in advance.
 const ATTRIBUTES: usize = 8;
@@ -117,8 +118,8 @@ fn batch_config() -> BatchConfig {
     batches.build()
 }
 
-/// Exports the spans of `service` to `collector`, unless OpenTelemetry's variables disable tracing. A failure is
-/// logged, and the process runs without traces.
+/// Starts to export the spans of `service` to `collector`. The result drops all spans if `collector` is `None`, OpenTelemetry's
+/// variables disable tracing, or the setup fails, which is only logged.
 pub fn to_collector(service: &'static str, collector: Option<&TraceCollector>) -> Traces {
     let Some(collector) = collector else { return Traces::default() };
     if are_disabled(|name| std::env::var(name).ok()) {
@@ -212,8 +213,8 @@ impl EventSpans {
         Self { traces, agent: agent.into(), answers, ..Self::default() }
     }
 
-    /// Starts the span of an event that is about to be sent. `since` is the time of the change, and becomes the span's
-    /// start.
+    /// Starts the span of an event that is about to be sent, and adds its `traceparent` to the event. `since` is the time of the
+    /// change, and becomes the span's start. Does nothing without a collector.
     pub(super) fn sending(&self, event: &mut Event, since: Option<Instant>) {
         let Some(exported) = &self.traces.exported else { return };
         let now = SystemTime::from(clock::now());
@@ -269,7 +270,8 @@ impl EventSpans {
         }
     }
 
-    /// Starts the span of an event that is about to be handled, if the event belongs to a trace.
+    /// Starts the span of an event that is about to be handled. Returns `None` if the event has no valid `traceparent`, or this
+    /// side has no collector.
     pub(super) fn handling(&self, event: &Event) -> Option<Handling> {
         let exported = self.traces.exported.as_ref()?;
         let parent = event.extensions.get(TRACEPARENT).and_then(|text| from_traceparent(text))?;
@@ -277,7 +279,8 @@ impl EventSpans {
         Some(Handling { span, about: self.traced_resource(event) })
     }
 
-    /// Ends the span. After a success, the next event about the resource continues its trace.
+    /// Ends the span of a handled event. After a success at an agent, the agent's next event about the resource continues the
+    /// trace.
     pub(super) fn handled(&self, handling: Option<Handling>, outcome: &Outcome) {
         let Some(Handling { mut span, about }) = handling else { return };
         if let Outcome::Refused(reason) | Outcome::Retry(reason) = outcome {

@@ -22,8 +22,8 @@ pub static SYNC_TARGETS: LazyLock<Vec<Target>> = LazyLock::new(|| {
 
 /// One feature's part in the stream between principal and agent.
 ///
-/// The session sends, retries and acknowledges events; a topic decides what they say. A topic is created for each
-/// connection. State that outlives the connection is kept beside the peer's outbox.
+/// The session sends, retries and acknowledges events; a topic decides their content. The principal creates its topics anew for
+/// each session, so state that outlives one is kept beside the peer's outbox. An agent's topics serve all of its sessions.
 pub trait Topic: Send + Sync + 'static {
     /// Returns the targets whose events are passed to this topic. The first one names the topic in the outbox.
     fn targets(&self) -> &'static [Target];
@@ -33,6 +33,7 @@ pub trait Topic: Send + Sync + 'static {
     fn on_open(&self) {}
 
     /// Starts a comparison of both sides' state. Returns the delay until the next one, or `None` if this stream needs no other.
+    /// By default, a topic compares nothing.
     ///
     /// The first call comes when the peer has named its features, or with none if that takes too long. An argocd-agent names
     /// none.
@@ -46,12 +47,14 @@ pub trait Topic: Send + Sync + 'static {
         None
     }
 
-    /// Returns the name of an event's lane. Events of one lane are handled in order, those of different lanes concurrently.
+    /// Returns the name of an event's lane. Events of one lane are handled in order, those of different lanes concurrently. By
+    /// default, all events of the topic share one lane.
     fn lane(&self, _event: &Event) -> String {
         String::new()
     }
 
-    /// Returns true if this topic's events are handled before all others that wait, however many those are.
+    /// Returns true if this topic's received events are handled before all others that wait, and regardless of the limits on
+    /// concurrent handlers. It does not affect sending.
     fn is_urgent(&self) -> bool {
         false
     }
@@ -69,16 +72,19 @@ pub trait Renderer: Send + Sync {
     /// the message.
     fn on_acked(&self, _acked: &Acked<Outgoing>, _lag: Duration, _refused: Option<&str>) {}
 
-    /// Called when an event is too large or cannot be encoded. It is retried later, because the resource may change.
+    /// Called when an event is too large or cannot be encoded. An entry of the outbox is tried again later, because the
+    /// resource may change.
     fn on_unsendable(&self, _event: &Event, _reason: &str) {}
 }
 
-/// Result of handling an event.
+/// The result of handling a received event, which decides whether it is acknowledged, acknowledged as refused, or left
+/// unacknowledged so that the peer sends it again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The event was handled, or needed no action. It is acknowledged.
     Done,
-    /// The event is invalid or not allowed, and sending it again would not help: it is acknowledged as refused.
+    /// The event is invalid or not allowed, and sending it again would not help. It is acknowledged, with this reason if the peer
+    /// supports refusals. Other peers cannot tell that from success.
     Refused(String),
     /// The event cannot be handled now. It is not acknowledged, and the peer sends it again.
     Retry(String),
@@ -113,7 +119,7 @@ pub trait Monitor: Send + Sync + 'static {
     fn refused(&self, event: Option<&Event>, reason: &str);
 }
 
-/// The topics of one connection.
+/// The topics among which a stream's received events are divided by their target, with the monitor that counts the events.
 pub struct Topics {
     topics: Vec<Arc<dyn Topic>>,
     pub(super) monitor: Arc<dyn Monitor>,

@@ -41,7 +41,8 @@ impl QueuedMessage {
     }
 }
 
-/// The urgent messages that wait to be sent. The queue exists only while a stream is open.
+/// The messages that callers wait for, such as requests and their answers. Unlike those of the outbox, each is sent at most once.
+/// The queue exists only while a stream is open: without one, adding a message fails at once.
 #[derive(Debug, Default)]
 pub(super) struct UrgentQueue {
     queue: Mutex<Option<VecDeque<QueuedMessage>>>,
@@ -74,7 +75,7 @@ impl UrgentQueue {
         outcome
     }
 
-    /// Takes the next message whose deadline has not passed.
+    /// Takes the next message whose deadline has not passed. Expired ones before it are dropped, and their senders get `Expired`.
     pub(super) fn next(&self, now: Instant) -> Option<QueuedMessage> {
         loop {
             let next = self.queue.lock().as_mut()?.pop_front()?;

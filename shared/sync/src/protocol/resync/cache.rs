@@ -43,7 +43,7 @@ impl DigestCache {
         self.digest(kind, scope, object, |object| digest::digest(kind, scope, object))
     }
 
-    /// Call when the object is gone, or its resource versions may repeat.
+    /// Forgets the resource's digests of all scopes. Call this when the object is gone, or its resource versions may repeat.
     pub fn remove(&self, key: &ResourceKey) {
         let mut digests = self.digests.lock();
         for scope in [Scope::Spec, Scope::Status, Scope::Whole] {
@@ -63,7 +63,8 @@ pub struct TreeCache {
 }
 
 impl TreeCache {
-    /// Returns a recent tree, or builds one.
+    /// Returns the cached tree of this scope if it is younger than `MAX_AGE`, even if resources have changed since. Otherwise it
+    /// builds and caches a new one.
     pub fn get(&self, scope: Scope, now: Instant, build: impl FnOnce() -> Tree) -> Arc<Tree> {
         if let Some((built, tree)) = self.recent.lock().get(&scope)
             && now.saturating_duration_since(*built) < MAX_AGE

@@ -21,10 +21,10 @@ use crate::protocol::{annotations, finalizers};
 
 /// Value of the checksum annotation on a copy that is deleted because its owner requested it.
 const DELETED_BY_OWNER: &str = "ended";
-/// Value of the checksum annotation on a copy that differs from the state that its owner had.
+/// Value of the checksum annotation, in the place of its digests, on a copy that is known to differ from its original.
 const DIFFERENT: &str = "broken";
 
-/// Part of a resource that one side owns and the other copies.
+/// The part of a resource that one side owns and the other copies: the spec with its metadata, the status, or both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Scope {
@@ -99,7 +99,7 @@ pub fn digest(kind: Kind, scope: Scope, object: &Object) -> Digest {
     digest_with(kind, scope, object, compared)
 }
 
-/// Which finalizers a digest covers.
+/// Which finalizers a digest covers: only Argo CD's cascade finalizers, or all except those of its deletion hooks.
 #[derive(Clone, Copy)]
 enum ComparedFinalizers {
     /// The digest covers only the finalizers with which Argo CD deletes the workload.
@@ -170,8 +170,9 @@ fn recorded_own_digest(copy: &Object) -> Option<Digest> {
     own.parse().ok()
 }
 
-/// Returns true if the API server stored another content than the owner's. Such a copy records the digest zero for its
-/// original, which no resource has, so that the owner sends the resource again after a restart.
+/// Returns true if the copy's annotation says that the API server, by its CRD or a policy, stored another content than the
+/// owner's. This is not about edits by users. Such a copy records the digest zero for its original, which no resource has, so
+/// that the owner sends the resource again after a restart.
 pub fn is_altered(copy: &Object) -> bool {
     recorded_original_digest(copy) == Some(Digest::default())
 }
@@ -201,12 +202,14 @@ pub fn was_written_with_all_finalizers(kind: Kind, copy: &Object) -> bool {
     earlier_releases::has_copied_all_finalizers(recorded_own_digest(copy), with_all, of_this_release)
 }
 
-/// Notes on a copy that its owner requested the deletion. Other principals would otherwise restore the copy.
+/// Notes in the checksum annotation that the copy's owner requested the deletion. Other principals would otherwise restore the
+/// copy.
 pub fn mark_deleted_by_owner(copy: &mut Object) {
     copy.annotate(annotation::CHECKSUMS, DELETED_BY_OWNER);
 }
 
-/// Notes that a copy differs from the state that its owner had. It can still be recognised as a copy.
+/// Replaces the digests in a copy's checksum annotation by a value which says that it differs from its original. It can still be
+/// recognised as a copy. An object without that annotation stays as it is.
 pub fn mark_different(copy: &mut Object) {
     if copy.annotation(annotation::CHECKSUMS).is_some() {
         copy.annotate(annotation::CHECKSUMS, DIFFERENT);
@@ -224,7 +227,8 @@ pub fn is_deleted_by_owner(copy: &Object) -> bool {
     copy.annotation(annotation::CHECKSUMS) == Some(DELETED_BY_OWNER)
 }
 
-/// Returns true if the API server has altered both versions of a copy, and they differ only in their checksums.
+/// Returns true if both versions of a copy are marked as altered by the API server (`is_altered`), and are equal apart from their
+/// checksum annotations, so that writing `next` is useless.
 pub fn is_altered_as_before(existing: &Object, next: &Object) -> bool {
     let without_checksums = |copy: &Object| {
         let mut copy = copy.clone();

@@ -11,16 +11,17 @@ use tiphys_core::model::SourceUid;
 use super::digest::{Digest, Scope};
 use super::tree::{Leaf, LeafName, Prefix, Sum, Tree};
 
-/// A node with at most this number of resources is listed instead of summed.
+/// The holder of copies answers a query for a node with at most this many resources by listing them. For a larger node, it sends
+/// the sums of its children.
 const MAX_LISTED: u64 = 32;
 /// A node with more resources is divided into 256 parts instead of 16.
 const WIDE_SPLIT: u64 = 1024;
-/// Maximum number of resources listed for a node. A report that reaches it is sent.
+/// Maximum number of resources that are listed for one node. A report also gets no further nodes once it lists this many in all.
 const MAX_LEAVES: usize = 512;
 /// Maximum number of nodes in a query or report.
 pub const MAX_NODES: usize = 256;
 
-/// A message in which the holder describes the copies that it has below some nodes of the tree.
+/// A resync message in which the side that holds copies describes those below some nodes of its hash tree to their owner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     pub scope: Scope,
@@ -34,7 +35,8 @@ pub struct Node {
     pub at: Prefix,
     #[serde(flatten)]
     pub sum: Sum,
-    /// All copies below the node, if there are few.
+    /// All copies below the node, if the owner has asked for the node and they are few. With `None`, only the sum is reported,
+    /// and the owner asks for details if it differs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leaves: Option<Vec<Leaf>>,
 }
@@ -47,7 +49,7 @@ impl Report {
     }
 }
 
-/// A message in which the owner asks the holder for the details of some nodes.
+/// A resync message in which the owner of the originals asks the side that holds the copies for details of some hash tree nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Query {
     pub scope: Scope,
@@ -62,7 +64,7 @@ pub struct Comparison {
     pub nodes_to_query: Vec<Prefix>,
     /// Resources that are missing or different at the holder.
     pub differing: Vec<LeafName>,
-    /// Resources that only the holder has.
+    /// Copies that the holder lists, and for which the owner's tree has no original of that name.
     pub unknown: Vec<Leaf>,
 }
 
@@ -79,7 +81,8 @@ pub fn summary(scope: Scope, held: &Tree) -> Report {
     Report { scope, nodes: vec![Node { sum: held.sum(&root), at: root, leaves: None }] }
 }
 
-/// Reports one copy as different. The owner then sends the present state of the original, or its deletion.
+/// Builds a report that claims one copy to be different, whatever its state. The holder sends it to make the owner send the
+/// present state of the original, or its deletion.
 pub fn request(scope: Scope, name: LeafName, uid: SourceUid) -> Report {
     let at = name.node();
     let leaf = Leaf { name, uid, digest: Digest::default() };

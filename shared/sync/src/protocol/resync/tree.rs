@@ -60,7 +60,8 @@ impl Leaf {
     }
 }
 
-/// A node of the tree: 0 to 32 hexadecimal digits.
+/// A node of the hash tree, named by 0 to 32 hexadecimal digits. It contains the resources whose hashed names begin with these
+/// digits, so the empty prefix is the root.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String")]
 pub struct Prefix(String);
@@ -74,7 +75,8 @@ impl Prefix {
         Self::default()
     }
 
-    /// Returns the nodes below this one that have `digits` more digits, or none if they would be below the leaves.
+    /// Returns all nodes below this one that have `digits` more digits, even those without resources. The list is empty if they
+    /// would have more than 32 digits.
     pub fn children(&self, digits: usize) -> Vec<Self> {
         if self.0.len() + digits > 32 {
             return Vec::new();
@@ -113,7 +115,8 @@ impl TryFrom<String> for Prefix {
     }
 }
 
-/// A summary of the resources below one node.
+/// The number and the combined hash of the resources below one node. If both sides have the same `Sum`, they agree on all of
+/// these.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sum {
     pub count: u64,

@@ -15,14 +15,15 @@ use crate::protocol::outbox::{Acked, Key, Outbox};
 use crate::session::spans::EventSpans;
 use crate::session::urgent::{SendError, UrgentQueue};
 
-/// Content of an outbox entry.
+/// The content of an outbox entry: a resource or a topic's state, whose event is built only when it is sent, or a complete event.
 #[derive(Clone, Debug)]
 pub enum Outgoing {
     /// A resource as the sender has it. It is converted for the peer only when it is sent.
     Object(Arc<Object>),
     /// A complete event, such as a request.
     Message(Box<Event>),
-    /// A state that its topic reads when it is sent.
+    /// The entry has no content, and only says that a message is due. Its topic builds that from its state at the time of
+    /// sending.
     State,
 }
 
@@ -33,7 +34,7 @@ pub struct SharedOutbox {
     pub(super) urgent: UrgentQueue,
     pub(super) changed: Notify,
     acks: AtomicU64,
-    /// When the first message was sent that the peer has not followed with any message of its own.
+    /// When the first message of the outbox was sent after the peer's last message. It is `None` if none was sent since.
     pub(super) silent_since: Mutex<Option<Instant>>,
     pub(super) spans: EventSpans,
     /// True while another process serves the peer. The outbox then stays empty.
@@ -56,7 +57,8 @@ impl SharedOutbox {
         event.sent_at = Some(clock::now());
     }
 
-    /// Changes the outbox and wakes the pump.
+    /// Runs `change` on the locked outbox, and wakes the task that sends its messages. While another process serves the peer,
+    /// everything in the outbox is discarded afterwards.
     pub fn fill<R>(&self, change: impl FnOnce(&mut Outbox<Outgoing>) -> R) -> R {
         let mut outbox = self.outbox.lock();
         outbox.set_now(Instant::now().into_std());
@@ -76,8 +78,9 @@ impl SharedOutbox {
         self.fill(|_| ());
     }
 
-    /// Sends a message that a caller waits for, ahead of most of the outbox. It is sent at most once, and never after
-    /// `until`. The message is queued when this returns; the future reports the outcome, and may be dropped.
+    /// Sends a message that a caller waits for, from a queue that takes turns with the outbox. It is sent at most once, never
+    /// after `until`, and only on the stream that is open now. The message is queued when this returns; the future reports
+    /// whether it was sent, without waiting for an acknowledgement, and may be dropped.
     ///
     /// # Errors
     /// [`SendError`] if the message was not sent. A message that was sent may still be lost.
@@ -96,12 +99,13 @@ impl SharedOutbox {
         self.acks.load(Ordering::Relaxed)
     }
 
-    /// Returns for how long the peer has sent nothing although an acknowledgement is due.
+    /// Returns for how long the peer has sent nothing although an acknowledgement is due, counted from the first message that was
+    /// sent to it in that time. Returns zero if the peer has sent anything since.
     pub fn silence(&self) -> Duration {
         self.silent_since.lock().map(|since| since.elapsed()).unwrap_or_default()
     }
 
-    /// Returns the age of the oldest change that the peer has not acknowledged yet.
+    /// Returns the age of the oldest change that the peer has not acknowledged yet, or zero if none waits.
     pub fn oldest_unacked(&self) -> Duration {
         self.read(Outbox::oldest).map(age).unwrap_or_default()
     }
