@@ -399,8 +399,8 @@ fn innermost(given: &ArgMatches) -> &ArgMatches {
     given.subcommand().map_or(given, |(_, below)| innermost(below))
 }
 
-/// Reads the flags that choose the clusters of an operators' command. A flag that the command would ignore causes a warning
-/// or an error.
+/// Reads the flags that choose the clusters of an operators' command. If the command would ignore `--agent` or a flag for an
+/// agent's cluster, this prints a warning, or fails where the command would act on more agents than the user has named.
 fn read_targets(given: &ArgMatches) -> Result<Targets, Failure> {
     let subcommands = std::iter::successors(given.subcommand(), |(_, below)| below.subcommand());
     let path: Vec<&str> = subcommands.map(|(name, _)| name).collect();

@@ -53,12 +53,14 @@ fn start<T: Args, S>(
     Ok(Some((loaded, levels)))
 }
 
-/// Loads options that need no check beyond their types.
+/// Merges the options of type `T` from flags, environment and options file, for a command that needs no check beyond their
+/// types.
 pub(crate) fn load<T: clap::Args>(command: &Command, given: &ArgMatches) -> Result<T, Failure> {
     Ok(options::load(command, given, &|name| std::env::var_os(name), Ok)?.value)
 }
 
-/// Logs the options that were set at level info, and all options at level debug.
+/// Logs one line at level info with the options that are set somewhere, and a line at level debug for each option, even a
+/// default.
 fn log_settings(settings: &[Setting]) {
     let given = settings.iter().filter(|setting| setting.origin != Origin::Default);
     tracing::info!(options = %given.map(ToString::to_string).collect::<Vec<_>>().join(" "), "options given");

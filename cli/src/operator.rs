@@ -38,8 +38,8 @@ pub(crate) use self::write::DryRun;
 use crate::failure::Failure;
 use crate::runtime;
 
-/// Runs the `work` of a command on one thread, and drops it when a signal arrives. Dropping is safe, because each object is
-/// written in a single request.
+/// Runs the `work` of a command on one thread. SIGINT, SIGTERM or SIGHUP drops it, and the command fails as interrupted.
+/// Dropping is safe, because each object is written in a single request.
 pub(crate) fn run(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     runtime::run(1, async move |stop| {
         stop.run_until_cancelled(work).await.unwrap_or_else(|| Err(Failure::interrupted()))

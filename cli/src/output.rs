@@ -21,7 +21,8 @@ use self::failure::{Failure, OrFail as _};
 pub(crate) use self::screen::Screen;
 pub(crate) use self::table::Table;
 
-/// Prints data. If the reader closed the pipe, the command ends without an error message.
+/// Prints data on stdout unchanged, without a newline and without escaping. If the reader has closed the pipe, this returns
+/// `Failure::StdoutClosed`, which ends the command with a failure but no message.
 pub(crate) fn text(text: &str) -> Result<(), Failure> {
     let mut stdout = io::stdout().lock();
     stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()).map_err(|error| match error.kind() {

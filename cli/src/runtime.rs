@@ -36,8 +36,8 @@ pub(crate) fn pass_on_interrupt() {
     }
 }
 
-/// Runs `work` to its end on a runtime with `workers` threads. SIGINT, SIGTERM and SIGHUP cancel the token that `work` gets, for
-/// a graceful shutdown. A second signal aborts the work.
+/// Runs `work` to its end on a new runtime with `workers` threads. SIGINT, SIGTERM and SIGHUP only cancel the token that `work`
+/// gets, for a graceful shutdown. A second signal drops the work, and this then fails as interrupted.
 pub(crate) fn run<F>(workers: usize, work: impl FnOnce(CancellationToken) -> F) -> Result<(), Failure>
 where
     F: Future<Output = Result<(), Failure>>,
@@ -148,7 +148,8 @@ impl ShutdownSignals {
     }
 }
 
-/// Raises the limit of open files to the maximum. Each agent needs one, and the usual limit is 1024.
+/// Raises the soft limit of open files to the hard one, and ignores a failure. A principal needs a file for each agent, and the
+/// usual limit is 1024.
 fn raise_file_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     // macOS starts with 256 and reports no maximum, but may refuse more than its OPEN_MAX.

@@ -15,7 +15,8 @@ const CLUSTER: [(&str, &str); 3] = [
     ("agent_kubeconfig", "--agent-kubeconfig"),
 ];
 
-/// The effect that `--agent` has in a command.
+/// The effect that `--agent` has in a command: it selects agents, names one agent, or chooses a cluster from the local
+/// configuration. In other commands it is an error, or is ignored with a warning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Meaning {
     /// The flag selects the agents that the command shows or changes.
@@ -115,7 +116,8 @@ fn hide_if_cluster_flag(arg: Arg) -> Arg {
     if CLUSTER.iter().any(|(id, _)| arg.get_id() == id) { arg.hide(true) } else { arg }
 }
 
-/// Returns true if the command, or one of its subcommands, connects to an agent's cluster.
+/// Returns true if the command, or one of its subcommands, can connect to an agent's cluster, so that its help shows flags such
+/// as `--agent-context`. This is not about the user's permissions.
 fn may_use_cluster(command: &Command, path: &[&str]) -> bool {
     meaning(path) == Some(Meaning::Cluster)
         || command

@@ -160,8 +160,8 @@ pub(super) async fn run(program: Program, given: &ArgMatches, targets: &Targets)
     }
 }
 
-/// Admits the agent `name`, which the principal refuses because its cluster was rebuilt or has moved. Fails if the registry
-/// has no refusal for it.
+/// Admits the agent `name`, which the principal refuses because its cluster was rebuilt or has moved, after the user has
+/// consented. Fails if the registry has no refusal for it that an approval can lift. A dry run neither asks nor writes.
 async fn approve(site: &Site, name: &AgentName, consent: Consent, dry_run: DryRun) -> Result<(), Failure> {
     let found = refusal::find(site, name).await.or_fail("cannot read the registry of agents")?;
     let found = found.or_fail(format!("agent {name} waits for no approval")).remedy(
@@ -171,13 +171,14 @@ async fn approve(site: &Site, name: &AgentName, consent: Consent, dry_run: DryRu
 }
 
 impl IssueOptions {
-    /// Issues the client certificate by which the resource proxy knows which agent Argo CD wants to reach.
+    /// Issues, with the control plane's CA, the client certificate by which the resource proxy knows which agent Argo CD wants
+    /// to reach. It is not the agent's own certificate, and the caller stores it in the cluster Secret.
     async fn credentials(&self, site: &Site, agent: &AgentName) -> Result<TlsCredentials, Failure> {
         let ca = authority(site).await?.ca;
         issue(&ca, self.days, &self.key, agent.as_str(), &[], Some(Purpose::Cluster))
     }
 
-    /// Fails if the user has given options for a key although none is generated. `because` ends the message.
+    /// Fails if `--key-algorithm` or `--key-size` is given. Call it only where no key is generated; `because` ends the message.
     fn refuse_key_options(&self, because: &str) -> Result<(), Failure> {
         if self.key.are_given() {
             return Err(Failure::usage(format!("--key-algorithm and --key-size have no effect {because}"))
@@ -229,7 +230,8 @@ async fn list(program: Program, site: &Site, selector: &str, output: Option<Form
     print_with_states(site, &summaries, format).await
 }
 
-/// Prints a table of agents, each with the state that the principals report for it.
+/// Prints a table of agents, each with the state that the principals report for it. If no principal answers, the states are
+/// `unknown`, which is no failure.
 async fn print_with_states(site: &Site, summaries: &[Summary], format: Format) -> Result<(), Failure> {
     let rows = status::rows(site).await;
     let by_name: BTreeMap<_, _> = rows.iter().map(|row| (row.agent.as_str(), row)).collect();

@@ -120,7 +120,9 @@ async fn active_site(targets: &Targets) -> Result<Site, Failure> {
 }
 
 impl Which {
-    /// Returns the blocklist entries for the agent, the certificate file or the fingerprint on the command line.
+    /// Returns the blocklist entries that the command line names, without reading the blocklist. `--agent` gives one for all
+    /// certificates that the agent has got until now, and a fingerprint just that one. `--file` gives the certificate and, if
+    /// Tiphys has issued it for an agent, its renewals and that agent's earlier ones.
     fn revoked(&self) -> Result<Vec<Revoked>, Failure> {
         if let Some(agent) = &self.agent {
             let agent = AgentName::new(agent.as_str());
@@ -145,7 +147,7 @@ impl Which {
     }
 }
 
-/// Returns the names of the agents that are registered with Argo CD.
+/// Returns the names of the agents that have a cluster Secret at the control plane, including machines without Kubernetes.
 async fn known_agents(site: &Site) -> Result<Vec<String>, Failure> {
     Ok(registered(site, "").await?.into_iter().map(|agent| agent.name).collect())
 }
@@ -186,7 +188,8 @@ async fn warn_if_argo_cd_is_blocked(revoked: &[Revoked], site: &Site) {
     }
 }
 
-/// Removes the entries for which `is_meant` is true from the blocklist. It is no failure if none matches.
+/// Removes the entries for which `is_meant` is true from the blocklist. It is no failure if none matches. In a dry run, the API
+/// server only checks the change.
 async fn remove(is_meant: impl Fn(&Revoked) -> bool, site: &Site, dry_run: DryRun) -> Result<(), Failure> {
     let blocklist = read(site).await?.unwrap_or_default();
     let keys = keys(&blocklist, is_meant);

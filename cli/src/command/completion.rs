@@ -94,7 +94,8 @@ fn with_agents(program: Program, mut command: Command, path: &[&str], agents: &A
     })
 }
 
-/// Returns the registered agents whose names begin with `word`, from the control plane that the user's `line` chooses.
+/// Returns the registered agents whose names begin with `word`, from the control plane that the user's `line` chooses. After
+/// any error, or no answer within `TIMEOUT`, the list is empty and nothing is printed.
 fn complete_agents(program: Program, line: &[OsString], word: &OsStr) -> Vec<CompletionCandidate> {
     let Some(targets) = targets_in(program, line) else { return Vec::new() };
     let mut agents = Vec::new();
@@ -111,7 +112,8 @@ fn complete_agents(program: Program, line: &[OsString], word: &OsStr) -> Vec<Com
     names.filter(|name| name.starts_with(&*word.to_string_lossy())).map(CompletionCandidate::new).collect()
 }
 
-/// Returns the clusters that an unfinished command line chooses, or `None` if the line cannot be parsed at all.
+/// Returns the clusters that an unfinished command line chooses. Those are the defaults if its command has no flags for
+/// clusters or they cannot be read, and `None` only if the line cannot be parsed at all.
 fn targets_in(program: Program, line: &[OsString]) -> Option<Targets> {
     let root = options::prepare(program.command()).ignore_errors(true);
     let mut given = root.clone().try_get_matches_from(normalised(&root, line)).ok()?;

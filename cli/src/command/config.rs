@@ -204,7 +204,7 @@ fn run_local(verb: Verb, path: &Path) -> Result<(), Failure> {
     output::finish(&format!("wrote {}", path.display()))
 }
 
-/// Adds an entry to `config` in memory, and returns the command's `--dry-run`.
+/// Adds an entry to `config` in memory, and returns the command's `--dry-run`. Fails if an entry of that kind has the name.
 fn add(config: &mut LocalConfig, part: Part, new: NewEntry) -> Result<FileDryRun, Failure> {
     let kind = part.name();
     let name = new.name.get();
@@ -216,7 +216,8 @@ fn add(config: &mut LocalConfig, part: Part, new: NewEntry) -> Result<FileDryRun
     Ok(new.dry_run)
 }
 
-/// Changes an entry of `config` in memory, and returns the command's `--dry-run`.
+/// Changes the given fields of an entry of `config` in memory, and returns the command's `--dry-run`. Fails if it does not
+/// exist.
 fn edit(config: &mut LocalConfig, part: Part, change: EntryChange) -> Result<FileDryRun, Failure> {
     let name = change.name.get();
     let old = config.entry(part, &name)?;

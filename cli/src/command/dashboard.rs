@@ -89,7 +89,8 @@ impl Upstream {
         }
     }
 
-    /// Gets `path` from a principal. If none answers, it looks for the principals again, and tries once more.
+    /// Gets `path` from a principal. After any error but a 400, 404 or 409, it looks for the principals again, keeps them for
+    /// later requests, and tries once more.
     async fn read(&self, path: &str) -> Result<Value, ApiError> {
         let known = Arc::clone(&self.principals.lock());
         match known.get(path).await {
@@ -104,7 +105,8 @@ impl Upstream {
     }
 }
 
-/// Answers a request of the page with the answer of a principal.
+/// Answers a GET of the page with the answer of a principal, which is asked with the user's kubeconfig. An error keeps its HTTP
+/// status, or becomes a 502 if it has none.
 async fn forward(State(upstream): State<Arc<Upstream>>, uri: Uri) -> Response {
     match upstream.read(uri.path_and_query().map_or("", |path| path.as_str())).await {
         Ok(answer) => Json(answer).into_response(),

@@ -93,7 +93,8 @@ struct Report<'a> {
     reasons: Vec<Explanation>,
 }
 
-/// The cause and the consequence of one reason for holding deletions, printed once for all copies that are kept for it.
+/// The cause of a group of held deletions, and the effect of confirming them, printed once for the whole group. One reason has
+/// several groups if its copies are on different sides, or if some of them are fleet-wide keys.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct Explanation {
     reason: Reason,
@@ -284,8 +285,8 @@ fn select<'a>(listing: &'a Listing, options: &Confirm) -> Result<Vec<&'a HeldDel
     Ok(named.collect())
 }
 
-/// Prints the selected deletions, asks the user, and confirms exactly those that were printed. A dry run neither asks nor
-/// stores the confirmation.
+/// Prints the selected deletions, asks the user, and confirms exactly those that were printed. This only stores the
+/// confirmation, and does not wait for the copies to be deleted. A dry run neither asks nor stores.
 async fn confirm(site: &Site, listing: &Listing, options: &Confirm, format: Format) -> Result<(), Failure> {
     let selected = select(listing, options)?;
     if selected.is_empty() {
@@ -330,7 +331,8 @@ fn may_delete_workload(held: &HeldDeletion) -> bool {
     !held.at_control_plane && (held.reason.is_decision() || held.reason == Reason::OldAgent)
 }
 
-/// Writes the confirmation into the ConfigMap of held deletions, or asks a principal to if the user may not write it.
+/// Writes the confirmation into the ConfigMap of held deletions, or asks a principal to if RBAC forbids the user to write it.
+/// Fails if the held deletions have changed since they were `shown`. With `dry_run`, nothing is stored.
 async fn write_confirmation(site: &Site, shown: &Confirmed, dry_run: bool) -> Result<(), Failure> {
     match held_deletions::confirm(&site.api(), shown, dry_run).await {
         Err(Error::Kube(error)) if is_forbidden(&error) => {

@@ -91,7 +91,8 @@ pub(super) async fn run(options: Options, targets: &Targets) -> Result<(), Failu
     print(&answer, options.output)
 }
 
-/// Asks a principal, and computes the answer locally if none answers or if the user has given a principal's options.
+/// Asks a principal. It computes the answer locally instead if the user has given a principal's options, or if the request
+/// fails, even for lack of permission. Only a principal's 400, 404 or 409, as for a missing resource, is final.
 async fn find_answer(site: &Site, question: &Question, own: &OwnOptions) -> Result<Answer, Failure> {
     if !own.options.is_empty() {
         return answer_locally(site, question, own).await;
@@ -103,7 +104,8 @@ async fn find_answer(site: &Site, question: &Question, own: &OwnOptions) -> Resu
     }
 }
 
-/// Records in `answer` whether the resource exists on the agent's cluster.
+/// Records in `answer` whether the resource exists on the agent's cluster, with a note if it should and does not. Only its name
+/// is looked up; its content is not compared.
 async fn check_cluster(cluster: &Site, answer: &mut Answer) -> Result<(), Failure> {
     let namespace = if answer.keeps_namespace {
         answer.namespace.as_str()

@@ -139,7 +139,8 @@ struct ExportedKind {
     objects: Vec<DynamicObject>,
 }
 
-/// Reads all objects that can be exported, in the order in which they must be created.
+/// Reads all objects that can be exported, without their server-set fields, in the order in which they must be created. Kinds
+/// without such objects are left out, and one object that cannot be parsed fails the whole export.
 async fn read(client: &Client) -> Result<Vec<ExportedKind>, Failure> {
     let discovery = Discovery::new(client.clone()).run_aggregated().await;
     let discovery = discovery.or_fail("cannot read the control plane")?;

@@ -53,7 +53,8 @@ pub(super) enum Verb {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct SiteReport {
-    /// The site's state in the words of argocd-agent: `active`, `replicating` or `disconnected`.
+    /// The site's state in the words of argocd-agent: `active`, or for a standby `replicating` if it has recently had all
+    /// resources of the other site, and else `disconnected`.
     state: &'static str,
     /// A number that each promotion increases. If both sites are active, the one with the higher term stays so.
     term: u64,
@@ -66,15 +67,18 @@ struct SiteReport {
     peer_reachable: bool,
     /// The last answer of the other site, which may be old, or `None` if there has been none.
     peer: Option<OtherSite>,
-    /// When this standby last had all resources of the other site.
+    /// When this standby last had all resources of the other site, or `None` if it never had.
     in_sync: Option<Timestamp>,
     /// The number of resources that this standby has copied.
     resources: usize,
     /// The number of agents that cannot reach the other site, and try this one.
     lost_agents: usize,
+    /// The size of the fleet: the agents that are registered at this site, or those that the other site reports, if these are
+    /// more.
     registered_agents: usize,
     /// The connected agents that do not reach the standby, or `None` if that is not known.
     unreached: Option<AgentSample>,
+    /// Why this standby cannot copy the other site's resources.
     error: Option<String>,
 }
 
@@ -150,8 +154,8 @@ async fn read(site: &Site) -> Result<SiteState, Failure> {
     Ok(state.ok_or_else(|| site_requests::no_site(&site.namespace))?)
 }
 
-/// Writes the request into the site's ConfigMap, and returns the site's new role and term. If the user may not write it, a
-/// principal does, and is told to skip the checks of a promotion or demotion, because this command has made them already.
+/// Writes the request into the site's ConfigMap, and returns the site's new role and term. If RBAC forbids the user to write
+/// it, a principal does, and is told to skip the checks of a promotion or demotion, because this command has made them already.
 async fn submit(site: &Site, request: SiteRequest, status: &Status) -> Result<Record, Failure> {
     match request.write(&site.api(), status, &site.user().await).await {
         Err(error) if is_forbidden(&error) => {
@@ -264,7 +268,8 @@ fn table(report: &SiteReport, local: &LocalState) -> Table {
     Table::of(["SITE", ""], lines, |(name, value)| [name.to_owned(), value])
 }
 
-/// Returns a hint for the operator if no site serves the agents, or if both may.
+/// Returns a hint for the operator if no site serves the agents, or if both may: both are active, or this one is and the other
+/// does not answer.
 fn attention(report: &SiteReport, local: &LocalState) -> Option<&'static str> {
     if local.has_withdrawn {
         return Some("this site serves again when the other one or half of the agents are back");

@@ -150,7 +150,7 @@ async fn join(
     Ok(())
 }
 
-/// Turns an error of joining into a failure with the remedy for its cause.
+/// Turns an error of joining into a failure, with a remedy for the causes that have one.
 fn failure(error: join::Error) -> Failure {
     let failure = Failure::because("this cluster cannot join", &error);
     let remedy = match error {

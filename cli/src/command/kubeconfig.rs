@@ -55,7 +55,8 @@ pub(super) struct Options {
     replace: bool,
 }
 
-/// Builds a context from the agent's cluster Secret, and prints it or adds it to a kubeconfig file.
+/// Builds a context from the agent's cluster Secret, and prints it or adds it to a kubeconfig file. Entries of the same name
+/// that this command has not created for this agent are replaced only with `--replace`.
 pub(super) fn run(options: Options, targets: &Targets) -> Result<(), Failure> {
     options.check()?;
     let agent = &options.agent(targets)?;
@@ -113,7 +114,8 @@ fn is_proxy_url(text: &str) -> bool {
 }
 
 impl Options {
-    /// Returns the agent that the command line names, either as an argument or with `--agent`.
+    /// Returns the agent that the command line names, either as an argument or with `--agent`. Fails if both or neither are
+    /// given.
     fn agent(&self, targets: &Targets) -> Result<AgentName, Failure> {
         match (&self.name, targets.agent()) {
             (Some(name), None) => Ok(name.clone()),
@@ -157,7 +159,7 @@ fn default_file() -> Result<PathBuf, Failure> {
     path.or_fail("there is no home directory for the kubeconfig").remedy("name a file with --output")
 }
 
-/// Reads a kubeconfig as JSON. A file that does not exist reads as null.
+/// Parses a kubeconfig file, which is YAML, into a JSON value. A file that is missing or blank reads as null.
 fn read(path: &Path) -> Result<Value, Failure> {
     let Some(text) = file::read(path)? else { return Ok(Value::Null) };
     // The error's text includes its cause, so `or_fail` would print the cause twice.

@@ -17,7 +17,8 @@ use crate::failure::{Failure, OrFail as _};
 use crate::operator::{self, Targets};
 use crate::output::{self, Output, Table};
 
-/// How long `connect` waits for the restarted agent to connect or to fail.
+/// How long `connect` waits for the restarted agent to connect or to fail. An agent that is still trying after that is no
+/// failure, unless the principal has refused it.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 // No doc comment here: clap would use it as the description of `machine`.
@@ -193,7 +194,8 @@ async fn stop(config: Config) -> Result<(), Failure> {
     output::finish("the agent has stopped")
 }
 
-/// Asks the running agent for its state and prints it, followed by the problems that the agent reports.
+/// Asks the running agent for its state and prints it, followed by the problems that the agent reports. Fails if no agent runs,
+/// but not if it is disconnected or its runner is unhealthy.
 async fn status(config: Config, Output { output }: Output) -> Result<(), Failure> {
     let Some(status) = control::ask(&config.cache_dir, ControlRequest::Status).await? else {
         return Err(Failure::new("the agent of this machine is not running").remedy(

@@ -212,7 +212,7 @@ struct Preview {
     /// The number of agents for which changes are queued.
     agents: usize,
     changes: usize,
-    /// The Applications and other resources that the resume would delete.
+    /// The names of the Applications and other resources whose deletions are queued, and would be sent.
     deleted: Vec<String>,
     /// The number of syncs that were requested during the pause.
     operations: usize,
@@ -271,8 +271,8 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
     }
 }
 
-/// Fails if `--agent` names an agent that does not exist. A resume may name one if the log has a command for the same
-/// selection, so that the pause of an agent that was removed meanwhile can still be ended.
+/// Fails if `--agent` names an agent that does not exist, unless the agents cannot be listed. A resume may name one if the log
+/// has a command for the same selection, so that the pause of an agent that was removed meanwhile can still be ended.
 async fn check_names(site: &Site, selection: &Selection, verb: &Verb) -> Result<(), Failure> {
     let Some(name) = selection.unknown_name(site).await else { return Ok(()) };
     if matches!(verb, Verb::Resume { .. }) {
@@ -402,7 +402,8 @@ async fn say_selected(site: &Site, selection: &Selection) {
 }
 
 /// Undoes the last pause, shutdown or resume, by appending the commands that restore the state before it. A principal does that
-/// if the user may not write ConfigMaps. With `if_version`, it fails if the log has a newer command than that version.
+/// if the user may not create ConfigMaps. Fails if the last command is an undo itself, or with `if_version` if the log has a
+/// newer command than that version.
 async fn undo_last(site: &Site, if_version: Option<u64>) -> Result<(), Failure> {
     let say = |Record { command, name, version, .. }| {
         output::say(&format!("{} again: {name}, version {version}", command.as_str()));
@@ -456,7 +457,8 @@ async fn exempt(site: &Site, request: Request) -> Result<(), Failure> {
     finish(&pass, if is_new_sync { requested } else { "a sync that was requested before passes, too" })
 }
 
-/// Reports the other pauses in force that last longer than `pause`, because deployments will not resume at its end.
+/// Reports the other pauses in force that last longer than `pause`, because deployments will not resume at its end. Whether
+/// they select the same agents is not checked. It prints nothing if `pause` has no end.
 async fn say_longer(site: &Site, pause: &Record) -> Result<(), Failure> {
     let Some(end) = pause.until else { return Ok(()) };
     let is_longer =
@@ -486,7 +488,8 @@ async fn say_remaining(site: &Site) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Asks a principal which queued changes `resume` would send, and prints their numbers and each deletion.
+/// Asks a principal which queued changes `resume` would send, and prints their numbers and each deletion. The resume is not
+/// stored. `format` is `None` without `--output`, which prints text.
 async fn preview(site: &Site, resume: &Record, format: Option<Format>) -> Result<(), Failure> {
     let mut query = vec![("name", &resume.name)];
     if !resume.selector.is_empty() {

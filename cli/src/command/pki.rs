@@ -114,8 +114,8 @@ async fn check_apart(control: &Site, edge: &Site) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Copies the CA's certificate, without its key, from the control plane to an agent's cluster. If that has the Secret already,
-/// this fails, or with `force` replaces the CAs in it.
+/// Copies the certificates of the control plane's signing CA and of its other trusted CAs, without any key, to an agent's
+/// cluster. If that has the Secret already, this fails, or with `force` replaces the CAs in it.
 async fn propagate(targets: &Targets, force: bool, dry_run: DryRun) -> Result<(), Failure> {
     let control = targets.control_plane().await?;
     let edge = targets.agent_cluster().await?;

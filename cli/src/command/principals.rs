@@ -49,7 +49,8 @@ struct PodRow<'a> {
     state: &'static str,
 }
 
-/// Corrects the `rows`, which come from Leases, with the pods that exist, and reports the pods that do not run.
+/// Corrects the `rows`, which come from Leases, with the pods that exist: it drops the Leases of replaced pods, marks the rows
+/// of pods that do not run, and adds a row for each pod without a Lease. It also prints why pods do not run.
 fn add_pods(rows: &mut Vec<Principal>, pods: &PrincipalPods) {
     let running =
         pods.running.iter().map(|pod| PodRow { name: &pod.name, started: pod.started, state: RUNNING });

@@ -23,9 +23,9 @@ const LASTING_PROBLEMS: [&str; 4] = ["InvalidSpec", "Deleted", "Released", "Scou
 /// The remedy for a command that the principal refuses without a token.
 const LOGIN: &str = "use a kubeconfig with a token that has the permission, as `kubectl create token NAME` makes one; a principal \
                      outside pods needs --web-port for that. With --metrics-login remote, a principal needs no token";
-/// The exit code of `wait` if the change is rejected or rolled back.
+/// The exit code of `rollout wait` if the change is rejected or rolled back.
 const REJECTED: u8 = 3;
-/// The exit code of `wait` if nothing is decided in time.
+/// The exit code of `rollout wait` if the change is neither accepted nor rejected within `--timeout`.
 const TIMED_OUT: u8 = 4;
 
 #[derive(Debug, Subcommand)]

@@ -138,8 +138,8 @@ async fn request_run(remote: &Remote, method: Method, id: &Name) -> Result<(ApiC
     remote.until_stopped(fetched).await
 }
 
-/// Returns a `Watch` that shows a run which this process has not started, so it sends no input and saves nothing. `shown` says
-/// which output it prints, and `until` how long it follows the run.
+/// Returns a `Watch` that shows a run which this process has not started, so it sends no input, saves nothing, and Ctrl-C does
+/// not cancel the run. `shown` says which output it prints, and `until` how long it follows the run.
 fn onlooker<'a>(remote: &'a Remote, api: &'a ApiClient, shown: Shown, until: Until) -> Watch<'a> {
     Watch {
         remote,
@@ -252,8 +252,8 @@ async fn approve(remote: &Remote, id: &Name, format: Format) -> Result<(), Failu
     if format.is_table() { output::finish(&headline(&view)) } else { show(&view, format) }
 }
 
-/// Prints or saves the output of a run, from the chosen agents or from all. Only with `--follow` does it wait for the run's end,
-/// and with `--cast` it gives the recording of the terminal instead.
+/// Prints or saves the output of a run, from the chosen agents or from all, and ends with the run's exit code. Only with
+/// `--follow` does it wait for the run's end, and with `--cast` it gives the recording of the terminal instead.
 async fn read(remote: &Remote, Read { id, agents, follow, save, cast }: Read) -> Result<(), Failure> {
     let (api, mut view) = request_run(remote, Method::GET, &id).await?;
     if let Some(stranger) = agents.iter().find(|agent| !view.agents.contains_key(agent)) {

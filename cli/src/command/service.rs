@@ -71,7 +71,8 @@ pub(super) async fn run(verb: Verb, remote: &Remote) -> Result<(), Failure> {
     }
 }
 
-/// Sends a request to the service's path at the runner, followed by `suffix`. Prints the service's state, and returns it.
+/// Sends a request about one service to the agent's runner; `suffix` is the action, such as `/start`, or empty to read it.
+/// Prints the service's state, and returns it. An unhealthy service is no failure here.
 async fn request(remote: &Remote, one: One, method: Method, suffix: &str) -> Result<Service, Failure> {
     let One { name, at, output } = one;
     let agent = remote.agent(at)?;

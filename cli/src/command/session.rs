@@ -86,7 +86,8 @@ pub(super) struct One {
     output: Output,
 }
 
-/// A change of state that the user asks for in a session, which is a workspace at an agent's runner.
+/// A change that the user asks for in a session, which is a workspace at an agent's runner: to create, start, stop or destroy
+/// it.
 enum Transition {
     Create { file: Name },
     Start,
@@ -104,7 +105,8 @@ impl Transition {
         }
     }
 
-    /// Asks the agent's runner to begin the transition of the session `name`, and returns the session's first state.
+    /// Asks the agent's runner to begin the transition of the session `name`, and returns the session as the runner answers,
+    /// without waiting for the transition to end.
     async fn begin(&self, api: &ApiClient, agent: &AgentName, name: &Name) -> Result<Session, Failure> {
         let (method, path, body) = match self {
             Self::Create { file } => {
@@ -257,7 +259,7 @@ async fn until_settled(
     }
 }
 
-/// Prints the sessions of the chosen agent, or those of all agents if none is chosen.
+/// Prints the sessions of the chosen agent, or with `--local` those of this host's runner, or else those of all agents.
 async fn list(remote: &Remote, at: OneAgent, format: Format) -> Result<(), Failure> {
     if !at.is_given() && !remote.is_local() {
         return list_all(&remote.connect().await?.get::<Vec<_>>("/api/sessions").await?, format);

@@ -61,7 +61,8 @@ pub(super) struct TopOptions {
     interval: u64,
 }
 
-/// Runs `status`: prints the fleet once, and with `--watch` goes on to print the agents that change.
+/// Runs `status`: prints the fleet once, and with `--watch` goes on to print the agents whose state changes. Disconnected or
+/// refused agents are no failure, and neither is a later refresh that fails.
 pub(super) async fn run_status(options: StatusOptions, targets: &Targets) -> Result<(), Failure> {
     let StatusOptions { scope, watch, output: format } = options;
     let mut view = FleetView::open(scope, targets).await?;
@@ -191,7 +192,8 @@ impl FleetView {
         Ok(Self { scope, principals, site, fleet, problems })
     }
 
-    /// Reads the state again. If that fails, the old state stays, and `problems` says why.
+    /// Reads the state again. If that fails, the old state stays, and `problems` says why. After any problem, it looks for the
+    /// principals anew. A selector is not evaluated again.
     async fn refresh(&mut self, targets: &Targets) {
         match read_fleet(&self.principals, self.site.as_ref(), &self.scope.agents).await {
             Ok((fleet, problems)) => {

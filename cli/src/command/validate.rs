@@ -72,7 +72,8 @@ struct Report<'a> {
     findings: &'a [Finding],
 }
 
-/// Reads the control plane, and for `agent` the agent's cluster, too. Then it checks them and prints the findings.
+/// Reads the control plane, and for `agent` the agent's cluster, too. Then it checks them and prints the findings. It fails if
+/// one of them is an error, but not for warnings.
 pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
     let control_site = targets.control_plane().await?;
     match verb {

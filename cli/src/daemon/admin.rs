@@ -112,7 +112,7 @@ async fn serve(listener: Option<&TcpListener>, router: Router, stop: &Cancellati
     }
 }
 
-/// Flushes the remaining traces.
+/// Sends the traces that are still buffered, when a principal or an agent has ended. It closes no port.
 pub(crate) async fn close(traces: Traces) {
     if let Err(error) = tokio::task::spawn_blocking(move || traces.close()).await {
         tracing::warn!(%error, "the last traces could not be sent");

@@ -130,7 +130,8 @@ async fn run_agent(
     result.or_fail("the agent cannot run")
 }
 
-/// The signals with which an agent is paused locally: SIGUSR1 pauses it, and SIGUSR2 ends that pause.
+/// The signals with which an agent is paused locally: SIGUSR1 pauses it, and SIGUSR2 ends that pause, but none from the fleet's
+/// log.
 struct Signals {
     pause: Signal,
     resume: Signal,
@@ -148,7 +149,8 @@ impl Signals {
     }
 }
 
-/// Returns the pages of the health port. As in argocd-agent, `/healthz` reports whether the agent is connected to the principal.
+/// Returns the pages of the health port: `/livez`, which always succeeds, `/readyz`, the log levels, and `/healthz`, which as
+/// in argocd-agent reports whether the agent is connected to the principal.
 fn health_pages(connected: Readiness, readiness: Readiness, levels: &LevelControl) -> Router {
     pages::health("/livez", Readiness::new())
         .merge(pages::health("/healthz", connected))

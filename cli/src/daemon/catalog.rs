@@ -29,7 +29,8 @@ use crate::operator::command_with;
 use crate::runtime;
 
 const NOT_STARTED: &str = "the catalog does not start";
-/// The options that a request to the catalog's `agent/reload` can change without a restart.
+/// The only options that a request to the catalog's `agent/reload` can change. If any other has changed, the whole reload is
+/// refused.
 const RELOADED: [&str; 6] =
     ["token-file", "token-secret", "anonymous", "check-interval", "export-services", "export-to"];
 
@@ -195,7 +196,8 @@ async fn serve(checked: Checked, reloader: Reloader, stop: CancellationToken) ->
     Box::pin(server.run(client, registry, stop)).await.or_fail(NOT_STARTED)
 }
 
-/// Loads and validates the options. Also returns the keys of the options file that have no effect.
+/// Loads and validates the options. Also returns the keys of the options file that are accepted and ignored, because they
+/// belong to a node agent's `agent-config.yaml`. Unknown keys are not among them.
 fn load(command: &Command, given: &ArgMatches) -> Result<(Loaded<Checked>, Vec<String>), Problems> {
     let ignored = RefCell::default();
     let translate = |entries| {
@@ -207,7 +209,7 @@ fn load(command: &Command, given: &ArgMatches) -> Result<(Loaded<Checked>, Vec<S
     Ok((loaded, ignored.into_inner()))
 }
 
-/// Loads the options again while the catalog runs.
+/// Loads the options again when a client requests the catalog's `agent/reload`. No signal or change of a file triggers that.
 struct Reloader {
     command: Command,
     given: ArgMatches,
@@ -317,7 +319,8 @@ fn check_datacenter(name: &str) -> Result<(), Problem> {
     Err(Problem::new(format!("--datacenter {what}"), "name this cluster, as in --datacenter edge-1"))
 }
 
-/// Decides who may use the HTTP API. A catalog that listens beyond loopback needs a token, or `--anonymous`.
+/// Decides who may use the HTTP API. A catalog whose HTTP or DNS listens beyond loopback needs a token, or `--anonymous`. Fails
+/// if more than one of `--token-file`, `--token-secret` and `--anonymous` is given.
 fn callers(options: &Options, is_loopback_only: bool) -> Result<Callers, Problem> {
     match (&options.token_file, &options.token_secret, options.anonymous) {
         (Some(path), None, false) => token(path).map(Callers::Token),
@@ -335,7 +338,7 @@ fn callers(options: &Options, is_loopback_only: bool) -> Result<Callers, Problem
     }
 }
 
-/// Returns the files of `--tls-cert` and `--tls-key`, or `None` if neither is given.
+/// Returns the files of `--tls-cert` and `--tls-key`, or `None` for plain HTTP if neither is given. Fails if only one is.
 fn key_pair(options: &Options) -> Result<Option<KeyPair>, Problems> {
     match (options.tls_cert.as_deref(), options.tls_key.as_deref()) {
         (None, None) => Ok(None),

@@ -42,7 +42,7 @@ const CRDS: [&str; 3] = [
 pub(crate) const API_CA: (&str, &str) = ("kube-system", "tiphys-embedded-ca");
 /// The name of the user whose token is in the kubeconfig of the control plane's directory.
 pub(crate) const ADMIN: &str = "admin";
-/// How long the API server's tasks may take to shut down.
+/// How long `ControlPlane::end` waits for the API server's tasks. After that, it logs a warning and aborts them.
 const DRAIN: Duration = Duration::from_secs(10);
 
 /// The delay between two attempts to write the kubeconfig, or to prepare the principal.
@@ -55,13 +55,14 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) struct ControlPlane {
     server: ApiServer,
     folder: PathBuf,
-    /// Host names and IP addresses for certificates.
+    /// The host names and IP addresses that the certificates of the API server, the principal and the resource proxy must have.
     names: Vec<String>,
     /// The Secrets whose certificates are renewed, or `None` if the principal's CA is not in a Secret.
     issued: Option<Issued>,
     /// The kubeconfig and the CA file in `folder`, with which clients reach the API server.
     access: Arc<ClientFiles>,
-    /// Whether all Secrets for the principal existed, or could be created, at the start.
+    /// Whether all Secrets for the principal were usable, or could be created, at the start. If not, `prepare` begins by trying
+    /// to create them again.
     is_complete: bool,
     stop: CancellationToken,
     tasks: JoinSet<()>,
@@ -156,7 +157,8 @@ impl ControlPlane {
         }
     }
 
-    /// Renews certificates forever, and reports in `readiness` whether they are valid and the API server can store changes.
+    /// Runs forever: renews the principal's certificates when they need it, if their CA is in a Secret, and reports in
+    /// `readiness` whether they are valid and the API server can store changes.
     pub(crate) async fn report(&self, readiness: &Readiness) {
         tokio::join!(self.report_disk(readiness), self.renew_certificates(readiness));
     }
@@ -199,7 +201,7 @@ impl ControlPlane {
     }
 }
 
-/// Tries to write the kubeconfig and the CA until that succeeds.
+/// Tries every `RETRY` to write the kubeconfig and `ca.crt`, until that succeeds. It is started if the first write has failed.
 async fn write_later(access: Arc<ClientFiles>) {
     while access.write().is_err() {
         tokio::time::sleep(RETRY).await;

@@ -53,7 +53,8 @@ const CRDS: &str = concat!(
     "\n---\n",
     include_str!("../../../manifests/crds/appprojects.yaml"),
 );
-/// The name of the file that has the agent's name and the ID of the last token that was used.
+/// The name of the file in `cache_dir` that has the agent's name and the ID of the last token that was used. It is written only
+/// after a successful join.
 const JOINED: &str = "joined";
 /// The environment variable in which Tiphys' systemd unit names itself.
 const UNIT: &str = "TIPHYS_UNIT";
@@ -64,7 +65,8 @@ const MAX_HEALTH_INTERVAL: Duration = Duration::from_secs(5);
 /// The length to which the runner's problem is cut, so that a heartbeat stays below 1 kB.
 const MAX_PROBLEM_BYTES: usize = 400;
 
-/// Whether the agent of this process runs.
+/// Whether the machine's agent is running, connected or not, or is waiting: it is offline, has no certificate yet, is being set
+/// up, or has failed.
 enum Phase {
     /// The agent does not run. This has the state to report, and the reason for it.
     Waiting(ConnectionState, Option<String>),
@@ -75,9 +77,11 @@ enum Phase {
 struct Machine {
     config: Config,
     phase: Mutex<Phase>,
-    /// Why the configured token was not used, if the agent goes on with an earlier certificate.
+    /// Why the configured token was refused or not sent, if the agent goes on with an earlier certificate. It is set at most
+    /// once.
     token_problem: OnceLock<String>,
-    /// Why the runner is unhealthy, or `None` while it is healthy.
+    /// Why the runner is unhealthy or does not answer. It is `None` while the runner is healthy, and also before the first
+    /// check.
     runner_problem: watch::Sender<Option<String>>,
     runner_metrics: runner::Metrics,
 }
@@ -209,7 +213,8 @@ async fn open(folder: &Path) -> Result<ApiServer, Failure> {
     })
 }
 
-/// Returns the name under which the machine has joined and the ID of the token that it used, or `None` if it has not joined.
+/// Returns the name under which the machine has joined and the ID of the token that it used. Returns `None` if it has not
+/// joined with a token, or if the record in `folder` cannot be read, as by another account.
 pub(crate) fn joined(folder: &Path) -> Option<(AgentName, String)> {
     let text = fs::read_to_string(folder.join(JOINED)).ok()?;
     let (name, token) = text.trim().split_once(' ')?;

@@ -189,15 +189,16 @@ pub(crate) struct Process<'a> {
     pub(crate) stop: CancellationToken,
     /// The options that differ from their defaults. A principal outside pods records them for the operators' commands.
     pub(crate) options: BTreeMap<String, String>,
-    /// The clients of the operator API that need no login.
+    /// The local clients that may use the operator API at the metrics port without a login: those in the same pod or, outside
+    /// pods, root and the account of this process.
     pub(crate) trusted: TrustedClients,
     /// Publishes the running principal to the demo's view. It holds `None` during the start and on standby.
     pub(crate) serving: watch::Sender<Option<Serving>>,
-    /// The embedded control plane, if there is one.
+    /// The embedded control plane, or `None` if the control plane is a cluster.
     pub(crate) control_plane: Option<&'a ControlPlane>,
 }
 
-/// A principal whose port for agents is open.
+/// The handle and the metrics of a principal whose port for agents is open, as the demo's view reads them.
 #[derive(Clone)]
 pub(crate) struct Serving {
     pub(crate) handle: Handle,

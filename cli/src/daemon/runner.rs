@@ -159,7 +159,8 @@ pub(crate) fn prepare(command: &Command, given: &ArgMatches) -> Result<Option<Se
     Ok(Some(Box::new(|| runtime::run(1, |stop| serve(config, stop)))))
 }
 
-/// Opens the runner's socket, logs the mistakes in its command files, and serves until `stop`.
+/// Opens the runner's socket or loopback port, and serves until `stop`. Mistakes in command files, and an unreadable directory
+/// of them, are only logged.
 async fn serve(config: Config, stop: CancellationToken) -> Result<(), Failure> {
     let commands = CommandDirectory::new(&config.commands, config.sessions.clone());
     let server = tiphys_runner::Server::bind(config).await?;
@@ -177,7 +178,8 @@ fn own_program() -> Result<PathBuf, Failure> {
     std::env::current_exe().or_fail("cannot find this program's file")
 }
 
-/// How thoroughly command files are validated.
+/// How thoroughly command files are validated: only their content, or also whether the users, programs and directories that
+/// they name exist on this machine.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Depth {
     SyntaxOnly,
@@ -210,7 +212,8 @@ fn inspect(folder: &CommandDirectory, depth: Depth) -> Result<Inspection, Failur
     Ok(inspection)
 }
 
-/// Runs `runner check`: prints each mistake in the command files, and fails if there is one, or no file at all.
+/// Runs `runner check`: prints each mistake in the command files, and fails if it finds one, or if the directory has no command
+/// file.
 fn check(Check { folder, syntax_only, sessions }: Check) -> Result<(), Failure> {
     let commands = CommandDirectory::new(&folder, sessions);
     let depth = if syntax_only { Depth::SyntaxOnly } else { Depth::ThisMachine };

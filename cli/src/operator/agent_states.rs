@@ -11,13 +11,14 @@ use super::site::Site;
 use crate::failure::Failure;
 use crate::output;
 
-/// One agent in the principal's answer at [`AGENTS`].
+/// One agent in the principal's answer at [`AGENTS`]: its pauses, how far it has applied them, and where it is connected.
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct AgentRow {
     pub(crate) name: String,
     /// How far the agent has carried out its pauses. A connected agent without any is `running`.
     pub(crate) state: ReportedState,
-    /// The versions of the pauses that apply to this agent.
+    /// The versions in the fleet's log of the pauses that apply to this agent. A 0 stands for a pause that was set at the agent
+    /// itself.
     pub(crate) pauses: Vec<u64>,
     /// The versions of the pauses that select this agent, although it does not take part in them.
     #[serde(default)]
@@ -25,7 +26,8 @@ pub(crate) struct AgentRow {
     #[serde(flatten)]
     pub(crate) details: Details,
     pub(crate) disconnected_since: Option<Timestamp>,
-    /// The address of the principal that the agent is connected to. It is absent if only one principal runs.
+    /// The address of the principal that the agent is connected to. It is `None` if the agent is disconnected, and also if only
+    /// one principal runs.
     #[serde(default)]
     pub(crate) principal: Option<String>,
     /// Why the principal refuses this agent, with the remedy.

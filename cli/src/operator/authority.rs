@@ -49,8 +49,8 @@ pub(crate) async fn authority(site: &Site) -> Result<Authority, Failure> {
     Ok(Authority { ca, trusted })
 }
 
-/// Issues a certificate with a new key, valid for `wanted` days. With a `purpose`, it is a client certificate that is restricted
-/// to that use, and otherwise a server certificate. Fails if it would outlive the CA.
+/// Issues a certificate with a new key, valid for `wanted` days, and stores nothing. With a `purpose`, it is a client
+/// certificate that is restricted to that use, and otherwise a server certificate. Fails if it would outlive the CA.
 pub(crate) fn issue(
     ca: &Ca,
     wanted: u32,

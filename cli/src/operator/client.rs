@@ -45,7 +45,8 @@ use crate::failure::{Failure, OrFail as _};
 pub(crate) struct ApiClient {
     port: PortKind,
     servers: Servers,
-    /// The path that is read to find out whether a server can take a request.
+    /// The path of the GET that chooses among the servers: the first that answers it gets the request. A GET for metrics ports
+    /// needs no probe, because it goes to all.
     probe_path: &'static str,
     /// The web port or socket that gets the requests. It is `None` before the first request, after that server has failed,
     /// and always for metrics ports.
@@ -58,7 +59,8 @@ pub(crate) struct ApiClient {
     pub(crate) stuck_pods: Vec<NotRunning>,
 }
 
-/// The kind of port at which the servers of a client listen.
+/// The kind of port at which the servers of a client listen: the metrics ports of principals, their web ports, or the socket of
+/// the local runner. It decides which server gets a request, and whether failures are retried.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PortKind {
     Metrics,
@@ -66,7 +68,7 @@ enum PortKind {
     RunnerSocket,
 }
 
-/// The servers that may get a client's requests.
+/// The servers that may get a client's requests: a fixed list, or a control plane in which web ports are looked up each time.
 enum Servers {
     /// The servers were found, or named by a flag, when the client was made.
     Known(Vec<Arc<Server>>),
@@ -81,7 +83,8 @@ impl Servers {
 }
 
 impl ApiClient {
-    /// Finds the principals of a control plane, and makes a client for their metrics ports. Fails if none runs.
+    /// Finds the principals of a control plane, in pods and outside, and makes a client for their metrics ports. Fails if none
+    /// runs. They are not asked yet, and the client never looks for them again.
     pub(crate) async fn of_principals(site: &Site) -> Result<Self, Failure> {
         let (servers, stuck_pods) = metrics_port::find(site).await?;
         let servers = Servers::Known(servers.into_iter().map(Arc::new).collect());
@@ -197,8 +200,8 @@ impl ApiClient {
         self.parse(&method, path, &page)
     }
 
-    /// Sends a POST with an optional JSON body exactly once, and parses the answer. Use it for a command that must not be
-    /// repeated.
+    /// Sends a POST with an optional JSON body to one server, without any retry, and parses the answer. Use it for a command
+    /// that must not be repeated. After an error without an answer, the command may still have taken effect.
     pub(crate) async fn post_once<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -208,7 +211,8 @@ impl ApiClient {
         self.parse(&Method::POST, path, &page)
     }
 
-    /// Reads the metrics of all principals. Fails if none has answered with metrics.
+    /// Reads the metrics of all principals. Those that fail are listed in `missing`; this fails only if none has answered with
+    /// metrics.
     pub(crate) async fn metrics(&self) -> Result<Metrics, Failure> {
         let principals = self.all_servers().await?;
         metrics_port::read_metrics(&principals, &self.metrics_path, self.get_timeout).await
@@ -273,14 +277,16 @@ impl ApiClient {
         self.forget_if_failed(&server, answer).await
     }
 
-    /// Tries once to open a WebSocket with the channels of `kubectl exec`.
+    /// Tries once to open a WebSocket at `path` of a principal or runner, for the terminal of a remote command. It has the same
+    /// channels as `kubectl exec`.
     pub(crate) async fn upgrade(&self, path: &str) -> Result<Connection, ApiError> {
         let server = self.server().await?;
         let answer = server.upgrade(path).await;
         self.forget_if_failed(&server, answer).await
     }
 
-    /// Returns `answer` unchanged. If it shows that `server` has failed, the next request chooses a server again.
+    /// Returns `answer` unchanged. After a transient error other than a 502, `server` is no longer the chosen one, so the next
+    /// request probes all servers again.
     async fn forget_if_failed<T>(
         &self,
         server: &Arc<Server>,

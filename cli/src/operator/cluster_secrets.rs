@@ -15,8 +15,8 @@ use super::write;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::output::joined;
 
-/// Returns all cluster Secrets that the user may list. If none of them belongs to `agent`, the Secret with the default name
-/// for that agent is added, if it exists.
+/// Returns the cluster Secrets of all clusters, not only that of `agent`, or none if the user may not list Secrets. If none of
+/// them belongs to `agent`, the Secret with the default name for that agent is added, if it exists.
 pub(crate) async fn cluster_secrets(site: &Site, agent: &AgentName) -> Result<Vec<Secret>, Failure> {
     let labels = ListParams::default().labels(&format!("{}=cluster", label::SECRET_TYPE));
     let mut found = match site.api::<Secret>().list(&labels).await {
@@ -49,7 +49,8 @@ pub(crate) async fn cluster_secrets_of(site: &Site, agent: &AgentName) -> Result
     Ok(found)
 }
 
-/// Returns the only cluster Secret of an agent. If it has several, this returns the one with the default name, or fails.
+/// Returns the only cluster Secret of an agent or, of several, the one with the default name. Fails if it has none, or several
+/// without that name.
 pub(crate) async fn cluster_secret_of(site: &Site, agent: &AgentName) -> Result<Secret, Failure> {
     let found = cluster_secrets_of(site, agent).await?;
     let count = found.len();

@@ -12,7 +12,8 @@ use super::site::Site;
 use crate::failure::{Failure, OrFail as _};
 use crate::output;
 
-/// Returns the pods of the principals, and the addresses of the principals that run outside pods.
+/// Returns the pods of the principals, and the addresses of the principals that run outside pods. Both may be empty. It fails
+/// only if the pods cannot be listed and no principal is found outside pods.
 pub(super) async fn find(site: &Site) -> Result<(PrincipalPods, Vec<Address>), Failure> {
     match tokio::join!(PrincipalPods::list(site), outside_pods::find(site)) {
         // An embedded control plane has no pods.

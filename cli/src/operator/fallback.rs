@@ -11,8 +11,8 @@ use crate::failure::{Failure, OrFail as _, Remedy as _};
 const ROLES: &str = "grant the missing permission, or the roles in docs/examples/operators/roles.yaml";
 
 impl Site {
-    /// Returns the result of a `read` from the API server. If the user may not read that, a principal is asked at `path`
-    /// instead: its role allows more, and it checks the user's permission to see the fleet. `what` begins the error message.
+    /// Returns the result of a `read` from the API server. Only if that is a 403, a principal is asked at `path` instead: its
+    /// role allows more, and it checks the user's permission to see the fleet. `what` begins the error message.
     pub(crate) async fn or_ask<T: DeserializeOwned>(
         &self,
         read: Result<T, kube::Error>,

@@ -40,7 +40,8 @@ impl Part {
     }
 }
 
-/// Options and environment of a deployed principal or agent.
+/// The arguments and environment of a principal or agent, taken from its pod template, from the options that a principal
+/// outside pods has recorded, or from those that the user has given after `--`.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Installation {
     /// The workload, such as `Deployment argocd-agent-principal`, or a description of a principal outside pods. It is `None` if
@@ -152,7 +153,8 @@ impl Installation {
         (name == namespace_variable).then(|| OsString::from(&site.namespace))
     }
 
-    /// Returns the settings of a principal, validated as the process itself would.
+    /// Returns the settings of a principal, validated as the process itself would, but on this host. So this also fails for
+    /// valid options that name a file which exists only in the principal's pod.
     pub(crate) fn principal_settings(&self, site: &Site) -> Result<PrincipalSettings, Problems> {
         Ok(self.load(Part::Principal, site, PrincipalOptions::validate)?.value)
     }
@@ -257,7 +259,8 @@ struct Environment {
 }
 
 impl Environment {
-    /// Resolves the ConfigMaps in the container's `envFrom`, and then its `env`, which overrides them.
+    /// Resolves the ConfigMaps in the container's `envFrom`, and then its `env`, which overrides them. A missing ConfigMap or
+    /// Secret is recorded as a problem, but one that the user may not read is an error.
     async fn read(site: &Site, container: &Container) -> Result<Self, Failure> {
         let failed = format!("cannot read the sources of the pod's variables in {}", site.namespace);
         let mut environment = Self::default();

@@ -40,7 +40,8 @@ pub(crate) async fn issue(
     Ok((token, expires))
 }
 
-/// Warns if a cluster has the agent's name, because the principal would refuse another one.
+/// Warns if the agent registry has a cluster under the agent's name, connected or not, because the principal would refuse
+/// another one. It also warns if the registry cannot be read.
 pub(crate) async fn warn_if_in_use(site: &Site, agent: &AgentName) {
     match agent_registry::read(&site.api(), agent).await.map(|entry| entry.cluster) {
         Ok(None) => {}
@@ -61,7 +62,8 @@ fn end_of_replacement(expires: Timestamp) -> Timestamp {
     Timestamp::from_second(second).unwrap_or(expires)
 }
 
-/// Withdraws the permission to replace the agent's cluster, if [`allow_replacement`] has given it for this token.
+/// Withdraws the permission to replace the agent's cluster, if [`allow_replacement`] has given it for this token. Does nothing
+/// if the user may not read the agent registry.
 pub(crate) async fn forbid_replacement(site: &Site, token: &StoredToken) -> Result<(), Failure> {
     let maps = site.api();
     let agent = &token.agent;

@@ -45,7 +45,7 @@ impl KeyOptions {
         self.kind() == Some(Algorithm::Rsa)
     }
 
-    /// Returns the algorithm that the user has chosen. `--key-size` alone chooses RSA.
+    /// Returns the algorithm that the user has chosen, or `None` if neither option is given. `--key-size` alone chooses RSA.
     fn kind(&self) -> Option<Algorithm> {
         self.key_algorithm.or_else(|| self.key_size.map(|_| Algorithm::Rsa))
     }

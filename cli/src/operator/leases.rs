@@ -8,7 +8,8 @@ use tiphys_core::process::clock;
 use super::site::Site;
 use crate::failure::Failure;
 
-/// Returns a row for the Lease of each principal. If the user may not list Leases, a principal is asked for the rows.
+/// Returns a row for the Lease of each principal, including those that no longer run. A principal without an address for others
+/// has no Lease. If the user may not list Leases, a principal is asked for the rows.
 pub(crate) async fn rows(site: &Site) -> Result<Vec<Principal>, Failure> {
     let leases = site.api::<Lease>().list(&ListParams::default().labels(LABEL)).await;
     let now = clock::now();

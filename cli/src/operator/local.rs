@@ -48,7 +48,8 @@ pub(crate) fn default_path() -> Result<PathBuf, Failure> {
         .remedy("name a file with --config")
 }
 
-/// A reason why a local configuration is invalid.
+/// A reason why a local configuration is invalid: an entry has no name or an empty field, or the default principal has no
+/// entry. Control characters and invalid namespaces are refused only when the file is written.
 #[derive(Debug)]
 enum InvalidEntry {
     NoName { part: Part },
@@ -77,7 +78,7 @@ impl fmt::Display for InvalidEntry {
 }
 
 impl LocalConfig {
-    /// Reads a file. A missing file counts as empty.
+    /// Reads and validates a `ctl.conf`. A missing or blank file counts as an empty configuration.
     pub(crate) fn read(path: &Path) -> Result<Self, Failure> {
         match file::read(path)? {
             Some(text) => Self::parse(path, &text),
@@ -179,7 +180,8 @@ impl LocalConfig {
         self.contexts.principals.get(&self.default_principal).cloned()
     }
 
-    /// Checks the content before it is written.
+    /// Checks the content as `write` does, and writes nothing. Unlike reading, this also refuses control characters and invalid
+    /// namespaces.
     ///
     /// # Errors
     /// Returns a usage error if an entry is invalid.

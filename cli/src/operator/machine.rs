@@ -52,13 +52,14 @@ pub(crate) async fn is_registered(site: &Site, agent: &AgentName, rejoin: bool) 
     Ok(named_secret.is_some())
 }
 
-/// Returns whether the principal remembers a cluster or machine with this name, and would refuse another one.
+/// Returns true if the agent registry has recorded a cluster or machine under this name, so that the principal would refuse
+/// another one. It need not be connected now.
 pub(crate) async fn has_connected(site: &Site, agent: &AgentName) -> Result<bool, Failure> {
     let entry = agent_registry::read(&site.api(), agent).await;
     Ok(entry.or_fail(format!("cannot check whether the name {agent} is in use"))?.cluster.is_some())
 }
 
-/// Whether [`register`] changes the control plane.
+/// Whether [`register`] stores the machine's Secret, or only has the API server check it in a dry run.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Registration {
     /// The API server only checks the labels and the user's permission.

@@ -16,5 +16,6 @@ pub(crate) const JWT: &str = "argocd-agent-jwt";
 pub(crate) const JWT_KEY: &str = "jwt.key";
 /// ConfigMap in which the principal of an embedded control plane records its options.
 pub(crate) const RECORDED_OPTIONS: &str = "tiphys-principal-options";
-/// ConfigMap with the fingerprints of blocked certificates.
+/// The ConfigMap with the blocked certificates. Each key names one certificate or a group, such as all of an agent, and its
+/// value is the reason.
 pub(crate) const BLOCKLIST: &str = "argocd-agent-tls-blocklist";

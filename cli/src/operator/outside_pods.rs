@@ -29,7 +29,8 @@ const RECIPIENT: HeaderName = HeaderName::from_static("tiphys-principal");
 /// port.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The address at which a principal outside pods can be asked.
+/// The address at which operators' commands reach the metrics port, and possibly the web port, of a principal outside pods. It
+/// is not the address for agents.
 pub(super) struct Address {
     pub(super) name: String,
     /// The URL of the principal's metrics port.
@@ -108,7 +109,8 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    /// Records that the principal of this process serves its metrics at `port`. A failure is only logged.
+    /// Records in a ConfigMap that the principal of this process serves its metrics at `port`, with its `options` and its
+    /// account. A failure is only logged, and a timeout is ignored.
     ///
     /// With `is_embedded`, commands look for the port on the host of the control plane's API server, and otherwise on loopback.
     pub(crate) async fn write(
@@ -192,7 +194,8 @@ async fn refuses_connections(address: &Address) -> bool {
     matches!(connected, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
 }
 
-/// Derives the address of an embedded control plane's principal from its recorded options.
+/// Derives the address of an embedded control plane's principal from its recorded options, for an earlier release that has
+/// recorded no address. Returns `None` without such options, or if they turn the metrics port off.
 async fn address_in_options(site: &Site) -> Option<Address> {
     let options = site.api::<ConfigMap>().get_opt(RECORDED_OPTIONS).await.ok()??;
     let port = earlier_releases::metrics_port_in_options(&options.data.unwrap_or_default())?;

@@ -15,7 +15,8 @@ use super::{names, write};
 use crate::failure::Failure;
 use crate::output;
 
-/// The principal's address, of which either part may be unknown. Unknown parts are displayed as `HOST` and `PORT`.
+/// The address at which agents reach the principal, of which host or port may be unknown. Unknown parts are displayed as `HOST`
+/// and `PORT`.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Address {
     host: Option<String>,
@@ -100,7 +101,8 @@ impl Address {
     }
 }
 
-/// Returns the principal's certificate, which agents verify, or `None` if its Secret cannot be read.
+/// Returns the principal's certificate, which agents verify, or `None` if its Secret cannot be read. Unless `settings` name a
+/// Secret, the one with the default name is read.
 async fn certificate(site: &Site, settings: Option<&Settings>) -> Option<Certificate> {
     let name = match settings.map(|settings| &settings.transport) {
         Some(Transport::Tls { identity: Identity::Stored(KeyPair::Secret(name)), .. }) => name,
@@ -140,7 +142,8 @@ fn host_in(certificate: &Certificate, is_in_pod: bool) -> Option<String> {
     Some(widest)
 }
 
-/// From how far a name in a certificate can be reached. The widest reach comes first.
+/// From how far a name in a certificate can be reached. The widest reach comes first: a DNS name with a dot, an IP address, a
+/// bare host name, and loopback.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Reach {
     Domain,
@@ -165,7 +168,7 @@ fn reach(name: &str, is_in_pod: bool) -> Option<Reach> {
     (!is_in_pod || reach < Reach::Machine).then_some(reach)
 }
 
-/// Parses the value of `--server`.
+/// Parses the value of `--server`: HOST:PORT, optionally after `https://`. The port has no default.
 pub(crate) fn principal_address(server: &str) -> Result<HostPort, Failure> {
     let server = server.strip_prefix("https://").map_or(server, |rest| rest.trim_end_matches('/'));
     let address = server.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));

@@ -9,7 +9,7 @@ use super::site::Site;
 use crate::failure::{Failure, OrFail as _};
 use crate::output;
 
-/// A refusal of an agent that a person can lift.
+/// A refusal of an agent that names another cluster or control plane, which a person can approve to let the agent in.
 #[derive(Debug)]
 pub(crate) struct Approvable {
     reason: RefusalReason,

@@ -55,7 +55,8 @@ impl Labels {
         Self { selector }
     }
 
-    /// Validates the selectors and the names of `--agent`, and combines them into a selection.
+    /// Validates the selectors and the names of `--agent`, and combines them into a selection. It does not check that the
+    /// agents exist.
     ///
     /// # Errors
     /// A value is malformed, or is empty, as happens with a shell variable that is not set.
@@ -118,7 +119,7 @@ impl Selection {
         self.names.iter().find(|name| known.iter().all(|known| known != name.as_str()))
     }
 
-    /// Fails if one of the selected names belongs to no agent.
+    /// Fails if one of the names of `--agent` belongs to no agent. If the agents cannot be listed, every name is accepted.
     pub(crate) async fn check_names(&self, site: &Site) -> Result<(), Failure> {
         match self.unknown_name(site).await {
             Some(name) => Err(no_such_agent(name.as_str())),
@@ -151,7 +152,8 @@ pub(crate) fn no_such_agent(name: &str) -> Failure {
     Failure::new(format!("there is no agent {name:?}")).remedy("`tiphys status` lists all agents")
 }
 
-/// Returns the agents whose cluster Secrets match `selector`. If the user may not list Secrets, a principal is asked.
+/// Returns the agents, including machines, whose cluster Secrets match `selector`, or all with such a Secret if it is empty. If
+/// the user may not list Secrets, a principal is asked.
 pub(crate) async fn registered(site: &Site, selector: &str) -> Result<Vec<Summary>, Failure> {
     let found = site.api::<k8s_openapi::api::core::v1::Secret>().list(&selection(selector)).await;
     let found = found.map(|secrets| secrets.iter().map(Summary::new).collect());

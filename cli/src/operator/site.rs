@@ -55,7 +55,8 @@ impl Site {
         Self { client, namespace: namespace.to_owned(), server: server.to_owned(), config: Arc::new(config) }
     }
 
-    /// Returns true if the user may create ConfigMaps, and so write the records that the control plane keeps about the fleet.
+    /// Returns true if RBAC lets the user create ConfigMaps in the namespace, and so write records such as the fleet's log
+    /// without a principal. It is also true if the access review fails.
     pub(crate) async fn may_write(&self) -> bool {
         self.may("create", &ApiResource::erase::<ConfigMap>(&()), &self.namespace).await
     }

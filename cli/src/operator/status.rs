@@ -107,7 +107,8 @@ fn is_wanted(agent: &str, only: &[String]) -> bool {
 struct Report {
     /// A row for each agent that the principal says anything about.
     rows: Vec<Row>,
-    /// The names in the principal's list of agents. A principal of argocd-agent has no such list, and others may refuse it.
+    /// The names in the principal's list of agents, or `None` if it has given none: a principal of argocd-agent has no such
+    /// list, and others may refuse it to the user.
     listed: Option<Vec<String>>,
     /// The number of connected agents at a principal of argocd-agent, which reports no states. It is `None` for other principals.
     connected_without_states: Option<u64>,
@@ -116,13 +117,14 @@ struct Report {
     is_standby: bool,
 }
 
-/// The state of all agents at one moment.
+/// The state at one moment of all agents, or of the selected ones, merged from the reports of the principals that have
+/// answered.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Fleet {
     /// The number of agents that have an open stream to a principal.
     pub(crate) connected: u64,
-    /// The number of resyncs since the principals started.
+    /// The sum of the agents' resyncs that the principals have counted since they started.
     pub(crate) resync_rounds: u64,
     /// The number of resources that those resyncs have repaired.
     pub(crate) resync_repaired: u64,
@@ -145,7 +147,8 @@ pub(crate) struct Row {
     pub(crate) state: String,
     /// Whether the agent has an open stream to a principal.
     connected: bool,
-    /// The address of the principal that the agent is connected to. It is absent if only one principal runs.
+    /// The address of the principal that the agent is connected to. It is `None` if the agent is disconnected, and also if only
+    /// one principal runs.
     pub(crate) principal: Option<String>,
     /// Why the agent cannot use its API server or, on a host without Kubernetes, its runner.
     pub(crate) cluster_problem: Option<String>,
@@ -156,7 +159,7 @@ pub(crate) struct Row {
     connected_seconds: Option<f64>,
     /// The number of changes that the agent has not acknowledged yet.
     outbox: Option<u64>,
-    /// The age of the oldest of those changes.
+    /// The age in seconds of the oldest change that the agent has not acknowledged yet.
     oldest_seconds: Option<f64>,
     /// How long the agent took to acknowledge the last change. The principal reports this for five minutes.
     lag_seconds: Option<f64>,
@@ -165,7 +168,7 @@ pub(crate) struct Row {
     events_sent: Option<u64>,
     events_received: Option<u64>,
     proxy_requests: Option<u64>,
-    /// The time until the agent's certificate expires.
+    /// The seconds until the agent's certificate expires, which are negative if it has expired.
     certificate_seconds: Option<f64>,
 }
 

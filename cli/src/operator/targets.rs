@@ -212,7 +212,8 @@ impl Targets {
         self.agent_context.is_some() || self.agent().is_some() || self.agent_kubeconfig.is_some()
     }
 
-    /// Returns the namespace of an agent that runs on the control plane's own cluster.
+    /// Returns `--agent-namespace`, or else `argocd`. Unlike `agent_cluster`, this ignores the entry of the local configuration
+    /// that `--agent` names.
     pub(crate) fn agent_namespace(&self) -> String {
         self.agent_namespace.clone().unwrap_or_else(|| NAMESPACE.to_owned())
     }

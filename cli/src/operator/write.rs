@@ -25,7 +25,8 @@ pub(crate) struct DryRun {
     pub(crate) dry_run: bool,
 }
 
-/// How to treat an existing Secret.
+/// How a write treats a Secret that exists: it fails, replaces the data, or replaces it but keeps the trusted CAs. Even a
+/// replacement is refused if it would drop an entry with a private key, or change the Secret's type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum IfExists {
     /// Fail, with this remedy.
@@ -102,7 +103,7 @@ pub(crate) async fn check(site: &Site, secrets: Vec<(Secret, IfExists)>) -> Resu
     planned(site, secrets).await.map(drop)
 }
 
-/// Plans the write of each Secret, and tries all plans in a dry run.
+/// Plans the write of each Secret, and tries all plans in a dry run at the API server. Returns the plans, and writes nothing.
 async fn planned(site: &Site, secrets: Vec<(Secret, IfExists)>) -> Result<Vec<Plan>, Failure> {
     let mut plans = Vec::with_capacity(secrets.len());
     for (secret, if_exists) in secrets {

@@ -16,16 +16,18 @@ use crate::output;
 /// The exit code of a command that a signal has interrupted.
 pub(crate) const INTERRUPTED: u8 = 130;
 
-/// Why a command failed.
+/// Why a command has failed, which decides its message and exit code: a refused command line, invalid options, missing setup, a
+/// closed stdout, a bare exit code, or any other error with its remedy.
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// The command line is invalid, or asks for help.
+    /// clap has refused the command line, or the user has asked for help or the version, which exits with 0. The errors of
+    /// `Failure::usage` are not this variant, but `Work`.
     Usage(clap::Error),
     /// Options are invalid. Exit code 2.
     Options(Problems),
     /// Files, Secrets or servers that the options name are missing or invalid. Exit code 1.
     Setup(Problems),
-    /// The reader of stdout has closed the pipe.
+    /// The reader of stdout has closed the pipe. The command exits with 1, and prints no message.
     StdoutClosed,
     /// The command has printed all that it has to say, and only ends with this exit code.
     Exit(u8),
@@ -104,7 +106,8 @@ impl Failure {
         self
     }
 
-    /// Appends to the message which changes were `done` before the failure.
+    /// Appends to the message which changes were `done` before the failure. Only `Work` has such a message; other failures stay
+    /// as they are.
     pub(crate) fn after(mut self, done: &str) -> Self {
         if let Self::Work { what, .. } = &mut self {
             *what = format!("{what} (before that, {done})");
@@ -131,7 +134,8 @@ impl Failure {
         }
     }
 
-    /// Prints the error and returns the exit code.
+    /// Prints the error with its remedy on stderr, and returns the exit code. `StdoutClosed` and `Exit` print nothing, and help
+    /// goes to stdout.
     pub(crate) fn report(self) -> ExitCode {
         let (text, code) = match self {
             Self::Usage(error) => {
@@ -239,7 +243,8 @@ fn is_bad_host_name(error: &(dyn Error + 'static)) -> bool {
     causes(error).any(|cause| matches!(cause.downcast_ref(), Some(pki::Error::BadName { .. })))
 }
 
-/// Returns the remedy for the first cause that any command can have, such as a refusal by the API server or a port in use.
+/// Returns the remedy for the first error in the chain that has a general one, such as a refusal by the API server or a port in
+/// use, or `None` if none has.
 fn remedy_for(error: &(dyn Error + 'static)) -> Option<String> {
     if is_bad_host_name(error) {
         return Some("give DNS names such as principal.example.com, or IP addresses".to_owned());

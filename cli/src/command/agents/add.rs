@@ -113,7 +113,8 @@ pub(super) async fn run(site: &Site, targets: &Targets, options: Add) -> Result<
     output::line(&install.command())
 }
 
-/// Returns the address at which clusters reach the principal, from its certificate and its Service.
+/// Returns the address at which clusters reach the principal, from its certificate and its Service. Fails if they do not show
+/// both host and port. `principal` is `None` if no installation of a principal was found.
 async fn discover_address(site: &Site, principal: Option<&Installation>) -> Result<HostPort, Failure> {
     Address::of_installation(site, principal)
         .await
@@ -146,7 +147,8 @@ async fn check_name(site: &Site, agent: &AgentName) -> Result<(), Failure> {
     own_secret(site, agent).await.map(drop)
 }
 
-/// Creates the namespace for the agent's Applications at the control plane, unless it exists.
+/// Creates the namespace for the agent's Applications at the control plane, unless it exists. With `dry_run`, the API server
+/// only checks the request.
 async fn create_namespace(site: &Site, agent: &AgentName, dry_run: bool) -> Result<(), Failure> {
     let namespaces: Api<Namespace> = Api::all(site.client.clone());
     // An administrator may have created the namespace for a user who lacks the permission to create one.
@@ -170,10 +172,12 @@ async fn create_namespace(site: &Site, agent: &AgentName, dry_run: bool) -> Resu
 struct Install<'a> {
     /// The value of `--chart`. `None` means the published chart of this release, or else the one in a checkout.
     chart: Option<&'a str>,
+    /// The kubeconfig file of the agent's cluster, or `None` to leave the choice to Helm.
     kubeconfig: Option<&'a Path>,
+    /// The kubeconfig context of the agent's cluster, or `None` to leave the choice to Helm.
     context: Option<&'a str>,
     namespace: &'a str,
-    /// The principal's image, which the agent gets, too.
+    /// The principal's image, which the agent gets, too. `None` if that is unknown; the chart's default then applies.
     image: Option<&'a str>,
     server: &'a HostPort,
     mode: Mode,

@@ -19,8 +19,8 @@ enum AddressError {
     Invalid(String),
 }
 
-/// Returns the URL by which Argo CD reaches the agent through the resource proxy. `address` is the proxy's HOST:PORT, or
-/// a full URL, which must name this agent.
+/// Returns the URL by which Argo CD reaches the agent through the resource proxy. `address` is the proxy's HOST:PORT, or a full
+/// `https` URL, which is returned unchanged and must have a port and this agent's name as `agentName`.
 pub(super) fn server_url(address: &str, agent: &AgentName) -> Result<String, Failure> {
     let wrong = |what: String| {
         Failure::usage(format!("--resource-proxy-server {address:?} {what}"))

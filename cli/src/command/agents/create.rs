@@ -73,8 +73,9 @@ pub(super) async fn create(site: &Site, options: Create) -> Result<(), Failure> 
     write::all(site, vec![(secret, IfExists::Refuse(IF_EXISTS))], dry_run).await
 }
 
-/// Returns the address at which Argo CD reaches the resource proxy according to the principal's options, or `None` if
-/// those cannot be read.
+/// Returns the address at which Argo CD reaches the resource proxy: the principal's `--resource-proxy-address`, or for an
+/// embedded control plane without that option, the proxy's port on the API server's host. Returns `None` if the principal is
+/// not found, its options do not validate here, or an embedded one has no proxy.
 async fn configured_proxy_address(site: &Site) -> Option<String> {
     let principal = Installation::find(site, Part::Principal).await.ok()??;
     let loaded = principal.load(Part::Principal, site, PrincipalOptions::validate).ok()?;

@@ -153,7 +153,9 @@ async fn check_login(site: &Site, agent: &AgentName) -> Result<(), Failure> {
     }
 }
 
-/// Fails if a pause has put sync windows on the agent's cluster. No resume could remove them after the agent is deleted.
+/// Fails if a pause with sync windows applies to the agent, according to the fleet's log or to the agent's own report. No
+/// resume could remove the windows from its cluster after the agent is deleted. Pauses that were set at the agent itself do not
+/// count.
 async fn check_pauses(site: &Site, agent: &AgentName, secrets: &[Secret]) -> Result<(), Failure> {
     let log = pause_log::list(&site.api()).await.or_fail("cannot read the fleet's log")?;
     let log = pause::relevant(&log, clock::now());

@@ -14,7 +14,8 @@ use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::{Site, agent_states, leases};
 use crate::output;
 
-/// How long the agent may take to arrive. The other principals refuse it for the same time.
+/// How long `agent move` waits for the agent to connect to the chosen principal. The other principals refuse it for the same
+/// time.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time between two checks where the agent is connected.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -21,7 +21,8 @@ use crate::operator::standby::check_role;
 use crate::operator::{DryRun, Site, Targets, machine, names, write};
 use crate::output::{self, Format, Table};
 
-/// The longest lifetime of a token. It is limited because anyone who has the token can get a certificate with it.
+/// The highest `--ttl` that a join token may be given. It is limited because anyone who has the token can get a certificate
+/// with it.
 const MAX_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Manage the tokens with which clusters join
@@ -130,7 +131,7 @@ struct CreatedToken {
     join: Option<String>,
 }
 
-/// A row of `agent token list`: a token with which no cluster has joined yet.
+/// A row of `agent token list`: a token with which no cluster or machine has joined yet. It may have expired.
 #[derive(Debug, Serialize)]
 struct UnusedToken {
     id: String,
@@ -319,7 +320,7 @@ pub(super) async fn delete(site: &Site, ids: &[String], dry_run: DryRun) -> Resu
     Ok(())
 }
 
-/// Returns the IDs of an agent's unused tokens.
+/// Returns the IDs of an agent's unused join tokens, including expired ones.
 pub(super) async fn ids_of(site: &Site, agent: &AgentName) -> Result<Vec<String>, Failure> {
     let found = token_secrets(&site.api()).await?;
     Ok(found

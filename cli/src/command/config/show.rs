@@ -76,7 +76,8 @@ impl Show {
     }
 }
 
-/// Describes where an option's value comes from. For an environment variable, that is the ConfigMap or Secret that sets it.
+/// Describes where an option's value comes from. For an environment variable, that is the ConfigMap, Secret or pod template
+/// that sets it. A variable that the workload lacks can only be the namespace, which this command has filled in.
 fn origin(found: &Installation, origin: &Origin) -> String {
     match origin {
         Origin::Environment(name) => match found.environment.get(name) {

@@ -60,7 +60,8 @@ async fn find_original(site: &Site, held: &HeldDeletion) -> Result<Option<Object
     Ok(found.filter(|original| original.origin_uid() == held.uid && original.is_deleting()))
 }
 
-/// Returns the originals of the selected deletions that can be cancelled: Applications that are still being deleted.
+/// Returns the originals of the selected deletions that can be cancelled: Applications at the control plane that are still
+/// being deleted. Other kinds, copies from autonomous agents, and copies whose original is merely missing are skipped.
 async fn find_originals(site: &Site, selected: &[&HeldDeletion]) -> Result<Vec<Object>, Failure> {
     let candidates = selected
         .iter()
@@ -166,8 +167,8 @@ fn has_owner(application: &Object) -> bool {
     application.metadata.owner_references.as_ref().is_some_and(|owners| !owners.is_empty())
 }
 
-/// Saves the Applications in a file in the current directory, and returns its path. Between its removal and its creation,
-/// an Application exists only in this file.
+/// Saves the Applications in a file in the current directory, in the form in which they are created again, and returns its
+/// path. Between its removal and its creation, an Application exists only in this file.
 fn write_backup(deleting: &[Object]) -> Result<PathBuf, Failure> {
     let path = PathBuf::from(clock::now().strftime("cancelled-deletions-%Y%m%dT%H%M%S.json").to_string());
     let items: Vec<Object> = deleting.iter().map(manifest).collect();

@@ -11,7 +11,8 @@ use crate::daemon::embedded::API_CA;
 use crate::operator::names::RECORDED_OPTIONS as OPTIONS;
 use crate::operator::outside_pods::LABEL as ADDRESS;
 
-/// The order in which objects are created at the target.
+/// A group of kinds. The groups are created at the target in this order: CRDs, namespaces, the kinds of Argo CD and Tiphys, and
+/// all others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Stage {
     Crd,

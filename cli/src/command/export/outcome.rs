@@ -3,7 +3,8 @@
 use kube::api::DynamicObject;
 use tiphys_kube::private_key::is_private_key;
 
-/// The effect that applying an object has on the target cluster.
+/// The effect that applying an object would have on the target cluster, as a dry run predicts it: the object is new, stays the
+/// same, or is changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Outcome {
     /// The object does not exist yet.
@@ -17,7 +18,8 @@ pub(super) enum Outcome {
     },
 }
 
-/// Compares the `existing` object with the object that a dry run has returned as `applied`.
+/// Predicts the effect of applying an object, by comparing the `existing` one, which is `None` if the target lacks it, with the
+/// one that a dry run has returned as `applied`.
 pub(super) fn compare(existing: Option<&DynamicObject>, applied: &DynamicObject) -> Outcome {
     let Some(existing) = existing else { return Outcome::New };
     if content(existing) == content(applied) {

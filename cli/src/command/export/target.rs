@@ -34,7 +34,8 @@ pub(super) struct Target {
 struct Item<'a> {
     kind: &'a ExportedKind,
     object: &'a DynamicObject,
-    /// True if the export itself creates the object's CRD or namespace.
+    /// True if the export contains the object's CRD or namespace, whether or not the target has that already. A 404 in the
+    /// first dry run then only postpones the object.
     depends_on_export: bool,
     verdict: Verdict,
 }
@@ -46,13 +47,14 @@ enum Prerequisites {
     Applied,
 }
 
-/// The result of an object's dry run.
+/// The result of an object's dry run: its effect is known, it has to wait for its CRD or namespace, or it has failed.
 enum Verdict {
-    /// The dry run has succeeded. The fields are its predicted effect, and the resource version of the existing object.
+    /// The dry run has succeeded. The fields are its predicted effect, and the resource version of the existing object, which
+    /// is `None` for a new one.
     Known(Outcome, Option<String>),
-    /// The object's CRD or namespace does not exist yet, so the dry run must wait for it.
+    /// The dry run is still to be made: none was tried yet, or it has to wait for the object's CRD or namespace.
     Later,
-    /// The cluster rejected the object.
+    /// Reading the existing object or the dry run has failed, because the cluster has rejected it or could not be reached.
     Refused(kube::Error),
 }
 
@@ -82,7 +84,8 @@ impl Item<'_> {
         }
     }
 
-    /// Predicts the effect of applying the object with a dry run.
+    /// Predicts the effect of applying the object with a server-side dry run. While the `prerequisites` are pending, a missing
+    /// CRD or namespace that the export contains gives `Verdict::Later`; any other error gives `Verdict::Refused`.
     async fn dry_run(&self, target: &Target, prerequisites: Prerequisites) -> Verdict {
         let api = self.api(target);
         let existing = match api.get(self.name()).await {

@@ -14,9 +14,10 @@ use crate::failure::Failure;
 /// The settings in which kubectl's connection to the resource proxy differs from Argo CD's.
 #[derive(Debug, Default)]
 pub(super) struct Overrides {
-    /// URL of the resource proxy.
+    /// The URL of the resource proxy, or `None` for the one in the cluster Secret.
     pub(super) server: Option<String>,
-    /// Host name in the proxy's certificate.
+    /// The host name that kubectl expects in the proxy's certificate, or `None` for the cluster Secret's `serverName`, if it
+    /// has one.
     pub(super) tls_server_name: Option<String>,
 }
 
@@ -41,7 +42,9 @@ struct KubeconfigEntry {
 }
 
 impl Context {
-    /// Translates the URL and the credentials in the agent's cluster Secret into their form for kubectl.
+    /// Translates the URL and the credentials in the agent's cluster Secret into their form for kubectl. The URL loses its
+    /// query, and gets the path `/agents/NAME` if the credentials do not name the agent. Fails if the Secret has no usable
+    /// credentials.
     pub(super) fn read(agent: &AgentName, secret: &Secret, overrides: Overrides) -> Result<Self, Problems> {
         let secret_name = secret.metadata.name.as_deref().unwrap_or_default();
         let problem = |what: &str| {

@@ -56,8 +56,8 @@ pub(super) struct Options {
     ssh: Vec<String>,
 }
 
-/// Copies both binaries to the remote machine over ssh, registers it at the control plane, and lets `machine setup` install
-/// them there.
+/// Copies both binaries to the remote machine over ssh, registers it at the control plane, with a join token if it needs one,
+/// and lets `machine setup` install and start them there. If that last step fails, the machine stays registered.
 pub(super) async fn run(options: Options, targets: &Targets) -> Result<(), Failure> {
     // Mistakes on the command line are reported before anything is copied.
     parse_labels(&options.label)?;
@@ -222,7 +222,8 @@ fn choose_name(options: &Options, facts: &Facts) -> Result<AgentName, Failure> {
         .remedy("give --name")
 }
 
-/// Returns true if the machine has to join with a new token to become the agent `name`.
+/// Returns true if the machine has to join with a new token to become the agent `name`: it has not joined yet, or `--rejoin` is
+/// given. A machine whose certificate is in files of its own never needs one.
 ///
 /// # Errors
 /// Without `--rejoin`: the machine has joined under another name or at another control plane, or another machine has

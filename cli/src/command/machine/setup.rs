@@ -47,7 +47,7 @@ pub(super) struct Facts {
 /// The values that `machine install` sends for the machine's `agent.yaml`. Without a URL, the file stays as it is.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Plan {
-    /// The principal's URL.
+    /// The principal's URL, or `None` if the machine needs no token and `--server` is not given.
     pub(super) url: Option<String>,
     /// A new join token, or `None` if the machine need not join.
     pub(super) token: Option<String>,
@@ -95,8 +95,8 @@ pub(super) fn run() -> Result<(), Failure> {
     operator::run(report(config, plan.token.is_some()))
 }
 
-/// Creates the accounts, saves the configuration, moves the programs into place, and starts the systemd units. Each step
-/// can be repeated. `is_changed` is true if `file` has new values.
+/// Creates the accounts, saves the configuration, moves the programs into place, and enables and restarts the systemd units.
+/// Each step can be repeated. `is_changed` is true if `file` has new values; without them, a missing file is not created.
 fn install(file: &ConfigFile, is_changed: bool) -> Result<(), Failure> {
     for folder in ["/etc/sysusers.d", "/etc/tiphys/commands", "/usr/local/bin"] {
         DirBuilder::new()

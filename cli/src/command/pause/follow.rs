@@ -59,8 +59,9 @@ impl AgentRow {
         self.is_selected(command) && (self.state == AgentState::Pausing || (is_disconnected && !ignore_away))
     }
 
-    /// Returns true if the agent still reports a pause from the fleet's log that `resume` ends, provided that it selects the
-    /// agent. Pauses that were set at the agent itself, with version 0, do not count.
+    /// Returns true if the agent still reports a pause from the fleet's log that `resume` would end, so that its report may be
+    /// outdated. Whether the resume selects this agent is not checked. Pauses that were set at the agent itself, with version
+    /// 0, do not count.
     fn may_be_resumed(&self, resume: &Record) -> bool {
         self.details.agent_pauses.iter().any(|pause| pause.version > 0 && resume.is_end_of(pause))
     }
@@ -94,7 +95,8 @@ pub(super) async fn follow(site: &Site, pause: &Record) -> Result<(), Failure> {
     }
 }
 
-/// Names the agents that are still paused after a resume. Unknown states are no failure, because the command is stored.
+/// Waits up to `FOLLOW_TIMEOUT` for a principal to read the resume, and then names the agents that still have any pause.
+/// Unknown states are no failure, because the command is stored.
 pub(super) async fn say_paused(site: &Site, resume: &Record) {
     let agents = match tokio::time::timeout(FOLLOW_TIMEOUT, agents_after(site, resume)).await {
         Ok(Ok(agents)) => agents,
@@ -111,7 +113,8 @@ pub(super) async fn say_paused(site: &Site, resume: &Record) {
     }
 }
 
-/// Returns the states of all agents once a principal has read `resume`.
+/// Returns the states of all agents once a principal has read `resume`, for which this waits without a timeout. While agents
+/// still report a pause that the resume ends, it asks again for up to `PEER_REPORT_DELAY`.
 async fn agents_after(site: &Site, resume: &Record) -> Result<Vec<AgentRow>, Failure> {
     let principal = ApiClient::of_principals(site).await?;
     while !has_read(&principal, resume.version).await? {
@@ -209,8 +212,8 @@ struct Progress {
     awaited: String,
 }
 
-/// Asks for the states of the `selected` agents until they follow all `commands` or the timeout has passed, and prints
-/// their states now and then.
+/// Asks for the states of the `selected` agents until they have applied all `commands`, and prints their states now and then.
+/// The end of the timeout is no error here: the result's `awaited` is then not empty. A failed request is an error at once.
 async fn poll_agents(
     site: &Site,
     commands: &[Record],

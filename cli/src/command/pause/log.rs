@@ -36,7 +36,8 @@ pub(super) fn in_force(log: &[Record]) -> Vec<Record> {
     pause::in_force(&relevant(log, now), now)
 }
 
-/// Checks a command and adds it to the log, through a principal if the user may not write ConfigMaps.
+/// Checks a command, adds it to the fleet's log, and returns the stored record. A principal does both if the user may not
+/// create ConfigMaps. This does not wait for any agent to apply the command.
 pub(super) async fn issue(site: &Site, command: Command, request: Request) -> Result<Record, Failure> {
     if !site.may_write().await {
         let name = match command {
@@ -50,8 +51,8 @@ pub(super) async fn issue(site: &Site, command: Command, request: Request) -> Re
     append(site, record, position).await
 }
 
-/// Asks a principal to add the command `name` to the log, and returns the stored record. The principal checks the user's
-/// permission for that command.
+/// Asks a principal to add a command to the log, and returns the stored record. `name` is the command's verb, such as `pause`
+/// or `undo`, and not the name of a pause. The principal checks the user's permission for that verb.
 pub(super) async fn ask_principal(site: &Site, name: &str, mut request: Request) -> Result<Record, Failure> {
     request.updated_by = site.user().await;
     let parameters = query_parameters(request)?;
@@ -73,7 +74,9 @@ fn query_parameters(request: Request) -> Result<Vec<(String, String)>, Failure> 
     Ok(changed.map(|(key, value)| (key.clone(), output::plain(value))).collect())
 }
 
-/// Checks a command against the control plane and its log, and returns the record that it would add.
+/// Checks a command, and returns the record that it would add to the log; nothing is written. Besides an invalid request, it
+/// refuses a namespace without a principal, a standby whose other site is active, and a selector that should match an agent and
+/// does not.
 pub(super) async fn check(site: &Site, command: Command, request: Request) -> Result<Record, Failure> {
     check_principal(site).await?;
     check_role(site).await?;
@@ -148,7 +151,8 @@ async fn check_selector(site: &Site, selector: &str) -> Result<(), Failure> {
     ))
 }
 
-/// Writes `record` to the log in the user's name, and returns it as it was stored.
+/// Writes `record` to the log in the user's name, and returns it with the version that it has got. If another command has taken
+/// the next version, this fails with `Position::Next`, and uses a later one with `Position::End`. No principal is asked.
 pub(super) async fn append(site: &Site, mut record: Record, position: Position) -> Result<Record, Failure> {
     let user = site.user().await;
     record.updated_by =

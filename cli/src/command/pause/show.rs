@@ -14,7 +14,7 @@ use crate::operator::agent_states::{AgentRow, agents_if_known, state_word, unrea
 use crate::operator::selection::Selected;
 use crate::output::{self, Format, Table};
 
-/// The version of a pause that was set at the agent itself, and not in the fleet's log.
+/// The number that stands in for the version of a pause that was set at the agent itself, and so has none in the fleet's log.
 const LOCAL: u64 = 0;
 
 /// Prints the pauses in force, the schedules, the exempt Applications, and the states of the `selected` agents. JSON and YAML
@@ -64,7 +64,8 @@ pub(super) async fn print_status(site: &Site, format: Format, selected: &Selecte
     Ok(())
 }
 
-/// Returns the sentence for a log without a pause in force. Agents may still be paused by themselves.
+/// Returns the sentence for a log without a pause in force. It says only that no pause is fleet-wide if one of the `agents` has
+/// a pause all the same, such as one of its own.
 fn no_pause_message(agents: &[AgentRow], selected: &Selected) -> &'static str {
     if agents.iter().any(|agent| !agent.pauses.is_empty()) {
         "there is no fleet-wide pause"

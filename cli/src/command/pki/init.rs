@@ -66,7 +66,8 @@ fn ca_secret(ca: Option<&Ca>) -> Secret {
     secret(names::CA, TLS, [("tls.crt", certificate), ("tls.key", key)])
 }
 
-/// Creates only the CA. With `--force`, it replaces an existing one.
+/// Creates only the CA, and fails if one exists. With `--force`, it replaces that CA and its key, but keeps the certificates in
+/// the Secret's `ca.crt` trusted, if it has that entry.
 async fn create_ca(site: &Site, options: &Init) -> Result<(), Failure> {
     let refuse = "give --force to replace it; certificates that it signed become invalid, unless ca.crt has the old CA";
     let if_exists = if options.force { IfExists::Extend } else { IfExists::Refuse(refuse) };
@@ -145,7 +146,8 @@ async fn create_missing(site: &Site, options: &Init, hosts: &[String]) -> Result
     write::all(site, secrets.into_iter().map(|secret| (secret, if_exists)).collect(), options.dry_run).await
 }
 
-/// Issues a certificate for each server, and returns their Secrets. The lifetime is cut to the days that the CA has left.
+/// Issues a certificate for each server, and returns their Secrets without storing them. The lifetime is `LEAF_DAYS`, or the
+/// days that the CA has left if those are fewer.
 fn server_secrets(ca: &Ca, servers: &[TlsServer], key: &KeyOptions) -> Result<Vec<Secret>, Failure> {
     let days_left = ca.certificate().not_after.duration_since(clock::now()).as_hours() / 24;
     let days = u32::try_from(days_left).unwrap_or(0).clamp(1, LEAF_DAYS);

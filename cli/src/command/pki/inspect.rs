@@ -39,7 +39,7 @@ struct Report {
     /// The readable certificates, by their keys in [`CERTIFICATES`].
     #[serde(flatten)]
     certificates: BTreeMap<&'static str, Summary>,
-    /// Certificates that cannot be read, with the reason.
+    /// The reason for each certificate whose Secret exists but cannot be parsed. A missing Secret is in neither map.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     unreadable: BTreeMap<&'static str, String>,
 }

@@ -83,7 +83,8 @@ impl Common {
         if self.upsert { IfExists::Replace } else { IfExists::Refuse("give --upsert to replace it") }
     }
 
-    /// Issues a server's certificate and stores it at the control plane.
+    /// Issues a server's certificate for `hosts` with the control plane's CA, and stores it there with its new key. An existing
+    /// Secret is replaced only with `--upsert`.
     async fn issue_for_server(
         &self,
         targets: &Targets,

@@ -112,7 +112,8 @@ pub(super) fn text(report: &Report, now: Timestamp) -> String {
     lines.iter().map(|line| visible(line)).collect::<Vec<_>>().join("\n")
 }
 
-/// Returns a line for each wave, each followed by the reasons that its clusters give for their votes, the worst first.
+/// Returns a line for each wave, each followed by the reasons that at most `MAX_REASONS` of its clusters give for their votes,
+/// the worst first.
 fn wave_lines(waves: &[Wave]) -> Vec<String> {
     let name = |wave: &Wave| if wave.name.is_empty() { "(no wave)".to_owned() } else { wave.name.clone() };
     let width = waves.iter().map(|wave| name(wave).len()).max().unwrap_or_default();
@@ -134,7 +135,8 @@ fn wave_lines(waves: &[Wave]) -> Vec<String> {
     lines
 }
 
-/// Describes a wave in one line: its votes, or its clusters if none has voted, followed by its approvals.
+/// Describes a wave in one line: the votes of its clusters, followed by its approvals. If no cluster was asked to vote, an open
+/// wave says that it waits for one, and any other wave describes its clusters.
 fn summary(wave: &Wave) -> String {
     let yes = wave.count(Vote::Yes);
     let wait = wave.count(Vote::Wait);

@@ -7,7 +7,8 @@ use crate::output::TerminalSize;
 /// cursor's line.
 const OTHER_LINES: usize = 5;
 
-/// Renders as many agents as fit the terminal, the worst first. `trouble` is the error of the last refresh.
+/// Renders as many agents as fit the terminal, the worst first. `trouble` says why the state is incomplete or outdated, as when
+/// a principal does not answer, and is `None` if it is neither.
 pub(super) fn frame(fleet: &Fleet, trouble: Option<&str>, terminal: TerminalSize, colours: bool) -> String {
     let rows = terminal.rows.saturating_sub(OTHER_LINES).max(1);
     let shown: Vec<Row> = fleet.worst_first().into_iter().take(rows).collect();

@@ -9,14 +9,15 @@ use super::check::Check;
 use super::finding::Findings;
 use super::snapshot::Facts;
 
-/// The side on which Argo CD renders the manifests of a cluster.
+/// The side on which Argo CD renders the manifests of a cluster: the cluster itself or, for one without Git access, the control
+/// plane.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Renderer {
     Cluster,
     ControlPlane,
 }
 
-/// The work of Argo CD that a setting affects.
+/// The work of Argo CD that a key of `argocd-cm` affects, deploying or rendering. It decides on which side the key is read.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Effect {
     /// The setting affects comparing and deploying, which the cluster's own controller always does.
@@ -43,8 +44,9 @@ fn effect_of(key: &str) -> Option<Effect> {
     COMPARED.into_iter().find(|(entry, _)| is_match(entry)).map(|(_, effect)| effect)
 }
 
-/// Returns the keys with one of the `effects` that are set on the `unread` side, and that have another value or none on
-/// the side whose settings are `read`. Returns no keys if the ConfigMaps of a side are unknown.
+/// Returns the keys of `argocd-cm` that are set in vain: they have one of the `effects` and a value on the side `unread`, while
+/// the side whose Argo CD uses them, `read`, has another value or none. Returns no keys if the ConfigMaps of a side are
+/// unknown.
 fn ineffective_keys<'a>(unread: &'a Facts, read: &Facts, effects: &[Effect]) -> Vec<&'a str> {
     if read.config_maps.is_none() {
         return Vec::new();
@@ -59,7 +61,8 @@ fn ineffective_keys<'a>(unread: &'a Facts, read: &Facts, effects: &[Effect]) -> 
     keys
 }
 
-/// Reports settings of the control plane that have no effect, because the cluster's Argo CD reads only its own.
+/// Warns of keys in the control plane's `argocd-cm` for which the agent's cluster has another value or none, because its Argo
+/// CD reads only its own. Keys for rendering do not count if the control plane is the `renderer`.
 pub(super) fn check_control_plane_settings(findings: &mut Findings<'_>, control: &Facts, renderer: Renderer) {
     let read_on_cluster: &[Effect] = match renderer {
         Renderer::Cluster => &[Effect::Deploying, Effect::Rendering],

@@ -24,7 +24,8 @@ struct Certificates<'a> {
     proxy: Option<&'a [u8]>,
 }
 
-/// Checks each cluster Secret, and that no agent has more than one. `ca` is the control plane's CA in PEM.
+/// Checks the cluster Secrets of agents, and that no agent has more than one. Clusters without an agent are skipped. `ca` is
+/// the control plane's CA in PEM; with `None`, the issuer of Argo CD's client certificates is not checked.
 pub(super) fn check(findings: &mut Findings<'_>, control: &ControlPlane, ca: Option<&[u8]>) {
     let proxy = control.options.proxy_tls.as_ref();
     let proxy = proxy.and_then(|name| control.facts.secret_entry(name, &["tls.crt"]));
@@ -78,7 +79,8 @@ fn check_agent_label<'a>(
     }
 }
 
-/// Checks the labels, the annotation and the content of an agent's cluster Secret.
+/// Checks the labels, the annotation and the content of an agent's cluster Secret. If Argo CD reaches the cluster directly,
+/// that is only a warning, and URL and credentials are not checked.
 fn check_secret(
     findings: &mut Findings<'_>,
     name: &str,

@@ -59,8 +59,8 @@ pub(super) fn check(control: &ControlPlane, now: Timestamp) -> Vec<Finding> {
     findings.all
 }
 
-/// Runs the checks that both sides share: options, namespace, workload, CRDs, pods, permissions and clock. `part` is
-/// `principal` or `agent`.
+/// Runs the checks that both sides share: options, namespace, workload, CRDs, pods, permissions and clock. It also warns of
+/// each thing that could not be read, and ends early if the namespace does not exist. `part` is `principal` or `agent`.
 pub(super) fn check_installation(findings: &mut Findings<'_>, part: &str) {
     let facts = findings.facts;
     let namespace = &facts.namespace;
@@ -100,7 +100,8 @@ pub(super) fn check_installation(findings: &mut Findings<'_>, part: &str) {
     check_clock(findings);
 }
 
-/// Reports the pods of Tiphys and Argo CD that do not run, or that the API server refuses to create.
+/// Reports the pods of Tiphys and Argo CD that do not run, or that the API server refuses to create. A pod that is still
+/// starting is a warning, and all others are errors.
 fn check_pods(findings: &mut Findings<'_>) {
     let facts = findings.facts;
     for pod in &facts.stuck_pods {
@@ -174,8 +175,8 @@ fn check_secrets(findings: &mut Findings<'_>, control: &ControlPlane) -> Option<
     ca
 }
 
-/// Checks the Secret `name` with the certificate and key of the server `owner`: the certificate must have host names, and
-/// be signed by `ca`. Returns the certificate if it can be read.
+/// Checks the Secret `name` with the certificate and key of the server `owner`: the certificate must have host names, and be
+/// signed by `ca` unless that is `None`. Returns the certificate if it can be read, even if it has problems.
 fn check_server_secret(
     findings: &mut Findings<'_>,
     name: &str,
@@ -211,7 +212,8 @@ fn check_blocklist(findings: &mut Findings<'_>) {
     }
 }
 
-/// Checks that the control plane runs the right components of Argo CD, and that Argo CD uses the Redis proxy.
+/// Warns if the control plane runs Argo CD's application controller, or has Argo CD without its server or repo-server. If the
+/// principal's Redis proxy is on, it also warns unless Argo CD uses it.
 fn check_argo_cd(findings: &mut Findings<'_>, control: &ControlPlane) {
     let facts = &control.facts;
     let namespace = &facts.namespace;
@@ -244,7 +246,8 @@ fn check_argo_cd(findings: &mut Findings<'_>, control: &ControlPlane) {
     }
 }
 
-/// Finds settings that keep an agent's resources from being synchronised or shown.
+/// Checks for each registered agent that it gets an AppProject and, unless agents are mapped by destination, that its namespace
+/// exists, is served by the principal, and is shown by Argo CD.
 fn check_agents(findings: &mut Findings<'_>, control: &ControlPlane) {
     let mapping = control.mapping();
     let projects = control.facts.projects.as_deref().unwrap_or_default();
@@ -259,8 +262,8 @@ fn check_agents(findings: &mut Findings<'_>, control: &ControlPlane) {
     }
 }
 
-/// Checks that the namespace of the agent `name` exists, that the principal serves it, and that it matches one of the
-/// namespaces that are `shown` by Argo CD's server.
+/// Checks that the namespace of the agent `name` exists, unless the principal creates namespaces, and that the principal serves
+/// it. It also warns unless one of the patterns `shown`, from Argo CD's `application.namespaces`, matches it.
 fn check_agent_namespace(
     findings: &mut Findings<'_>,
     control: &ControlPlane,
@@ -291,8 +294,8 @@ fn check_agent_namespace(
     }
 }
 
-/// Reports an agent that gets none of the AppProjects, and says whether their `destinations` or their `sourceNamespaces`
-/// leave it out.
+/// Reports an agent that gets none of the AppProjects: as a warning if none has it among its `destinations`, and as an error if
+/// only their `sourceNamespaces` leave it out. Nothing is reported if `projects` is empty.
 fn check_agent_projects(
     findings: &mut Findings<'_>,
     mapping: &Mapping,
@@ -391,7 +394,8 @@ impl Affected {
     }
 }
 
-/// The problems that the destinations of the control plane's Applications have.
+/// The control plane's Applications whose destination is a problem: no agent gets them, they name another cluster than the one
+/// that deploys them, or the control plane's own application controller would handle them, too.
 #[derive(Default)]
 struct DestinationProblems {
     /// The Applications that are sent to no agent, by the reason for that.
@@ -479,7 +483,8 @@ fn check_destinations(findings: &mut Findings<'_>, control: &ControlPlane) {
     }
 }
 
-/// Finds repository Secrets that no agent gets, because they name no AppProject.
+/// Warns of repository Secrets that no agent gets, because they name no AppProject, unless they are labelled to be ignored.
+/// Nothing is reported with `--sync-unscoped-repositories`, or if the control plane renders the manifests of all agents.
 fn check_repositories(findings: &mut Findings<'_>, control: &ControlPlane) {
     // Such Secrets are no problem if the principal syncs them anyway, or if its own repo-server renders for all agents.
     let agents = control.agents();

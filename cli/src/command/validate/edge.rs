@@ -67,7 +67,8 @@ pub(super) fn check(edge: &Edge, control: &ControlPlane, now: Timestamp) -> Vec<
     findings.all
 }
 
-/// Checks that the agent's cluster runs Argo CD's application controller, and not its server.
+/// Reports an error if the agent's cluster does not run Argo CD's application controller, and a warning if it runs Argo CD's
+/// server. Nothing is reported if the workloads could not be listed.
 fn check_components(findings: &mut Findings<'_>) {
     let namespace = &findings.facts.namespace;
     // The components are unknown if the workloads could not be read.
@@ -89,7 +90,7 @@ fn check_components(findings: &mut Findings<'_>) {
     }
 }
 
-/// Checks that agent and principal agree on `--destination-based-mapping`.
+/// Checks that agent and principal agree on `--destination-based-mapping`, unless the principal's value is unknown.
 fn check_mapping(findings: &mut Findings<'_>, options: &Settings, control: &ControlPlane) {
     // If the principal's mapping is unknown, the control plane's findings say why.
     if !control.options.is_mapping_known {
@@ -149,7 +150,8 @@ fn check_secrets(
     certificate
 }
 
-/// Checks that the control plane has a cluster Secret for the agent `name`, and a namespace if it needs one.
+/// Warns if the control plane has no cluster Secret for the agent `name`. A missing namespace there is an error, unless the
+/// principal maps by destination or creates namespaces.
 fn check_registration(findings: &mut Findings<'_>, name: &AgentName, control: &ControlPlane) {
     if control.facts.secrets.is_some() && !control.agents().contains(name) {
         let what = format!("Argo CD at the control plane has no cluster Secret for agent {name}");

@@ -111,8 +111,9 @@ pub(super) async fn edge(site: &Site, own: &OwnOptions, dial: Option<&BusOptions
     Ok(Edge { facts, options: Some(options), unreachable })
 }
 
-/// Finds the workload of the principal or agent, unless the user has given its options after `--`. Returns the
-/// installation, and its settings if `validate` accepts its options. Otherwise the reason is recorded in `facts`.
+/// Finds the workload of the principal or agent, unless the user has given its options after `--`. Returns the installation,
+/// which is empty if none is found, and its settings if `validate` accepts its options. Missing workloads and refused options
+/// are no error here, and are recorded in `facts`.
 async fn installation<T: clap::Args, S>(
     site: &Site,
     part: Part,
@@ -192,7 +193,9 @@ async fn missing_account(site: &Site, found: &Installation, unseen: &mut Vec<Pro
     }
 }
 
-/// Reads the objects that the checks of both sides need, from the site's namespace and its cluster.
+/// Reads the objects that the checks of both sides need, from the site's namespace and its cluster. A list that the API server
+/// refuses is noted in `unseen`, and is then `None` for a built-in kind, but empty for Applications and AppProjects. For those
+/// two, `None` means that their CRD is missing.
 async fn facts(site: &Site) -> Result<Facts, Failure> {
     let Site { client, namespace, .. } = site;
     let mut unseen = Vec::new();
@@ -278,7 +281,8 @@ async fn components(
     Ok(Some(deployments.chain(sets).collect()))
 }
 
-/// Lists a built-in kind in the site's namespace, or returns `None` if the user may not do that.
+/// Lists a built-in kind in the site's namespace. If the API server refuses that, as for a missing permission, this notes it in
+/// `unseen` and returns `None`.
 async fn list_in_namespace<K>(
     site: &Site,
     plural: &str,
@@ -290,16 +294,17 @@ where
     list_built_in(&format!("the {plural} of namespace {}", site.namespace), &site.api(), unseen).await
 }
 
-/// The API server's answer to a request for a list.
+/// The API server's answer to a request for a list: the objects that could be parsed, an unknown kind, or a refusal.
 enum Listed<K> {
     Objects(Vec<K>),
     /// The API server does not know the kind.
     UnknownKind,
-    /// The API server has refused the request, usually because the user lacks the permission.
+    /// The API server has answered with an error other than 401 and 404, usually because the user lacks the permission.
     Refused,
 }
 
-/// Lists a built-in kind, or returns `None` if the user may not do that. A kind that the API server lacks has no objects.
+/// Lists a built-in kind. If the API server refuses that, as for a missing permission, this notes it in `unseen` and returns
+/// `None`. A kind that the API server lacks, as an embedded one may, gives an empty list.
 async fn list_built_in<K: Resource + Clone + DeserializeOwned>(
     what: &str,
     api: &Api<K>,
@@ -312,7 +317,8 @@ async fn list_built_in<K: Resource + Clone + DeserializeOwned>(
     })
 }
 
-/// Lists a kind of Argo CD, or returns `None` if its CRD is missing. If the user may not list it, the list is empty.
+/// Lists a kind of Argo CD, or returns `None` if its CRD is missing. Unlike for a built-in kind, a refusal such as a missing
+/// permission gives an empty list, and a note in `unseen`.
 async fn list_custom(
     what: &str,
     api: &Api<Object>,
@@ -375,7 +381,8 @@ fn component(kind: &str, workload: &Object) -> Option<(String, String)> {
     Some((component.clone(), format!("{kind}/{}", workload.metadata.name.as_deref().unwrap_or_default())))
 }
 
-/// Returns the API server's time, from the `Date` header of an answer, and the local time at that moment.
+/// Returns the API server's time, from the `Date` header of an answer, and the local time at that moment. Returns `None` if the
+/// request fails or the answer has no such header.
 async fn clocks(site: &Site) -> Option<(Timestamp, Timestamp)> {
     let request = http::Request::get("/version").body(kube::client::Body::empty()).ok()?;
     let answer = site.client.send(request).await.ok()?;

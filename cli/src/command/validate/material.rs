@@ -109,7 +109,8 @@ fn check_key(findings: &mut Findings<'_>, chain: &[u8], key: &[u8], at: &str, re
     }
 }
 
-/// Reports a certificate that has expired, is not valid yet, or expires soon. The messages call it `what`.
+/// Reports a certificate that has expired or is not valid yet as an error, and one that expires within `EXPIRY_WARNING_SECONDS`
+/// as a warning. The messages begin with `what`, and `remake` says how to replace the certificate.
 pub(super) fn check_validity(
     findings: &mut Findings<'_>,
     certificate: &Certificate,
@@ -133,8 +134,8 @@ pub(super) fn check_validity(
     }
 }
 
-/// Checks that a peer with the CA in `trust` accepts the certificate in `chain`, which the messages call `what`. Problems
-/// with its dates are left to [`check_validity`].
+/// Checks that a peer with the CA in `trust` accepts the certificate in `chain`, which the messages call `what`. Problems with
+/// its dates are left to [`check_validity`], and nothing is reported if the chain or the CA cannot be parsed.
 pub(super) fn check_trusted(
     findings: &mut Findings<'_>,
     chain: &[u8],
@@ -276,7 +277,8 @@ pub(super) fn check_ca_key(findings: &mut Findings<'_>, name: &str, remedies: Se
     findings.error(check, what, remedy);
 }
 
-/// Checks that the Secret `name` exists, and holds a usable JWT signing key.
+/// Checks that the Secret `name` exists, and holds a usable JWT signing key. If the user may not list Secrets, it reports
+/// nothing.
 pub(super) fn check_signing_key(findings: &mut Findings<'_>, name: &str) {
     let facts = findings.facts;
     let at = format!("Secret {}/{name} (JWT signing key)", facts.namespace);

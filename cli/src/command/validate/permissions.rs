@@ -32,14 +32,15 @@ pub(in crate::command) struct Need {
     pub(in crate::command) verbs: Vec<&'static str>,
 }
 
-/// Whether a side only reads the resources of a kind, or also writes copies of them.
+/// Whether the principal or agent only reads the resources of a kind, or also writes copies of them.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Access {
     Read,
     Write,
 }
 
-/// Returns the permission for `verbs` on `resource`, which is the plural of a synchronised kind or of one in the core group.
+/// Returns the permission for `verbs` on `resource`, which is the plural of a synchronised kind or of one in the core group. A
+/// `namespace` of `None` means all namespaces, and a `name` of `None` all objects.
 fn need(resource: &str, namespace: Option<&str>, verbs: &[&'static str], name: Option<&str>) -> Need {
     let mut apis = Kind::ALL.into_iter().map(|kind| kind.info().api);
     let group = apis.find(|(.., plural)| *plural == resource).map_or("", |(group, ..)| group);
@@ -113,8 +114,8 @@ pub(super) fn of_principal(namespace: &str, agents: impl Iterator<Item = AgentNa
     needs
 }
 
-/// Returns the permissions that a principal needs to add new agents. `signs` is false if it lacks the CA's key, so that
-/// no cluster can join with a token.
+/// Returns the permissions on Secrets that a principal needs to use up join tokens and to write cluster Secrets, as far as its
+/// options turn those on. `signs` is false if it lacks the CA's key, so that no cluster can join with a token.
 pub(super) fn of_onboarding(namespace: &str, options: &PrincipalOptions, signs: bool) -> Vec<Need> {
     let own = Some(namespace);
     let joins = options.joins && signs;
@@ -162,8 +163,9 @@ pub(super) fn of_catalog(part: Part) -> Vec<Need> {
     }
 }
 
-/// Asks the API server whether the installation's ServiceAccount has each permission, or the current user if it has no account,
-/// and records missing ones in `facts`. If a review fails, the remaining permissions are not checked.
+/// Asks the API server whether the installation's ServiceAccount has each permission, or the current user if it runs in no pod,
+/// and records missing ones in `facts.denied`. If a review fails, the remaining permissions are not checked; that is noted in
+/// `facts.unseen`, unless the API server has no access reviews.
 pub(super) async fn check(site: &Site, installation: &Installation, needs: Vec<Need>, facts: &mut Facts) {
     let account = installation.service_account.as_ref();
     facts.identity = match account {

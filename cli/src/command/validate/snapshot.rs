@@ -24,31 +24,36 @@ pub(super) const PARAMS: &str = "argocd-cmd-params-cm";
 pub(super) struct Facts {
     /// The namespace of the principal or agent.
     pub(super) namespace: String,
-    /// The names of all namespaces of the cluster.
+    /// The names of all namespaces of the cluster, or `None` if the user may not list them.
     pub(super) namespaces: Option<BTreeSet<String>>,
-    /// The Secrets in the namespace of the principal or agent, by name.
+    /// The Secrets in the namespace of the principal or agent, by name, or `None` if the user may not list them.
     pub(super) secrets: Option<BTreeMap<String, Secret>>,
-    /// The ConfigMaps in the namespace of the principal or agent, by name.
+    /// The ConfigMaps in the namespace of the principal or agent, by name, or `None` if the user may not list them.
     pub(super) config_maps: Option<BTreeMap<String, ConfigMap>>,
-    /// The readable Applications of all namespaces, or `None` if the API server does not know the kind.
+    /// The Applications of all namespaces, or `None` if their CRD is missing. If the user may not list them, the list is empty.
     pub(super) applications: Option<Vec<Object>>,
-    /// The readable AppProjects of the namespace, or `None` if the API server does not know the kind.
+    /// The AppProjects of the namespace, with the restrictions of their global projects, or `None` if their CRD is missing. If
+    /// the user may not list them, the list is empty.
     pub(super) projects: Option<Vec<Object>>,
-    /// The components of Argo CD that run in the namespace, each with its workload as KIND/NAME.
+    /// The components of Argo CD in the namespace that are not scaled to 0, such as `server`, each with its workload as
+    /// KIND/NAME. It is `None` if the user may not list Deployments or StatefulSets.
     pub(super) components: Option<BTreeMap<String, String>>,
-    /// The pods of Tiphys and Argo CD that should run and do not.
+    /// The pods of Tiphys and Argo CD that should run and do not, including those that are still starting.
     pub(super) stuck_pods: Vec<NotRunning>,
     /// A problem for each Deployment of Tiphys or Argo CD whose pods the API server refuses to create.
     pub(super) refused_pods: Vec<Problem>,
-    /// The name of the ServiceAccount of the principal or agent, if that account does not exist.
+    /// The name of the ServiceAccount of the principal or agent, if that account does not exist. `None` means that it exists,
+    /// or that this is not known.
     pub(super) missing_account: Option<String>,
-    /// The permissions that the principal or agent lacks, such as `list secrets in namespace argocd`.
+    /// The permissions that the principal or agent lacks, such as `list secrets in namespace argocd`. For one that runs in no
+    /// pod, they are those that the current user lacks.
     pub(super) denied: Vec<String>,
     /// The account whose permissions were checked, in words for a message, such as `the current user`.
     pub(super) identity: String,
     /// The time of the API server's clock and that of the local clock at the same moment, or `None` if the server gave no time.
     pub(super) clock: Option<(Timestamp, Timestamp)>,
-    /// True if the workload of the principal or agent was found, or if its options were given after `--`.
+    /// True if the workload of the principal or agent was found, or if its options were given after `--`, and false if neither
+    /// is the case. It is `None` if the workloads, or the sources of their variables, could not be read.
     pub(super) is_deployed: Option<bool>,
     /// The mistakes in the options of the principal or agent.
     pub(super) option_problems: Vec<Problem>,
@@ -56,7 +61,7 @@ pub(super) struct Facts {
     pub(super) unseen: Vec<Problem>,
 }
 
-/// The principal's options that the checks need.
+/// The principal's options that the checks need. If the real ones cannot be read or validated here, these are assumptions.
 #[derive(Debug, Clone, Default)]
 pub(super) struct PrincipalOptions {
     /// The patterns in `--allowed-namespaces`.
@@ -65,6 +70,8 @@ pub(super) struct PrincipalOptions {
     pub(super) by_destination: bool,
     /// True if `by_destination` was read from the principal's options, and false if it is only assumed.
     pub(super) is_mapping_known: bool,
+    /// True with `--ignore-destinations`: an agent gets the Applications in its namespace even if their destination is another
+    /// cluster.
     pub(super) ignores_destinations: bool,
     /// True if repository Secrets that name no AppProject are synchronised, too.
     pub(super) syncs_unscoped_repositories: bool,
@@ -73,9 +80,10 @@ pub(super) struct PrincipalOptions {
     pub(super) rendered: Option<Vec<NamePattern>>,
     /// The name of the Secret with the principal's certificate, or `None` if that is not in a Secret.
     pub(super) tls: Option<String>,
-    /// The name of the Secret with the CA, or `None` if that is not in a Secret.
+    /// The name of the Secret with the CA that verifies agents' certificates. It is `None`, and the CA is not checked, if that
+    /// is not in a Secret or the principal's TLS does not use it.
     pub(super) ca: Option<String>,
-    /// The name of the Secret with the resource proxy's certificate, or `None` if that is not in a Secret.
+    /// The name of the Secret with the resource proxy's certificate, or `None` if the proxy is off or that is not in a Secret.
     pub(super) proxy_tls: Option<String>,
     /// The name of the Secret with the JWT signing key, or `None` if that is not in a Secret.
     pub(super) jwt: Option<String>,
@@ -83,7 +91,8 @@ pub(super) struct PrincipalOptions {
     pub(super) redis_proxy: bool,
     /// True if the resource proxy is enabled.
     pub(super) proxy: bool,
-    /// True if clusters can join with a token.
+    /// True if the principal's options let clusters join with a token. It also needs the CA's key for that, which this does not
+    /// tell.
     pub(super) joins: bool,
     /// True if the principal creates cluster Secrets for agents that log in.
     pub(super) registers: bool,
@@ -100,14 +109,17 @@ pub(super) struct ControlPlane {
 #[derive(Debug, Clone)]
 pub(super) struct Edge {
     pub(super) facts: Facts,
-    /// The agent's settings, or `None` if its options are invalid or name files that cannot be read on this host.
+    /// The agent's settings, or `None` if its options are not found, are invalid, or name files that cannot be read on this
+    /// host.
     pub(super) options: Option<Settings>,
-    /// The reason why the test connection to the principal has failed, if it has.
+    /// The reason why the test connection from this host to the principal has failed. `None` means that it has succeeded or was
+    /// not tried, as with `--no-dial`.
     pub(super) unreachable: Option<Problem>,
 }
 
 impl Facts {
-    /// Returns the first non-empty value that the Secret `name` has for one of the `keys`.
+    /// Returns the first non-empty value that the Secret `name` has for one of the `keys`. `None` can also mean that the Secret
+    /// is missing, or that the user may not list Secrets.
     pub(super) fn secret_entry(&self, name: &str, keys: &[&str]) -> Option<&[u8]> {
         first_filled(self.secrets.as_ref()?.get(name)?.data.as_ref()?, keys)
     }
@@ -146,7 +158,8 @@ impl ControlPlane {
         }
     }
 
-    /// Returns true if the CA's key is available, so that the principal can sign certificates for agents that join.
+    /// Returns true if the CA's Secret has a key, so that the principal can sign certificates for agents that join. It is also
+    /// false if the user may not list Secrets.
     pub(super) fn signs(&self) -> bool {
         self.options.ca.as_deref().is_some_and(|ca| self.facts.secret_entry(ca, &["tls.key"]).is_some())
     }
@@ -161,7 +174,8 @@ impl ControlPlane {
         })
     }
 
-    /// Returns the agents that are registered with Argo CD by a cluster Secret.
+    /// Returns the agents that a cluster Secret names in its label, without machines. The set is also empty if the user may not
+    /// list Secrets.
     pub(super) fn agents(&self) -> BTreeSet<AgentName> {
         self.cluster_secrets().filter_map(|(_, _, agent)| AgentName::new(agent?).ok()).collect()
     }

@@ -54,7 +54,8 @@ pub(super) fn check(
     }
 }
 
-/// Returns the address from which the cluster's application controller gets manifests.
+/// Returns the address from which the cluster's application controller gets manifests: `repo.server` in `argocd-cmd-params-cm`,
+/// or Argo CD's default if that is not set or cannot be read.
 fn repo_server_address(facts: &Facts) -> &str {
     facts.config_entry(PARAMS, "repo.server").unwrap_or("argocd-repo-server:8081")
 }
@@ -102,7 +103,7 @@ fn check_controller(findings: &mut Findings<'_>, port: u16) {
     }
 }
 
-/// Reports repository Secrets on a cluster that has no use for them.
+/// Warns of all repository Secrets on the cluster. Call it only for a cluster without Git access, which has no use for them.
 fn check_no_credentials(findings: &mut Findings<'_>) {
     let secrets = findings.facts.secrets.iter().flatten();
     let left: Vec<_> = secrets.filter(|(_, secret)| is_repository(secret)).collect();

@@ -30,7 +30,7 @@ pub(crate) fn kubeconfig(folder: &Path) -> PathBuf {
     folder.join("kubeconfig")
 }
 
-/// Creates the folder with access for its owner only.
+/// Creates the directory and its missing parents, with access for their owner only. An existing one keeps its permissions.
 pub(crate) fn make_folder(folder: &Path) -> Result<(), Failure> {
     let made = DirBuilder::new().recursive(true).mode(0o700).create(folder);
     made.or_fail(format!("cannot make the directory {}", folder.display()))
@@ -135,7 +135,8 @@ impl ClientFiles {
         )
     }
 
-    /// Returns a client configuration for this process. It works even if the files could not be written.
+    /// Returns the configuration with which this process reaches the embedded API server over HTTPS, as its administrator. It
+    /// is built from memory, so it works even if the files could not be written.
     pub(super) async fn configuration(&self) -> Result<kube::Config, Failure> {
         let what = "cannot use the control plane's kubeconfig";
         let kubeconfig = serde_json::from_value(self.document.clone()).or_fail(what)?;

@@ -35,7 +35,7 @@ const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 /// The lifetime, counted from 1970, of a CA and of the API server's own certificate, whose key lives only as long as the process.
 /// So their validity does not depend on the clock, which is often wrong at the first start of a machine without a battery.
 const TIMELESS: Duration = Duration::from_secs(200 * 365 * 24 * 3600);
-/// Certificates are renewed when they expire within this time.
+/// A certificate is renewed when it has less than this time left. This is not the interval of the checks.
 const RENEW: Duration = Duration::from_secs(90 * 24 * 3600);
 /// The size of the JWT signing key.
 const KEY_BITS: usize = 4096;
@@ -221,7 +221,8 @@ impl Bootstrap<'_> {
         Api::namespaced(self.server.client(), self.namespace)
     }
 
-    /// Creates the namespace with the default AppProject, unless the namespace exists.
+    /// Creates the namespace with the AppProject `default`. If the namespace exists, nothing is created, even if it lacks that
+    /// AppProject.
     async fn namespace(&self) -> Result<(), Problem> {
         let client = self.server.client();
         let failed = |error| refused(&format!("cannot create namespace {}", self.namespace), &error);
@@ -464,7 +465,8 @@ impl Bootstrap<'_> {
         }
     }
 
-    /// Creates the Secret `name` with a new JWT signing key if it is missing, and otherwise checks that its key is usable.
+    /// Creates the Secret `name` with a new JWT signing key if it is missing. An existing Secret is never replaced; this fails
+    /// if its key is unusable.
     async fn token_key(&self, name: &str) -> Result<(), Problem> {
         if let Some(secret) = self.get(name).await? {
             let key = entry(&secret, JWT_KEY);
@@ -571,8 +573,9 @@ fn check_pair(secret: &Secret) -> Result<(), tls::Error> {
     ServerTls::new(&TlsCredentials::new(part(CERTIFICATE), Key::new(part(PRIVATE_KEY)), ""), policy).map(drop)
 }
 
-/// Returns true if the certificate in a Secret names `ca` as its issuer, and is not [good](is_good). A certificate from an earlier
-/// CA of the same name is kept until it expires, because some agents may trust only that CA.
+/// Returns true if the certificate in a Secret names `ca` as its issuer, and lacks one of the `names`, is not valid now, or
+/// expires soon. A missing or unreadable one is not renewed. One from an earlier CA of the same name is kept until it expires,
+/// because some agents may trust only that CA.
 fn needs_renewal(secret: &Secret, ca: &Ca, names: &[String]) -> bool {
     let Some(chain) = entry(secret, CERTIFICATE) else { return false };
     let Ok(certificate) = Certificate::from_pem(chain) else { return false };

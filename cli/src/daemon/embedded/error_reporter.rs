@@ -8,7 +8,8 @@ use tiphys_core::process::readiness::{Condition, Readiness};
 use super::kubeconfig;
 use crate::output;
 
-/// Reports problems on the terminal, in the log and at `/readyz`, each time they change.
+/// Reports why the principal of an embedded control plane cannot serve agents yet, such as an unusable Secret: on the terminal,
+/// in the log and at `/readyz`, each time the problems change.
 pub(crate) struct ErrorReporter {
     condition: Condition,
     kubeconfig: String,

@@ -46,8 +46,8 @@ pub(crate) fn document(ca: &[u8], namespace: &str, users: &[Value], entries: &[E
     })
 }
 
-/// Merges the kubeconfig `own` into the `present` one. Other entries and fields stay, and so do the current context and the
-/// namespace of each context, which users set.
+/// Merges the kubeconfig `own` into the `present` one, or returns `own` if that is `None` or no mapping. Other entries and
+/// fields stay, and so do the current context and the namespace of each context, which users set.
 pub(super) fn updated(present: Option<Value>, own: &Value) -> Value {
     let Some(mut document) = present.filter(Value::is_object) else { return own.clone() };
     for (list, kind) in [("clusters", "cluster"), ("users", "user"), ("contexts", "context")] {

@@ -10,7 +10,8 @@ use tiphys_core::process::options::{Origin, Setting};
 
 use crate::operator::names::RECORDED_OPTIONS as OPTIONS;
 
-/// Replaces the recorded options.
+/// Stores the principal's options that are not at their defaults, without secrets, in a ConfigMap for the operators' commands.
+/// They replace those of an earlier start.
 pub(super) async fn write(client: Client, namespace: &str, options: &[Setting]) -> Result<(), Error> {
     let map = ConfigMap {
         metadata: ObjectMeta { name: Some(OPTIONS.to_owned()), ..ObjectMeta::default() },

@@ -81,7 +81,8 @@ pub(crate) struct Config {
     pub(crate) agent: Settings,
     /// The one-time token with which the machine joins, or `None` if `auth_token` is empty.
     pub(crate) token: Option<JoinToken>,
-    /// The name that a token may give to a machine that has joined under another one. It is empty if none may.
+    /// The one new name that a token may give to a machine that has joined under another name. If it is empty, a token for
+    /// another name is not used.
     rejoin_as: String,
     pub(crate) is_offline: bool,
     pub(crate) cache_dir: PathBuf,
@@ -90,13 +91,15 @@ pub(crate) struct Config {
     pub(crate) port: u16,
     /// Whether that port also serves `/debug/pprof`.
     pub(crate) has_profiles: bool,
-    /// The networks from which other hosts may read `/health` and `/metrics`.
+    /// The networks from which other hosts may read `/health` and `/metrics`. If it is empty, the port listens only on
+    /// loopback.
     pub(crate) allowed_ips: Vec<IpNet>,
     /// How long the runner may take to answer a health check.
     pub(crate) health_timeout: Duration,
     /// How many further health checks must fail before the runner is reported as not answering.
     pub(crate) health_retries: u32,
-    /// How often a token is sent again after the principal has refused it.
+    /// How many times a token is sent again after the principal has refused it. Attempts to reach the principal are not
+    /// limited.
     pub(crate) join_retries: u32,
     /// The command-line arguments for `tiphys runner`.
     pub(crate) runner: Vec<String>,
@@ -166,7 +169,8 @@ pub(crate) struct ConfigFile {
 }
 
 impl ConfigFile {
-    /// Reads the file at `path`, by default `/etc/tiphys/agent.yaml`. A missing file counts as empty.
+    /// Reads the file at `path`, by default `/etc/tiphys/agent.yaml`. A missing file counts as empty. Unknown keys are an
+    /// error, but values are not validated, and environment variables are not applied.
     pub(crate) fn read(path: Option<&Path>) -> Result<Self, Failure> {
         let path = path.unwrap_or_else(|| Path::new(PATH)).to_owned();
         let text = file::read(&path).remedy("use sudo")?.unwrap_or_default();
@@ -196,7 +200,7 @@ impl ConfigFile {
         self
     }
 
-    /// Returns the text of a key, or else its default.
+    /// Returns the text that the file or the environment gives for a key, or else the key's default, which is empty for a list.
     fn get(&self, key: &str) -> &str {
         if let Some(value) = self.values.get(key) {
             return value;
@@ -294,7 +298,7 @@ impl ConfigFile {
     }
 
     /// Returns where the CA and the agent's certificate come from: all three files of `tls`, or else the Secrets that joining
-    /// writes.
+    /// writes. Fails if only some of the files are set, or files and a token.
     fn certificates(&self) -> Result<(Roots, KeyPair), Problems> {
         let key_and_path = |key| (key, Some(self.get(key)).filter(|path| !path.is_empty()).map(Path::new));
         let ca = key_and_path("tls.ca_file");
@@ -464,7 +468,8 @@ impl ConfigFile {
         Ok(())
     }
 
-    /// Lets the present token change the machine's name, by setting `rejoin_as` to the name in the token.
+    /// Lets the present token change the machine's name, by setting `rejoin_as` to the name in the token. Does nothing without
+    /// a token, and writes nothing before `save`.
     pub(crate) fn allow_rejoin(&mut self) -> Result<(), Failure> {
         let Some(token) = self.check()?.token else { return Ok(()) };
         self.set(REJOIN, token.agent.as_str())
@@ -492,7 +497,8 @@ impl ConfigFile {
         Ok(())
     }
 
-    /// Replaces the file atomically. The agent's group may read it, but remote commands may not, because it can have a token.
+    /// Replaces the file atomically, with mode 0640 because it can have a token. If root saves it, it keeps its owner and
+    /// group, and gets the agent's group in the place of root's, so that the agent may read it and remote commands may not.
     pub(crate) fn save(&self) -> Result<(), Failure> {
         let written = self.write().or_fail(format!("cannot write {}", self.path.display()));
         written.remedy("use sudo, or choose another file with --config")
@@ -529,7 +535,7 @@ fn agents_group() -> Option<u32> {
 /// The prefixes of the environment variables that override keys. If a key has variables with both, the first wins.
 const PREFIXES: [&str; 2] = ["TIPHYS", "VENDETTA"];
 
-/// Returns the first of a flag's two environment variables that is set, or the first one if neither is.
+/// Returns the name of the first of a flag's two environment variables that is set, or the first name if neither is.
 pub(crate) fn variable_in_use(names: [&'static str; 2]) -> &'static str {
     names.into_iter().find(|name| std::env::var_os(name).is_some()).unwrap_or(names[0])
 }
@@ -593,7 +599,8 @@ fn parse(path: &Path, text: &str) -> Result<BTreeMap<&'static str, String>, Prob
     problems.finish(|| Some(values))
 }
 
-/// Parses the principal's URL. The port is 443 by default, and `http` is accepted only for this machine.
+/// Parses the principal's URL. The scheme may be missing, and the port is 443 by default. `http` is accepted only for loopback,
+/// and the connection uses TLS even then.
 fn principal(url: &str) -> Result<HostPort, InvalidValue> {
     let invalid = |what| {
         let what = options::without_credentials(&format!("{url:?} {what}"));
@@ -611,7 +618,7 @@ fn principal(url: &str) -> Result<HostPort, InvalidValue> {
     }
 }
 
-/// Parses the join token of a machine, or returns `None` for an empty text.
+/// Parses the join token of a machine, or returns `None` for an empty text. The token of a cluster is refused.
 fn token(text: &str) -> Result<Option<JoinToken>, InvalidValue> {
     if text.is_empty() {
         return Ok(None);

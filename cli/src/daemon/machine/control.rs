@@ -21,7 +21,7 @@ const ANSWER_TIME: Duration = Duration::from_secs(20);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most bytes that are read of a request or an answer.
 const MAX_BYTES: u64 = 64 * 1024;
-/// The remedy for a token that cannot be used.
+/// The remedy for a join token that cannot be used.
 const NEW_TOKEN: &str =
     "give `tiphys machine connect` a new token from `tiphys agent token create NAME --machine`";
 
@@ -34,7 +34,8 @@ pub(crate) enum ControlRequest {
     Restart,
 }
 
-/// The state of a machine's connection to its principal.
+/// The state of a machine's connection to its principal: offline by configuration, joining, without a certificate, connecting,
+/// connected, or waiting for the end of the fleet's shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum ConnectionState {
@@ -62,7 +63,7 @@ impl ConnectionState {
         }
     }
 
-    /// Returns true if the agent has reached the state that its configuration and the fleet ask for.
+    /// Returns true if the agent is connected, or is meant not to be: `offline_mode` is set, or the fleet is shut down.
     pub(crate) fn is_as_configured(self) -> bool {
         matches!(self, Self::Offline | Self::Connected | Self::Dormant)
     }
@@ -74,15 +75,17 @@ pub(crate) struct Status {
     /// The name under which the machine has joined, or `None` if it has not joined with a token.
     pub(crate) agent: Option<String>,
     pub(crate) state: ConnectionState,
-    /// Why the agent is not connected.
+    /// Why the agent is not connected, or `None` if it is connected or dormant, or has no reason to give, as in `offline_mode`.
     pub(crate) reason: Option<String>,
     /// The address of the principal, as `HOST:PORT`.
     pub(crate) principal: String,
-    /// Why the configured token was not used, if the agent goes on with an earlier certificate.
+    /// Why the configured token was refused or not sent, if the agent goes on with an earlier certificate. Without one, the
+    /// cause is in `reason`.
     pub(crate) token_problem: Option<String>,
     /// Why the machine's runner is unhealthy, or `None` if no problem is known.
     pub(crate) runner_problem: Option<String>,
-    /// The reason of a pause that is in force.
+    /// The reason of one of the pauses in force, which is empty if its author gave none. `None` means that the agent is not
+    /// paused, or does not run yet.
     pub(crate) pause: Option<String>,
     pub(crate) pid: u32,
     /// The systemd unit that runs the agent, or `None` if it was started in another way.
@@ -90,7 +93,8 @@ pub(crate) struct Status {
 }
 
 impl Status {
-    /// Fails if the agent could not use its token.
+    /// Fails if the agent could not use its join token, and goes on with an earlier certificate. An agent that has no
+    /// certificate at all passes this check; `settled` reports that.
     pub(crate) fn check_token(&self) -> Result<(), Failure> {
         let Some(problem) = &self.token_problem else { return Ok(()) };
         let what = format!("the token is refused, and the machine keeps its certificate: {problem}");

@@ -72,8 +72,8 @@ impl Metrics {
     }
 }
 
-/// Asks the runner at `socket` for its status and health, and updates `metrics`. Returns a sentence about the failed checks that
-/// keep commands from starting, or `None` if the runner is healthy.
+/// Asks the runner at `socket` for its status and health, and updates `metrics`. Returns a sentence about the failed checks
+/// that keep commands from starting, or `None` if the runner is healthy. An error means that it gave no usable answer.
 pub(super) async fn ask(socket: &Path, metrics: &Metrics) -> Result<Option<String>, BoxError> {
     let (runner, connection) = tunnel::open(Box::new(UnixStream::connect(socket).await?), None).await?;
     let page = async |name: &str| {
@@ -97,7 +97,8 @@ pub(super) async fn ask(socket: &Path, metrics: &Metrics) -> Result<Option<Strin
 }
 
 /// Returns `NAME: PROBLEM` for each check in the runner's `health` that has failed: of the command directory, the journal, and
-/// each provider of sessions.
+/// each provider of sessions. A mistake in a single command file does not count. Fails if `health` lacks the providers, as an
+/// error answer does.
 fn failed_checks(status: &Status, health: &Health) -> Result<Vec<String>, BoxError> {
     let providers = health.providers.as_ref().ok_or("its answer has no providers")?;
     let mut checks = Vec::new();

@@ -31,7 +31,8 @@ use tower::{BoxError, ServiceBuilder, service_fn};
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::outside_pods::WebPort;
 
-/// A server whose identity is known without a certificate.
+/// A server whose identity is known without a certificate, so that it may get the user's token: a pod behind a port-forward,
+/// the web port of a principal on this machine, or the Unix socket of a runner.
 pub(super) enum Endpoint {
     /// A port of a pod, which is reached by a port-forward. The API server vouches for the pod.
     Pod { pods: Box<Api<Pod>>, name: String, port: u16 },
@@ -41,7 +42,8 @@ pub(super) enum Endpoint {
     Socket(PathBuf),
 }
 
-/// The source of the bearer token for each request. The clients of several endpoints can share one.
+/// The source of the bearer token for each request: the kubeconfig itself, or its credential plugin. The clients of several
+/// endpoints can share one.
 pub(super) enum Login {
     /// kube adds the token of the kubeconfig.
     Token(AuthLayer),
@@ -119,7 +121,8 @@ impl Pool {
         Some(open.swap_remove(at))
     }
 
-    /// Connects to the endpoint. If TLS is tried and its handshake fails, this and all later connections go without it.
+    /// Connects to the endpoint. If TLS is tried, the certificate is not verified, and after a failed handshake this and all
+    /// later connections go without TLS.
     async fn connect(&self) -> Result<Box<dyn Stream>, BoxError> {
         if self.tries_tls.load(Ordering::Relaxed) {
             // The certificate is not verified: it has the names by which agents know the principal, and the endpoint's

@@ -33,7 +33,7 @@ pub(super) const METRICS_PATH: &str = "/metrics";
 /// Metrics of the principals that have answered.
 pub(crate) struct Metrics {
     pub(crate) samples: Vec<Sample>,
-    /// An error message for each principal that has not answered.
+    /// An error message for each principal that has not answered with metrics. It is not about missing series.
     pub(crate) missing: Vec<String>,
 }
 
@@ -97,7 +97,8 @@ pub(super) async fn read_metrics(
     if metrics.samples.is_empty() { Err(failure) } else { Ok(metrics) }
 }
 
-/// Returns the metrics port of a principal outside pods. Each request carries `header`.
+/// Makes a client for the metrics port at `uri`, which is a recorded address or `--metrics-url`. It sends no token. Each
+/// request carries `header`, if given, which names the principal that it is meant for.
 fn server_at(name: &str, uri: &Uri, header: Option<(HeaderName, HeaderValue)>) -> Result<Server, Failure> {
     let scheme = uri.scheme_str().unwrap_or("http");
     let authority = uri.authority().or_fail("no host")?;
@@ -127,7 +128,8 @@ async fn samples(principal: &Server, path: &str, timeout: Duration) -> Result<Ve
     Ok(samples)
 }
 
-/// Returns the metrics port of each pod.
+/// Makes a client for the metrics port of each pod, which connects by a port-forward and sends the kubeconfig's token, if it
+/// has one. If a pod does not show its port, the default is assumed.
 async fn in_pods(site: &Site, pods: &[PrincipalPod]) -> Result<Vec<Server>, Failure> {
     // Principals outside pods get no token, so no credential plugin has to run for them.
     if pods.is_empty() {

@@ -19,7 +19,7 @@ const SILENT_RETRIES: Duration = Duration::from_secs(3);
 pub(crate) struct Retry {
     /// How long after the first failure the attempts are given up.
     timeout: Duration,
-    /// When the first attempt failed.
+    /// When the first attempt failed, or `None` before any failure.
     since: Option<Instant>,
     /// Whether the user needs no further message about this interruption.
     is_mentioned: bool,
@@ -32,8 +32,8 @@ impl Retry {
         Self { timeout, since: None, is_mentioned: false, backoff: Backoff::random(schedule) }
     }
 
-    /// Returns a retry that never gives up and prints nothing. Use it while another request runs that tells the user of
-    /// interruptions and decides when to give up.
+    /// Returns a retry that has no time limit and prints nothing; a permanent error still ends it. Use it while another request
+    /// runs that tells the user of interruptions and decides when to give up.
     pub(crate) fn endless_and_silent() -> Self {
         Self { is_mentioned: true, ..Self::new(Duration::MAX) }
     }

@@ -26,7 +26,7 @@ pub(super) const CHECK: &str =
 /// The remedy for a missing or rejected token.
 pub(super) const TOKEN: &str = "give a token of the control plane: --token \"$(kubectl create token tiphys-operator -n NAMESPACE)\"; the \
                      principal's chart has that service account with runs.enabled";
-/// The service account as which users log in if their kubeconfig has no token.
+/// The service account for which remote commands request a token if the kubeconfig has none, as with a client certificate.
 pub(super) const OPERATOR: &str = "tiphys-operator";
 
 /// One port of one principal, or the socket of a runner.
@@ -37,11 +37,13 @@ pub(super) struct Server {
     pub(super) port: Port,
 }
 
-/// The kind of port that a client talks to. The kinds authenticate users differently, so their errors have different remedies.
+/// The kind of port that a client talks to: a principal's metrics port, or its web port, which also stands for a runner's
+/// socket. The kinds authenticate users differently, so their errors have different remedies.
 pub(super) enum Port {
     /// The metrics port of a principal.
     Metrics {
-        /// The second way to a principal in a pod, for users who may not forward ports. It is `None` outside pods.
+        /// The API server's proxy for pods, through which a GET is repeated if the user may not forward ports. It is `None`
+        /// outside pods and for `--metrics-url`.
         proxy: Option<PodProxy>,
     },
     /// The web port of a principal, or the socket of a runner.

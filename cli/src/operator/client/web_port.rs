@@ -54,7 +54,8 @@ pub(crate) struct Route {
 }
 
 impl Route {
-    /// Returns the web port at `url`, the value of `--api`. The control plane is only contacted if `--token` is missing.
+    /// Returns a client for the web port at `url`, the value of `--api`. It logs in with `--token`, or else with a token of the
+    /// control plane; only in that case is a kubeconfig needed.
     pub(super) async fn server_at(&self, url: &str, targets: &Targets) -> Result<Server, Failure> {
         let mut config = config_of(url, self.api_ca.as_deref())?;
         config.auth_info = match &self.token {
@@ -80,7 +81,7 @@ impl Route {
     }
 }
 
-/// Returns the runner that listens at this Unix socket.
+/// Returns a client for the runner at this Unix socket, which sends no token. It does not connect yet.
 pub(super) fn runner_at(socket: &Path) -> Server {
     let remedy = "check that `tiphys runner` listens there, and use sudo or join its --socket-group";
     let may_have_tls = false;
@@ -91,7 +92,7 @@ pub(super) fn runner_at(socket: &Path) -> Server {
     }
 }
 
-/// Returns `server` if its answer to a GET of `path` shows that it serves remote commands.
+/// Returns `server` if it answers a GET of `path` with a success or a 403, both of which show that it serves remote commands.
 pub(super) async fn probe(server: Arc<Server>, path: &str) -> Result<Arc<Server>, ApiError> {
     match server.read(Method::GET, path, Vec::new(), PROBE_TIMEOUT).await {
         Ok(_) => Ok(server),
@@ -112,7 +113,8 @@ struct WebEndpoint {
     may_have_tls: bool,
 }
 
-/// Returns the web port of each principal of a control plane. Requests to them log in as `user`.
+/// Returns a client for each of a control plane's principals that has a web port. Requests log in as `user`. Fails if no
+/// principal runs, or none has a web port.
 pub(super) async fn find(site: &Site, user: &AuthInfo) -> Result<Vec<Arc<Server>>, Failure> {
     let endpoints = web_endpoints(site).await?;
     let login = login(user).await?;

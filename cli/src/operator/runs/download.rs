@@ -25,7 +25,7 @@ const STALLED: Duration = Duration::from_secs(20);
 /// The most bytes that are buffered while a line waits for its end. Longer lines are wrapped.
 const LONGEST_LINE: usize = 64 << 10;
 
-/// One of the outputs that a runner keeps of a command.
+/// One of the outputs that a runner keeps of a command: its stdout, its stderr, or the recording of its terminal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stream {
     Stdout,
@@ -70,7 +70,8 @@ pub(super) struct Source<'a> {
     pub(super) api: &'a ApiClient,
     pub(super) agent: &'a AgentName,
     pub(super) progress: watch::Receiver<Progress>,
-    /// How long failed requests for the first byte of an ended command are retried.
+    /// How long failed requests for the output of an ended command are retried, as long as no byte has arrived. After that,
+    /// `AGENT_TIMEOUT` applies.
     pub(super) timeout: Duration,
 }
 
@@ -100,7 +101,7 @@ impl Source<'_> {
         self.wait_for(|progress| progress.is_settled(self.agent)).await;
     }
 
-    /// Waits until the command runs, or never will.
+    /// Waits until the command runs on this agent, its outcome there is final, or the run is no longer followed.
     pub(super) async fn started(&self) {
         let is_running = |progress: &Progress| {
             progress.view.agents.get(self.agent).is_some_and(|outcome| outcome.state == State::Running)
@@ -198,8 +199,8 @@ impl Source<'_> {
         }
     }
 
-    /// Returns the last line of the command's stderr that is not blank. It only illustrates a failure, so the request is not
-    /// retried.
+    /// Returns the last line of the command's stderr that is not blank, or `None` if it has none or the request fails. It only
+    /// illustrates a failure, so the request is not retried.
     pub(super) async fn last_error_line(&self) -> Option<String> {
         if self.outcome().error_bytes? == 0 {
             return None;

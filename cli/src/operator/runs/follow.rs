@@ -13,10 +13,12 @@ use crate::operator::client::{ApiClient, Retry};
 
 /// How long a run is followed while no principal answers. It leaves time for a restart.
 const PRINCIPAL_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long a disconnected agent or an absent runner is waited for.
+/// How long a disconnected agent or an absent runner is waited for: when a run is followed with `Until::Parked`, and when the
+/// output of an ended command is fetched.
 pub(super) const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a command follows a run.
+/// How long a command follows a run: not at all, until the remaining agents wait for something that can take days, or to its
+/// end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Until {
     /// Show the present state, and wait for nothing.

@@ -16,7 +16,8 @@ use crate::failure::{Failure, OrFail as _};
 use crate::operator::client::{ApiError, Retry};
 use crate::output;
 
-/// The most bytes of input for several agents. Agents start at different times, so all of it is kept in memory.
+/// The most bytes of input for a run on several agents; more is an error. Agents start at different times, so all of it is kept
+/// in memory. The input for a single agent has no such limit.
 const MAX_KEPT: usize = 256 << 20;
 /// The most bytes of one read from stdin.
 const PIECE: usize = 64 << 10;
@@ -27,7 +28,8 @@ const AHEAD: usize = MAX_INPUT / PIECE;
 /// continuing with another input.
 static SENDER: LazyLock<Name> = LazyLock::new(Name::random);
 
-/// The standard input of this process, on its way to remote commands.
+/// The standard input of this process, on its way to remote commands without a terminal. It is streamed to a single agent, and
+/// read whole into memory for several.
 pub(crate) enum Input {
     /// The input for one agent, which is passed on while it is read.
     Stream(Mutex<mpsc::Receiver<io::Result<Vec<u8>>>>),
@@ -80,7 +82,8 @@ impl Input {
         }
     }
 
-    /// Sends the input to the command on one agent. Returns when the command has all of it, or has ended.
+    /// Sends the input to the command on one agent, once that runs. Returns when the command has all of it. It is no error if
+    /// the command ends earlier or never starts.
     pub(super) async fn send(&self, source: &Source<'_>, remote: &Remote) -> Result<(), ApiError> {
         tokio::select! {
             biased;
@@ -166,7 +169,7 @@ pub(super) fn read_stdin(piece: usize, ahead: usize) -> mpsc::Receiver<io::Resul
     receiver
 }
 
-/// Warns if input waits on stdin that the command will not get.
+/// Warns if stdin is a pipe or file with unread bytes. Call it for a run whose command does not get the input.
 pub(super) fn warn_if_dropped() {
     if has_unread_input().unwrap_or(false) {
         output::say("warning: the command does not get the input; add -i, or </dev/null");

@@ -105,7 +105,8 @@ pub(crate) struct Launch {
     pub(crate) is_check: bool,
     /// Whether the command gets this process' stdin, without a terminal.
     pub(crate) has_input: bool,
-    /// Whether the user has to confirm if the run turns out to change something on many agents.
+    /// Whether a dry run comes first, after which the user has to confirm if the command is not known to be read-only and would
+    /// run on more than `MAX_UNCONFIRMED` agents. It is false with `--yes`.
     pub(crate) asks: bool,
     /// Whether the user has named exactly one agent.
     pub(crate) is_single: bool,
@@ -202,7 +203,8 @@ fn has_terminal(view: &View) -> bool {
     view.order.as_ref().is_some_and(|order| order.terminal.is_some())
 }
 
-/// Asks for confirmation if the dry run shows that a command which may change something would run on many agents.
+/// Asks for confirmation if the dry run shows more than `MAX_UNCONFIRMED` agents, and a command that is not known to be
+/// read-only. Fails if the user declines, or has no terminal.
 async fn confirm_if_many(dry_run: &View, remote: &Remote) -> Result<(), Failure> {
     if dry_run.total <= MAX_UNCONFIRMED || dry_run.read_only == Some(true) {
         return Ok(());

@@ -45,7 +45,8 @@ impl Remote {
         self.route.local.is_some()
     }
 
-    /// Connects to a principal, or to the local runner.
+    /// Returns a client for the web port of a principal that answers, or with `--local` for this host's runner. If none
+    /// answers, it fails without a retry.
     pub(crate) async fn connect(&self) -> Result<ApiClient, Failure> {
         let api = ApiClient::of_route(&self.route, &self.targets).await?;
         let connected = api.connect().await;
@@ -56,7 +57,8 @@ impl Remote {
         connected.map(|()| api)
     }
 
-    /// Returns the agent whose runner a command is about. Exactly one of `--agent` and `--local` must be given.
+    /// Returns the agent whose runner a command is about, or with `--local` the stand-in name `local`. Fails unless exactly one
+    /// of `--agent` and `--local` is given.
     pub(crate) fn agent(&self, given: OneAgent) -> Result<AgentName, Failure> {
         match (given.agent, self.is_local()) {
             (Some(agent), false) => Ok(agent),

@@ -15,7 +15,8 @@ use tiphys_runs::{CommandRequest, GRACE, Name, Offered, Outcome, Request, State,
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::client::{ApiClient, ApiError, Retry, json};
 
-/// How long a followed run may be silent before the connection counts as lost. The server sends empty lines more often.
+/// How long the connection that follows a run's state may be silent before it counts as lost. The server sends empty lines more
+/// often, so a command that prints nothing does not reach this limit.
 const SILENCE: Duration = Duration::from_secs(40);
 /// How long a request to start a run may still take effect after its connection was closed.
 const LATE_START: Duration = Duration::from_secs(2);
@@ -119,7 +120,8 @@ async fn start_locally(api: &ApiClient, id: &Name, mut request: Request) -> Resu
     }
 }
 
-/// Sends `start` to the local runner until it answers, and returns the first outcome that it reports.
+/// Sends `start` to the local runner, and returns the first outcome that it reports, which need not be final. Transient
+/// failures are retried for up to `GRACE`.
 async fn first_outcome(api: &ApiClient, path: &str, start: &Start) -> Result<Outcome, ApiError> {
     let body = json(Some(start))?;
     let mut retry = Retry::new(GRACE);

@@ -16,7 +16,8 @@ const AGENT: &str = "{agent}";
 pub(crate) struct Template(String);
 
 impl Template {
-    /// Validates the path. Unless the run has a single agent, it must contain `{agent}`.
+    /// Validates the path of `--save`. It must name a file, and contain `{agent}` unless the run has a single agent. An
+    /// existing regular file is accepted and will be replaced, but a link or a device is refused.
     pub(crate) fn new(text: String, is_single: bool) -> Result<Self, Failure> {
         if text.ends_with('/') || Path::new(&text).file_name().is_none() {
             return Err(Failure::usage(format!("--save {text:?} names no file"))

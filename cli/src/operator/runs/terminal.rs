@@ -36,11 +36,11 @@ const PLAIN_SCREEN: &str =
 /// How long the WebSocket may be idle before a ping is sent. After four such intervals without a message, it counts as lost.
 const PING: Duration = Duration::from_secs(10);
 
-/// Why the user's terminal is no longer attached.
+/// Why the user's terminal is no longer attached to a remote command's: the command has ended, or the user has detached.
 pub(super) enum End {
     /// The command has ended.
     Command,
-    /// The user has left, and the command goes on.
+    /// The user has detached, as with Ctrl-], and the command goes on.
     Left,
 }
 
@@ -251,7 +251,7 @@ struct Input {
     early: Vec<u8>,
     /// Whether any bytes of a pipe have been sent.
     has_begun: bool,
-    /// The number of bytes that a pipe has sent since its last line ended.
+    /// The number of bytes that a pipe has sent since its last line ended. It is not a line number.
     line: usize,
     /// Whether the end of a pipe has been sent.
     is_closed: bool,
@@ -331,7 +331,8 @@ impl Input {
     }
 }
 
-/// How the user's terminal treats output while its keys are raw.
+/// How the user's terminal treats output while its keys are raw: it passes the command's bytes unchanged, or processes line
+/// ends for this process' own messages.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OutputMode {
     /// The command's output passes unchanged.

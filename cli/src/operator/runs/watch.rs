@@ -29,12 +29,14 @@ const PARALLEL: usize = 16;
 /// How long a started command gets to end before its output is requested. If it ends, its outcome shows which streams are
 /// empty, and need no request.
 const SHORT: Duration = Duration::from_millis(100);
-/// How often the totals of a running run may be printed.
+/// The shortest time between two lines with the totals of a run that is being followed.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// How long the output of an earlier run is waited for. It is short, because the agent may have left long ago.
+/// How long failed requests for output are retried by `runs output` without `--follow`. It is short, because the agent may have
+/// left long ago.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Which output of a command the user gets.
+/// Which output of a remote command the user gets: none but its outcomes, its stdout and stderr, the recording of its terminal,
+/// or that terminal itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shown {
     /// Only the outcomes are shown.
@@ -60,7 +62,7 @@ pub(crate) struct Watch<'a> {
     /// Whether the run has one agent, whose output and exit code are passed on unchanged.
     pub(crate) is_single: bool,
     pub(crate) until: Until,
-    /// Whether this process has started the run. Only then does Ctrl-C cancel it.
+    /// Whether this process has started the run. Only then does Ctrl-C cancel it; otherwise Ctrl-C only stops the watching.
     pub(crate) is_own: bool,
 }
 
@@ -69,11 +71,12 @@ pub(crate) struct Watch<'a> {
 struct Delivery {
     /// Whether output that the user has asked for is missing, because the runner has cut it or the user may not read it.
     is_short: bool,
-    /// The server's message if the user may not read the output.
+    /// The server's message if it has answered the request for the output with a 403.
     refusal: Option<String>,
-    /// Whether the transfer broke off. The user can ask for the output again.
+    /// Whether the transfer has failed for another reason than a 403, such as a lost connection. It is not about Ctrl-C. The
+    /// user can ask for the output again.
     is_interrupted: bool,
-    /// The file that `--save` has written.
+    /// The file that `--save` has written, or `None` without that flag, or if the output is incomplete and empty.
     file: Option<SavedFile>,
 }
 
@@ -85,7 +88,7 @@ struct SavedFile {
 
 impl Watch<'_> {
     /// Shows the run, and ends with its exit code. Missing output makes that [`NOT_RUN`], so that a script does not go on with
-    /// a part of it.
+    /// a part of it. Only a single command that has failed keeps its own code if its output is cut or forbidden.
     pub(crate) async fn run(&self, view: View) -> Result<(), Failure> {
         let (view, deliveries) = self.watch(view).await.map_err(|failure| failure.with_code(NOT_RUN))?;
         if self.remote.stop.is_cancelled() {
@@ -148,7 +151,8 @@ impl Watch<'_> {
         Ok((view, deliveries))
     }
 
-    /// Delivers the output of all agents, at most [`PARALLEL`] at a time.
+    /// Copies the output of all agents to the user, at most [`PARALLEL`] at a time. In a run with more agents than that, the
+    /// output of each is read only when its command has ended.
     async fn deliver_all(&self, sources: &[Source<'_>]) -> Result<Vec<Delivery>, Failure> {
         let name_width = sources.iter().map(|source| source.agent.as_str().len()).max().unwrap_or_default();
         let is_live = sources.len() <= PARALLEL && self.shown != Shown::Nothing;

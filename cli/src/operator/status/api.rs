@@ -16,7 +16,8 @@ pub(super) const OWN_FLEET: &str = "/api/fleet?own=true";
 #[derive(Deserialize)]
 pub(super) struct Answer {
     agents: Vec<Agent>,
-    /// This field has no default. An answer without it also lacks the counters, and must not be used.
+    /// The number of held deletions by the name of their agent. This field has no default: an answer without it also lacks the
+    /// counters, and must not be used.
     held_deletions: BTreeMap<String, u64>,
 }
 
@@ -41,7 +42,8 @@ struct Agent {
     certificate_expiry: Option<Timestamp>,
 }
 
-/// Asks a principal for its report about the agents in `only`. Returns `None` if it gives no usable answer.
+/// Asks a principal's `/api/fleet` for its report about the agents in `only`, or about all if that is empty. Returns `None`
+/// after any error, so that the caller reads its metrics instead.
 pub(super) async fn ask(principal: &ApiClient, only: &[String]) -> Option<Report> {
     let answer: Answer = principal.get(OWN_FLEET).await.ok()?;
     Some(answer.into_report(only, clock::now()))
