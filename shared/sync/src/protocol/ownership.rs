@@ -408,3 +408,6 @@ pub fn is_deletion_approved(application: &Object) -> bool {
     let Some(approval) = application.annotation(annotation::DELETION_APPROVED) else { return false };
     approval.parse::<Timestamp>().is_ok_and(|approved| approved >= began.0)
 }
+
+#[cfg(test)]
+mod tests;
