@@ -101,12 +101,35 @@ mod tests {
         assert_eq!(shown(with(&["a"], deleting), &hooks), ["a"]);
     }
 
+    fn with_finalizers(finalizers: &[&str]) -> Object {
+        serde_json::from_value(serde_json::json!({"metadata": {"finalizers": finalizers}})).unwrap()
+    }
+
+    #[test]
+    fn cascade_omits_hooks_and_other_operators() {
+        let object = with_finalizers(&[POST_DELETE, CASCADE[2], "example.com/theirs"]);
+        assert_eq!(cascade(&object), [CASCADE[2]]);
+    }
+
+    #[test]
+    fn only_cascade_of_applications_and_projects_is_sent() {
+        for (kind, expected) in [
+            (Kind::Application, Some(vec![CASCADE[0].to_owned()])),
+            (Kind::AppProject, Some(vec![CASCADE[0].to_owned()])),
+            (Kind::Repository, None),
+        ] {
+            let mut object = with_finalizers(&[POST_DELETE, CASCADE[0], "example.com/theirs"]);
+            retain_sent(kind, &mut object);
+            assert_eq!(object.metadata.finalizers, expected, "{kind}");
+        }
+    }
+
     #[test]
     fn argo_cd_finalizers_are_known() {
         // From Argo CD's pkg/apis/application/v1alpha1/application_defaults.go, plus the stage that its controller
         // appends.
         for cascading in CASCADE {
-            assert!(is_cascade(cascading) && !is_hook(cascading));
+            assert!(is_cascade(cascading) && !is_hook(cascading) && is_argocd_finalizer(cascading));
         }
         for hook in [
             "pre-delete-finalizer.argocd.argoproj.io",
@@ -114,7 +137,7 @@ mod tests {
             "post-delete-finalizer.argocd.argoproj.io",
             "post-delete-finalizer.argocd.argoproj.io/cleanup",
         ] {
-            assert!(is_hook(hook) && !is_cascade(hook));
+            assert!(is_hook(hook) && !is_cascade(hook) && is_argocd_finalizer(hook));
         }
         for other in [
             "foregroundDeletion",
