@@ -1,3 +1,5 @@
+mod rules;
+
 use std::collections::{BTreeMap, VecDeque};
 
 use proptest::prelude::*;
@@ -309,12 +311,11 @@ fn window_limits_events_in_flight() {
     for n in 0..WINDOW + 10 {
         outbox.put(ResourceKey::new(Kind::Application, "agent", n.to_string()), value(1), true);
     }
-    let mut sent = 0;
-    while let Some((key, item)) = outbox.next(now) {
-        outbox.sent(key, item, id(&sent.to_string()), now);
-        sent += 1;
+    for number in 0..WINDOW {
+        let (key, item) = outbox.next(now).unwrap();
+        outbox.sent(key, item, id(&number.to_string()), now);
     }
-    assert_eq!(sent, WINDOW);
+    assert_eq!(outbox.next(now), None);
     outbox.acked(&id("0"));
     assert!(outbox.next(now).is_some());
 }
@@ -429,7 +430,7 @@ fn held_messages_are_merged_and_released_in_order() {
     outbox.reconnected();
     assert_eq!(outbox.next(now), None, "a new stream let it pass");
     outbox.release(&Target::Application);
-    let values: Vec<_> = std::iter::from_fn(|| outbox.next(now)).map(|(_, item)| *item.value()).collect();
+    let values: Vec<_> = items(&mut outbox, now).iter().map(|item| *item.value()).collect();
     assert_eq!(values, ["new", "other"]);
 }
 
@@ -465,6 +466,7 @@ fn exempt_resource_passes_hold() {
         Held { changes: 2, deletions: vec![key(3), key(4)], operations: 0 }
     );
     outbox.exempt([key(1)].into());
+    assert_eq!(outbox.exemptions(), &BTreeSet::from([key(1)]));
     assert_eq!(outbox.next(now).map(|(_, item)| *item.value()), Some("urgent"));
     assert_eq!(outbox.next(now), None);
     assert_eq!(
@@ -473,6 +475,7 @@ fn exempt_resource_passes_hold() {
     );
 }
 
+/// Sends and acknowledges all messages that may be sent, and returns them.
 fn items(outbox: &mut Outbox<&'static str>, now: Instant) -> Vec<Item<&'static str>> {
     let mut items = Vec::new();
     while let Some((key, item)) = outbox.next(now) {
@@ -480,6 +483,7 @@ fn items(outbox: &mut Outbox<&'static str>, now: Instant) -> Vec<Item<&'static s
         outbox.sent(key, item.clone(), id.clone(), now);
         outbox.acked(&id);
         items.push(item);
+        assert!(items.len() < 100, "the outbox never came to rest: {items:?}");
     }
     items
 }
