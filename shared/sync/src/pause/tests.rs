@@ -1,5 +1,6 @@
 use std::sync::Arc;
 
+use jiff::SignedDuration;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 use tiphys_core::model::{Kind, Object};
@@ -12,6 +13,12 @@ fn record(version: u64, command: Command, name: &str, selector: &str) -> Record 
     let timestamp = "2026-01-11T10:30:40Z".parse().unwrap();
     let (reason, name, selector) = ("bad images".to_owned(), name.to_owned(), selector.to_owned());
     Record { version, reason, name, selector, ..Record::new(command, timestamp) }
+}
+
+/// Returns the pause with a schedule from 22:00 to 6:00.
+fn nightly(pause: Record) -> Record {
+    let schedule = Schedule::new("0 22 * * *", Duration::from_hours(8), "UTC").unwrap();
+    Record { schedule: Some(schedule), ..pause }
 }
 
 fn labels(env: &str) -> BTreeMap<String, String> {
@@ -49,6 +56,100 @@ fn ended_pause_of_selected_agents_is_forgotten() {
 }
 
 #[test]
+fn schedule_is_forgotten_if_replaced_for_all_its_agents() {
+    let first = nightly(record(1, Command::Pause, "nights", "env=prod"));
+    for (second, expected) in [
+        (nightly(record(2, Command::Pause, "nights", "env=prod")), vec![2]),
+        (nightly(record(2, Command::Pause, "nights", "env=dev")), vec![1, 2]),
+        (nightly(record(2, Command::Pause, "backups", "env=prod")), vec![1, 2]),
+        (record(2, Command::Pause, "nights", "env=prod"), vec![1, 2]),
+    ] {
+        let left = relevant([&first, &second], first.timestamp);
+        assert_eq!(left.iter().map(|record| record.version).collect::<Vec<_>>(), expected, "{second:?}");
+    }
+}
+
+#[test]
+fn exemption_is_ended_only_by_a_later_pause() {
+    let given = |version, command, second| Record {
+        timestamp: Timestamp::from_second(second).unwrap(),
+        ..record(version, command, GLOBAL, "")
+    };
+    let exemption = given(5, Command::Pass, 100);
+    for (pause, is_ended) in [
+        (given(6, Command::Pause, 101), true),
+        (given(6, Command::Pause, 100), true),
+        (given(4, Command::Pause, 99), false),
+        // Versions and times can disagree if two sites have accepted commands.
+        (given(6, Command::Pause, 99), false),
+        (given(4, Command::Pause, 101), false),
+    ] {
+        assert_eq!(pause.ends_exemption(&exemption), is_ended, "{pause:?}");
+    }
+    let earlier_pause = given(5, Command::Pause, 100);
+    assert!(!given(6, Command::Pause, 101).ends_exemption(&earlier_pause));
+}
+
+#[test]
+fn selector_may_match_no_agent_only_to_end_its_pause() {
+    let log = [record(1, Command::Pause, GLOBAL, "env=prod"), record(2, Command::Running, GLOBAL, "env=dev")];
+    for (command, selector, expected) in [
+        (Command::Pause, "", true),
+        (Command::Running, "env=prod", true),
+        (Command::Pause, "env=prod", false),
+        (Command::Running, "env=dev", false),
+        (Command::Running, "env=prdo", false),
+    ] {
+        let is_accepted = record(3, command, GLOBAL, selector).may_select_none(&log);
+        assert_eq!(is_accepted, expected, "{command:?} {selector}");
+    }
+}
+
+#[test]
+fn next_change_is_the_earliest_end_or_scheduled_minute() {
+    let lasting = record(1, Command::Pause, GLOBAL, "");
+    let now = lasting.timestamp;
+    let ending =
+        |seconds| Record { until: Some(now + SignedDuration::from_secs(seconds)), ..lasting.clone() };
+    let seconds = Duration::from_secs;
+    // The time is 10:30:40, and a schedule is looked at just after the minute has begun.
+    let next_minute = seconds(20) + Duration::from_millis(1);
+    for (records, expected) in [
+        (vec![lasting.clone()], None),
+        (vec![ending(600), ending(90)], Some(seconds(90))),
+        (vec![ending(-1), ending(0)], None),
+        (vec![nightly(lasting.clone()), ending(90)], Some(next_minute)),
+        (vec![nightly(lasting.clone()), ending(5)], Some(seconds(5))),
+    ] {
+        assert_eq!(next_change(&records, now), expected, "{records:?}");
+    }
+}
+
+#[test]
+fn stored_record_names_its_flags_only_if_they_are_set() {
+    for (is_set, expected) in [(true, Some(&json!(true))), (false, None)] {
+        let pause = Record { strict: is_set, keep_ready: is_set, ..record(1, Command::Pause, GLOBAL, "") };
+        let stored = json!(pause);
+        assert_eq!(stored.get("strict"), expected);
+        assert_eq!(stored.get("keep_ready"), expected);
+        assert_eq!(serde_json::from_value::<Record>(stored).unwrap(), pause);
+    }
+}
+
+#[test]
+fn command_is_shown_with_the_word_that_is_stored() {
+    for (command, word) in [
+        (Command::Running, "running"),
+        (Command::Pause, "pause"),
+        (Command::Shutdown, "shutdown"),
+        (Command::Pass, "pass"),
+    ] {
+        assert_eq!(command.as_str(), word);
+        assert_eq!(json!(command), word);
+    }
+}
+
+#[test]
 fn pause_ends_after_its_time() {
     let mut pause = record(1, Command::Pause, GLOBAL, "");
     pause.until = Some(pause.timestamp + Duration::from_secs(7200));
@@ -72,6 +173,33 @@ fn sync_window_lasts_as_long_as_its_pause() {
     assert_eq!(times(&pause), "* * * * * for 1h");
     pause.depth = Depth::Agents;
     assert_eq!(pause.window(), None);
+}
+
+#[test]
+fn sync_window_of_half_a_year_has_no_end() {
+    let pause = record(1, Command::Pause, GLOBAL, "");
+    // A window begins 24 hours before its pause and has one more minute. Argo CD handles windows of up to 4,380 hours.
+    let longest = Duration::from_hours(4380 - 24) - Duration::from_mins(1);
+    for (length, schedule) in [(longest, "30 10 10 1 *"), (longest + Duration::from_mins(1), "* * * * *")] {
+        let timed = Record { until: Some(pause.timestamp + length), ..pause.clone() };
+        assert_eq!(timed.window().unwrap()["schedule"], schedule, "{length:?}");
+    }
+}
+
+#[test]
+fn sync_window_refuses_manual_syncs_if_the_project_does() {
+    for (own_windows, allows_manual) in [
+        (json!([]), true),
+        (json!([{"kind": "allow", "manualSync": true}]), true),
+        (json!([{"kind": "allow"}]), false),
+        // Argo CD still obeys this window during a pause.
+        (json!([{"kind": "deny"}]), true),
+    ] {
+        let mut spec = json!({"syncWindows": own_windows});
+        add_windows(&mut spec, &[record(1, Command::Pause, GLOBAL, "")]);
+        let added = spec["syncWindows"].as_array().unwrap().last().unwrap();
+        assert_eq!(added["manualSync"], allows_manual, "{own_windows}");
+    }
 }
 
 #[test]
@@ -114,6 +242,26 @@ fn agents_windows_leave_no_trace() {
             assert_eq!(closed(&paused, &pauses), None);
             assert_eq!(closed(&paused, &[]), Some(project));
         }
+    }
+}
+
+#[test]
+fn project_is_not_written_without_a_pause() {
+    for spec in [json!({}), json!({"syncWindows": []}), json!({"syncWindows": [{"kind": "deny"}]})] {
+        assert_eq!(closed(&object("shop", json!({"spec": spec})), &[]), None, "{spec}");
+    }
+}
+
+#[test]
+fn pause_from_window_has_its_version_reason_and_strictness() {
+    let open = object("default", json!({"spec": {}}));
+    let without_manual_syncs = object("default", json!({"spec": {"syncWindows": [{"kind": "allow"}]}}));
+    for (project, strict) in [(&open, false), (&open, true), (&without_manual_syncs, false)] {
+        let pause = Record { strict, ..record(3, Command::Pause, GLOBAL, "") };
+        let now = pause.timestamp;
+        let read = pauses_in_windows([&closed(project, &[pause]).unwrap()], now).remove(0);
+        assert_eq!((read.version, read.reason.as_str(), read.strict), (3, "bad images", strict));
+        assert_eq!(read.updated_by, "its sync windows", "a window does not name the author");
     }
 }
 
@@ -162,6 +310,26 @@ fn used_project_without_windows_is_unfinished() {
 }
 
 #[test]
+fn project_is_stopped_by_window_of_same_times_and_strictness() {
+    let lenient = record(1, Command::Pause, GLOBAL, "");
+    let strict = Record { strict: true, ..lenient.clone() };
+    let scheduled = nightly(lenient.clone());
+    let applications = [Arc::new(object("a", json!({"spec": {"project": "shop"}})))];
+    for (in_project, in_force, is_stopped) in [
+        (&lenient, &lenient, true),
+        (&strict, &strict, true),
+        (&strict, &lenient, true),
+        (&lenient, &strict, false),
+        (&scheduled, &lenient, false),
+    ] {
+        let project = closed(&object("shop", json!({"spec": {}})), std::slice::from_ref(in_project)).unwrap();
+        let found =
+            Unfinished::find(&applications, &[Arc::new(project)], true, std::slice::from_ref(in_force));
+        assert_eq!(found.is_empty(), is_stopped, "{in_project:?} {in_force:?}");
+    }
+}
+
+#[test]
 fn shutdown_waits_for_unused_projects() {
     let pauses = [record(1, Command::Shutdown, GLOBAL, "")];
     let project = |name| object(name, json!({"spec": {}}));
@@ -190,10 +358,66 @@ fn sync_counts_until_argo_cd_halts_it() {
 }
 
 #[test]
+fn manual_sync_is_unfinished_unless_windows_refuse_it() {
+    let lenient = record(1, Command::Pause, GLOBAL, "");
+    let strict = Record { strict: true, ..lenient.clone() };
+    let strict_without_window = Record { depth: Depth::Agents, ..strict.clone() };
+    let state = json!({"phase": "Running", "message": "Sync operation blocked by sync window"});
+    let fields = json!({"operation": {"sync": {}}, "status": {"operationState": state}});
+    let applications = [Arc::new(object("manual", fields))];
+    for (pauses, own_windows, expected) in [
+        (vec![lenient.clone()], json!([]), vec!["manual"]),
+        (vec![lenient.clone(), strict_without_window], json!([]), vec!["manual"]),
+        (vec![lenient.clone(), strict], json!([]), vec![]),
+        (vec![lenient], json!([{"kind": "allow"}]), vec![]),
+    ] {
+        let projects = [Arc::new(object("default", json!({"spec": {"syncWindows": own_windows}})))];
+        let found = Unfinished::find(&applications, &projects, true, &pauses);
+        assert_eq!(found.syncs, expected, "{pauses:?} {own_windows}");
+    }
+}
+
+#[test]
+fn reported_pause_keeps_its_facts_in_bounded_size() {
+    let plain = record(7, Command::Shutdown, "incident", "");
+    let expected = Record {
+        reason: "x".repeat(253),
+        updated_by: "admin".to_owned(),
+        depth: Depth::Agents,
+        until: Some(plain.timestamp + Duration::from_hours(2)),
+        strict: true,
+        keep_ready: true,
+        ..plain
+    };
+    let reported = nightly(Record {
+        name: "inci\ndent".to_owned(),
+        reason: "x".repeat(1000),
+        updated_by: "admin\r\n".to_owned(),
+        selector: "env=prod".to_owned(),
+        application: "cluster-1/shop".to_owned(),
+        ..expected.clone()
+    });
+    assert_eq!(reported.shortened(), expected);
+}
+
+#[test]
+fn listing_has_logged_pauses_then_those_of_agents() {
+    let logged = record(9, Command::Pause, GLOBAL, "");
+    let lost = record(3, Command::Pause, "lost", "");
+    let local = record(0, Command::Pause, "local", "");
+    let first = Details { agent_pauses: vec![lost.clone()], ..Details::default() };
+    let second = Details { agent_pauses: vec![local, lost], ..Details::default() };
+    let listed = ListedPause::all(vec![logged], [("a", &first), ("b", &second)]);
+    let lines: Vec<String> =
+        listed.iter().map(|it| format!("{}: {}", it.pause.name, it.agents.join(" "))).collect();
+    assert_eq!(lines, ["global: ", "local: b", "lost: a b"]);
+}
+
+#[test]
 fn pause_that_log_lacks_goes_on_until_resume() {
     let pause = record(120, Command::Pause, GLOBAL, "env=prod");
     let at = |seconds: i64, record: Record| Record {
-        timestamp: pause.timestamp + jiff::SignedDuration::from_secs(seconds),
+        timestamp: pause.timestamp + SignedDuration::from_secs(seconds),
         ..record
     };
     let resume = |version, name, selector| record(version, Command::Running, name, selector);
@@ -272,6 +496,23 @@ fn agents_resume_in_groups() {
 }
 
 #[test]
+fn ramp_is_complete_when_its_last_group_resumes() {
+    for (ramp, minutes) in [("10%/5m", 45), ("25%/10m", 30), ("30%/10m", 30), ("50%/24h", 24 * 60)] {
+        let resume = Record { ramp: Some(ramp.parse().unwrap()), ..record(1, Command::Running, GLOBAL, "") };
+        let end = resume.timestamp + Duration::from_mins(minutes);
+        assert!(!resume.is_complete(end - Duration::from_secs(1)), "{ramp}");
+        assert!(resume.is_complete(end), "{ramp}");
+    }
+}
+
+#[test]
+fn ramp_is_stored_as_text_in_seconds() {
+    let ramp: Ramp = "10%/5m".parse().unwrap();
+    assert_eq!(json!(ramp), "10%/300s");
+    assert_eq!(serde_json::from_value::<Ramp>(json!("10%/300s")).unwrap(), ramp);
+}
+
+#[test]
 fn undo_restores_previous_pauses() {
     let now = record(0, Command::Pause, GLOBAL, "").timestamp;
     let mut log = vec![record(1, Command::Pause, GLOBAL, ""), record(2, Command::Pause, GLOBAL, "")];
@@ -310,7 +551,7 @@ fn invalid_command_names_its_parameter() {
     ] {
         assert_eq!(parameter(check(command, request)), expected);
     }
-    for ramp in ["0%/5m", "10%/5"] {
+    for ramp in ["0%/5m", "10%/5", "10%/25h"] {
         let resume = Request { name: some("migration"), ramp: some(ramp), ..Request::default() };
         assert_eq!(parameter(check(Command::Running, resume)), "ramp");
     }
