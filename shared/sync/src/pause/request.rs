@@ -257,8 +257,8 @@ pub fn check_version(log: &[Record], known: Option<u64>) -> Result<(), Invalid> 
     }
 }
 
-/// Returns the records that undo the last pause, shutdown or resume: a resume for a pause, and for a resume the pauses that it
-/// ended. The caller adds their author. If the undone pause is a schedule, the schedule that it replaced does not come back.
+/// Returns the records that undo the last pause, shutdown or resume: for a resume the pauses that it ended, and for a pause the
+/// schedules that it replaced, followed by a resume. The caller adds their author.
 ///
 /// The result is empty if that command is an undo itself, because two people may try to undo the same command.
 pub fn undo(log: &[Record], now: Timestamp) -> Vec<Record> {
@@ -282,23 +282,28 @@ pub fn undo(log: &[Record], now: Timestamp) -> Vec<Record> {
         after: Some(newest_time(log)),
         ..record
     };
+    // Both selectors apply, because agents that the undone command did not select may be running for another reason.
+    let restore = |pause: Record| {
+        let selector = match (pause.selector.as_str(), last.selector.as_str()) {
+            (one, "") | ("", one) => one.to_owned(),
+            (one, other) if one == other => one.to_owned(),
+            (one, other) => format!("{one},{other}"),
+        };
+        new_record(Record { selector, ..pause })
+    };
+    let earlier = relevant(before, now).into_iter();
     match last.command {
-        Command::Running => {
-            let ended = relevant(before, now).into_iter().filter(|pause| last.is_end_of(pause));
-            // Both selectors apply, because agents that the resume did not select may be running for another reason.
-            let selector = |pause: &Record| match (pause.selector.as_str(), last.selector.as_str()) {
-                (one, "") | ("", one) => one.to_owned(),
-                (one, other) => format!("{one},{other}"),
-            };
-            ended.map(|pause| new_record(Record { selector: selector(&pause), ..pause })).collect()
+        Command::Running => earlier.filter(|pause| last.is_end_of(pause)).map(restore).collect(),
+        Command::Pause | Command::Shutdown => {
+            let resume = new_record(Record {
+                command: Command::Running,
+                until: None,
+                schedule: None,
+                ends: Some(last.version),
+                ..last.clone()
+            });
+            earlier.filter(|pause| last.may_replace(pause)).map(restore).chain([resume]).collect()
         }
-        Command::Pause | Command::Shutdown => vec![new_record(Record {
-            command: Command::Running,
-            until: None,
-            schedule: None,
-            ends: Some(last.version),
-            ..last.clone()
-        })],
         Command::Pass => Vec::new(),
     }
 }

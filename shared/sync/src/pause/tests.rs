@@ -529,6 +529,23 @@ fn undo_restores_previous_pauses() {
 }
 
 #[test]
+fn undo_of_schedule_restores_the_replaced_one() {
+    let now = record(0, Command::Pause, GLOBAL, "").timestamp;
+    let schedule = |version: u64, start: &str| {
+        let request =
+            Request { schedule: Some(start.to_owned()), length: Some("1h".to_owned()), ..Request::default() };
+        Record { version, ..request.check(Command::Pause, &[], now).unwrap() }
+    };
+    let mut log = vec![schedule(1, "0 22 * * *"), schedule(2, "0 2 * * *")];
+    for (record, version) in undo(&log, now).into_iter().zip(3..) {
+        log.push(Record { version, ..record });
+    }
+    let left = pauses(&relevant(&log, now), "a", &labels(""), now);
+    assert_eq!(left.len(), 1, "{left:?}");
+    assert_eq!(left[0].schedule, log[0].schedule);
+}
+
+#[test]
 fn invalid_command_names_its_parameter() {
     let log = [record(7, Command::Pause, "migration", "")];
     let check = |command, request: Request| request.check(command, &log, log[0].timestamp).unwrap_err();
