@@ -398,7 +398,7 @@ impl Reconciler {
             None => Decision::Nothing,
         };
         if let Err(error) = self.apply(key, decide).await {
-            tracing::warn!(%key, %error, "cannot request a resync");
+            tracing::warn!(%key, %error, "cannot request a refresh");
         }
     }
 
