@@ -102,7 +102,8 @@ pub fn counted(count: usize, noun: &str) -> String {
 /// Returns true for characters with which untrusted text could fake or hide output: control characters, line separators
 /// and bidirectional formatting characters.
 pub fn is_treacherous(c: char) -> bool {
-    c.is_control() || matches!(c, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+    c.is_control()
+        || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 #[cfg(test)]

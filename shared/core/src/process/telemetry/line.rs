@@ -5,6 +5,8 @@ use serde_json::Value;
 use tracing::Level;
 use tracing::field::{Field, Visit};
 
+use crate::text::is_treacherous;
+
 /// Fields of an event or span, in the order in which they were recorded.
 #[derive(Debug, Default)]
 pub(super) struct Fields {
@@ -208,14 +210,14 @@ fn quote_always(text: &str) -> String {
 
 /// Replaces control characters, which could manipulate the terminal.
 fn without_control_characters(text: &str) -> String {
-    text.chars().map(|c| if is_control(c) { ' ' } else { c }).collect()
+    text.chars().map(|c| if is_treacherous(c) { ' ' } else { c }).collect()
 }
 
 /// Escapes those control characters in a JSON text that JSON itself allows in strings.
 fn escape(json: &str) -> String {
     let mut escaped = String::with_capacity(json.len());
     for c in json.chars() {
-        if is_control(c) {
+        if is_treacherous(c) {
             // Writing to a String cannot fail.
             let _ = write!(escaped, "\\u{:04x}", u32::from(c));
         } else {
@@ -223,10 +225,4 @@ fn escape(json: &str) -> String {
         }
     }
     escaped
-}
-
-/// Returns true for characters that control a terminal, and for invisible ones that change the order of those around them.
-fn is_control(c: char) -> bool {
-    c.is_control()
-        || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
