@@ -284,7 +284,7 @@ pub fn refuses_adoption(kind: Kind, existing: Option<&Object>, policy: Policy) -
     if kind.info().adoption == Adoption::Never {
         return true;
     }
-    match existing.annotation(annotation::ADOPTION_POLICY) {
+    match existing.annotation(annotation::ADOPTION_POLICY).map(str::to_ascii_lowercase).as_deref() {
         Some("always") => false,
         Some("never") => true,
         _ => policy.adoption == AdoptionPolicy::Never,
@@ -339,7 +339,7 @@ fn must_recreate(kind: Kind, existing: &Object, wanted: &Object, policy: Policy)
 }
 
 fn mismatch_policy(wanted: &Object, policy: Policy) -> MismatchPolicy {
-    match wanted.annotation(annotation::MISMATCH_POLICY) {
+    match wanted.annotation(annotation::MISMATCH_POLICY).map(str::to_ascii_lowercase).as_deref() {
         Some("upsert") => MismatchPolicy::Upsert,
         Some("recreate") => MismatchPolicy::Recreate,
         _ => policy.mismatch,

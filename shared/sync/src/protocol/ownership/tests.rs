@@ -179,6 +179,7 @@ fn adoption_follows_annotation_then_policy() {
         (Kind::Application, own(), Never, Decision::Nothing),
         (Kind::Application, annotated("always"), Never, replace(&wanted)),
         (Kind::Application, annotated("never"), Always, Decision::Nothing),
+        (Kind::Application, annotated("Never"), Always, Decision::Nothing),
         (Kind::Application, annotated("mistyped"), Never, Decision::Nothing),
         // A copy needs no adoption.
         (Kind::Application, copy_of("a"), Never, replace(&wanted)),
@@ -211,10 +212,12 @@ fn mismatch_follows_annotation_then_policy() {
     let plain = copy_of("new").with_field("spec", spec("new"));
     let upsert = plain.with_annotation(annotation::MISMATCH_POLICY, "upsert");
     let recreate = plain.with_annotation(annotation::MISMATCH_POLICY, "recreate");
+    let capitalised = plain.with_annotation(annotation::MISMATCH_POLICY, "Upsert");
     for (mismatch, wanted, expected) in [
         (Recreate, &plain, Decision::Delete),
         (Upsert, &plain, replace(&plain)),
         (Recreate, &upsert, replace(&upsert)),
+        (Recreate, &capitalised, replace(&capitalised)),
         (Upsert, &recreate, Decision::Delete),
     ] {
         let holder = Holder { mismatch, ..CLUSTER };
