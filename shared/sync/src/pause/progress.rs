@@ -189,6 +189,6 @@ pub struct Details {
     /// True if the cluster may still deploy: a label selector may hide Applications from the agent, or the agent is dormant and
     /// has not stopped Argo CD.
     pub may_deploy: bool,
-    /// Why the agent cannot use its cluster's API server, although it is connected.
+    /// Why the connected agent cannot use its cluster's API server or, on a machine without Kubernetes, its runner.
     pub cluster_problem: Option<String>,
 }

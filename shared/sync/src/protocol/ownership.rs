@@ -347,7 +347,7 @@ fn mismatch_policy(wanted: &Object, policy: Policy) -> MismatchPolicy {
 }
 
 /// Updates `existing` to the owner's state. The copy keeps its own requests to Argo CD, the state of its controllers, and
-/// the finalizers that were set on its side.
+/// those of its own finalizers that [`merged_finalizers`] keeps.
 fn update(kind: Kind, scope: Scope, existing: &Object, wanted: &Object) -> Decision {
     let mut next = existing.clone();
     let mut annotations = wanted.metadata.annotations.clone().unwrap_or_default();
