@@ -41,7 +41,9 @@ pub(super) struct UidHash(u64);
 
 impl UidHash {
     pub(super) fn of(uid: &SourceUid) -> Self {
-        Self(Sha256::digest(&uid.0).iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte)))
+        let mut bytes = [0; 8];
+        bytes.copy_from_slice(&Sha256::digest(&uid.0)[..8]);
+        Self(u64::from_be_bytes(bytes))
     }
 }
 
@@ -239,11 +241,12 @@ impl DeletionRecord {
 
     fn drop_surplus_originals(&mut self, is_seen: impl Fn(&UidHash) -> bool) {
         let mut surplus = self.originals.len().saturating_sub(MAX_ORIGINALS);
-        if surplus > 0 {
-            self.originals.retain(|hash| is_seen(hash) || !take_one(&mut surplus));
-            // If the unseen ones were not enough, the oldest of the others go too.
-            self.originals.drain(..surplus);
+        if surplus == 0 {
+            return;
         }
+        self.originals.retain(|hash| is_seen(hash) || !take_one(&mut surplus));
+        // If the unseen ones were not enough, the oldest of the others go too.
+        self.originals.drain(..surplus);
     }
 
     /// Drops the oldest decisions. Held ones have a limit of their own, so that releases cannot push them out.
