@@ -316,6 +316,56 @@ mod tests {
     }
 
     #[test]
+    fn entries_keep_their_stored_format() {
+        // These are the first bytes of the SHA-256 of "abc", which is an example in FIPS 180.
+        let hash: &[u8] = &[0xba, 0x78, 0x16, 0xbf, 0x8f, 0x01, 0xcf, 0xea];
+        let original = UidHash::of(&SourceUid("abc".to_owned()));
+        let names = [
+            (Ruling::Released, "released"),
+            (Ruling::Counted, "counted"),
+            (Ruling::Held(Reason::TooMany), "too-many"),
+        ];
+        for (state, name) in names {
+            let verdict = Verdict { at: 258, state, keys: 0, project: 3 };
+            let record = DeletionRecord {
+                originals: [original].into(),
+                deletions: [(original, verdict)].into(),
+                since: Some(7),
+            };
+            // The entry "keys" is missing, because zeros are left out.
+            let expected = Entries::from([
+                ("uids".to_owned(), hash.to_vec()),
+                ("since".to_owned(), vec![0, 0, 0, 7]),
+                (name.to_owned(), [hash, &[0, 0, 1, 2]].concat()),
+                ("projects".to_owned(), [hash, &[0, 0, 0, 3]].concat()),
+            ]);
+            assert_eq!(record.entries(), expected);
+        }
+    }
+
+    #[test]
+    fn record_for_standby_site_has_only_the_originals() {
+        let record = DeletionRecord {
+            originals: [UidHash(1)].into(),
+            deletions: [(UidHash(1), Verdict::timeless(Ruling::Released))].into(),
+            since: Some(7),
+        };
+        let expected = DeletionRecord { originals: [UidHash(1)].into(), ..DeletionRecord::default() };
+        assert_eq!(record.without_deletions(), expected);
+    }
+
+    #[test]
+    fn releases_push_out_only_older_releases() {
+        let decision = |n, state| RecordChange::Deletion(UidHash(n), Some(Verdict::timeless(state)));
+        let mut changes = vec![decision(0, Ruling::Held(Reason::TooMany))];
+        changes.extend((1..=8193).map(|n| decision(n, Ruling::Released)));
+        let mut record = DeletionRecord::default();
+        record.apply(&changes, |_| true);
+        let dropped: Vec<u64> = (0..=8193).filter(|n| !record.deletions.contains_key(&UidHash(*n))).collect();
+        assert_eq!(dropped, [1]);
+    }
+
+    #[test]
     fn oldest_entries_are_dropped_to_fit_config_map() {
         let mut record = DeletionRecord::default();
         let state =

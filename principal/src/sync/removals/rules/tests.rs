@@ -1,7 +1,14 @@
+mod confirmed;
+mod held;
+mod questions;
+mod stored;
+
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use tiphys_admin::held_deletion::parse_confirmed;
+use tiphys_sync::protocol::resync::digest::Digest;
+use tiphys_sync::protocol::resync::tree::LeafName;
 
 use super::limit::{UNDELAYED, WINDOW};
 use super::record::Entries;
@@ -24,6 +31,30 @@ fn removal(agent: &str, original: impl ToString) -> Removal {
     let copy = (AgentName::new(agent).unwrap(), key);
     Removal { copy, uid: uid(original), cause: Cause::OriginalDeleted, budget: None, leaf: None }
 }
+
+/// Returns the entry of the list of held deletions for the copy that [`removal`] deletes.
+fn listed(agent: &str, original: u8, reason: Reason) -> HeldDeletion {
+    HeldDeletion {
+        agent: AgentName::new(agent).unwrap(),
+        kind: Kind::Application,
+        namespace: agent.to_owned(),
+        name: original.to_string(),
+        uid: uid(original),
+        reason,
+        since: second(0),
+        at_control_plane: false,
+        decision: None,
+    }
+}
+
+/// Returns a copy of original 1 as an agent reports it in a comparison.
+fn leaf(kind: Kind) -> Leaf {
+    let name = LeafName { kind, namespace: String::new(), name: "1".to_owned() };
+    Leaf { name, uid: uid(1), digest: Digest(1) }
+}
+
+/// Changes the rules for one row of a table.
+type Arrange = fn(&mut Removals);
 
 impl Removals {
     /// Requests a deletion that counts, in one AppProject.
@@ -148,6 +179,29 @@ fn held_edit_stays_held_in_later_versions_until_it_is_settled() {
 }
 
 #[test]
+fn hold_on_edits_ends_with_the_last_held_copy() {
+    let cause = Cause::KeysRemoved(KeyRemoval { keys: 30, is_export: false });
+    let edit = |agent| Removal { cause, ..map(agent, "a", 0) };
+    let mut rules = with_other_maps(Some(25));
+    for agent in ["one", "two"] {
+        rules.delete(edit(agent), second(0));
+    }
+    assert_eq!(decide(&mut rules, second(1)), 0);
+    for (agent, stays_held) in [("one", true), ("two", false)] {
+        rules.release_copy(&edit(agent).copy);
+        assert_eq!(rules.repeats_held_edit(&edit("later")), stays_held, "{agent}");
+    }
+}
+
+#[test]
+fn too_many_keys_hold_no_deletion_without_a_limit() {
+    let mut rules = with_other_maps(Some(25));
+    rules.delete(map("edge", "a", 30), second(0));
+    rules.delete_in("previews", Some(0), 1, second(0));
+    assert_eq!((decide(&mut rules, second(1)), reasons(&rules)), (1, vec![Reason::TooMany]));
+}
+
+#[test]
 fn keys_and_applications_have_the_limit_each_for_themselves() {
     let mut rules = with_other_maps(Some(25));
     rules.delete(map("edge", "a", 30), second(0));
@@ -171,6 +225,14 @@ fn first_few_deletions_do_not_wait() {
     assert_eq!(rules.due(second(0)), Some(second(1)));
     assert_eq!(decide(&mut rules, second(1)), 1);
     assert_eq!(rules.due(second(1)), None);
+}
+
+#[test]
+fn wait_for_more_deletions_ends_if_clock_is_set_back() {
+    let mut rules = rules(Some(25));
+    rules.delete_in("shop", None, UNDELAYED + 1, second(10));
+    assert_eq!(rules.due(second(10) + SignedDuration::from_millis(500)), Some(second(11)));
+    assert_eq!(rules.due(second(5)), Some(second(5)));
 }
 
 #[test]
@@ -212,6 +274,17 @@ fn burst_over_many_projects_is_held() {
         gone += decide(&mut rules, now);
     }
     assert_eq!(gone, UNDELAYED);
+}
+
+#[test]
+fn burst_ends_after_two_quiet_seconds() {
+    for (quiet_millis, released) in [(2000, 0), (2001, 1)] {
+        let mut rules = rules(Some(25));
+        rules.delete_in("a", None, 30, second(0));
+        assert_eq!(decide(&mut rules, second(1)), 0);
+        rules.delete_in("b", None, 1, second(0) + SignedDuration::from_millis(quiet_millis));
+        assert_eq!(decide(&mut rules, second(4)), released, "{quiet_millis}");
+    }
 }
 
 #[test]
@@ -330,6 +403,24 @@ fn originals_of_vanished_owner_are_held_one_day() {
 }
 
 #[test]
+fn release_covers_all_copies_only_if_the_original_ends() {
+    let cases = [
+        (Cause::OriginalDeleting, true),
+        (Cause::OriginalDeleted, true),
+        (Cause::AtControlPlane, true),
+        (Cause::Released, false),
+        (Cause::Moved, false),
+    ];
+    for (cause, covers_all) in cases {
+        let mut rules = rules(Some(25));
+        rules.delete(Removal { cause, ..removal("other", 1) }, second(0));
+        assert_eq!(decide(&mut rules, second(0)), 1, "{cause:?}");
+        assert_eq!(rules.is_released(&uid(1)), covers_all, "{cause:?}");
+        assert_eq!(rules.is_released_for(&edge(), &uid(1)), covers_all, "{cause:?}");
+    }
+}
+
+#[test]
 fn moved_copy_does_not_release_deletion() {
     let mut rules = rules(Some(1));
     rules.delete(Removal { cause: Cause::Released, ..removal("edge", 1) }, second(0));
@@ -341,18 +432,7 @@ fn moved_copy_does_not_release_deletion() {
 #[test]
 fn confirmation_is_valid_only_for_listed_reason() {
     let mut rules = rules(Some(0));
-    let listed = |original: u8, reason| HeldDeletion {
-        agent: AgentName::new("edge").unwrap(),
-        kind: Kind::Application,
-        namespace: "edge".to_owned(),
-        name: original.to_string(),
-        uid: uid(original),
-        reason,
-        since: second(0),
-        at_control_plane: false,
-        decision: None,
-    };
-    let listing = [listed(1, Reason::TooMany), listed(2, Reason::NotServed)];
+    let listing = [listed("edge", 1, Reason::TooMany), listed("edge", 2, Reason::NotServed)];
     let confirmed =
         [1, 2, 3].map(|original| (Confirmation::new(&uid(original), None), BTreeSet::new())).into();
     rules.set_confirmed(&confirmed, &listing);
@@ -402,24 +482,6 @@ fn confirmation_for_one_agent_leaves_other_copies() {
     rules.release_confirmed(repository("edge"), false);
     rules.delete(repository("other"), second(2));
     assert_eq!((rules.take_released().len(), reasons(&rules)), (1, vec![Reason::TooMany]));
-}
-
-#[test]
-fn held_copies_of_all_kinds_become_leaves() {
-    let mut held = HeldCopies::default();
-    let agent = AgentName::new("edge").unwrap();
-    for kind in Kind::ALL {
-        let name = tiphys_sync::protocol::resync::tree::LeafName {
-            kind,
-            namespace: String::new(),
-            name: "a".to_owned(),
-        };
-        let leaf = Leaf { name, uid: uid("u"), digest: Default::default() };
-        let copy = (agent.clone(), ResourceKey::new(kind, "argocd", "a"));
-        held.add(copy, uid("u"), Some(leaf), Reason::TooMany, second(0));
-    }
-    let leaves = held.leaves(&agent, tiphys_sync::protocol::resync::digest::Scope::Spec);
-    assert_eq!(leaves.into_iter().map(|leaf| leaf.name.kind).collect::<Vec<_>>(), Kind::ALL);
 }
 
 /// Principals of one control plane, its originals, and the ConfigMap with the record.
