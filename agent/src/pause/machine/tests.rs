@@ -278,6 +278,16 @@ fn schedule_has_one_window_also_while_inactive() {
 }
 
 #[test]
+fn fleet_pauses_are_stored_and_active_ones_are_in_force() {
+    let at_noon = Schedule::new("0 12 * * *", Duration::from_secs(3600), "UTC").unwrap();
+    let fleet = [pause(1), Record { schedule: Some(at_noon), ..pause(2) }];
+    let mut bench = Bench::new();
+    bench.pass(KnownPauses { local: vec![pause(0)], ..told(&fleet) });
+    assert_eq!(bench.machine.fleet_pauses(), fleet);
+    assert_eq!(bench.machine.pauses_in_force(), [pause(1), pause(0)]);
+}
+
+#[test]
 fn restart_after_resume_lets_argocd_go_on() {
     let mut bench = Bench::new();
     bench.machine.is_stopped = true;
