@@ -20,8 +20,8 @@ mod tests;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use serde::Serialize;
 use tiphys_core::text::with_cause;
+use tiphys_sync::pause::acknowledgement::Acknowledgement;
 use tiphys_sync::pause::{self, Depth, Record, Unfinished};
 use tokio::time::Instant;
 
@@ -139,25 +139,6 @@ pub(super) enum Effect {
 pub(super) struct Step {
     pub(super) effects: Vec<Effect>,
     pub(super) next: Stage,
-}
-
-/// The message that tells the principal which pauses this cluster follows, and how far they have stopped its Argo CD.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(super) struct Acknowledgement {
-    /// The highest of `versions`, or 0 if that list is empty.
-    version: u64,
-    /// The versions of the fleet's pauses that this cluster is sure to follow.
-    versions: Vec<u64>,
-    /// The pauses that were set at this agent.
-    local: Vec<Record>,
-    /// The newest pauses of the fleet that this agent knows, in case the principal's log has lost them.
-    witnessed: Vec<Record>,
-    /// The syncs and AppProjects that are not stopped yet. It is `null` if this agent does not stop Argo CD.
-    unfinished: Option<Unfinished>,
-    /// The agent has a label selector, so it may not see all AppProjects.
-    has_selector: bool,
-    /// The agent polls for pauses, and ignores those on the event stream.
-    is_polling: bool,
 }
 
 /// The circumstances of one write of the ConfigMap. A refused write is repeated when they change.
@@ -443,7 +424,7 @@ impl PauseMachine {
         }
         Acknowledgement {
             version: versions.iter().max().copied().unwrap_or_default(),
-            versions,
+            versions: Some(versions),
             local: known.local.clone(),
             witnessed: known.witnessed().to_vec(),
             unfinished,

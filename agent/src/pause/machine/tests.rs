@@ -51,7 +51,7 @@ impl Transcript {
     }
 
     fn confirmed(&self) -> &[u64] {
-        &self.acknowledgement().unwrap().versions
+        self.acknowledgement().unwrap().versions.as_deref().unwrap()
     }
 
     fn windows(&self) -> Option<Vec<u64>> {
