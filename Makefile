@@ -7,7 +7,7 @@ SHELL := bash
 .PHONY: compile ignored-tests small-benchmarks tidy format scripts deployment-files dependencies clippy rustdoc
 .PHONY: conformance manifest-check catalog-clients quick-start on-nodes first-cluster direct-clusters
 .PHONY: build-distributed docker-up run-distributed
-.PHONY: nightly simulate chaos fuzz rules providers spire advisories
+.PHONY: nightly simulate mutants chaos fuzz rules providers spire advisories
 
 export CARGO_TARGET_DIR ?= $(CURDIR)/target
 # Of the programs in the image.
@@ -157,11 +157,19 @@ bench: ## Builds target/release/tiphys and target/release/bench
 	cargo build --release -p tiphys
 	cargo build --release -p tiphys-test
 
-nightly: simulate chaos fuzz rules providers spire advisories ## The next six tasks, and advisories of dependencies
+nightly: simulate mutants chaos fuzz rules providers spire advisories ## The next seven tasks, and advisories of dependencies
 
 simulate: bench ## 5,000 fresh seeds of the simulation, each twice, and 500 with rollouts
 	$(CARGO_TARGET_DIR)/release/bench simulate --first $$(date +%s)0000 --seeds 5000 --twice
 	$(CARGO_TARGET_DIR)/release/bench simulate --first $$(date +%s)0000 --seeds 500 --rollouts
+
+# Each mutant needs a build, so each day of the week takes its own share. Shrinking a failed property would only cost time.
+mutants: SHARD ?= $(shell date +%w)/7
+mutants: ## Breaks the rules of deletion, ownership, pause and outbox, and expects failing tests; SHARD=0/1 tries all
+	cargo mutants --version || cargo install --locked cargo-mutants@27.1.0
+	mkdir -p $(CARGO_TARGET_DIR)
+	env -u CARGO_TARGET_DIR CARGO_INCREMENTAL=1 PROPTEST_MAX_SHRINK_ITERS=0 \
+	  cargo mutants --workspace --sharding round-robin --shard $(SHARD) --output $(CARGO_TARGET_DIR)
 
 chaos: bench ## 20 minutes of kills and broken links
 	$(CARGO_TARGET_DIR)/release/bench chaos --minutes 20

@@ -13,6 +13,7 @@ jobs:
       matrix:
         task:
           - simulate
+          - mutants
           - chaos
           - fuzz
           - rules
