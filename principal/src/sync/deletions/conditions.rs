@@ -20,7 +20,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 impl Deletions {
     /// Queues an update of the Application's condition. Call it when the deletion of a copy was held or released.
-    pub(super) fn show_in_argocd(&self, agent: &AgentName, key: &ResourceKey) {
+    pub(super) fn queue_condition_update(&self, agent: &AgentName, key: &ResourceKey) {
         if key.kind == Kind::Application {
             self.conditions.enqueue(key.clone(), agent.clone());
         }

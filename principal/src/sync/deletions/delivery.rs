@@ -59,7 +59,7 @@ impl Deletions {
             self.inventory.reconciler().mark(key, ReconcileCause::Unwritten);
             return;
         }
-        self.show_in_argocd(&agent_name, &key);
+        self.queue_condition_update(&agent_name, &key);
         // If the agent has not connected yet, its first comparison finds the copy.
         let Some(agent) = self.inventory.agents().get(&agent_name) else { return };
 
