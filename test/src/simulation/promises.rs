@@ -188,7 +188,9 @@ fn status_is_argocds(world: &World, index: usize, cluster: &View, found: &mut Ve
     let ledger = world.ledger.lock();
     for (key, object) in cluster.of(Kind::Application) {
         let mut said = ledger.status.get(&(index, object.uid().to_owned())).cloned();
-        if let (Some(said), Some(_)) = (&mut said, denied_operation(object)) {
+        if denied_operation(object).is_some() {
+            // The agent may fail an operation on a new copy before Argo CD has written any status.
+            let said = said.get_or_insert_with(|| serde_json::json!({}));
             said["operationState"] = object.at(&["status", "operationState"]).cloned().unwrap_or_default();
         }
         if said.as_ref() != object.field("status") {
