@@ -31,6 +31,8 @@ use super::workloads::{Workload, Workloads};
 pub(crate) const NAMESPACE: &str = "argocd";
 /// Namespace on the clusters without Argo CD, where an agent may be started by mistake.
 pub(crate) const OTHER_NAMESPACE: &str = "argocd-two";
+/// Name of the cluster in the destinations that users write. No agent or cluster Secret has it.
+pub(crate) const UNKNOWN_CLUSTER: &str = "somewhere";
 /// Maximum message size in bytes, far above the sizes in a simulation.
 pub(crate) const LARGEST: usize = 4 << 20;
 /// Start time of every run, in seconds since 1970.

@@ -11,7 +11,7 @@ use tiphys_core::model::{Kind, Mode, Object, ResourceKey};
 use tokio::time::sleep;
 
 use super::super::deletion::CASCADE;
-use super::super::world::{Declared, Place, World};
+use super::super::world::{Declared, Place, UNKNOWN_CLUSTER, World};
 use super::super::{belongings, sides};
 use super::manifests;
 use super::memories::{self, OF_DELETIONS};
@@ -25,7 +25,7 @@ pub(super) async fn prepare(world: &Arc<World>, rng: &mut Rng) {
         let content = json!({
             "project": "default",
             "source": {"repoURL": "https://git.example/services.git", "targetRevision": format!("v{number}")},
-            "destination": {"name": "somewhere", "namespace": "services"},
+            "destination": {"name": UNKNOWN_CLUSTER, "namespace": "services"},
         });
         let finalizers = vec![CASCADE[0].to_owned()];
         let declared = Declared { uid: String::new(), labels: [].into(), finalizers, content };

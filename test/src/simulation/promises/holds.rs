@@ -11,7 +11,7 @@ use tiphys_core::model::{Kind, Mode, Object};
 use super::super::deletion::cascades;
 use super::super::mistakes::Mistake;
 use super::super::plan::AgentPlan;
-use super::super::world::{Ledger, NAMESPACE, Place, World};
+use super::super::world::{Ledger, NAMESPACE, Place, UNKNOWN_CLUSTER, World};
 use super::projects::is_for_agent;
 use super::{View, is_ignored, project_of_repository, view};
 
@@ -52,8 +52,13 @@ pub(crate) async fn judge(world: &World) -> anyhow::Result<Vec<Hold>> {
     }
     let ledger = world.ledger.lock();
     for listed in listing.held {
+        let name = if is_listed_by_destination(world, &listed) {
+            listed.namespace.as_str()
+        } else {
+            listed.agent.as_str()
+        };
         let mut agents = world.plan.agents.iter().zip(&clusters);
-        let verdict = match agents.find(|(agent, _)| agent.name == listed.agent) {
+        let verdict = match agents.find(|(agent, _)| agent.name.as_str() == name) {
             Some((agent, cluster)) => {
                 Case { listed: &listed, agent, control: &control, cluster, world, ledger: &ledger }.verdict()
             }
@@ -64,6 +69,16 @@ pub(crate) async fn judge(world: &World) -> anyhow::Result<Vec<Hold>> {
         holds.push(Hold { listed, verdict });
     }
     Ok(holds)
+}
+
+/// True if a principal that mapped by destination has held an Application's deletion for the cluster in its destination,
+/// which may be that of an agent that is switched off. Such a hold needs the same cause as one for the agent of the
+/// Application's namespace.
+fn is_listed_by_destination(world: &World, listed: &HeldDeletion) -> bool {
+    world.plan.makes(|made| matches!(made, Mistake::PrincipalMapping))
+        && listed.kind == Kind::Application
+        && listed.agent.as_str() == UNKNOWN_CLUSTER
+        && matches!(listed.reason, Reason::TooMany | Reason::Unrecorded | Reason::DefinitionDeleted)
 }
 
 /// A held deletion, with everything that is needed to judge it.

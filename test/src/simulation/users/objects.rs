@@ -6,6 +6,7 @@ use tiphys_kube::kinds::api_resource;
 
 use super::super::deletion::{CASCADE, CONFIRM, HOOKS_PATH};
 use super::super::operators::FOREIGN;
+use super::super::world::UNKNOWN_CLUSTER;
 use super::{Person, Spot};
 
 impl Person {
@@ -19,7 +20,7 @@ impl Person {
             object.metadata.labels = Some([("team".to_owned(), revision.clone())].into());
         }
         let destination = if self.rng.bool() {
-            json!({"name": "somewhere", "namespace": "guestbook"})
+            json!({"name": UNKNOWN_CLUSTER, "namespace": "guestbook"})
         } else {
             json!({"server": "https://somewhere.example", "namespace": "guestbook"})
         };
