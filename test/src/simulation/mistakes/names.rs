@@ -25,7 +25,12 @@ pub(super) async fn take(world: &Arc<World>, lasts: Duration, rng: &mut Rng) {
         let api = world.control.api(*kind, namespace);
         let created = api.create(&PostParams::default(), &object).await;
         if let Ok(created) = &created {
-            world.ledger.lock().namesakes.insert(created.uid().to_owned());
+            let mut ledger = world.ledger.lock();
+            ledger.namesakes.insert(created.uid().to_owned());
+            // The observer does not watch GPG keys, so their creation stands for their first copy.
+            if *kind == Kind::GpgKey {
+                ledger.history.copied(created.uid());
+            }
         }
         let answer = created.map(drop);
         world.journal.note(
