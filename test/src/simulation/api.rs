@@ -13,6 +13,7 @@ use http_body_util::{BodyExt as _, Full};
 use kube::client::Body as RequestBody;
 use parking_lot::Mutex;
 use serde_json::json;
+use tiphys_admin::held_deletion::KNOWN_ORIGINALS;
 use tiphys_apiserver::ResponseBody;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
@@ -90,6 +91,12 @@ impl Trouble {
     /// True once a list or watch response has shown this side that the object was deleted.
     pub(crate) fn knows_the_end_of(&self, uid: &str) -> bool {
         self.heard.lock().is_gone(uid)
+    }
+
+    /// True if a list lacked the object before the principal had recorded it, and no watch had shown its deletion. The principal
+    /// cannot tell that from a restore of the API server.
+    pub(crate) fn has_vanished_unrecorded(&self, uid: &str) -> bool {
+        self.heard.lock().has_vanished_unrecorded(uid)
     }
 
     fn fate(&self, method: &Method, watch: bool) -> Fate {
@@ -179,6 +186,7 @@ async fn carry_out(
     let selector = request.uri().query().into_iter().flat_map(|query| query.split('&'));
     let selector = selector.filter(|part| part.contains("Selector")).collect::<Vec<_>>().join("&");
     let what = format!("{path}?{selector}");
+    let sent = Instant::now();
     pass(trouble.delay()).await;
     let is_forbidden = trouble.is_forbidden(&request);
     let fate = if is_forbidden { Fate::Refused(403, "Forbidden") } else { trouble.fate(&method, watch) };
@@ -208,6 +216,9 @@ async fn carry_out(
         }
         _ => {
             let (parts, mut body) = response.into_parts();
+            if method == Method::PUT && path.ends_with(KNOWN_ORIGINALS) && parts.status.is_success() {
+                trouble.heard.lock().record_written(sent);
+            }
             if method == Method::GET && !watch {
                 let whole =
                     body.collect().await.map_or_else(|never| match never {}, |whole| whole.to_bytes());

@@ -3,13 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
+use tokio::time::Instant;
 
 /// UIDs of the objects in list and watch responses.
 #[derive(Debug, Default)]
 pub(super) struct Heard {
-    /// Existing objects, by path and selectors of the request.
-    there: BTreeMap<String, BTreeSet<String>>,
+    /// Existing objects with the time at which each first appeared, by path and selectors of the request.
+    there: BTreeMap<String, BTreeMap<String, Instant>>,
     gone: BTreeSet<String>,
+    /// When the principal sent the last write of its record of originals that it knows to have succeeded.
+    recorded_at: Option<Instant>,
+    /// Objects that a list lacked before the principal had recorded them, and whose deletion no watch had shown.
+    vanished_unrecorded: BTreeSet<String>,
 }
 
 impl Heard {
@@ -17,8 +22,16 @@ impl Heard {
     pub(super) fn list(&mut self, what: &str, answer: &[u8]) {
         let Ok(list) = serde_json::from_slice::<List>(answer) else { return };
         let listed: BTreeSet<String> = list.items.into_iter().filter_map(|item| item.metadata.uid).collect();
-        let before = self.there.insert(what.to_owned(), listed.clone()).unwrap_or_default();
-        self.gone.extend(before.difference(&listed).cloned());
+        let there = self.there.entry(what.to_owned()).or_default();
+        for (uid, appeared) in there.extract_if(.., |uid, _| !listed.contains(uid)) {
+            if self.recorded_at.is_none_or(|recorded| recorded <= appeared) {
+                self.vanished_unrecorded.insert(uid.clone());
+            }
+            self.gone.insert(uid);
+        }
+        for uid in listed {
+            there.entry(uid).or_insert_with(Instant::now);
+        }
     }
 
     /// Records part of a watch response: complete events, one per line.
@@ -26,12 +39,23 @@ impl Heard {
         for line in part.split(|byte| *byte == b'\n') {
             let Ok(event) = serde_json::from_slice::<WatchEvent>(line) else { continue };
             let Some(uid) = event.object.metadata.uid else { continue };
+            let there = self.there.entry(what.to_owned()).or_default();
             if event.verb == "DELETED" {
+                there.remove(&uid);
                 self.gone.insert(uid);
             } else {
-                self.there.entry(what.to_owned()).or_default().insert(uid);
+                there.entry(uid).or_insert_with(Instant::now);
             }
         }
+    }
+
+    /// Records the success of a write of the record of originals, which covers the objects that appeared before `sent`.
+    pub(super) fn record_written(&mut self, sent: Instant) {
+        self.recorded_at = Some(sent);
+    }
+
+    pub(super) fn has_vanished_unrecorded(&self, uid: &str) -> bool {
+        self.vanished_unrecorded.contains(uid)
     }
 
     pub(super) fn is_gone(&self, uid: &str) -> bool {

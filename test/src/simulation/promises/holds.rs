@@ -126,8 +126,10 @@ impl Case<'_> {
             }
             Reason::OldAgent => !self.agent.knows_endings() && self.has_original_ended(),
             Reason::UnknownOriginal => {
-                self.original().is_none()
-                    && (history.is_record_lost || history.crashed_before_recording(self.uid()))
+                let is_unrecorded = history.is_record_lost
+                    || history.crashed_before_recording(self.uid())
+                    || self.world.control.trouble.has_vanished_unrecorded(self.uid());
+                self.original().is_none() && is_unrecorded
             }
             Reason::Ignored => self.original().is_some_and(is_ignored),
             Reason::OtherAgent => {
