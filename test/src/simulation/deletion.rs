@@ -63,6 +63,12 @@ impl Way {
         }
     }
 
+    /// True if this deletion asks in vain for the removal of the workload: the Application is already being deleted
+    /// without Argo CD's finalizer, and Kubernetes refuses to add one.
+    pub(crate) fn is_too_late(self, object: &Object) -> bool {
+        matches!(self, Self::Cascade(_)) && object.is_deleting() && !cascades(object)
+    }
+
     /// The finalizers that argocd-server writes before it deletes; `None` if it writes none.
     pub(crate) fn finalizers(self, object: &Object) -> Option<Vec<String>> {
         let mut finalizers = object.metadata.finalizers.clone().unwrap_or_default();

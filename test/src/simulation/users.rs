@@ -378,7 +378,9 @@ impl Person {
                 let mut ledger = self.world.ledger.lock();
                 ledger.deleted_by_users.insert(object.uid().to_owned());
                 ledger.losses.delete(&object);
-                ledger.workloads.delete(&object, way.cascades(&object));
+                if !way.is_too_late(&object) {
+                    ledger.workloads.delete(&object, way.cascades(&object));
+                }
             }
             if let Some(finalizers) = way.finalizers(&object) {
                 let patch = Patch::Merge(json!({"metadata": {"finalizers": finalizers}}));
