@@ -27,8 +27,9 @@ pub(super) async fn take(world: &Arc<World>, lasts: Duration, rng: &mut Rng) {
         if let Ok(created) = &created {
             let mut ledger = world.ledger.lock();
             ledger.namesakes.insert(created.uid().to_owned());
-            // The observer does not watch GPG keys, so their creation stands for their first copy.
-            if *kind == Kind::GpgKey {
+            // The creation stands for a first copy that the observer cannot see. It does not watch GPG keys, and an agent
+            // that refuses to adopt a repository writes no copy, but reports one in resyncs.
+            if matches!(kind, Kind::GpgKey | Kind::Repository) {
                 ledger.history.copied(created.uid());
             }
         }
