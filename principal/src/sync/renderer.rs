@@ -168,6 +168,9 @@ impl SyncTopic {
 
     /// Handles the acknowledgement of an event about a resource, and reports lag and refusal. If the agent has applied the
     /// state of an original that it must have, a held deletion of its copy ends.
+    ///
+    /// A hold for the exclusion of that very original ends even if the agent refuses the state. The agent repeats the write by
+    /// itself and reports no success, so the copy would stay listed for ever.
     fn on_resource_acked(
         &self,
         key: &ResourceKey,
@@ -180,8 +183,8 @@ impl SyncTopic {
         }
         // A state from before the original was deleted or withdrawn from the agent ends no hold: newer events are waiting.
         if matches!(item, Item::State { .. })
-            && refused.is_none()
             && self.sync.inventory.must_have_copy(&self.agent, key)
+            && (refused.is_none() || self.is_held_as_excluded(key))
         {
             self.sync.removals.release_copy(&self.agent.name, key);
         }
@@ -193,6 +196,12 @@ impl SyncTopic {
             metrics.count_refused(&self.agent.name, item.label(), key.kind);
             self.report_refusal(key.kind, object, reason);
         }
+    }
+
+    /// Returns true if the agent's copy is held because the present original with this key was excluded from the agent.
+    fn is_held_as_excluded(&self, key: &ResourceKey) -> bool {
+        let Some(original) = self.sync.inventory.original_for(&self.agent, key) else { return false };
+        self.sync.removals.is_held_as_excluded(&self.agent.name, key, &original.origin_uid())
     }
 
     fn report_refusal(&self, kind: Kind, object: &Object, reason: &str) {

@@ -13,7 +13,9 @@ use kube::client::Body;
 use kube::core::DynamicObject;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use tiphys_admin::held_deletions;
 use tiphys_apiserver::ApiServer;
+use tiphys_core::model::argocd::label;
 use tiphys_core::model::{Kind, Object, ResourceKey};
 use tiphys_kube::event_recorder::EventRecorder;
 use tiphys_kube::informer::{Stores, WatchOptions};
@@ -132,6 +134,33 @@ async fn refused_applications_delay_no_others() {
         Fleet::until_is(&here, name, "the copy", |_| true).await;
         Fleet::until_is(&there, name, "no reason", |app| !conditions(app).contains("exceeded quota")).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn included_original_ends_hold_despite_refusal() {
+    let gate = Gate::new(403, "not allowed here");
+    let fleet = fleet(&gate, None).await;
+    let there = fleet.at_control(Kind::Application, "agent");
+    let maps = Api::namespaced(fleet.control_client(), fleet.namespace());
+    let until_held = async |count: usize| {
+        let is_reached = async || {
+            let (_, listing) = held_deletions::read(&maps).await.ok()?;
+            (listing.total == count).then_some(())
+        };
+        Fleet::until(&format!("{count} held deletions"), is_reached).await;
+    };
+    fleet.create("agent", "app").await;
+    Fleet::until_is(&fleet.at_cluster(Kind::Application, "agent"), "app", "the copy", |_| true).await;
+    merge(&there, "app", json!({"metadata": {"labels": {label::IGNORE_SYNC: "true"}}})).await;
+    until_held(1).await;
+
+    let included = json!({
+        "metadata": {"labels": {label::IGNORE_SYNC: null}},
+        "spec": {"source": {"targetRevision": "refused"}},
+    });
+    merge(&there, "app", included).await;
+    Fleet::until_is(&there, "app", "the reason", |app| conditions(app).contains("not allowed here")).await;
+    until_held(0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
