@@ -213,7 +213,8 @@ impl PauseState {
         result
     }
 
-    /// Replaces the fleet's pauses with those that a principal has sent, and notes a shutdown.
+    /// Replaces the fleet's pauses and schedules with those that a principal has sent, and notes a shutdown. While the principal
+    /// sends the changes that it has held back, the sync windows stay closed for a limited time.
     fn set(&self, fleet: FleetState) {
         for pause in &fleet.pauses {
             tracing::info!(version = pause.version, reason = pause.reason, "the fleet is paused");

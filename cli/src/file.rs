@@ -19,7 +19,7 @@ pub(crate) fn read(path: &Path) -> Result<Option<String>, Failure> {
 }
 
 /// Creates or replaces the file atomically, and creates missing directories. Only its owner can read it. If `path` is a symbolic
-/// link, its target is replaced.
+/// link to an existing file, that file is replaced.
 pub(crate) fn replace(path: &Path, text: &str) -> io::Result<()> {
     let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let folder =

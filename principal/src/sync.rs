@@ -96,7 +96,8 @@ pub(crate) struct SyncState {
     trees: TreeCache,
     /// Whether a managed argocd-agent has acknowledged the request to resync, so that it need not be asked again.
     resync_acknowledged: AtomicBool,
-    /// How many resyncs of its copies the agent has begun with this process.
+    /// How many comparisons (resyncs) of its copies the agent has begun with this process. Copies that the first one delivers
+    /// do not count as repairs in the metrics, because that is how a new cluster gets its resources.
     comparisons: AtomicU64,
     /// Names and URLs that an autonomous agent's cluster has in its own Argo CD, besides those of `in-cluster`.
     pub(crate) cluster_names: Mutex<ClusterNames>,

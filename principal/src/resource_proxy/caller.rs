@@ -148,7 +148,8 @@ impl UnverifiedRequest<'_> {
 }
 
 /// Returns the agents that a certificate with the common name `name` may reach: those of the operator with that name, or
-/// else the agent with that name. In both cases, the certificate must have been issued for that purpose.
+/// else the agent with that name. A certificate that states a purpose counts only for that one, as an operator's or a
+/// cluster's. One that states none counts for both.
 fn reach_of<'a>(
     certificate: &Certificate,
     name: &str,

@@ -158,7 +158,8 @@ impl ClusterNames {
         name == Match::Yes || server == Match::Yes
     }
 
-    /// Returns true if an AppProject's destination denies all namespaces of this cluster, by a present or a former name.
+    /// Returns true if an AppProject's destination denies all namespaces of this cluster with `!`, by a present or former name
+    /// or URL, and its other field does not allow the cluster.
     pub(crate) fn is_denied(&self, destination: &Value) -> bool {
         let (name, server) = self.with_former().match_destination(destination);
         let is_everywhere = ["", ANY].contains(&Destination::new(destination).namespace());

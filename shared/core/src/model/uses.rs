@@ -10,7 +10,8 @@ use super::AgentName;
 
 /// The name of the ConfigMap in which a cluster's catalog keeps its [`Uses`].
 pub const USES: &str = "uses";
-/// The key of the only entry of the ConfigMap [`USES`]. Its value is also the content of the event `uses-set`.
+/// The key of the only entry of the ConfigMap [`USES`], which holds this cluster's look-ups of other clusters as JSON. The agent
+/// sends that value in the event `uses-set`, for the principal's topology.
 pub const USES_ENTRY: &str = "uses.json";
 /// The largest number of other clusters whose look-ups are counted. The most recently used ones are kept.
 pub const MAX_USED: usize = 1000;
