@@ -30,6 +30,8 @@ mod wait;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
 use std::process::{Command, Output};
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU16, Ordering};
 
 /// The built program, without this machine's environment variables.
 fn tiphys() -> Command {
@@ -38,9 +40,13 @@ fn tiphys() -> Command {
     command
 }
 
-/// A port that was free a moment ago; another process may take it.
+/// Returns a free port below those that the kernel hands out, so that no connection of another test takes it before a slow
+/// process has started. Ports are given in turn, so no two tests get the same one.
 fn free_port() -> u16 {
-    TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap().port()
+    static NEXT: LazyLock<AtomicU16> = LazyLock::new(|| AtomicU16::new(fastrand::u16(10_000..19_000)));
+    let next = || NEXT.fetch_add(1, Ordering::Relaxed);
+    let is_free = |port: &u16| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok();
+    std::iter::repeat_with(next).take(100).find(is_free).unwrap()
 }
 
 /// Result of a finished process.
