@@ -1,6 +1,6 @@
 //! The agents that this principal knows, and the state that it keeps about each of them.
 //!
-//! Their connections to this principal are in [`session`], and those to other principals in [`remote_sessions`].
+//! Their connections to this principal are in `session`, and those to other principals in `remote_sessions`.
 
 pub(crate) mod authenticator;
 pub mod blocklist;
