@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -10,6 +11,7 @@ use parking_lot::RwLock;
 use serde_json::{Value, json};
 use tiphys_core::model::AgentName;
 use tiphys_core::model::argocd::{self, IN_CLUSTER, IN_CLUSTER_SERVER, label};
+use tiphys_core::process::options;
 use tiphys_kube::cluster_secret;
 use tiphys_kube::reflector::Change;
 use tokio::sync::Notify;
@@ -326,6 +328,15 @@ impl Clusters {
         // `--agent` selects by the name, also agents without a cluster Secret.
         let name = (label::AGENT_NAME.to_owned(), agent.to_string());
         secrets.flat_map(|cluster| cluster.labels).chain([name]).collect()
+    }
+
+    /// Returns the duration in a label of the agent's oldest cluster Secret that has this label. Returns `None` if none has
+    /// it, or if its value is no duration, which `tiphys validate` reports.
+    pub(crate) fn duration_label(&self, agent: &AgentName, key: &str) -> Option<Duration> {
+        let known = self.0.read();
+        let labelled = known.of_agent(agent).filter(|cluster| cluster.labels.contains_key(key));
+        let oldest = labelled.min_by(|one, other| one.created.cmp(&other.created))?;
+        options::duration(oldest.labels.get(key)?).ok()
     }
 
     /// Returns the labels that users gave the agent's cluster, without those that Tiphys and Argo CD use as markers.

@@ -127,6 +127,11 @@ pub mod label {
     pub const AGENT_NAME: &str = "argocd-agent.argoproj-labs.io/agent-name";
     /// This is `true` on a cluster Secret that the principal created when its agent logged in.
     pub const SELF_REGISTERED: &str = "argocd-agent.argoproj-labs.io/self-registered-cluster";
+    /// On a cluster Secret, this duration overrides `--disconnect-grace-period`, for a cluster that is often off.
+    pub const DISCONNECT_GRACE_PERIOD: &str = "tiphys.io/disconnect-grace-period";
+    /// On a cluster Secret, this duration overrides `--queue-syncs-for`. An entry of this name in the `info` of a sync
+    /// overrides both.
+    pub const QUEUE_SYNCS_FOR: &str = "tiphys.io/queue-syncs-for";
     /// This is `true` on a Secret that stores join tokens.
     pub const JOIN_TOKENS: &str = "tiphys.io/join-tokens";
     /// This is `true` on a Secret in which an agent stores the manifests of an Application.
