@@ -1,7 +1,12 @@
 //! Starts, withdraws and terminates operations of Argo CD, as users request at the control plane.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use serde_json::Value;
-use tiphys_core::model::argocd::{Application, ResourceStatus, is_application, project_of};
+use tiphys_core::model::argocd::{
+    Application, Operation, ResourceStatus, annotation, is_application, project_of,
+};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Mode, Object, ResourceKey};
 use tiphys_core::process::clock;
@@ -9,8 +14,9 @@ use tiphys_core::process::retry::retry;
 use tiphys_sync::backend::Error;
 use tiphys_sync::protocol::closed_project::is_closed;
 use tiphys_sync::protocol::mirror::{Desired, Refusal};
+use tiphys_sync::protocol::operations::waiting;
 use tiphys_sync::protocol::ownership::Decision;
-use tiphys_sync::protocol::{operations, rollout_mark};
+use tiphys_sync::protocol::{annotations, operations, rollout_mark};
 use tiphys_sync::reconciler::WRITE_TIMEOUT;
 use tiphys_sync::session::topic::Outcome;
 
@@ -91,6 +97,10 @@ impl SyncTopic {
         let refusal = self.refused_spec(key, existing);
         if refusal.as_ref().is_some_and(|refusal| !refusal.is_lasting()) {
             return Err(Blocker::Temporary("the present spec of the application is tried again"));
+        }
+
+        if let Some(failed) = fail_if_superseded(existing, incoming, operation, request) {
+            return Ok(failed);
         }
 
         let failure = if let Err(ambiguous) = &translated {
@@ -259,6 +269,23 @@ impl SyncTopic {
             Err(Blocker::Permanent("the application on this cluster has a different uid"))
         }
     }
+}
+
+/// Returns the write that fails a late sync because it would undo a newer one of the cluster, or `None` if it would not, or if
+/// the principal has not said in `incoming` how long it has waited.
+fn fail_if_superseded(
+    existing: &Object,
+    incoming: &Object,
+    operation: &Value,
+    request: Option<&str>,
+) -> Option<Decision> {
+    let seconds = incoming.annotation(annotation::OPERATION_AGE)?.parse().ok()?;
+    let now = clock::now();
+    let why = waiting::superseded(existing, Operation::new(operation), Duration::from_secs(seconds), now)?;
+    let failed = operations::fail_operation(existing, operation, request, &why, now);
+    // `argocd app sync` returns only after the next comparison.
+    let refresh = BTreeMap::from([(annotation::REFRESH, "normal")]);
+    Some(annotations::add_requests(failed, None, &refresh))
 }
 
 /// Gives `selected`, an entry in an operation's list of resources, the namespace of the Application of the same name among

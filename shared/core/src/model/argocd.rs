@@ -27,7 +27,7 @@ pub use self::spec::{
 pub use self::states::{HealthStatus, OperationPhase, SyncStatus};
 pub use self::status::{
     ComparedTo, Comparison, Condition, Health, HistoryEntry, ResourceStatus, Status, add_condition,
-    condition, replace_conditions,
+    condition, replace_conditions, time_text,
 };
 use super::resource::GROUP;
 use super::{Kind, Object};
@@ -45,6 +45,8 @@ pub mod field {
     pub const HEALTH: &str = "health";
     pub const HISTORY: &str = "history";
     pub const CONDITIONS: &str = "conditions";
+    /// The part of the status that has the time of the last comparison.
+    pub const RECONCILED_AT: &str = "reconciledAt";
 }
 
 pub mod annotation {
@@ -68,6 +70,8 @@ pub mod annotation {
     pub const NAMESPACE_REMAPPED: &str = "argocd.argoproj.io/namespace-remapped";
     /// Asks Argo CD to refresh an Application. Argo CD removes the annotation afterwards.
     pub const REFRESH: &str = "argocd.argoproj.io/refresh";
+    /// Argo CD 3.6 writes this beside [`REFRESH`], to tell one request from the next, and removes both together.
+    pub const REFRESH_TIMESTAMP: &str = "argocd.argoproj.io/refresh-timestamp";
     /// The time at which a user approved the deletion of resources with `Delete=confirm`. Argo CD ignores a time before
     /// the deletion began.
     pub const DELETION_APPROVED: &str = "argocd.argoproj.io/deletion-approved";
@@ -95,6 +99,8 @@ pub mod annotation {
     pub const CHECKSUMS: &str = "tiphys.io/seal";
     /// The ID of the operation that an event starts or terminates. A principal sets it on the Application in that event.
     pub const OPERATION_REQUESTED: &str = "tiphys.io/operation-requested";
+    /// For how many seconds the operation that an event starts has waited. A principal sets it on the Application in that event.
+    pub const OPERATION_AGE: &str = "tiphys.io/operation-age";
     /// The ID of the last requested operation that this side has started.
     pub const OPERATION_TAKEN: &str = "tiphys.io/operation-taken";
     /// Is set on the copy of an Application whose spec a rollout controls. It has a version, by which the agent refuses

@@ -31,10 +31,11 @@ pub enum AnnotationRole {
 pub fn role(key: &str) -> AnnotationRole {
     match key {
         annotation::REFRESH
-        | "argocd.argoproj.io/refresh-timestamp"
+        | annotation::REFRESH_TIMESTAMP
         | "argocd.argoproj.io/hydrate"
         | "argocd.argoproj.io/hydrate-timestamp" => AnnotationRole::Request,
         annotation::NOTIFIED
+        | annotation::OPERATION_AGE
         | annotation::OPERATION_REQUESTED
         | annotation::OPERATION_TAKEN
         | annotation::REPLACED => AnnotationRole::LocalState,

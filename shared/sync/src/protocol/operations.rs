@@ -9,10 +9,12 @@
 //!
 //! Operations are compared without empty fields: some parts and versions of Argo CD write them, others omit them.
 
+pub mod waiting;
+
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 use tiphys_core::model::argocd::field::{OPERATION, OPERATION_STATE};
-use tiphys_core::model::argocd::{Application, Operation, OperationPhase, annotation};
+use tiphys_core::model::argocd::{Application, Operation, OperationPhase, annotation, time_text};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::packed_json::PackedJson;
 use tiphys_core::model::{Object, go_json};
@@ -273,18 +275,23 @@ pub fn fail_operation(
     }
     let mut next = existing.clone();
     note_taken(&mut next, request);
-    let time = now.round(jiff::Unit::Second).unwrap_or(now).to_string();
-    let state = json!({
+    let state = ended_state(operation, &OperationPhase::Error, reason, now);
+    next.edit_status(|status| status[OPERATION_STATE] = state);
+    Decision::replace(existing, next)
+}
+
+/// Returns the state of an operation that ends at `now` without having started.
+fn ended_state(operation: &Value, phase: &OperationPhase, message: &str, now: Timestamp) -> Value {
+    let time = time_text(now);
+    json!({
         "operation": operation,
-        "phase": OperationPhase::Error,
-        "message": reason,
+        "phase": phase,
+        "message": message,
         "startedAt": time,
         "finishedAt": time,
         // Without a result, Argo CD would start no automated sync after it.
         "syncResult": { "revision": "" },
-    });
-    next.edit_status(|status| status[OPERATION_STATE] = state);
-    Decision::replace(existing, next)
+    })
 }
 
 /// Returns true if a requested operation has to wait because the cluster has another one that has not ended.
@@ -313,7 +320,7 @@ fn is_taken(existing: &Object, operation: &Value, request: &str) -> bool {
 pub fn has_taken(application: &Object, request: &str) -> bool {
     application.annotation(annotation::OPERATION_TAKEN) == Some(request)
         || operation_of(application).and_then(id_of) == Some(request)
-        || last_operation(application).and_then(id_of) == Some(request)
+        || (last_operation(application).and_then(id_of) == Some(request) && !waiting::is_queued(application))
 }
 
 /// Terminates the operation with this name, or any running operation if the requesting side sends no name. A named operation
@@ -404,14 +411,14 @@ pub fn keep_withdrawn(existing: Option<&Object>, decision: Decision) -> Decision
 }
 
 /// Returns true if Argo CD is running or terminating an operation. A running state without the field `operation` is a
-/// leftover, which Argo CD does not go on with.
+/// leftover, which Argo CD does not go on with. A queued sync only looks as if it ran.
 pub fn is_running(application: &Object) -> bool {
-    let application = Application::of(application);
-    application.has_operation()
+    has_operation(application)
         && matches!(
-            application.operation_phase(),
+            Application::of(application).operation_phase(),
             Some(OperationPhase::Running | OperationPhase::Terminating)
         )
+        && !waiting::is_queued(application)
 }
 
 /// Returns true if the operation state in the Application's status belongs to this operation.

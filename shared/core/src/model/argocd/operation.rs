@@ -6,6 +6,9 @@ use super::source::{Revisions, Sources};
 use super::states::OperationPhase;
 use super::view::{list, object, text, time, view};
 
+/// The user name under which the ApplicationSet controller requests syncs.
+pub(super) const APPLICATION_SET_CONTROLLER: &str = "applicationset-controller";
+
 view! {
     /// A request to sync an Application. Argo CD removes it from the Application when it has ended.
     Operation
@@ -30,6 +33,11 @@ impl<'a> Operation<'a> {
     /// given, as for an automated sync.
     pub fn username(self) -> &'a str {
         text(&self.0["initiatedBy"]["username"])
+    }
+
+    /// Returns true if the ApplicationSet controller has requested the operation, as a step of a progressive sync.
+    pub fn is_progressive_sync(self) -> bool {
+        self.username() == APPLICATION_SET_CONTROLLER
     }
 
     /// Returns the largest number of retries of a failed sync, or `None` if the operation sets none. A negative limit means

@@ -7,7 +7,7 @@ use jiff::{Timestamp, Unit};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-use super::operation::OperationState;
+use super::operation::{APPLICATION_SET_CONTROLLER, OperationState};
 use super::source::{Revisions, Sources};
 use super::spec::Destination;
 use super::states::{HealthStatus, SyncStatus};
@@ -71,7 +71,7 @@ impl<'a> Status<'a> {
 
     /// Returns when Argo CD has last compared the Application with the newest revisions.
     pub fn reconciled_at(&self) -> Option<Timestamp> {
-        time(&self.parse("reconciledAt"))
+        time(&self.parse(field::RECONCILED_AT))
     }
 
     fn parse(&self, name: &str) -> Value {
@@ -146,6 +146,11 @@ impl<'a> HistoryEntry<'a> {
 
     pub fn deployed_at(self) -> Option<Timestamp> {
         time(&self.0["deployedAt"])
+    }
+
+    /// Returns true if the ApplicationSet controller has requested this sync, as a step of a progressive sync.
+    pub fn is_progressive_sync(self) -> bool {
+        self.0["initiatedBy"]["username"] == APPLICATION_SET_CONTROLLER
     }
 
     pub fn revisions(self) -> Revisions<'a> {
@@ -230,10 +235,14 @@ impl<'a> Condition<'a> {
     }
 }
 
-/// Builds a condition for the status of an Application. The time is rounded, because Kubernetes stores whole seconds.
+/// Writes a time for the status of an Application. It is rounded, because Kubernetes stores whole seconds.
+pub fn time_text(time: Timestamp) -> String {
+    time.round(Unit::Second).unwrap_or(time).to_string()
+}
+
+/// Builds a condition for the status of an Application.
 pub fn condition(kind: &str, message: &str, since: Timestamp) -> Value {
-    let since = since.round(Unit::Second).unwrap_or(since).to_string();
-    json!({ "type": kind, "message": message, "lastTransitionTime": since })
+    json!({ "type": kind, "message": message, "lastTransitionTime": time_text(since) })
 }
 
 /// Appends a condition to the status of an Application in memory, even if that already has one of the same type.

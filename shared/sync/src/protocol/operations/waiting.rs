@@ -1,0 +1,231 @@
+//! Syncs that wait for their cluster: how old they are, how the control plane shows a queued one, and when one comes too late.
+//!
+//! Only an age travels to the cluster, never a time, because the clocks of edge clusters are often wrong.
+
+use std::time::Duration;
+
+use jiff::{SignedDuration, Timestamp};
+use serde_json::json;
+use tiphys_core::model::Object;
+use tiphys_core::model::argocd::field::{OPERATION, OPERATION_STATE, RECONCILED_AT};
+use tiphys_core::model::argocd::{self, Application, Operation, OperationPhase, OperationState, Sources};
+
+use super::{Requested, ended_state, equal_ignoring_empty_fields, id_of, last_operation, requested};
+
+/// Prefix of the part of an ID that has the time of the request, in seconds since 1970.
+const TIME_PREFIX: &str = "at";
+/// The message in the operation state of a queued sync begins with this text, which tells it from one that Argo CD runs.
+const QUEUED: &str = "Queued until ";
+/// A sync on the cluster counts as newer than a request only if it began this much later. Times have whole seconds, and the
+/// agent and Argo CD may run on different nodes.
+const CLOCK_TOLERANCE: SignedDuration = SignedDuration::from_secs(2);
+
+/// Adds the time of a request to the unique part of its ID.
+pub fn dated(unique: &str, requested_at: Timestamp) -> String {
+    format!("{unique}.{TIME_PREFIX}{}", requested_at.as_second())
+}
+
+/// Returns the time in the ID of an Application's requested sync, or `None` if it has no ID, or one without a time.
+pub fn requested_at(application: &Object) -> Option<Timestamp> {
+    let Requested::WithId(id) = requested(application) else { return None };
+    let seconds = id.split('.').find_map(|part| part.strip_prefix(TIME_PREFIX)?.parse().ok())?;
+    Timestamp::from_second(seconds).ok()
+}
+
+/// Returns the earliest time at which a sync can have been requested, for one whose arrival the principal has not seen. That
+/// is the last comparison that the control plane knows, because its statuses stand still while no principal runs.
+pub fn earliest_request(application: &Object, now: Timestamp) -> Timestamp {
+    Application::of(application).status().reconciled_at().map_or(now, |compared| compared.min(now))
+}
+
+/// Returns the sync that a user has requested, unless the control plane knows that the cluster has started it.
+pub fn unstarted(application: &Object) -> Option<Operation<'_>> {
+    let is_unstarted = match requested(application) {
+        Requested::Nothing | Requested::Running => false,
+        Requested::WithoutId => true,
+        Requested::WithId(id) => {
+            is_queued(application) || last_operation(application).and_then(id_of) != Some(id)
+        }
+    };
+    Application::of(application).operation().filter(|_| is_unstarted)
+}
+
+/// Returns true if an Application's operation state is not from Argo CD, but shows a queued sync.
+pub fn is_queued(application: &Object) -> bool {
+    Application::of(application).operation_message().starts_with(QUEUED)
+}
+
+/// Shows an Application's requested sync as queued. It gets the phase `Running`, because Argo CD's server terminates only
+/// operations that have a state. `cause` says why the cluster cannot start it.
+pub fn show_queued(application: &mut Object, since: Timestamp, until: Timestamp, cause: &str) {
+    let Some(operation) = Application::of(application).operation() else { return };
+    let until = argocd::time_text(until);
+    let state = json!({
+        "operation": operation.json(),
+        "phase": OperationPhase::Running,
+        "message": format!("{QUEUED}{until}: {cause}"),
+        "startedAt": argocd::time_text(since),
+    });
+    application.edit_status(|status| status[OPERATION_STATE] = state);
+}
+
+/// Ends a sync at the control plane that its cluster has not started: removes the request, and records `phase` and `message`.
+pub fn end(application: &mut Object, phase: &OperationPhase, message: &str, now: Timestamp) {
+    let view = Application::of(application);
+    let Some(operation) = view.operation().or_else(|| view.last_operation()) else { return };
+    let state = ended_state(operation.json(), phase, message, now);
+    application.set_field(OPERATION, None);
+    application.edit_status(|status| {
+        status[OPERATION_STATE] = state;
+        // `argocd app sync` returns only after a comparison that is not older than the end of the operation.
+        status[RECONCILED_AT] = json!(argocd::time_text(now));
+    });
+}
+
+/// Returns why a sync that was requested `age` ago must not start on the cluster's Application, or `None` if it may.
+///
+/// It must not start if the cluster itself has begun a sync of something else since the request, because it would undo that.
+/// Syncs from the control plane do not count: they arrive in the order of their requests.
+pub fn superseded(
+    on_cluster: &Object,
+    request: Operation<'_>,
+    age: Duration,
+    now: Timestamp,
+) -> Option<String> {
+    let requested_at = now.checked_sub(age).ok()?;
+    let status = Application::of(on_cluster).status();
+    let last = status.operation_state()?;
+    let started_at: Timestamp = last.started_at().parse().ok()?;
+
+    let is_newer = started_at.duration_since(requested_at) >= CLOCK_TOLERANCE;
+    let is_clusters_own = id_of(last.operation().json()).is_none();
+    let both_deploy = !last.operation().sync().is_dry_run() && !request.sync().is_dry_run();
+    if !is_newer || !is_clusters_own || !both_deploy || deploys_the_same(last, request) {
+        return None;
+    }
+    Some(format!(
+        "this sync was not started: it has waited for {}s, and would undo the sync that the cluster began at {started_at}. Sync \
+         again if you still want it",
+        age.as_secs()
+    ))
+}
+
+/// Returns true if `request` names the revisions that `last` has deployed, and no other sources.
+fn deploys_the_same(last: OperationState<'_>, request: Operation<'_>) -> bool {
+    let Some(deployed) = last.sync_result() else { return false };
+    let sync = request.sync();
+    let names_revisions = sync.revisions().iter().len() > 0;
+    let names_sources = sync.sources().iter().len() > 0;
+    names_revisions
+        && sync.revisions().iter().eq(deployed.revisions().iter())
+        && (!names_sources || are_equal(sync.sources(), deployed.sources()))
+}
+
+fn are_equal(one: Sources<'_>, other: Sources<'_>) -> bool {
+    let mut pairs = one.iter().zip(other.iter());
+    one.iter().len() == other.iter().len()
+        && pairs.all(|(one, other)| equal_ignoring_empty_fields(Some(one.json()), Some(other.json())))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::Value;
+
+    use super::super::{assign_id, has_taken, is_running};
+    use super::*;
+    use crate::protocol::ownership::Decision;
+
+    fn at(second: i64) -> Timestamp {
+        Timestamp::from_second(second).unwrap()
+    }
+
+    fn application(value: Value) -> Object {
+        serde_json::from_value(value).unwrap()
+    }
+
+    fn requested_in_second(second: i64) -> Object {
+        let asked =
+            application(json!({"metadata": {"name": "a"}, "operation": {"sync": {"revision": "b2"}}}));
+        let Decision::Replace(named) = assign_id(&asked, None, &dated("unique", at(second))) else {
+            panic!("it gets no ID")
+        };
+        *named
+    }
+
+    #[test]
+    fn id_keeps_time_of_request() {
+        assert_eq!(requested_at(&requested_in_second(100)), Some(at(100)));
+        let asked = application(json!({"metadata": {"name": "a"}, "operation": {"sync": {}}}));
+        let Decision::Replace(undated) = assign_id(&asked, None, "unique") else { panic!("it gets no ID") };
+        assert_eq!((requested_at(&asked), requested_at(&undated)), (None, None));
+    }
+
+    #[test]
+    fn unseen_request_counts_from_last_comparison() {
+        for (compared, expected) in [(json!(at(40)), 40), (json!(at(900)), 100), (Value::Null, 100)] {
+            let compared = application(json!({"metadata": {}, "status": {"reconciledAt": compared}}));
+            assert_eq!(earliest_request(&compared, at(100)), at(expected));
+        }
+    }
+
+    #[test]
+    fn queued_sync_is_neither_started_nor_taken() {
+        let mut queued = requested_in_second(100);
+        show_queued(&mut queued, at(100), at(3700), "it is off");
+        assert_eq!(
+            Application::of(&queued).operation_message(),
+            "Queued until 1970-01-01T01:01:40Z: it is off"
+        );
+        let Requested::WithId(id) = requested(&queued) else { panic!("it is not requested") };
+        assert!(unstarted(&queued).is_some() && !is_running(&queued));
+
+        let mut state_only = queued.clone();
+        state_only.set_field(OPERATION, None);
+        assert!(!has_taken(&state_only, id));
+
+        let mut started = queued.clone();
+        started.edit_status(|status| status[OPERATION_STATE]["message"] = json!("waiting for a hook"));
+        assert!(unstarted(&started).is_none() && is_running(&started));
+    }
+
+    #[test]
+    fn ended_sync_lets_argocd_command_return() {
+        let mut ended = requested_in_second(100);
+        end(&mut ended, &OperationPhase::Error, "it is off", at(160));
+        let status = Application::of(&ended).status();
+        let state = status.operation_state().unwrap();
+        assert!(!Application::of(&ended).has_operation());
+        assert_eq!((state.phase(), state.message()), (Some(OperationPhase::Error), "it is off"));
+        assert_eq!(state.operation().sync().revisions().single(), "b2");
+        assert_eq!((state.finished_at(), status.reconciled_at()), (Some(at(160)), Some(at(160))));
+    }
+
+    #[test]
+    fn only_newer_sync_of_something_else_supersedes() {
+        let source = json!({"repoURL": "r", "path": "x"});
+        let own = json!({"sync": {}});
+        let from_control_plane = requested_in_second(1).data["operation"].clone();
+        let older = json!({"revision": "b2"});
+        // The request is from second 1,000. The cluster's last sync has deployed c3.
+        for (case, request, started, last, is_superseded) in [
+            ("newer", &older, 1500, &own, true),
+            ("just newer", &older, 1002, &own, true),
+            ("within the tolerance", &older, 1001, &own, false),
+            ("older", &older, 900, &own, false),
+            ("from the control plane", &older, 1500, &from_control_plane, false),
+            ("a dry run", &older, 1500, &json!({"sync": {"dryRun": true}}), false),
+            ("for a dry run", &json!({"revision": "b2", "dryRun": true}), 1500, &own, false),
+            ("the same revision", &json!({"revision": "c3"}), 1500, &own, false),
+            ("the same source", &json!({"revision": "c3", "source": source}), 1500, &own, false),
+            ("another source", &json!({"revision": "c3", "source": {"path": "y"}}), 1500, &own, true),
+            ("no revision", &json!({}), 1500, &own, true),
+        ] {
+            let result = json!({"revision": "c3", "source": source});
+            let state = json!({"operation": last, "startedAt": at(started), "syncResult": result});
+            let on_cluster = application(json!({"metadata": {}, "status": {"operationState": state}}));
+            let request = json!({"sync": request});
+            let why = superseded(&on_cluster, Operation::new(&request), Duration::from_secs(1000), at(2000));
+            assert_eq!(why.is_some(), is_superseded, "{case}");
+        }
+    }
+}
