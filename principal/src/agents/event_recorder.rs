@@ -120,6 +120,13 @@ impl AgentEventRecorder {
         self.0.record(about, Event::warning("InvalidDestination", "Synchronize", &note));
     }
 
+    /// Records that a sync has failed because its cluster could not get it. The Event outlasts the operation state, which
+    /// the cluster's next status replaces.
+    pub(crate) fn sync_not_delivered(&self, application: &Object, why: &str) {
+        let about = Regarding::object(Kind::Application, application);
+        self.0.record(about, Event::warning("SyncNotDelivered", "Synchronize", why));
+    }
+
     /// Records on the agent's cluster Secret that deletions of its copies are held. `note` has their number and the reason.
     pub(crate) fn deletions_held(&self, agent: &AgentName, note: &str) {
         self.record_about_agent(agent, Event::warning("DeletionsHeld", "Delete", note));

@@ -45,10 +45,14 @@ pub(super) struct KubernetesOptions {
     #[arg(long, env = "TIPHYS_PRINCIPAL_RESYNC_INTERVAL", value_name = "DURATION")]
     #[arg(default_value = "60s", value_parser = options::duration)]
     resync_interval: Duration,
-    /// Show the applications of a cluster as Unknown once it has been disconnected for this long; 0 keeps their last status
+    /// Show the applications of a cluster as Unknown once it has been disconnected for this long, and fail their syncs; 0 does neither
     #[arg(long, env = "TIPHYS_PRINCIPAL_DISCONNECT_GRACE_PERIOD", value_name = "DURATION")]
     #[arg(default_value = "60s", value_parser = options::duration)]
     disconnect_grace_period: Duration,
+    /// Let a sync wait this long for a disconnected cluster, instead of failing it at the end of the grace period
+    #[arg(long, env = "TIPHYS_PRINCIPAL_QUEUE_SYNCS_FOR", value_name = "DURATION")]
+    #[arg(default_value = "0s", value_parser = options::duration)]
+    queue_syncs_for: Duration,
 
     /// Send the application controller's settings in argocd-cm to managed agents, such as resource.customizations
     #[arg(long, env = "TIPHYS_PRINCIPAL_SYNC_CONTROLLER_SETTINGS", action = ArgAction::Set, default_value = "false")]
@@ -141,6 +145,7 @@ impl KubernetesOptions {
                 label_selector: self.label_selector.clone(),
                 resync_interval: non_zero(self.resync_interval),
                 disconnect_grace_period: non_zero(self.disconnect_grace_period),
+                queue_syncs_for: self.queue_syncs_for,
                 controller_settings: self.sync_controller_settings,
                 unscoped_repositories: self.sync_unscoped_repositories,
                 argocd_metrics: self.argocd_metrics,

@@ -55,8 +55,7 @@ impl Synchronization {
         let foreign_writes = Arc::new(ForeignWrites::new(inventory.clone()));
         let mirrors = Arc::new(Mirrors::new(outbound.clone(), foreign_writes.clone()));
         let requests = Arc::new(Requests::new(outbound.clone()));
-        let outages =
-            Arc::new(Outages::new(inventory.clone(), registry.clone(), settings.disconnect_grace_period));
+        let outages = Arc::new(Outages::new(inventory.clone(), registry.clone(), settings));
         let synchronizer = Synchronizer {
             inventory: inventory.clone(),
             removals: removals.clone(),

@@ -6,12 +6,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use jiff::Timestamp;
 use parking_lot::Mutex;
+use tiphys_core::model::event::random_uuid;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object, ResourceKey};
+use tiphys_core::process::clock;
 use tiphys_core::process::work_queue::WorkQueue;
 use tiphys_kube::informer::version;
-use tiphys_sync::protocol::operations;
+use tiphys_sync::protocol::operations::{self, waiting};
 use tiphys_sync::protocol::ownership::Decision;
 use tiphys_sync::reconciler::Reconciler;
 use tokio_util::sync::CancellationToken;
@@ -24,19 +27,30 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Assigns IDs to requested operations, and tells this process's own removals of operations from those of users.
 #[derive(Debug, Default)]
 pub(crate) struct OperationIds {
-    /// The Applications whose operation needs an ID, each with the ID that it has inherited from an earlier operation.
-    queue: WorkQueue<ResourceKey, Option<String>>,
+    /// The Applications whose operation needs an ID.
+    queue: WorkQueue<ResourceKey, Request>,
     /// The Applications from which this process is removing a finished operation, each with the newest resource version
     /// that has the operation. The watch may report that write like a user's: it can be faster than the API server's
     /// answer, or the answer can be lost.
     removing: Mutex<BTreeMap<ResourceKey, u64>>,
 }
 
+/// An operation that waits for its ID.
+#[derive(Clone, Debug)]
+struct Request {
+    /// The ID that the operation has inherited from an earlier one.
+    used: Option<String>,
+    requested_at: Timestamp,
+}
+
 impl OperationIds {
-    /// Queues an Application whose operation needs an ID. The watch then reports the write that adds it.
-    pub(crate) fn assign(&self, application: &Object) {
-        let used = operations::name(application).map(str::to_owned);
-        self.queue.enqueue(application.key(Kind::Application), used);
+    /// Queues an Application whose operation needs an ID. The watch then reports the write that adds it. `old` is the
+    /// Application before the request; without it, the request may be from a time when no principal ran.
+    pub(crate) fn assign(&self, old: Option<&Object>, new: &Object) {
+        let used = operations::name(new).map(str::to_owned);
+        let now = clock::now();
+        let requested_at = if old.is_some() { now } else { waiting::earliest_request(new, now) };
+        self.queue.enqueue(new.key(Kind::Application), Request { used, requested_at });
     }
 
     /// Returns true if this process, and not a user, has removed the operation that `old` has. Call it once, when the watch
@@ -63,8 +77,8 @@ impl OperationIds {
 
     /// Assigns IDs until cancelled.
     pub(crate) async fn run(&self, reconciler: &Reconciler, cancel: CancellationToken) {
-        let work = |key: ResourceKey, used: Option<String>| async move {
-            let unique = tiphys_core::model::event::random_uuid();
+        let work = |key: ResourceKey, Request { used, requested_at }: Request| async move {
+            let unique = waiting::dated(&random_uuid(), requested_at);
             let decide = |existing: Option<&Object>| match existing {
                 Some(application) => operations::assign_id(application, used.as_deref(), &unique),
                 None => Decision::Nothing,

@@ -1,24 +1,29 @@
-//! Shows the Applications of an unreachable cluster as `Unknown`, as Argo CD's application controller would.
+//! Answers for an unreachable cluster as Argo CD's application controller would: its Applications become `Unknown`, refreshes
+//! end, and syncs fail unless they may be queued.
 //!
 //! All principals do this, and the first write wins. The *mark* of an outage is a condition in the Application's status, and the
 //! cluster's next status replaces it.
 
 mod detector;
 mod mark;
+mod rules;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use jiff::Timestamp;
 use parking_lot::Mutex;
-use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::argocd::{OperationPhase, annotation, label};
+use tiphys_core::model::event::random_uuid;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Kind, Object, ResourceKey};
 use tiphys_core::process::clock;
 use tiphys_core::process::work_queue::{Progress, WorkQueue};
 use tiphys_kube::informer::Change;
 use tiphys_kube::write_result::WriteResult;
+use tiphys_sync::protocol::operations::{self, waiting};
 use tiphys_sync::protocol::ownership::Decision;
 use tiphys_sync::protocol::resync::digest::{self, Scope};
 use tokio::time::{Instant, sleep};
@@ -26,8 +31,10 @@ use tokio_util::sync::CancellationToken;
 
 use self::detector::{Cause, Detector, Outage};
 use self::mark::Mark;
-use super::inbound::status::replace_if_changed;
+use self::rules::{Answer, Grace, has_refresh};
+use super::inbound::status::{STALLED, UNREACHABLE, replace_if_changed};
 use super::requests::can_be_asked;
+use super::settings::SyncSettings;
 use crate::agents::Agent;
 use crate::component::{Component, ResourceChange};
 use crate::registry::AgentRegistry;
@@ -36,48 +43,71 @@ use crate::sync::resync_messages::request_state;
 
 /// How often the agents are checked for outages. It is also the first delay before a failed write is repeated, which doubles.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The shorter grace period of an Application whose requested refresh waits. An agent can restart within this time.
-const REFRESH_GRACE: Duration = Duration::from_secs(5);
 /// An agent that owes an acknowledgement counts as unreachable after this time, for refreshes only.
 const MAX_SILENCE: Duration = Duration::from_secs(5);
 /// The Applications of an unreachable cluster are checked again this often, because a late status can replace a mark.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 /// The delay after each write that no user waits for, so that an outage of the whole fleet causes at most 50 a second.
 const PACE: Duration = Duration::from_millis(20);
-/// How many Applications with a requested refresh are written at the same time.
+/// How many Applications for which a user waits are written at the same time.
 const WORKERS: usize = 8;
+/// For this long after the end of a mark, the ApplicationSet controller may still act on it.
+const RECOVERY_TIME: Duration = Duration::from_secs(30);
 
-/// The component that marks the Applications of unreachable clusters with the status `Unknown` and a condition, and has
-/// those marks replaced when the cluster is back. A cluster is also unreachable if its agent is connected, but cannot use its
-/// API server.
+/// The component that marks the Applications of unreachable clusters with the status `Unknown` and a condition, answers users'
+/// requests for them, and has those marks replaced when the cluster is back. A cluster is also unreachable if its agent is
+/// connected, but cannot use its API server, or reports that the application controller is stalled.
 #[derive(Debug)]
 pub(crate) struct Outages {
     inventory: Arc<Inventory>,
     registry: Arc<AgentRegistry>,
-    /// How long a cluster may be unreachable before its Applications are marked. With `None`, this process marks none,
-    /// but still ends the marks of others.
+    /// How long a cluster without a label for this may be unreachable before its Applications are marked. With `None`, this
+    /// process marks none of them, but still ends the marks of others.
     grace_period: Option<Duration>,
+    /// How long a sync may be queued for a cluster without a label for this.
+    queue_syncs_for: Duration,
     detector: Mutex<Detector>,
-    /// The Applications with a requested refresh, which are updated at once because a user waits.
+    /// When the mark ended, for each Application that may be a step of a progressive sync. Entries stay for [`RECOVERY_TIME`].
+    recovered: Mutex<BTreeMap<ResourceKey, Instant>>,
+    /// The Applications with a requested refresh or sync, which are updated at once because a user waits.
     urgent: WorkQueue<ResourceKey, ()>,
     /// The other Applications to update, one at a time at the [`PACE`].
     paced: WorkQueue<ResourceKey, ()>,
 }
 
+/// The last check of all Applications of an unreachable cluster.
+struct Sweep {
+    at: Instant,
+    /// The result of [`Grace::deadlines_passed`] at that time.
+    deadlines_passed: usize,
+}
+
 #[tonic::async_trait]
 impl Component for Outages {
-    /// Queues an Application that has a requested refresh, or that is new or has a new spec while its cluster is unreachable.
+    /// Queues an Application that has a requested refresh or a queued sync. While its cluster is unreachable, also queues one
+    /// that has a requested sync or a new spec.
     fn on_resource(&self, change: &ResourceChange<'_>) {
         let ResourceChange { kind: Kind::Application, change: Change::Applied { old, new }, .. } = change
         else {
             return;
         };
+        let key = || new.key(Kind::Application);
+        let is_unreachable = || {
+            self.inventory
+                .agent_running(new)
+                .is_some_and(|agent| self.outage(&agent, Instant::now()).is_some())
+        };
+        let had_operation = old.as_ref().is_some_and(|old| operations::is_requested(old));
         if has_refresh(new) {
-            self.urgent.enqueue(new.key(Kind::Application), ());
-        } else if old.as_ref().is_none_or(|old| old.field("spec") != new.field("spec"))
-            && self.cause_to_show(new).is_some()
-        {
-            self.paced.enqueue(new.key(Kind::Application), ());
+            self.urgent.enqueue_now(key(), ());
+        } else if (had_operation || operations::is_requested(new)) && waiting::is_queued(new) {
+            self.urgent.enqueue(key(), ());
+        } else if operations::is_requested(new) && is_unreachable() {
+            // The ApplicationSet controller repeats its request until a sync has begun in a later second, so this one is
+            // answered after a delay.
+            self.urgent.enqueue_failed(key(), ());
+        } else if old.as_ref().is_none_or(|old| old.field("spec") != new.field("spec")) && is_unreachable() {
+            self.paced.enqueue(key(), ());
         }
     }
 
@@ -97,22 +127,24 @@ impl Outages {
     pub(crate) fn new(
         inventory: Arc<Inventory>,
         registry: Arc<AgentRegistry>,
-        grace_period: Option<Duration>,
+        settings: &SyncSettings,
     ) -> Self {
         Self {
             inventory,
             registry,
-            grace_period,
+            grace_period: settings.disconnect_grace_period,
+            queue_syncs_for: settings.queue_syncs_for,
             detector: Mutex::default(),
+            recovered: Mutex::default(),
             urgent: WorkQueue::default(),
             paced: WorkQueue::default(),
         }
     }
 
-    /// Copies the outage mark of the stored Application `shown` to a status from its agent, if that status is outdated.
+    /// Keeps the outage mark of the stored Application `shown` in a status from its agent, if that status is outdated.
     ///
-    /// A status is outdated if the agent has lost its API server, or if the cluster still owes a refresh from the outage.
-    /// Without the mark, a progressive sync would take an older commit for the present one.
+    /// A status is outdated if the agent has lost its API server or its application controller, or if the cluster still owes a
+    /// refresh from the outage. Without the mark, a progressive sync would take an older commit for the present one.
     pub(super) fn keep_mark(
         &self,
         agent: &Agent,
@@ -121,6 +153,13 @@ impl Outages {
         may_be_older: impl FnOnce() -> bool,
     ) {
         let Some(mark) = Mark::of(shown) else { return };
+        if reported_cause(agent).is_some() {
+            // The status has no news, and would undo the answers to users' requests.
+            incoming.to_mut().status.clone_from(&shown.status);
+            return;
+        }
+
+        let key = shown.key(Kind::Application);
         let owes_refresh = if mark.refresh().is_none() {
             false
         } else if has_refresh(shown) {
@@ -128,12 +167,34 @@ impl Outages {
             has_refresh(incoming) || may_be_older()
         } else {
             // The refresh has yet to be requested from the cluster.
-            self.urgent.enqueue(shown.key(Kind::Application), ());
+            self.urgent.enqueue(key.clone(), ());
             true
         };
-        if owes_refresh || agent.cluster_problem().is_some() {
-            mark.put_on(incoming.to_mut(), shown);
+        if owes_refresh {
+            mark.keep_until_refreshed(incoming.to_mut(), shown);
+        } else if mark::may_gate_a_rollout(shown) {
+            self.recovered.lock().insert(key, Instant::now());
         }
+    }
+
+    /// Returns true if the sync that is requested on an Application must not be sent to its agent, which is connected: it was
+    /// only requested because of the outage, or its time in the queue is over.
+    pub(super) fn is_obsolete(&self, agent: &AgentName, application: &Object) -> bool {
+        let has_just_recovered = self.recovered.lock().contains_key(&application.key(Kind::Application));
+        rules::is_caused_by_mark(application, has_just_recovered)
+            || rules::answer(application, None, self.queue_limit(agent), clock::now()) != Answer::Nothing
+    }
+
+    /// Returns the grace periods of an agent's cluster, or `None` if its Applications are never marked.
+    fn grace(&self, agent: &AgentName) -> Option<Grace> {
+        let own = self.inventory.mapping().clusters.duration_label(agent, label::DISCONNECT_GRACE_PERIOD);
+        Grace::new(self.grace_period, own)
+    }
+
+    /// Returns how long a sync may be queued for an agent's cluster.
+    fn queue_limit(&self, agent: &AgentName) -> Duration {
+        let own = self.inventory.mapping().clusters.duration_label(agent, label::QUEUE_SYNCS_FOR);
+        own.unwrap_or(self.queue_syncs_for)
     }
 
     /// Queues the Applications of clusters whose grace period is over, and of those that are back. Never returns.
@@ -145,15 +206,16 @@ impl Outages {
                 let due = self.find_due_agents(&mut swept);
                 self.queue_applications_of(&due);
             }
+            self.recovered.lock().retain(|_, at| at.elapsed() < RECOVERY_TIME);
             sleep(INTERVAL).await;
         }
     }
 
     /// Updates the detector, and returns the agents whose Applications have to be marked, or whose marks have to end.
     ///
-    /// `swept` has the time at which each unreachable agent was last returned, so that this happens only once in a
-    /// [`SWEEP_INTERVAL`].
-    fn find_due_agents(&self, swept: &mut BTreeMap<AgentName, Instant>) -> BTreeSet<AgentName> {
+    /// `swept` tells when each unreachable agent was last returned. That happens again at the end of each of its grace periods,
+    /// and otherwise once in a [`SWEEP_INTERVAL`].
+    fn find_due_agents(&self, swept: &mut BTreeMap<AgentName, Sweep>) -> BTreeSet<AgentName> {
         let now = Instant::now();
         let mut causes = Vec::new();
         for agent in self.registry.listed().into_keys() {
@@ -164,13 +226,14 @@ impl Outages {
 
         let mut detector = self.detector.lock();
         let mut due = BTreeSet::from_iter(detector.look(causes, now, clock::now()));
-        swept.retain(|agent, at| now - *at < SWEEP_INTERVAL && !due.contains(agent));
+        swept.retain(|agent, sweep| now - sweep.at < SWEEP_INTERVAL && !due.contains(agent));
+        if !self.inventory.agents().sees_all_principals() {
+            return due;
+        }
         for (agent, outage) in detector.all() {
-            if !swept.contains_key(agent)
-                && self.is_overdue(outage, now)
-                && self.inventory.agents().sees_all_principals()
-            {
-                swept.insert(agent.clone(), now);
+            let deadlines_passed = self.grace(agent).map_or(0, |grace| grace.deadlines_passed(outage, now));
+            if deadlines_passed > swept.get(agent).map_or(0, |sweep| sweep.deadlines_passed) {
+                swept.insert(agent.clone(), Sweep { at: now, deadlines_passed });
                 due.insert(agent.clone());
             }
         }
@@ -183,14 +246,10 @@ impl Outages {
         }
         for application in self.inventory.application_store().all() {
             if self.inventory.agent_running(&application).is_some_and(|agent| agents.contains(&agent)) {
-                self.paced.enqueue(application.key(Kind::Application), ());
+                let queue = if operations::is_requested(&application) { &self.urgent } else { &self.paced };
+                queue.enqueue(application.key(Kind::Application), ());
             }
         }
-    }
-
-    /// Returns true if an outage has lasted for the grace period. An agent that is merely silent is never overdue.
-    fn is_overdue(&self, outage: &Outage, now: Instant) -> bool {
-        outage.cause != Cause::Silent && self.grace_period.is_some_and(|grace| outage.has_lasted(grace, now))
     }
 
     /// Returns why no statuses come from an agent's cluster now, or `None` if it is reachable.
@@ -199,31 +258,15 @@ impl Outages {
         if agent.session_token().is_none() {
             return Some(Cause::Disconnected(agent.disconnected_since()));
         }
-        if let Some(problem) = agent.cluster_problem() {
-            return Some(Cause::ApiServer(problem));
-        }
         let is_silent = agent.connected_since().is_some() && agent.outbox.silence() >= MAX_SILENCE;
-        is_silent.then_some(Cause::Silent)
+        reported_cause(&agent).or_else(|| is_silent.then_some(Cause::Silent))
     }
 
-    /// Returns the description of the outage for which an Application must be marked now, or `None` if it must not be.
-    fn cause_to_show(&self, application: &Object) -> Option<String> {
-        let agent = self.inventory.agent_running(application)?;
-        let now = Instant::now();
-        let outage = self.detector.lock().outage(&agent, now)?.clone();
-
-        // A user who has requested a refresh gets an answer before the grace period is over.
-        let must_answer_refresh = self.grace_period.is_some()
-            && has_refresh(application)
-            && (outage.has_lasted(REFRESH_GRACE, now)
-                || outage.cause == Cause::Silent
-                || Mark::of(application).is_some());
-        if !must_answer_refresh && !self.is_overdue(&outage, now) {
-            return None;
-        }
-        // The agent may be back since the last check, or connected to a principal that this one cannot reach.
-        let is_certain = self.cause(&agent).is_some() && self.inventory.agents().sees_all_principals();
-        is_certain.then(|| outage.describe(&agent))
+    /// Returns the present outage of an agent's cluster, or `None` if it has none, or this principal cannot tell: the agent may
+    /// be connected to a principal that this one cannot reach.
+    fn outage(&self, agent: &AgentName, now: Instant) -> Option<Outage> {
+        let cause = self.cause(agent).filter(|_| self.inventory.agents().sees_all_principals())?;
+        self.detector.lock().outage(agent, cause, now, clock::now())
     }
 
     /// Returns the Application's agent if that is connected to this principal, and its cluster is reachable.
@@ -232,19 +275,50 @@ impl Outages {
         self.inventory.agents().get(&name).filter(|agent| agent.connected_since().is_some())
     }
 
-    /// Returns the Application with the mark of an outage, or `None` if it cannot be marked yet.
-    fn marked(&self, key: &ResourceKey, existing: &Object, cause: &str) -> Option<Object> {
-        let mut next = mark::mark(existing, cause, clock::now());
+    /// Returns the Application with the mark of its cluster's outage, if that is due, and with the answer to its waiting sync.
+    /// The reason is that of a sync which fails.
+    fn answered(&self, agent: &AgentName, existing: &Object) -> (Object, Option<String>) {
+        let now = Instant::now();
+        let time = clock::now();
+        let mut next = existing.clone();
+        let mut cause_for_syncs = None;
+        if let Some(outage) = self.outage(agent, now)
+            && let Some(grace) = self.grace(agent)
+            && grace.must_mark(existing, &outage, now)
+        {
+            let kind = if matches!(outage.cause, Cause::Stalled(_)) { STALLED } else { UNREACHABLE };
+            let cause = outage.describe(agent);
+            next = mark::mark(existing, kind, &cause, time);
+            cause_for_syncs = grace.is_over_for_syncs(&outage, now).then_some(cause);
+        }
+
+        let cause = cause_for_syncs.as_deref();
+        match rules::answer(existing, cause, self.queue_limit(agent), time) {
+            Answer::Nothing => {}
+            Answer::Queue { since, until } => next = queued(next, since, until, cause.unwrap_or_default()),
+            Answer::Terminate => {
+                waiting::end(&mut next, &OperationPhase::Failed, "Operation terminated", time)
+            }
+            Answer::Fail(why) => {
+                waiting::end(&mut next, &OperationPhase::Error, &why, time);
+                return (next, Some(why));
+            }
+        }
+        (next, None)
+    }
+
+    /// Returns the write that gives an Application the `next` status, which is the principal's own and not the cluster's.
+    fn write_own_status(&self, key: &ResourceKey, existing: &Object, mut next: Object) -> Decision {
         if self.inventory.is_mirror(key.kind, existing) && next.status != existing.status {
             // If a user has edited the copy, the reconciler has to revert that first.
             if self.inventory.reconciler().decide(key, Some(existing)) != Decision::Nothing {
-                return None;
+                return Decision::Nothing;
             }
-            // With valid checksums, no principal reverts the mark. They are not the cluster's, so a resync ends it.
+            // With valid checksums, no principal reverts the status. They are not the cluster's, so a resync ends it.
             let own = digest::digest(key.kind, Scope::Whole, &next);
             digest::write_checksums(key.kind, Scope::Whole, &mut next, own);
         }
-        Some(next)
+        replace_if_changed(existing, next)
     }
 
     /// Makes a cluster that is back send the status which ends an Application's mark.
@@ -269,37 +343,56 @@ impl Outages {
         Some(next)
     }
 
-    /// Marks the Application, or asks its cluster for the status that ends the mark. Returns `None` if the write fails.
+    /// Marks the Application and answers its requests, or asks its cluster for the status that ends the mark. Returns `None` if
+    /// the write fails.
     async fn update(&self, key: &ResourceKey) -> Option<WriteResult> {
+        // The reconciler decides again after each conflict, so this keeps the failed sync of its last attempt.
+        let failed_sync = Mutex::new(None);
         let decide = |existing: Option<&Object>| {
             let Some(existing) = existing else { return Decision::Nothing };
-            let next = match self.cause_to_show(existing) {
-                Some(cause) => self.marked(key, existing, &cause),
-                None => self.request_fresh_status(key, existing),
-            };
-            next.map_or(Decision::Nothing, |next| replace_if_changed(existing, next))
+            let Some(agent) = self.inventory.agent_running(existing) else { return Decision::Nothing };
+            let (next, failure) = self.answered(&agent, existing);
+            *failed_sync.lock() = failure;
+            if next != *existing {
+                return self.write_own_status(key, existing, next);
+            }
+            let asked = self.request_fresh_status(key, existing);
+            asked.map_or(Decision::Nothing, |asked| replace_if_changed(existing, asked))
         };
-        // The store is left unchanged, so that the watch reports the write. That sends a refresh to the agent, and asks an
-        // agent that has just connected for its status.
-        match self.inventory.reconciler().apply_unrecorded(key, decide).await {
-            Ok(written) => Some(written),
+        // The store is left unchanged, so that the watch reports the write. That sends a refresh to the agent, takes a failed
+        // sync out of its outbox, and asks an agent that has just connected for its status.
+        let written = match self.inventory.reconciler().apply_unrecorded(key, decide).await {
+            Ok(written) => written,
             Err(error) => {
                 tracing::warn!(%key, %error, "cannot show that a cluster is unreachable; retrying");
-                None
+                return None;
             }
+        };
+
+        if written != WriteResult::Unchanged
+            && let Some(why) = failed_sync.into_inner()
+            && let Some(application) = self.inventory.application_store().get(key)
+        {
+            tracing::info!(%key, why, "a sync has failed before its cluster started it");
+            self.inventory.agents().event_recorder.sync_not_delivered(&application, &why);
         }
+        Some(written)
     }
 
-    /// Updates an Application with a requested refresh, and has it checked again for as long as the refresh waits: its
-    /// agent may be gone without anybody knowing yet.
+    /// Updates an Application for which a user waits, and has it checked again for as long as a refresh waits: its agent may be
+    /// gone without anybody knowing yet.
     async fn update_urgent(&self, key: &ResourceKey) -> Progress {
         if self.update(key).await.is_none() {
             return Progress::Failed;
         }
-        let still_waits = self.inventory.application_store().get(key).is_some_and(|application| {
-            has_refresh(&application) && self.inventory.agent_running(&application).is_some()
+        let may_need_answer = self.inventory.application_store().get(key).is_some_and(|application| {
+            has_refresh(&application)
+                && self
+                    .inventory
+                    .agent_running(&application)
+                    .is_some_and(|agent| self.grace(&agent).is_some())
         });
-        if still_waits && self.grace_period.is_some() { Progress::Early } else { Progress::Done }
+        if may_need_answer { Progress::Early } else { Progress::Done }
     }
 
     /// Updates an Application that no user waits for, and then waits for `PACE` unless it needed no write.
@@ -312,7 +405,20 @@ impl Outages {
     }
 }
 
-/// Returns true if an Application has the annotation that requests a refresh.
-fn has_refresh(application: &Object) -> bool {
-    application.annotation(annotation::REFRESH).is_some()
+/// Returns why the cluster of a connected agent is of no use, by the agent's own report.
+fn reported_cause(agent: &Agent) -> Option<Cause> {
+    agent.cluster_problem().map(Cause::ApiServer).or_else(|| agent.stall().map(Cause::Stalled))
+}
+
+/// Returns an Application whose sync is shown as queued. The sync gets its ID here if it has none, as happens if the agent has
+/// not connected since this process started.
+fn queued(application: Object, since: Timestamp, until: Timestamp, cause: &str) -> Object {
+    let mut next = match operations::assign_id(&application, None, &waiting::dated(&random_uuid(), since)) {
+        Decision::Replace(named) => *named,
+        Decision::Nothing | Decision::Create(_) | Decision::ReplaceThenDelete(_) | Decision::Delete => {
+            application
+        }
+    };
+    waiting::show_queued(&mut next, since, until, cause);
+    next
 }

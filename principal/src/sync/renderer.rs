@@ -4,28 +4,33 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde_json::json;
-use tiphys_core::model::argocd::{annotation, field};
+use tiphys_core::model::argocd::{Application, annotation, field};
 use tiphys_core::model::event::{Payload, newest_change};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Event, EventId, EventKind, Kind, Mode, Object, ResourceKey};
+use tiphys_core::process::clock;
 use tiphys_sync::protocol::key_removal;
-use tiphys_sync::protocol::operations::{self, Requested};
+use tiphys_sync::protocol::operations::{self, Requested, waiting};
 use tiphys_sync::protocol::outbox::{Acked, Item, Key};
 use tiphys_sync::session::features::Feature;
 use tiphys_sync::session::pump::{Outgoing, resource_ids};
 use tiphys_sync::session::topic::Renderer;
 
+use super::inbound::status::is_mark;
 use super::{SyncState, SyncTopic, keys};
 use crate::routing::holds::Hold;
 
 impl Renderer for SyncTopic {
-    /// Builds the event for an outbox item about a resource. Returns `None` if the agent's session does not support the kind, or
-    /// the Application has to wait for its rollout.
+    /// Builds the event for an outbox item about a resource. Returns `None` if the agent's session does not support the kind, the
+    /// item is about an operation and comes too late, or the Application has to wait for its rollout.
     fn render(&self, key: &Key, item: &Item<Outgoing>) -> Option<Event> {
         let (Key::Resource(key), Outgoing::Object(object)) = (key, item.value()) else { return None };
         let kind = key.kind;
         // Since the item was queued, the agent may have connected again with other options, or as another release.
         if !self.agent.knows(kind) {
+            return None;
+        }
+        if self.is_too_late(key, item, object) {
             return None;
         }
         let hold = self.hold(key, item, object)?;
@@ -102,6 +107,35 @@ impl Renderer for SyncTopic {
 }
 
 impl SyncTopic {
+    /// Returns true if an item would start or terminate an operation that users do not mean any more. `queued` is the
+    /// Application as it was when the item entered the outbox, which may be days ago.
+    fn is_too_late(&self, key: &ResourceKey, item: &Item<Outgoing>, queued: &Object) -> bool {
+        let present = || self.sync.inventory.application_store().get(key);
+        match item {
+            Item::Operation(_) => {
+                let Some(present) = present() else { return false };
+                if operations::requested(&present) != operations::requested(queued) {
+                    return true;
+                }
+                let is_obsolete = self.sync.outages.is_obsolete(&self.agent.name, &present);
+                if is_obsolete {
+                    // The cluster's next status takes the request off the Application.
+                    self.sync.requests.crossed(&self.agent, key);
+                }
+                is_obsolete
+            }
+            // Such an agent would terminate whichever operation runs after the outage.
+            Item::Terminate(_) if !self.agent.has(Feature::OperationNames) => {
+                present().is_some_and(|present| Application::of(&present).conditions().any(is_mark))
+            }
+            Item::Terminate(_)
+            | Item::Withdraw(_)
+            | Item::Delete(_)
+            | Item::State { .. }
+            | Item::Request(_) => false,
+        }
+    }
+
     /// Returns the object for an event: the original as the agent may see it, with the operation that the item is about.
     fn payload(&self, kind: Kind, item: &Item<Outgoing>, original: &Object, hold: &Hold) -> Object {
         let mut payload = self.sync.inventory.seen_with(hold, &self.agent, kind, original);
@@ -111,6 +145,12 @@ impl SyncTopic {
                 hold.confine(operation);
             }
             payload.set_field(field::OPERATION, operation);
+            if self.agent.is_tiphys()
+                && let Some(requested_at) = waiting::requested_at(original)
+            {
+                let age = clock::now().duration_since(requested_at).as_secs().max(0);
+                payload.annotate(annotation::OPERATION_AGE, age.to_string());
+            }
         }
 
         let operation_id = match (item, operations::requested(original)) {

@@ -27,8 +27,11 @@ pub struct SyncSettings {
     /// principal starts no periodic ones with argocd-agent.
     pub resync_interval: Option<Duration>,
     /// The time after which the Applications of an unreachable cluster get the status `Unknown`, or `None` if this principal
-    /// never gives them that. An Application with a requested refresh gets it sooner.
+    /// never gives them that. An Application with a requested refresh gets it sooner. A label on the cluster Secret overrides it.
     pub disconnect_grace_period: Option<Duration>,
+    /// How long after its request a sync may wait for an unreachable cluster, instead of failing at the end of the grace period.
+    /// A label on the cluster Secret overrides it.
+    pub queue_syncs_for: Duration,
     /// Whether clusters get the application controller's part of `argocd-cm`.
     pub controller_settings: bool,
     /// Whether clusters get the repository Secrets that their Applications use even if those name no AppProject.
@@ -52,6 +55,7 @@ impl Default for SyncSettings {
             label_selector: None,
             resync_interval: Some(Duration::from_secs(60)),
             disconnect_grace_period: Some(Duration::from_secs(60)),
+            queue_syncs_for: Duration::ZERO,
             controller_settings: false,
             unscoped_repositories: false,
             argocd_metrics: true,

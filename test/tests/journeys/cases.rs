@@ -62,7 +62,7 @@ journeys! {
     &[ALONE, WITHOUT_GIT] => without_git: tools, large;
     &[WITHOUT_GIT] => without_git: offline, confined;
     &[BY_NAMESPACE, BY_DESTINATION] => links: busy;
-    &[BY_DESTINATION] => links: canary;
+    &[BY_DESTINATION] => links: canary, overnight;
     &[BY_DESTINATION, WITHOUT_GIT] => rollouts: gated, ranged;
     &[BY_DESTINATION] => rollouts: parents, powerless;
     &[BY_DESTINATION] => pace: paced;
@@ -76,8 +76,8 @@ journeys! {
 }
 
 /// Journeys that would disturb others, and so are walked one at a time.
-pub(crate) const EXCLUSIVE: [&str; 8] =
-    ["offline", "large", "paused", "impersonated", "propagated", "busy", "canary", "powerless"];
+pub(crate) const EXCLUSIVE: [&str; 9] =
+    ["offline", "large", "paused", "impersonated", "propagated", "busy", "canary", "overnight", "powerless"];
 
 /// Two controllers that revert each other's changes show within this time.
 const CALM: Duration = Duration::from_secs(15);

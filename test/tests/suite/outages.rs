@@ -9,6 +9,8 @@ use kube::core::DynamicObject;
 use serde_json::{Value, json};
 use tiphys_core::model::Kind;
 use tiphys_core::model::argocd::annotation::REFRESH;
+use tiphys_core::model::argocd::label::{DISCONNECT_GRACE_PERIOD, QUEUE_SYNCS_FOR};
+use tiphys_core::process::clock;
 
 use super::fleet::{Cluster, Fleet, application, merge};
 
@@ -109,6 +111,163 @@ async fn new_application_of_disconnected_cluster_is_unknown() {
     Fleet::until_is(&control, APP, "the mark", is_unknown).await;
     fleet.create("edge", "new").await;
     Fleet::until_is(&control, "new", "the mark", is_unknown).await;
+}
+
+fn sync_state(application: &DynamicObject) -> &Value {
+    &application.data["status"]["operationState"]
+}
+
+fn has_sync_message(text: &str) -> impl Fn(&DynamicObject) -> bool {
+    move |it| sync_state(it)["message"].as_str().is_some_and(|message| message.contains(text))
+}
+
+/// Requests a sync of a revision as Argo CD's server does. With a `limit`, it may be queued.
+async fn request_sync(control: &Api<DynamicObject>, revision: &str, limit: Option<&str>) {
+    let info = limit.map(|limit| json!([{"name": QUEUE_SYNCS_FOR, "value": limit}]));
+    let operation = json!({"sync": {"revision": revision}, "info": info});
+    merge(control, APP, json!({"operation": operation, "status": {"operationState": null}})).await;
+}
+
+/// Starts the agent, and fails if any sync reaches the cluster before one that is requested after its return.
+async fn assert_no_sync_arrives(
+    fleet: &mut Fleet,
+    control: &Api<DynamicObject>,
+    cluster: &Api<DynamicObject>,
+) {
+    fleet.start_agent("edge");
+    Fleet::until_is(control, APP, "the status", |it| it.data["status"] == healthy("a1")).await;
+    // Events about one Application are in order, and this one would wait for the end of an earlier sync.
+    request_sync(control, "next", None).await;
+    let started = Fleet::until_is(cluster, APP, "a sync", |it| !it.data["operation"].is_null()).await;
+    assert_eq!(started.data["operation"]["sync"]["revision"], "next");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn undeliverable_sync_fails_and_never_starts() {
+    let outage = async |is_autonomous| {
+        let (mut fleet, control, cluster) = fleet(is_autonomous, Duration::from_secs(1)).await;
+        fleet.kill_agent("edge");
+        request_sync(&control, "late", None).await;
+        let failed =
+            Fleet::until_is(&control, APP, "the failure", has_sync_message("agent edge disconnected")).await;
+        assert_eq!(sync_state(&failed)["phase"], "Error");
+        assert!(failed.data["operation"].is_null(), "it would block further syncs");
+        assert_eq!(failed.data["status"]["reconciledAt"], sync_state(&failed)["finishedAt"]);
+        assert_no_sync_arrives(&mut fleet, &control, &cluster).await;
+    };
+    tokio::join!(outage(false), outage(true));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sync_survives_short_break_despite_mark() {
+    let (mut fleet, control, cluster) = fleet(false, Duration::from_secs(3600)).await;
+    fleet.kill_agent("edge");
+    request_sync(&control, "kept", None).await;
+    merge(&control, APP, json!({"metadata": {"annotations": {REFRESH: "normal"}}})).await;
+    Fleet::until_is(&control, APP, "the mark", is_unknown).await;
+    fleet.kill_principal();
+    fleet.start_principal().await;
+    fleet.start_agent("edge");
+    Fleet::until_is(&cluster, APP, "the sync", |it| it.data["operation"]["sync"]["revision"] == "kept").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn queued_sync_is_shown_and_starts_on_return() {
+    let outage = async |is_autonomous| {
+        let (mut fleet, control, cluster) = fleet(is_autonomous, Duration::from_secs(1)).await;
+        fleet.kill_agent("edge");
+        request_sync(&control, "queued", Some("12h")).await;
+        let queued = Fleet::until_is(&control, APP, "the queue", has_sync_message("Queued until 20")).await;
+        assert_eq!(sync_state(&queued)["phase"], "Running");
+
+        fleet.kill_principal();
+        fleet.start_principal().await;
+        fleet.start_agent("edge");
+        Fleet::until_is(&cluster, APP, "the sync", |it| it.data["operation"]["sync"]["revision"] == "queued")
+            .await;
+        Fleet::operate(&cluster, APP, "Succeeded").await;
+        let has_ended =
+            |it: &DynamicObject| sync_state(it)["phase"] == "Succeeded" && it.data["operation"].is_null();
+        Fleet::until_is(&control, APP, "its end", has_ended).await;
+    };
+    tokio::join!(outage(false), outage(true));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn terminated_queued_sync_ends_and_never_starts() {
+    let outage = async |is_autonomous| {
+        let (mut fleet, control, cluster) = fleet(is_autonomous, Duration::from_secs(1)).await;
+        fleet.kill_agent("edge");
+        request_sync(&control, "queued", Some("12h")).await;
+        Fleet::until_is(&control, APP, "the queue", has_sync_message("Queued until")).await;
+        merge(&control, APP, json!({"status": {"operationState": {"phase": "Terminating"}}})).await;
+        let ended = Fleet::until_is(&control, APP, "its end", has_sync_message("Operation terminated")).await;
+        assert_eq!(sync_state(&ended)["phase"], "Failed");
+        assert_no_sync_arrives(&mut fleet, &control, &cluster).await;
+    };
+    tokio::join!(outage(false), outage(true));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn queued_sync_never_undoes_newer_one() {
+    let (mut fleet, control, cluster) = fleet(false, Duration::from_secs(1)).await;
+    fleet.kill_agent("edge");
+    request_sync(&control, "older", Some("12h")).await;
+    Fleet::until_is(&control, APP, "the queue", has_sync_message("Queued until")).await;
+
+    let later = clock::now() + Duration::from_secs(10);
+    let newer = json!({
+        "phase": "Succeeded", "startedAt": later, "operation": {"sync": {}}, "syncResult": {"revision": "newer"},
+    });
+    merge(&cluster, APP, json!({"status": {"operationState": newer}})).await;
+    fleet.start_agent("edge");
+    let failed = Fleet::until_is(&control, APP, "the failure", has_sync_message("would undo the sync")).await;
+    assert_eq!(sync_state(&failed)["phase"], "Error");
+    assert!(cluster.get(APP).await.unwrap().data["operation"].is_null());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn progressive_sync_caused_by_mark_never_starts() {
+    let (mut fleet, control, cluster) = fleet(false, Duration::from_secs(3600)).await;
+    let owner =
+        json!({"apiVersion": "argoproj.io/v1alpha1", "kind": "ApplicationSet", "name": "set", "uid": "u"});
+    let by_set = json!({"username": "applicationset-controller", "automated": true});
+    let mut deployed = healthy("a1");
+    deployed["history"] = json!([{"id": 0, "deployedAt": "2026-01-01T00:00:00Z", "initiatedBy": by_set}]);
+    merge(&control, APP, json!({"metadata": {"ownerReferences": [owner]}})).await;
+    merge(&cluster, APP, json!({"status": deployed})).await;
+    Fleet::until_is(&control, APP, "the history", |it| it.data["status"] == deployed).await;
+
+    fleet.kill_agent("edge");
+    Fleet::until_is(&control, APP, "the mark, long before the grace period ends", is_unknown).await;
+    merge(&control, APP, json!({"operation": {"sync": {}, "initiatedBy": by_set}})).await;
+    Fleet::until_is(&control, APP, "the ID", |it| !it.data["operation"]["info"].is_null()).await;
+
+    fleet.start_agent("edge");
+    Fleet::until_is(&cluster, APP, "the refresh", |it| it.annotations().contains_key(REFRESH)).await;
+    merge(&cluster, APP, json!({"metadata": {"annotations": {REFRESH: null}}})).await;
+    let is_back = |it: &DynamicObject| it.data["status"] == deployed && it.data["operation"].is_null();
+    Fleet::until_is(&control, APP, "the status, without the request", is_back).await;
+    assert!(cluster.get(APP).await.unwrap().data["operation"].is_null());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn labels_of_cluster_override_options() {
+    let (mut fleet, control, _) = fleet(false, Duration::from_secs(3600)).await;
+    let labels = json!({
+        "argocd.argoproj.io/secret-type": "cluster", "argocd-agent.argoproj-labs.io/agent-name": "edge",
+        DISCONNECT_GRACE_PERIOD: "1s", QUEUE_SYNCS_FOR: "12h",
+    });
+    let secret = json!({
+        "apiVersion": "v1", "kind": "Secret", "metadata": {"name": "cluster-edge", "labels": labels},
+        "stringData": {"name": "somewhere", "server": "https://proxy.example.com?agentName=edge"},
+    });
+    let secrets = fleet.at_control(Kind::Repository, "edge");
+    secrets.create(&PostParams::default(), &serde_json::from_value(secret).unwrap()).await.unwrap();
+    fleet.kill_agent("edge");
+    Fleet::until_is(&control, APP, "the mark", is_unknown).await;
+    request_sync(&control, "queued", None).await;
+    Fleet::until_is(&control, APP, "the queue", has_sync_message("Queued until")).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

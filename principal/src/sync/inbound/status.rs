@@ -18,13 +18,15 @@ use crate::earlier_releases;
 
 /// The type of the condition of an Application whose cluster cannot be reached.
 pub(crate) const UNREACHABLE: &str = "ClusterUnreachableError";
+/// The type of the condition of an Application whose cluster is reachable, but whose application controller does not work.
+pub(crate) const STALLED: &str = "ControllerStalledError";
 /// The type of the condition that says that the cluster still owes a refresh. Until it has done that, its statuses may
 /// be about an older commit.
 pub(crate) const REFRESH_PENDING: &str = "RefreshPending";
 
 /// Returns true for the conditions that mark an outage of the cluster.
 pub(crate) fn is_mark(condition: Condition<'_>) -> bool {
-    matches!(condition.kind(), UNREACHABLE | REFRESH_PENDING)
+    matches!(condition.kind(), UNREACHABLE | STALLED | REFRESH_PENDING)
 }
 
 /// Returns the write that replaces an Application's status with that of its copy on the cluster. Nothing is written if the

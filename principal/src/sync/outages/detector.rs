@@ -12,13 +12,15 @@ const RECONNECT_TIME: Duration = Duration::from_secs(60);
 /// If two checks of the agents are further apart than this, the principal was frozen or had lost its API server.
 const MAX_GAP: Duration = Duration::from_secs(10);
 
-/// Why no statuses come from a cluster: its agent is disconnected, reports a problem, or has stopped answering.
+/// Why no statuses come from a cluster: its agent is disconnected, reports a problem or a stall, or has stopped answering.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Cause {
     /// The agent is not connected. The time is the end of its last session, if this principal has seen one.
     Disconnected(Option<Timestamp>),
     /// The agent cannot use its API server or, on a machine without Kubernetes, its runner. The text is its own report.
     ApiServer(String),
+    /// The cluster's application controller does not work. The text is the agent's report.
+    Stalled(String),
     /// The agent does not answer, but its connection has not timed out yet.
     Silent,
 }
@@ -33,6 +35,11 @@ pub(super) struct Outage {
 }
 
 impl Outage {
+    /// Returns an outage that begins at `now`, which is `time` on the wall clock.
+    pub(super) fn beginning(cause: Cause, now: Instant, time: Timestamp) -> Self {
+        Self { cause, noticed: time, counts_from: now }
+    }
+
     pub(super) fn has_lasted(&self, time: Duration, now: Instant) -> bool {
         now.checked_duration_since(self.counts_from).is_some_and(|lasted| lasted >= time)
     }
@@ -45,6 +52,7 @@ impl Outage {
             Cause::Disconnected(Some(ended)) => format!("agent {agent} disconnected at {}", time(ended)),
             Cause::Disconnected(None) => format!("agent {agent} disconnected before {noticed}"),
             Cause::ApiServer(problem) => format!("agent {agent} lost its API server at {noticed}: {problem}"),
+            Cause::Stalled(why) => format!("the application controller of agent {agent} is stalled: {why}"),
             Cause::Silent => format!("agent {agent} stopped answering before {noticed}"),
         }
     }
@@ -83,7 +91,7 @@ impl Detector {
         for (agent, cause) in causes {
             let outage = match former.remove(&agent) {
                 Some(known) if had_session_between(&known.cause, &cause) => {
-                    Outage { cause, noticed: time, counts_from: now }
+                    Outage::beginning(cause, now, time)
                 }
                 Some(known) => Outage { cause, ..known },
                 None => {
@@ -105,9 +113,23 @@ impl Detector {
         self.last_look.is_none_or(|last| now - last > MAX_GAP)
     }
 
-    /// Returns the outage of an agent's cluster, or `None` if it has none or the last check is too old to tell.
-    pub(super) fn outage(&self, agent: &AgentName, now: Instant) -> Option<&Outage> {
-        if self.is_blind(now) { None } else { self.outages.get(agent) }
+    /// Returns the outage of a cluster that is unreachable for this `cause`, even if it has begun since the last check. Returns
+    /// `None` if the last check is too old to tell, or if it is unknown when the agent was lost.
+    pub(super) fn outage(
+        &self,
+        agent: &AgentName,
+        cause: Cause,
+        now: Instant,
+        time: Timestamp,
+    ) -> Option<Outage> {
+        if self.is_blind(now) {
+            return None;
+        }
+        match self.outages.get(agent) {
+            Some(known) if !had_session_between(&known.cause, &cause) => Some(Outage { cause, ..*known }),
+            None if cause == Cause::Disconnected(None) => None,
+            Some(_) | None => Some(Outage::beginning(cause, now, time)),
+        }
     }
 
     pub(super) fn all(&self) -> impl Iterator<Item = (&AgentName, &Outage)> {
@@ -133,7 +155,9 @@ mod tests {
         seconds.into_iter().find(|second| {
             let now = start + Duration::from_secs(*second);
             detector.look(cause(*second).map(|it| (agent.clone(), it)), now, Timestamp::UNIX_EPOCH);
-            detector.outage(&agent, now).is_some_and(|outage| outage.has_lasted(GRACE, now))
+            let outage =
+                cause(*second).and_then(|it| detector.outage(&agent, it, now, Timestamp::UNIX_EPOCH));
+            outage.is_some_and(|outage| outage.has_lasted(GRACE, now))
         })
     }
 
@@ -149,6 +173,16 @@ mod tests {
     #[test]
     fn restarted_principal_waits_for_backoff_of_agents() {
         assert_eq!(overdue(0..200, |_| Some(Cause::Disconnected(None))), Some(90));
+    }
+
+    #[test]
+    fn disconnect_is_known_before_the_next_look() {
+        let (mut detector, now, agent) = (Detector::default(), Instant::now(), AgentName::new("a").unwrap());
+        let outage = |detector: &Detector, cause| detector.outage(&agent, cause, now, Timestamp::UNIX_EPOCH);
+        assert!(outage(&detector, ended(0)).is_none(), "it has never looked");
+        detector.look([], now, Timestamp::UNIX_EPOCH);
+        assert!(outage(&detector, ended(0)).unwrap().has_lasted(Duration::ZERO, now));
+        assert!(outage(&detector, Cause::Disconnected(None)).is_none());
     }
 
     #[test]

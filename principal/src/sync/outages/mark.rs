@@ -8,7 +8,10 @@ use serde_json::{Value, json};
 use tiphys_core::model::Object;
 use tiphys_core::model::argocd::{self, Application, Condition, HealthStatus, SyncStatus, annotation, field};
 
-use crate::sync::inbound::status::{REFRESH_PENDING, UNREACHABLE, is_mark};
+use crate::sync::inbound::status::{REFRESH_PENDING, is_mark};
+
+/// This text separates the cause of an outage from the state before it, in the message of the condition.
+const LAST_KNOWN: &str = "; last known state: ";
 
 /// The conditions about an outage that a principal has written into an Application.
 #[derive(Debug)]
@@ -25,37 +28,57 @@ impl Mark {
 
     /// Returns the type of the refresh that the cluster still owes, `normal` or `hard`, or `None` if it owes none.
     pub(super) fn refresh(&self) -> Option<&'static str> {
-        let pending =
-            self.0.iter().map(Condition::new).find(|condition| condition.kind() == REFRESH_PENDING)?;
-        Some(if pending.message() == refresh_message("hard") { "hard" } else { "normal" })
+        let pending = self.owed_refresh()?;
+        Some(if pending.message().contains("hard refresh") { "hard" } else { "normal" })
     }
 
-    /// Puts this mark, and the health of the stored Application `shown`, on a status from the cluster.
-    pub(super) fn put_on(self, incoming: &mut Object, shown: &Object) {
+    fn owed_refresh(&self) -> Option<Condition<'_>> {
+        self.0.iter().map(Condition::new).find(|condition| condition.kind() == REFRESH_PENDING)
+    }
+
+    /// Returns the condition that names the cause of the outage, or `None` if the cluster is back and only owes a refresh.
+    fn cause(&self) -> Option<Condition<'_>> {
+        self.0.iter().map(Condition::new).find(|condition| condition.kind() != REFRESH_PENDING)
+    }
+
+    /// Keeps a status from a cluster that is back `Unknown`, with the health of the stored Application `shown`, and the
+    /// condition that says that the cluster owes a refresh.
+    pub(super) fn keep_until_refreshed(&self, incoming: &mut Object, shown: &Object) {
         let health = Application::of(shown).status().health().json().clone();
         set_unknown(incoming, health);
-        for condition in self.0 {
-            argocd::add_condition(incoming, condition);
+        if let Some(owed) = self.owed_refresh() {
+            argocd::add_condition(incoming, owed.json().clone());
         }
     }
 }
 
-/// Returns an Application with the mark of an outage: health and sync status `Unknown`, and a condition that names the
-/// `cause`. One that is marked already keeps its cause and last known state.
+/// Returns an Application with the mark of an outage: health and sync status `Unknown`, and a condition of the type `kind` that
+/// names the `cause`. One that is marked already keeps its last known state, and also its cause unless the type differs.
 ///
 /// A requested refresh is answered: its annotation is replaced with a condition that says that the cluster owes it. An
 /// Application that may be a step of a progressive sync gets that condition even without a request.
-pub(super) fn mark(existing: &Object, cause: &str, now: Timestamp) -> Object {
+pub(super) fn mark(existing: &Object, kind: &str, cause: &str, now: Timestamp) -> Object {
     let known = Mark::of(existing);
     let mut next = existing.clone();
     if known.is_none() {
-        let condition = argocd::condition(UNREACHABLE, &format!("{cause}{}", last_known(existing)), now);
-        let since = Condition::new(&condition).last_transition_time();
-        set_unknown(&mut next, json!({"status": HealthStatus::Unknown, "lastTransitionTime": since}));
-        argocd::add_condition(&mut next, condition);
+        let health = json!({"status": HealthStatus::Unknown, "lastTransitionTime": argocd::time_text(now)});
+        set_unknown(&mut next, health);
     }
 
-    let requested = next.metadata.annotations.as_mut().and_then(|all| all.remove(annotation::REFRESH));
+    let known_cause = known.as_ref().and_then(Mark::cause);
+    if known_cause.is_none_or(|known| known.kind() != kind) {
+        let state = match known_cause {
+            Some(former) => last_known_in(former.message()).to_owned(),
+            None if known.is_none() => last_known(existing),
+            None => String::new(),
+        };
+        let condition = argocd::condition(kind, &format!("{cause}{state}"), now);
+        let is_replaced =
+            |condition: Condition<'_>| is_mark(condition) && condition.kind() != REFRESH_PENDING;
+        next.edit_status(|status| argocd::replace_conditions(status, is_replaced, Some(condition)));
+    }
+
+    let requested = answer_refresh(&mut next, now);
     let owed = known.as_ref().and_then(Mark::refresh);
     // A hard refresh replaces a normal one, but never the other way round.
     match (requested.as_deref(), owed) {
@@ -69,6 +92,16 @@ pub(super) fn mark(existing: &Object, cause: &str, now: Timestamp) -> Object {
     next
 }
 
+/// Removes the request for a refresh, and returns its type. The time of the last comparison moves, as it does when Argo CD
+/// fails to reach a cluster: Argo CD 3.6 refreshes the Applications of a progressive sync until it has.
+fn answer_refresh(application: &mut Object, now: Timestamp) -> Option<String> {
+    let annotations = application.metadata.annotations.as_mut()?;
+    let requested = annotations.remove(annotation::REFRESH)?;
+    annotations.remove(annotation::REFRESH_TIMESTAMP);
+    application.edit_status(|status| status[field::RECONCILED_AT] = json!(argocd::time_text(now)));
+    Some(requested)
+}
+
 fn set_owed_refresh(application: &mut Object, refresh: &str, now: Timestamp) {
     let is_replaced = |condition: Condition<'_>| condition.kind() == REFRESH_PENDING;
     let owed = argocd::condition(REFRESH_PENDING, &refresh_message(refresh), now);
@@ -78,13 +111,15 @@ fn set_owed_refresh(application: &mut Object, refresh: &str, now: Timestamp) {
 /// Returns true if an Application may be a step of an ApplicationSet's progressive sync, which turns automated sync off.
 ///
 /// Such an Application needs a refresh after each outage. Otherwise its old status would pass for the newest commit's.
-fn may_gate_a_rollout(application: &Object) -> bool {
+pub(super) fn may_gate_a_rollout(application: &Object) -> bool {
     application.metadata.owner_references.iter().flatten().any(|owner| owner.kind == "ApplicationSet")
         && Application::of(application).spec().sync_policy().automated().is_none()
 }
 
 fn refresh_message(refresh: &str) -> String {
-    format!("the state stays unknown until the cluster is back and has done a {refresh} refresh")
+    format!(
+        "the state stays unknown until the cluster has done a {refresh} refresh, which waits for an outage or a pause"
+    )
 }
 
 /// Sets the sync status to `Unknown` without a revision, and replaces the health. `comparedTo` stays.
@@ -111,10 +146,15 @@ fn last_known(application: &Object) -> String {
 
     let revisions = all_revisions(status.sync().json()).join(", ");
     if revisions.is_empty() {
-        format!("; last known state: {states}")
+        format!("{LAST_KNOWN}{states}")
     } else {
-        format!("; last known state: {states} at revision {revisions}")
+        format!("{LAST_KNOWN}{states} at revision {revisions}")
     }
+}
+
+/// Returns the end of a condition's message that [`last_known`] has written.
+fn last_known_in(message: &str) -> &str {
+    message.rfind(LAST_KNOWN).and_then(|start| message.get(start..)).unwrap_or_default()
 }
 
 /// Returns the entries of `revisions` followed by `revision`, without empty ones. Unlike the view, this names both.
@@ -128,6 +168,7 @@ mod tests {
     use tiphys_core::model::object::ObjectExt as _;
 
     use super::*;
+    use crate::sync::inbound::status::{STALLED, UNREACHABLE};
 
     const NOW: Timestamp = Timestamp::UNIX_EPOCH;
 
@@ -143,13 +184,13 @@ mod tests {
     fn marked_application_has_no_revision() {
         let sync = json!({"status": "Synced", "revisions": ["a1", "b2"], "comparedTo": {"destination": {}}});
         let before = application(&json!({"sync": sync, "health": {"status": "Healthy"}, "resources": [1]}));
-        let marked = mark(&before, "off", NOW);
+        let marked = mark(&before, UNREACHABLE, "off", NOW);
         let status = marked.parse_status(&[]).unwrap();
         assert_eq!(status["sync"], json!({"status": "Unknown", "comparedTo": {"destination": {}}}));
         assert_eq!((&status["health"]["status"], &status["resources"]), (&json!("Unknown"), &json!([1])));
         assert_eq!(message(&marked), "off; last known state: Synced, Healthy at revision a1, b2");
-        assert_eq!(mark(&marked, "another cause", Timestamp::MAX), marked);
-        assert_eq!(message(&mark(&application(&Value::Null), "off", NOW)), "off");
+        assert_eq!(mark(&marked, UNREACHABLE, "another cause", Timestamp::MAX), marked);
+        assert_eq!(message(&mark(&application(&Value::Null), UNREACHABLE, "off", NOW)), "off");
     }
 
     #[test]
@@ -160,21 +201,57 @@ mod tests {
             [(json!({"enabled": false}), Some("normal")), (Value::Null, Some("normal")), (json!({}), None)]
         {
             let owned = json!({"metadata": {"ownerReferences": [owner]}, "spec": {"syncPolicy": {"automated": automated}}});
-            let marked = mark(&serde_json::from_value(owned).unwrap(), "off", NOW);
+            let marked = mark(&serde_json::from_value(owned).unwrap(), UNREACHABLE, "off", NOW);
             assert_eq!(Mark::of(&marked).unwrap().refresh(), pending, "{automated}");
         }
     }
 
     #[test]
     fn answered_refreshes_keep_the_hardest() {
-        let mut marked = mark(&application(&json!({})), "off", NOW);
+        let mut marked = mark(&application(&json!({})), UNREACHABLE, "off", NOW);
         assert_eq!(Mark::of(&marked).unwrap().refresh(), None);
         for (requested, pending) in [("normal", "normal"), ("hard", "hard"), ("normal", "hard")] {
             marked.annotate(annotation::REFRESH, requested);
-            marked = mark(&marked, "off", NOW);
+            marked = mark(&marked, UNREACHABLE, "off", NOW);
             assert_eq!(marked.annotation(annotation::REFRESH), None);
             let known = Mark::of(&marked).unwrap();
             assert_eq!((known.refresh(), known.0.len()), (Some(pending), 2));
         }
+    }
+
+    #[test]
+    fn answered_refresh_satisfies_argo_cd_3_6() {
+        let mut marked = mark(&application(&json!({"reconciledAt": NOW})), UNREACHABLE, "off", NOW);
+        let asked_at = NOW + jiff::SignedDuration::from_millis(3_600_400);
+        marked.annotate(annotation::REFRESH, "normal");
+        marked.annotate(annotation::REFRESH_TIMESTAMP, asked_at.to_string());
+        let answered = mark(&marked, UNREACHABLE, "off", asked_at);
+        let compared_at = Application::of(&answered).status().reconciled_at();
+        assert_eq!(compared_at.map(Timestamp::as_second), Some(3600));
+        assert_eq!(answered.metadata.annotations, Some([].into()));
+    }
+
+    #[test]
+    fn other_kind_of_outage_replaces_only_the_cause() {
+        let before = application(&json!({"sync": {"status": "Synced", "revision": "a1"}}));
+        let stalled = mark(&mark(&before, UNREACHABLE, "off", NOW), STALLED, "dead", NOW);
+        let known = Mark::of(&stalled).unwrap();
+        assert_eq!((known.0.len(), known.cause().unwrap().kind()), (1, STALLED));
+        assert_eq!(message(&stalled), "dead; last known state: Synced at revision a1");
+    }
+
+    #[test]
+    fn cluster_that_owes_refresh_is_not_called_off() {
+        let mut asked = application(&json!({}));
+        asked.annotate(annotation::REFRESH, "hard");
+        let shown = mark(&asked, UNREACHABLE, "off", NOW);
+        let mut back = application(&json!({"sync": {"status": "Synced", "revision": "a1"}}));
+        Mark::of(&shown).unwrap().keep_until_refreshed(&mut back, &shown);
+        assert_eq!(Application::of(&back).sync_status(), Some(SyncStatus::Unknown));
+        let kept = Mark::of(&back).unwrap();
+        assert_eq!((kept.cause(), kept.refresh()), (None, Some("hard")));
+
+        let off_again = Mark::of(&mark(&back, UNREACHABLE, "off again", NOW)).unwrap();
+        assert_eq!((off_again.cause().unwrap().message(), off_again.refresh()), ("off again", Some("hard")));
     }
 }

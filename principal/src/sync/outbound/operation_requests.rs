@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tiphys_core::model::argocd::Application;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Mode, Object};
-use tiphys_sync::protocol::operations::{self, Requested};
+use tiphys_sync::protocol::operations::{self, Requested, waiting};
 use tiphys_sync::session::features::Feature;
 use tiphys_sync::session::pump::Outgoing;
 
@@ -23,7 +23,9 @@ impl Outbound {
             Requested::Nothing => self.withdraw_operation(agent, old, new),
             // Like Argo CD's server, the principal starts no operation of an Application that is being deleted.
             _ if new.is_deleting() => agent.outbox.fill(|outbox| outbox.withdraw(key.clone(), None)),
-            _ if operations::needs_id(old.map(Arc::as_ref), new) => self.operation_ids.assign(new),
+            _ if operations::needs_id(old.map(Arc::as_ref), new) => {
+                self.operation_ids.assign(old.map(Arc::as_ref), new);
+            }
             Requested::Running | Requested::WithoutId => {}
             request @ Requested::WithId(_) => {
                 if old.is_none_or(|old| operations::requested(old) != request) {
@@ -57,12 +59,15 @@ impl Outbound {
     }
 
     /// Takes an operation that has left the Application out of the outbox. If a user has removed it, also asks the cluster
-    /// to remove it. If this process has, the cluster does not have it any more.
+    /// to remove it, and likewise if it has failed because the cluster's application controller is stalled: that would run it
+    /// on its return. In the other cases, the cluster has finished the operation or never got it.
     fn withdraw_operation(&self, agent: &Agent, old: Option<&Arc<Object>>, new: &Object) {
         let Some(old) = old.filter(|old| Application::of(old).has_operation()) else { return };
         let key = new.key(Kind::Application);
-        let is_by_user = !self.operation_ids.take_removal(old) && operations::is_withdrawal(old, new);
-        let must_tell_agent = is_by_user
+        let has_finished = self.operation_ids.take_removal(old);
+        let is_given_up = agent.stall().is_some() && waiting::unstarted(old).is_some();
+        let must_tell_agent = !has_finished
+            && (is_given_up || operations::is_withdrawal(old, new))
             && !agent.is_elsewhere()
             && agent.has(Feature::OperationNames)
             && operations::name(old).is_some();

@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
+use tiphys_core::model::argocd::label::{DISCONNECT_GRACE_PERIOD, QUEUE_SYNCS_FOR};
 use tiphys_test::chaos::proxy::Order;
 use tokio::time::sleep;
 
 use super::super::journey::{Journey, wait};
 use super::super::place::{self, EDGE, Place, SECOND};
-use super::{config_map, has_condition, has_ended, is_compared, is_synced_to, text};
+use super::super::view;
+use super::{automated, config_map, has_condition, has_ended, is_compared, is_synced_to, phase, stays, text};
 
 /// Number of commits in [`busy`]. Each is a refresh and a sync in each place. `paced` takes a sixth of them.
 pub(crate) fn rounds() -> u32 {
@@ -107,6 +109,72 @@ pub(super) async fn canary(on: &Journey<'_>) -> anyhow::Result<()> {
     let second = while_off.await;
     set_power(on, true).await?;
     on.until(RINGS[1], "the second rollout", is_synced_to(&second?)).await
+}
+
+/// The link is down while users request syncs, and the cluster deploys a newer commit by itself. When it returns, no sync rolls
+/// the cluster back, and a progressive sync has not synced for the outage's sake.
+pub(super) async fn overnight(on: &Journey<'_>) -> anyhow::Result<()> {
+    const RINGS: [&str; 2] = ["night-canary", "night-prod"];
+    on.git.commit(&[config_map("one", "1")]).await?;
+    let first = on.git.commit_to("rings", &[config_map("ring", "1")]).await?;
+    on.create(on.application(on.name, automated())).await?;
+    create_rolling_set(on, RINGS, "rings", &first).await?;
+    on.until(on.name, "the first sync", is_synced_to(&first)).await?;
+    let last_sync_of_canary = async || {
+        let started = async |place: &Place| {
+            Ok(view::on_cluster(place, RINGS[0]).await?[0]["status"]["operationState"]["startedAt"].take())
+        };
+        on.all(started).await
+    };
+    let before = last_sync_of_canary().await?;
+
+    let set_grace_period = async |period: Value| {
+        let patch = json!({"metadata": {"labels": {DISCONNECT_GRACE_PERIOD: period}}});
+        on.change("Secret", &format!("cluster-{EDGE}"), patch).await
+    };
+    set_grace_period(json!("2s")).await?;
+    set_power(on, false).await?;
+    let while_off = request_syncs_while_off(on, RINGS[0]).await;
+    set_power(on, true).await?;
+    set_grace_period(Value::Null).await?;
+    while_off?;
+
+    let is_dropped = |it: &Value| has_ended(it) && sync_message(it).contains("would undo");
+    on.until(on.name, "the end of the queued sync", is_dropped).await?;
+    let is_back = |it: &Value| text(it, "/status/sync/status") == "Synced" && has_ended(it);
+    on.until(RINGS[0], "the canary's return", is_back).await?;
+    stays(on, &json!({"one": {"a": "2"}, "claim": {"a": "1"}, "ring": {"a": "1"}})).await?;
+    ensure!(last_sync_of_canary().await? == before, "the outage has caused a sync");
+    Ok(())
+}
+
+/// Requests a sync that fails, queues one and terminates it, and queues another. Then the cluster deploys a newer commit.
+async fn request_syncs_while_off(on: &Journey<'_>, step: &str) -> anyhow::Result<()> {
+    let Err(failure) = on.argocd("app sync APP --prune --timeout 100").await else {
+        anyhow::bail!("a sync of a cluster that is off has succeeded")
+    };
+    let failure = format!("{failure:#}");
+    ensure!(failure.contains("disconnected") && !failure.contains("timed out"), "{failure}");
+    on.until(step, "the failure of the progressive sync", |it| phase(it) == "Error").await?;
+
+    let queue = format!("app sync APP --prune --async --info {QUEUE_SYNCS_FOR}=1h");
+    let is_queued = |it: &Value| sync_message(it).starts_with("Queued until");
+    on.argocd(&queue).await?;
+    on.until(on.name, "the queued sync", is_queued).await?;
+    on.argocd("app terminate-op APP").await?;
+    on.until(on.name, "its termination", has_ended).await?;
+    on.argocd(&queue).await?;
+    on.until(on.name, "the second queued sync", is_queued).await?;
+
+    // A sync counts as newer than a request only if it begins some seconds later.
+    sleep(Duration::from_secs(3)).await;
+    on.git.commit(&[config_map("one", "2"), config_map("claim", "1")]).await?;
+    on.refresh_on_cluster().await?;
+    on.until_deployed("ConfigMap", json!({"one": {"a": "2"}, "claim": {"a": "1"}, "ring": {"a": "1"}})).await
+}
+
+fn sync_message(application: &Value) -> &str {
+    text(application, "/status/operationState/message")
 }
 
 /// Creates an `ApplicationSet` that syncs one Application on [`EDGE`], and then one on [`SECOND`]. Returns when both have the first

@@ -1,0 +1,180 @@
+use serde_json::{Value, json};
+use tiphys_sync::protocol::operations;
+use tiphys_sync::protocol::ownership::Decision;
+
+use super::super::mark::mark;
+use super::*;
+use crate::sync::inbound::status::UNREACHABLE;
+
+const MINUTE: Duration = Duration::from_secs(60);
+const NIGHT: Duration = Duration::from_secs(43_200);
+
+fn at(second: i64) -> Timestamp {
+    Timestamp::from_second(second).unwrap()
+}
+
+fn plain() -> Object {
+    serde_json::from_value(json!({"metadata": {"name": "a"}, "status": {"sync": {"status": "Synced"}}}))
+        .unwrap()
+}
+
+/// An Application of an ApplicationSet without automated sync, whose last sync this user has requested.
+fn generated(synced_by: &str) -> Object {
+    let owner =
+        json!({"apiVersion": "argoproj.io/v1alpha1", "kind": "ApplicationSet", "name": "s", "uid": "u"});
+    let status = json!({"sync": {"status": "Synced"}, "history": [{"initiatedBy": {"username": synced_by}}]});
+    serde_json::from_value(json!({"metadata": {"name": "a", "ownerReferences": [owner]}, "status": status}))
+        .unwrap()
+}
+
+fn step() -> Object {
+    generated("applicationset-controller")
+}
+
+fn refreshed(mut application: Object) -> Object {
+    application.annotate(annotation::REFRESH, "normal");
+    application
+}
+
+/// Requests a sync in second 1,000.
+fn with_sync(mut application: Object, operation: Value) -> Object {
+    application.set_field("operation", Some(operation));
+    match operations::assign_id(&application, None, &waiting::dated("unique", at(1000))) {
+        Decision::Replace(named) => *named,
+        other => panic!("expected an ID, got {other:?}"),
+    }
+}
+
+fn by_user() -> Value {
+    json!({"sync": {"revision": "a1"}})
+}
+
+fn by_set() -> Value {
+    json!({"sync": {}, "initiatedBy": {"username": "applicationset-controller", "automated": true}})
+}
+
+fn queued_for(limit: &str) -> Value {
+    json!({"sync": {"revision": "a1"}, "info": [{"name": label::QUEUE_SYNCS_FOR, "value": limit}]})
+}
+
+/// Returns the first of the seconds that matter in which the Application of a cluster that may sleep for a night is marked.
+fn marked_after(application: &Object, cause: &Cause) -> Option<u64> {
+    let grace = Grace::new(Some(MINUTE), Some(NIGHT)).unwrap();
+    let start = Instant::now();
+    let outage = Outage::beginning(cause.clone(), start, at(0));
+    let seconds = [0, 2, 3, 4, 5, 59, 60, 43_199, 43_200];
+    seconds
+        .into_iter()
+        .find(|second| grace.must_mark(application, &outage, start + Duration::from_secs(*second)))
+}
+
+#[test]
+fn label_overrides_grace_period_but_not_for_syncs() {
+    let grace = |status, syncs| Some(Grace { status, syncs });
+    let second = Duration::from_secs(1);
+    for (of_fleet, of_cluster, expected) in [
+        (Some(MINUTE), None, grace(MINUTE, MINUTE)),
+        (Some(MINUTE), Some(NIGHT), grace(NIGHT, MINUTE)),
+        (Some(MINUTE), Some(second), grace(second, second)),
+        (Some(MINUTE), Some(Duration::ZERO), None),
+        (None, Some(NIGHT), grace(NIGHT, NIGHT)),
+        (None, None, None),
+    ] {
+        assert_eq!(Grace::new(of_fleet, of_cluster), expected, "{of_fleet:?}, {of_cluster:?}");
+    }
+}
+
+#[test]
+fn application_is_marked_when_somebody_relies_on_it() {
+    let off = Cause::Disconnected(Some(at(0)));
+    let stalled = Cause::Stalled("dead".to_owned());
+    for (case, application, cause, expected) in [
+        ("idle", plain(), &off, Some(43_200)),
+        ("a sync", with_sync(plain(), by_user()), &off, Some(60)),
+        ("a refresh", refreshed(plain()), &off, Some(5)),
+        ("a further refresh", refreshed(mark(&plain(), UNREACHABLE, "off", at(0))), &off, Some(0)),
+        ("a step", step(), &off, Some(3)),
+        ("a refresh of a step", refreshed(step()), &off, Some(0)),
+        ("a step with a sync", with_sync(step(), by_set()), &off, Some(60)),
+        ("synced by hand", generated("ann"), &off, Some(43_200)),
+        ("stalled", plain(), &stalled, Some(0)),
+        ("silent", step(), &Cause::Silent, None),
+        ("silent with a sync", with_sync(plain(), by_user()), &Cause::Silent, None),
+        ("silent with a refresh", refreshed(plain()), &Cause::Silent, Some(0)),
+    ] {
+        assert_eq!(marked_after(&application, cause), expected, "{case}");
+    }
+}
+
+#[test]
+fn each_deadline_causes_one_more_check() {
+    let grace = Grace::new(Some(MINUTE), Some(NIGHT)).unwrap();
+    let start = Instant::now();
+    let outage = Outage::beginning(Cause::Disconnected(None), start, at(0));
+    let passed = |second| grace.deadlines_passed(&outage, start + Duration::from_secs(second));
+    assert_eq!([2, 3, 59, 60, 43_199, 43_200].map(passed), [0, 1, 1, 2, 2, 3]);
+}
+
+#[test]
+fn undeliverable_sync_fails_unless_it_may_be_queued() {
+    let queued_until = |second| Answer::Queue { since: at(1000), until: at(second) };
+    let answer_to =
+        |operation, limit| answer(&with_sync(plain(), operation), Some("it is off"), limit, at(1060));
+    assert_eq!(answer_to(by_user(), NIGHT), queued_until(44_200));
+    assert_eq!(answer_to(queued_for("10m"), Duration::ZERO), queued_until(1600));
+    assert_eq!(answer_to(queued_for("10m"), NIGHT), queued_until(1600));
+    for (operation, limit, reason) in [
+        (by_user(), Duration::ZERO, "has not confirmed this sync: it is off. Sync again"),
+        (queued_for("0"), NIGHT, "it is off"),
+        (by_set(), NIGHT, "it is off"),
+        (by_user(), MINUTE, "by 1970-01-01T00:17:40Z"),
+        (queued_for("a night"), NIGHT, "is not a duration"),
+    ] {
+        let answer = answer_to(operation, limit);
+        assert!(matches!(&answer, Answer::Fail(why) if why.contains(reason)), "{answer:?}");
+    }
+}
+
+#[test]
+fn sync_without_outage_or_with_start_is_left_alone() {
+    let requested = with_sync(plain(), by_user());
+    assert_eq!(answer(&requested, None, Duration::ZERO, at(900_000)), Answer::Nothing);
+    assert_eq!(answer(&plain(), Some("it is off"), Duration::ZERO, at(2000)), Answer::Nothing);
+
+    let mut started = requested.clone();
+    let state = json!({"phase": "Running", "operation": requested.data["operation"]});
+    started.edit_status(|status| status["operationState"] = state);
+    assert_eq!(answer(&started, Some("it is off"), Duration::ZERO, at(2000)), Answer::Nothing);
+}
+
+#[test]
+fn queued_sync_expires_or_is_terminated() {
+    let mut queued = with_sync(plain(), by_user());
+    waiting::show_queued(&mut queued, at(1000), at(44_200), "it is off");
+    assert_eq!(answer(&queued, None, NIGHT, at(44_199)), Answer::Nothing);
+    assert!(matches!(answer(&queued, None, NIGHT, at(44_200)), Answer::Fail(_)));
+
+    let mut terminated = queued.clone();
+    terminated.edit_status(|status| status["operationState"]["phase"] = json!("Terminating"));
+    let mut removed = queued;
+    removed.set_field("operation", None);
+    for ended in [terminated, removed] {
+        assert_eq!(answer(&ended, Some("it is off"), NIGHT, at(2000)), Answer::Terminate);
+    }
+}
+
+#[test]
+fn only_sync_of_set_after_mark_is_caused_by_it() {
+    let marked = || mark(&step(), UNREACHABLE, "off", at(0));
+    let mut out_of_sync = step();
+    out_of_sync.edit_status(|status| status["sync"]["status"] = json!("OutOfSync"));
+    for (case, application, has_just_recovered, expected) in [
+        ("marked", with_sync(marked(), by_set()), false, true),
+        ("just recovered", with_sync(step(), by_set()), true, true),
+        ("a commit waits", with_sync(out_of_sync, by_set()), true, false),
+        ("no outage", with_sync(step(), by_set()), false, false),
+        ("by a user", with_sync(marked(), by_user()), true, false),
+    ] {
+        assert_eq!(is_caused_by_mark(&application, has_just_recovered), expected, "{case}");
+    }
+}
