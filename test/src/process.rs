@@ -1,12 +1,13 @@
 //! Child process that can be killed and restarted, and its log.
 
+mod ports;
+
 use std::fs::File;
 use std::io::Write as _;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::atomic::{AtomicU16, Ordering};
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
 use parking_lot::Mutex;
@@ -203,14 +204,9 @@ impl Process {
     }
 }
 
-/// A free port below 32768; argocd-agent accepts no higher ones. Ports are given in turn, because a process may not have
-/// opened its port yet when the next one is chosen.
+/// Returns a free port below 32768, because argocd-agent accepts no higher ones.
 pub fn free_port() -> anyhow::Result<u16> {
-    const PORTS: std::ops::Range<u16> = 20_000..32_768;
-    static NEXT: LazyLock<AtomicU16> = LazyLock::new(|| AtomicU16::new(fastrand::u16(..)));
-    let next = || PORTS.start + NEXT.fetch_add(1, Ordering::Relaxed) % (PORTS.end - PORTS.start);
-    let is_free = |port: &u16| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok();
-    std::iter::repeat_with(next).take(100).find(is_free).context("no port is free")
+    ports::free_port_in(20_000..32_768).context("no port is free")
 }
 
 async fn listen(output: impl AsyncRead + Unpin, heard: Arc<Heard>) {

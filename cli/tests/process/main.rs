@@ -20,6 +20,8 @@ mod onboarding;
 mod operator;
 mod options;
 mod pause;
+#[path = "../../../test/src/process/ports.rs"]
+mod ports;
 mod profile;
 mod runs;
 mod serve;
@@ -27,11 +29,8 @@ mod sites;
 mod targets;
 mod wait;
 
-use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
 use std::process::{Command, Output};
-use std::sync::LazyLock;
-use std::sync::atomic::{AtomicU16, Ordering};
 
 /// The built program, without this machine's environment variables.
 fn tiphys() -> Command {
@@ -40,13 +39,9 @@ fn tiphys() -> Command {
     command
 }
 
-/// Returns a free port below those that the kernel hands out, so that no connection of another test takes it before a slow
-/// process has started. Ports are given in turn, so no two tests get the same one.
+/// Returns a free port below those of the crate `tiphys-test`, whose tests may run at the same time.
 fn free_port() -> u16 {
-    static NEXT: LazyLock<AtomicU16> = LazyLock::new(|| AtomicU16::new(fastrand::u16(10_000..19_000)));
-    let next = || NEXT.fetch_add(1, Ordering::Relaxed);
-    let is_free = |port: &u16| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok();
-    std::iter::repeat_with(next).take(100).find(is_free).unwrap()
+    ports::free_port_in(10_000..20_000).unwrap()
 }
 
 /// Result of a finished process.
