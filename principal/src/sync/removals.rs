@@ -227,12 +227,6 @@ impl Removals {
         });
     }
 
-    /// Returns true if the agent's copy is held because its original, which has this UID, was excluded from the agent by a
-    /// label, a flag, a destination or a cluster Secret.
-    pub(crate) fn is_held_as_excluded(&self, agent: &AgentName, key: &ResourceKey, uid: &SourceUid) -> bool {
-        self.state.lock().rules.held.is_excluded(&(agent.clone(), key.clone()), uid)
-    }
-
     /// Records that users have changed an Application's destination, from the agent `before` to the agent `after`.
     pub(crate) fn application_moved(
         &self,

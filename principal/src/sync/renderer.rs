@@ -206,11 +206,11 @@ impl SyncTopic {
         extensions
     }
 
-    /// Handles the acknowledgement of an event about a resource, and reports lag and refusal. If the agent has applied the
-    /// state of an original that it must have, a held deletion of its copy ends.
+    /// Handles the acknowledgement of an event about a resource, and reports lag and refusal. If the event has the state of an
+    /// original that the agent must have, a held deletion of its copy ends.
     ///
-    /// A hold for the exclusion of that very original ends even if the agent refuses the state. The agent repeats the write by
-    /// itself and reports no success, so the copy would stay listed for ever.
+    /// The hold ends even if the agent refuses the state, because the agent repeats a refused write by itself and reports no
+    /// success. The copy stays safe: no deletion is sent for a key while the agent must have an original with that key.
     fn on_resource_acked(
         &self,
         key: &ResourceKey,
@@ -222,10 +222,7 @@ impl SyncTopic {
             self.agent.state::<SyncState>().gone_in_cluster.lock().remove(key);
         }
         // A state from before the original was deleted or withdrawn from the agent ends no hold: newer events are waiting.
-        if matches!(item, Item::State { .. })
-            && self.sync.inventory.must_have_copy(&self.agent, key)
-            && (refused.is_none() || self.is_held_as_excluded(key))
-        {
+        if matches!(item, Item::State { .. }) && self.sync.inventory.must_have_copy(&self.agent, key) {
             self.sync.removals.release_copy(&self.agent.name, key);
         }
 
@@ -236,12 +233,6 @@ impl SyncTopic {
             metrics.count_refused(&self.agent.name, item.label(), key.kind);
             self.report_refusal(key.kind, object, reason);
         }
-    }
-
-    /// Returns true if the agent's copy is held because the present original with this key was excluded from the agent.
-    fn is_held_as_excluded(&self, key: &ResourceKey) -> bool {
-        let Some(original) = self.sync.inventory.original_for(&self.agent, key) else { return false };
-        self.sync.removals.is_held_as_excluded(&self.agent.name, key, &original.origin_uid())
     }
 
     fn report_refusal(&self, kind: Kind, object: &Object, reason: &str) {

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tiphys_admin::held_deletions;
 use tiphys_apiserver::ApiServer;
-use tiphys_core::model::argocd::label;
+use tiphys_core::model::argocd::{annotation, label};
 use tiphys_core::model::{Kind, Object, ResourceKey};
 use tiphys_kube::event_recorder::EventRecorder;
 use tiphys_kube::informer::{Stores, WatchOptions};
@@ -110,6 +110,15 @@ pub(crate) async fn fleet(gate: &Gate, resync: Option<Duration>) -> Fleet {
     fleet
 }
 
+async fn until_held(fleet: &Fleet, count: usize) {
+    let maps = Api::namespaced(fleet.control_client(), fleet.namespace());
+    let is_reached = async || {
+        let (_, listing) = held_deletions::read(&maps).await.ok()?;
+        (listing.total == count).then_some(())
+    };
+    Fleet::until(&format!("{count} held deletions"), is_reached).await;
+}
+
 fn conditions(app: &DynamicObject) -> String {
     app.data["status"]["conditions"].to_string()
 }
@@ -141,18 +150,10 @@ async fn included_original_ends_hold_despite_refusal() {
     let gate = Gate::new(403, "not allowed here");
     let fleet = fleet(&gate, None).await;
     let there = fleet.at_control(Kind::Application, "agent");
-    let maps = Api::namespaced(fleet.control_client(), fleet.namespace());
-    let until_held = async |count: usize| {
-        let is_reached = async || {
-            let (_, listing) = held_deletions::read(&maps).await.ok()?;
-            (listing.total == count).then_some(())
-        };
-        Fleet::until(&format!("{count} held deletions"), is_reached).await;
-    };
     fleet.create("agent", "app").await;
     Fleet::until_is(&fleet.at_cluster(Kind::Application, "agent"), "app", "the copy", |_| true).await;
     merge(&there, "app", json!({"metadata": {"labels": {label::IGNORE_SYNC: "true"}}})).await;
-    until_held(1).await;
+    until_held(&fleet, 1).await;
 
     let included = json!({
         "metadata": {"labels": {label::IGNORE_SYNC: null}},
@@ -160,7 +161,22 @@ async fn included_original_ends_hold_despite_refusal() {
     });
     merge(&there, "app", included).await;
     Fleet::until_is(&there, "app", "the reason", |app| conditions(app).contains("not allowed here")).await;
-    until_held(0).await;
+    until_held(&fleet, 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_original_ends_hold_despite_refusal() {
+    let fleet = fleet(&Gate::new(403, "not allowed here"), Some(Duration::from_secs(1))).await;
+    let there = fleet.at_control(Kind::Application, "agent");
+    // The control plane has no record of this copy's original, as after a restore from an older backup.
+    let mut copy = application("app", "main");
+    copy.metadata.annotations = Some([(annotation::SOURCE_UID.to_owned(), "lost".to_owned())].into());
+    fleet.at_cluster(Kind::Application, "agent").create(&PostParams::default(), &copy).await.unwrap();
+    until_held(&fleet, 1).await;
+
+    there.create(&PostParams::default(), &application("app", "refused")).await.unwrap();
+    Fleet::until_is(&there, "app", "the reason", |app| conditions(app).contains("not allowed here")).await;
+    until_held(&fleet, 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -146,12 +146,6 @@ impl HeldCopies {
         meant.map(|(copy, held)| (copy.clone(), held.clone())).collect()
     }
 
-    /// Returns true if the copy is held because its original, which has this UID, was excluded from the agent.
-    pub(crate) fn is_excluded(&self, copy: &CopyId, uid: &SourceUid) -> bool {
-        let Some(held) = self.copies.get(copy) else { return false };
-        held.uid == *uid && matches!(held.reason, Reason::Ignored | Reason::NotSelected | Reason::NotServed)
-    }
-
     pub(crate) fn is_empty(&self) -> bool {
         self.copies.is_empty()
     }

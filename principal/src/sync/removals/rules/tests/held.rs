@@ -54,20 +54,6 @@ fn copy_held_again_keeps_its_past_for_the_same_original() {
 }
 
 #[test]
-fn copy_is_excluded_only_for_its_own_original() {
-    let cases = [(Ignored, 1, true), (Ignored, 2, false), (TooMany, 1, false), (OtherAgent, 1, false)];
-    for (reason, original, expected) in cases {
-        let held = one_held("edge", 1, reason, None);
-        assert_eq!(
-            held.is_excluded(&removal("edge", 1).copy, &uid(original)),
-            expected,
-            "{reason} {original}"
-        );
-        assert!(!held.is_excluded(&removal("other", 1).copy, &uid(original)));
-    }
-}
-
-#[test]
 fn copy_joins_only_the_hold_on_its_own_original() {
     let mut rules = rules(Some(0));
     rules.delete(removal("edge", 1), second(0));
