@@ -2,6 +2,7 @@
 
 pub mod agent_registry;
 pub mod agent_state;
+pub mod agent_summary;
 pub mod applications;
 pub mod catalog;
 mod earlier_releases;

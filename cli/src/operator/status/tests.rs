@@ -47,15 +47,16 @@ fn fleet_answer() -> Value {
                 "name": "here", "state": "slow", "mode": "managed", "is_elsewhere": false, "principal": "10.0.0.1:8005",
                 "connected_since": "1970-01-01T00:16:40.5Z", "certificate_expiry": "1970-01-01T01:00:00Z",
                 "outbox": 3, "behind_seconds": 12.25, "lag_seconds": 0.5, "resyncs": 4, "repaired": 1,
-                "events_sent": 10, "events_received": 11, "proxy_requests": 12,
+                "events_sent": 10, "events_received": 11, "proxy_requests": 12, "version": "0.1.0",
             },
             {
                 "name": "new", "state": "refused", "refusal": "wrong mode", "mode": "", "is_elsewhere": false,
-                "outbox": 0, "behind_seconds": 0.0, "resyncs": 0, "repaired": 0,
+                "outbox": 0, "behind_seconds": 0.0, "resyncs": 0, "repaired": 0, "version": "",
             },
             {
                 "name": "there", "state": "connected", "mode": "managed", "is_elsewhere": true, "principal": "10.0.0.2:8005",
                 "connected_since": "1970-01-01T00:00:01Z", "outbox": 0, "behind_seconds": 0.0, "resyncs": 2, "repaired": 0,
+                "version": "0.1.0",
             },
         ],
     })
@@ -122,6 +123,17 @@ fn api_and_metrics_give_the_same_fleet() {
     assert!(
         from_api.headline().starts_with("2 of 4 agents connected, 3 changes queued, 6 resyncs, 1 repair,")
     );
+}
+
+#[test]
+fn answer_of_newer_principal_is_read() {
+    let mut answer = fleet_answer();
+    answer["agents"][0]["state"] = json!("draining");
+    answer["agents"][0]["mode"] = json!("mixed");
+    answer["agents"][0]["new_field"] = json!({"a": 1});
+    let answer: api::Answer = serde_json::from_value(answer).unwrap();
+    let report = answer.into_report(&[], at(1090));
+    assert_eq!(report.rows[0].cells()[..3], ["here", "draining", "mixed"]);
 }
 
 #[tokio::test]

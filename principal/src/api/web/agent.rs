@@ -42,12 +42,12 @@ impl AgentDetails {
             agent: Reported,
             waiting: Vec<Waiting>,
         }
-        if !self.agent.is_elsewhere {
+        if !self.agent.summary.is_elsewhere {
             return;
         }
         for answer in ask_others::<Answer>(agents, uri, &mut self.problems).await {
             if let Some((_, session)) = answer.agent.into_session() {
-                self.agent.session = session;
+                self.agent.summary.session = session;
                 self.waiting = answer.waiting;
             }
         }

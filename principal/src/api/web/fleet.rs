@@ -1,13 +1,13 @@
 //! The data about all agents, which the web page and `tiphys status` get as JSON.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use http::Uri;
 use jiff::Timestamp;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tiphys_admin::agent_summary::{AgentSummary, Session};
 use tiphys_core::model::AgentName;
 use tiphys_core::process::clock;
 use tiphys_rollouts::report::Report;
@@ -73,28 +73,8 @@ impl PrincipalInfo {
 
 #[derive(Debug, Serialize, schemars::JsonSchema)]
 pub(super) struct Agent {
-    name: AgentName,
-    /// The agent's state: `connected`, `slow`, `stuck`, `away`, `refused` or `unreachable`. During a pause, it is the
-    /// agent's part in the pause instead of `slow` or `stuck`.
-    state: &'static str,
-    /// Why the agent cannot use its cluster's API server, if its state is `unreachable`.
-    cluster_problem: Option<String>,
-    /// Why the principal refuses the agent and how to mend that, if its state is `refused`.
-    refusal: Option<String>,
-    /// The agent's mode, `managed` or `autonomous`. It is empty if the agent has not connected since this principal
-    /// started.
-    mode: &'static str,
-    /// When the agent's present session began. At most one of this and `disconnected_since` is set.
-    connected_since: Option<Timestamp>,
-    disconnected_since: Option<Timestamp>,
-    /// The version of the agent's software. It is empty if the agent has not logged in since this principal started.
-    version: String,
-    /// True if the agent is connected to another principal.
-    pub(super) is_elsewhere: bool,
-    /// The address of the principal that the agent is connected to, if there are several principals.
-    principal: Option<Arc<str>>,
     #[serde(flatten)]
-    pub(super) session: Session,
+    pub(super) summary: AgentSummary,
     /// How far the agent has carried out the pauses of the fleet.
     pause: AgentState,
     /// The strictest command to the fleet that is in force for the agent.
@@ -102,29 +82,6 @@ pub(super) struct Agent {
     applications: ApplicationCounts,
     /// The labels of the agent's cluster Secret.
     labels: BTreeMap<String, String>,
-}
-
-/// The facts that only the principal with an agent's session has. Its counters begin when that principal starts.
-#[derive(Debug, Serialize, Deserialize, schemars::JsonSchema)]
-pub(super) struct Session {
-    /// The time from the last change that the agent has acknowledged to that acknowledgement.
-    lag_seconds: Option<f64>,
-    /// The number of changes that the agent has not acknowledged yet. `behind_seconds` is the age of the oldest.
-    outbox: usize,
-    behind_seconds: f64,
-    /// The number of resources that resyncs have found to differ at the agent, and that were sent again.
-    repaired: u64,
-    /// The number of resyncs with the agent.
-    #[serde(default)]
-    resyncs: u64,
-    /// The number of events that were sent to the agent. It is null before the first one.
-    events_sent: Option<u64>,
-    /// The number of events that were received from the agent. It is null before the first one.
-    events_received: Option<u64>,
-    /// The number of requests for the agent's cluster at that principal's resource proxy. It is null before the first one.
-    proxy_requests: Option<u64>,
-    certificate_expiry: Option<Timestamp>,
-    certificate_due: Option<Timestamp>,
 }
 
 /// One agent in another principal's answer to `/api/fleet` or `/api/agents/NAME`, reduced to whether it is connected there, and
@@ -184,7 +141,8 @@ impl Fleet {
                 *held = there.max(*held);
             }
         }
-        for agent in self.agents.iter_mut().filter(|agent| agent.is_elsewhere) {
+        let summaries = self.agents.iter_mut().map(|agent| &mut agent.summary);
+        for agent in summaries.filter(|agent| agent.is_elsewhere) {
             if let Some(session) = sessions.remove(&agent.name) {
                 agent.session = session;
             }
@@ -257,17 +215,19 @@ impl Agent {
         let status = entry.status.as_ref();
         let counters = counters.of(&entry.name);
         let connected = status.filter(|status| status.connected_since.is_some());
-        Self {
-            state: entry.state(),
+        let address =
+            connected.and_then(|status| status.principal.clone().or_else(|| principal.agents.own_address()));
+        let summary = AgentSummary {
+            name: entry.name.clone(),
+            state: entry.state().to_owned(),
             refusal: entry.refusal.clone(),
             cluster_problem: status.and_then(|status| status.cluster_problem.clone()),
-            mode: status.map_or("", |status| status.mode.as_str()),
+            mode: status.map_or("", |status| status.mode.as_str()).to_owned(),
             connected_since: status.and_then(|status| status.connected_since),
             disconnected_since: status.and_then(|status| status.disconnected_since),
             version: status.map(|status| status.version.clone()).unwrap_or_default(),
             is_elsewhere: status.is_some_and(|status| status.principal.is_some()),
-            principal: connected
-                .and_then(|status| status.principal.clone().or_else(|| principal.agents.own_address())),
+            principal: address.as_deref().map(str::to_owned),
             session: Session {
                 lag_seconds: status.and_then(|status| status.lag).map(|lag| lag.as_secs_f64()),
                 outbox: status.map_or(0, |status| status.outbox),
@@ -280,11 +240,13 @@ impl Agent {
                 certificate_expiry: status.and_then(|status| status.certificate_expiry),
                 certificate_due: status.and_then(|status| status.certificate_due),
             },
+        };
+        Self {
+            summary,
             command: entry.command(),
             pause: entry.part,
             applications,
             labels: principal.applications.mapping.clusters.user_labels(&entry.name),
-            name: entry.name,
         }
     }
 }

@@ -1,0 +1,56 @@
+//! The part of an agent's entry in `/api/fleet` that the principal writes and `tiphys status` reads.
+//!
+//! Both may be of different releases. So a new field is an `Option` or has a default, and states and modes stay text.
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use tiphys_core::model::AgentName;
+
+#[derive(Debug, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct AgentSummary {
+    pub name: AgentName,
+    /// The agent's state: `connected`, `slow`, `stuck`, `away`, `refused` or `unreachable`. During a pause, it is the
+    /// agent's part in the pause instead of `slow` or `stuck`.
+    pub state: String,
+    /// Why the agent cannot use its cluster's API server, if its state is `unreachable`.
+    pub cluster_problem: Option<String>,
+    /// Why the principal refuses the agent and how to mend that, if its state is `refused`.
+    pub refusal: Option<String>,
+    /// The agent's mode, `managed` or `autonomous`. It is empty if the agent has not connected since this principal
+    /// started.
+    pub mode: String,
+    /// When the agent's present session began. At most one of this and `disconnected_since` is set.
+    pub connected_since: Option<Timestamp>,
+    pub disconnected_since: Option<Timestamp>,
+    /// The version of the agent's software. It is empty if the agent has not logged in since this principal started.
+    pub version: String,
+    /// True if the agent is connected to another principal.
+    pub is_elsewhere: bool,
+    /// The address of the principal that the agent is connected to, if there are several principals.
+    pub principal: Option<String>,
+    #[serde(flatten)]
+    pub session: Session,
+}
+
+/// The facts that only the principal with an agent's session has. Its counters begin when that principal starts.
+#[derive(Debug, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct Session {
+    /// The time from the last change that the agent has acknowledged to that acknowledgement.
+    pub lag_seconds: Option<f64>,
+    /// The number of changes that the agent has not acknowledged yet. `behind_seconds` is the age of the oldest.
+    pub outbox: usize,
+    pub behind_seconds: f64,
+    /// The number of resources that resyncs have found to differ at the agent, and that were sent again.
+    pub repaired: u64,
+    /// The number of resyncs with the agent.
+    #[serde(default)]
+    pub resyncs: u64,
+    /// The number of events that were sent to the agent. It is null before the first one.
+    pub events_sent: Option<u64>,
+    /// The number of events that were received from the agent. It is null before the first one.
+    pub events_received: Option<u64>,
+    /// The number of requests for the agent's cluster at that principal's resource proxy. It is null before the first one.
+    pub proxy_requests: Option<u64>,
+    pub certificate_expiry: Option<Timestamp>,
+    pub certificate_due: Option<Timestamp>,
+}
