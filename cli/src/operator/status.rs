@@ -78,11 +78,16 @@ pub(crate) async fn read_fleet(
 }
 
 /// Reads one principal's report about the agents in `only`. If both sources fail, the error is that of the metrics, which every
-/// principal has.
+/// principal has, followed by that of the API if it differs.
 async fn read_report(principal: &ApiClient, only: &[String]) -> Result<Report, Failure> {
-    match api::ask(principal, only).await {
-        Some(report) => Ok(report),
-        None => metrics::scrape(principal, only).await,
+    let of_api = match api::ask(principal, only).await {
+        Ok(report) => return Ok(report),
+        Err(failure) => failure.what(),
+    };
+    match metrics::scrape(principal, only).await {
+        Ok(report) => Ok(report),
+        Err(failure) if failure.what() == of_api => Err(failure),
+        Err(failure) => Err(failure.and(&Failure::new(format!("its API has failed, too: {of_api}")))),
     }
 }
 

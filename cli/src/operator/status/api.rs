@@ -8,6 +8,7 @@ use tiphys_admin::agent_summary::AgentSummary;
 use tiphys_core::process::clock;
 
 use super::{Report, Row, UNKNOWN, is_wanted};
+use crate::failure::Failure;
 use crate::operator::client::ApiClient;
 
 /// The request for a principal's own view. `status` asks every principal, so none has to ask the others.
@@ -22,11 +23,10 @@ pub(super) struct Answer {
     held_deletions: BTreeMap<String, u64>,
 }
 
-/// Asks a principal's `/api/fleet` for its report about the agents in `only`, or about all if that is empty. Returns `None`
-/// after any error, so that the caller reads its metrics instead.
-pub(super) async fn ask(principal: &ApiClient, only: &[String]) -> Option<Report> {
-    let answer: Answer = principal.get(OWN_FLEET).await.ok()?;
-    Some(answer.into_report(only, clock::now()))
+/// Asks a principal's `/api/fleet` for its report about the agents in `only`, or about all if that is empty.
+pub(super) async fn ask(principal: &ApiClient, only: &[String]) -> Result<Report, Failure> {
+    let answer: Answer = principal.get(OWN_FLEET).await?;
+    Ok(answer.into_report(only, clock::now()))
 }
 
 impl Answer {

@@ -84,7 +84,8 @@ tiphys_principal_resync_repaired_total{agent_name="here"} 1
 "#;
 
 /// Starts a principal that answers `/api/fleet` with `status` and `body`, serves [`TEXT`] as its metrics, and has no other page.
-async fn principal_answering(status: u16, body: String) -> ApiClient {
+/// Returns its URL.
+async fn start_principal(status: u16, body: String) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     tokio::spawn(async move {
@@ -105,7 +106,11 @@ async fn principal_answering(status: u16, body: String) -> ApiClient {
             stream.write_all(answer.as_bytes()).await.unwrap();
         }
     });
-    ApiClient::at_metrics_url(&url).unwrap()
+    url
+}
+
+async fn principal_answering(status: u16, body: String) -> ApiClient {
+    ApiClient::at_metrics_url(&start_principal(status, body).await).unwrap()
 }
 
 #[test]
@@ -153,6 +158,14 @@ async fn principal_without_usable_api_is_scraped() {
         assert!(fleet.headline().starts_with("1 of 2 agents connected"), "{status}: {fleet:?}");
         assert!(warnings.is_empty(), "{status}: {warnings:?}");
     }
+}
+
+#[tokio::test]
+async fn failure_of_api_and_metrics_names_both_causes() {
+    let url = start_principal(403, "no permission".to_owned()).await;
+    let principal = ApiClient::at_metrics_url(&format!("{url}/missing")).unwrap();
+    let error = read_fleet(&principal, None, &[]).await.unwrap_err().what();
+    assert!(error.ends_with("does not know /missing; its API has failed, too: no permission"), "{error}");
 }
 
 #[test]
