@@ -8,13 +8,13 @@ use serde_json::Value;
 use std::fmt;
 use std::sync::Arc;
 
-/// Parsed and validated custom resource definitions for [`Options::definitions`]. Clones share them.
+/// Parsed and validated custom resource definitions for [`Options::crds`]. Clones share them.
 ///
 /// ```
 /// use tiphys_apiserver::{ApiServer, Definitions, Options};
 ///
-/// let definitions = Definitions::parse("")?;
-/// let server = ApiServer::new(Options { definitions, ..Options::default() });
+/// let crds = Definitions::parse("")?;
+/// let server = ApiServer::new(Options { crds, ..Options::default() });
 /// # Ok::<(), tiphys_apiserver::Error>(())
 /// ```
 #[derive(Clone, Default)]

@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock, Weak};
 impl ApiServer {
     /// Opens a server on a file, and creates the file and the system namespaces if needed. Revisions continue from the
     /// file. Clients can resume a watch only if it had seen the latest change; otherwise they have to list again.
-    /// Definitions in the options are installed if the file has none of the same name.
+    /// CRDs in the options are installed if the file has none of the same name.
     ///
     /// A write is answered, and visible to others, once it is on disk; concurrent writes share a transaction. If the
     /// disk fails, clients get status 507 (disk full) or 500, the changes never become visible, and
@@ -41,11 +41,11 @@ impl ApiServer {
         let store = Store::kept(options.window(), disk, loaded, on_loss)
             .map_err(|why| Error::Start(Box::new(why)))?;
         let ticket = store.ticket();
-        let definitions = options.definitions.clone();
+        let crds = options.crds.clone();
         let server = Self::over(store, options);
         _ = home.set(Arc::downgrade(&server.inner));
         server.inner.refresh_registry();
-        definitions.add(&server)?;
+        crds.add(&server)?;
         let settled = server.inner.store.settled(ticket).await;
         settled.map_err(|trouble| Error::Start(trouble.message.to_string().into()))?;
         Ok(server)

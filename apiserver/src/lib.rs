@@ -118,7 +118,7 @@ pub struct Options {
     pub tokens: BTreeMap<String, String>,
     pub version: VersionInfo,
     /// Custom resources served from the start. They are parsed once and shared, so they cost little per server.
-    pub definitions: Definitions,
+    pub crds: Definitions,
     /// Initial time of the server's clock; default: now. The clock advances with tokio's clock.
     pub start: Option<Timestamp>,
     /// Revisions start here. A server that replaces another one should start above its revisions, so that the other
@@ -134,7 +134,7 @@ impl fmt::Debug for Options {
             .field("window_bytes", &self.window_bytes)
             .field("users", &self.tokens.values())
             .field("version", &self.version)
-            .field("definitions", &self.definitions)
+            .field("crds", &self.crds)
             .field("start", &self.start)
             .field("first_revision", &self.first_revision)
             .finish()
@@ -148,7 +148,7 @@ impl Default for Options {
             window_bytes: 4 * 1024 * 1024,
             tokens: BTreeMap::new(),
             version: VersionInfo::default(),
-            definitions: Definitions::default(),
+            crds: Definitions::default(),
             start: None,
             first_revision: 1,
         }
@@ -363,12 +363,12 @@ impl fmt::Debug for ApiServer {
 }
 
 impl ApiServer {
-    /// An in-memory server with the system namespaces and the definitions in the options.
+    /// An in-memory server with the system namespaces and the CRDs in the options.
     pub fn new(options: Options) -> Self {
-        let definitions = options.definitions.clone();
+        let crds = options.crds.clone();
         let store = Store::new(options.window(), options.first_revision);
         let server = Self::over(store, options);
-        definitions.install(&server.inner);
+        crds.install(&server.inner);
         server
     }
 

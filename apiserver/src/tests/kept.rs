@@ -119,8 +119,8 @@ async fn crds_from_options_are_installed_once() {
     let path = folder.path().join("state");
     let text = json!({"kind": "CustomResourceDefinition", "apiVersion": "apiextensions.k8s.io/v1",
         "metadata": things()["metadata"], "spec": things()["spec"]});
-    let definitions = crate::Definitions::parse(&text.to_string()).unwrap();
-    let options = || Options { definitions: definitions.clone(), ..Options::default() };
+    let crds = crate::Definitions::parse(&text.to_string()).unwrap();
+    let options = || Options { crds: crds.clone(), ..Options::default() };
     let server = ApiServer::open(options(), path.clone()).await.unwrap();
     let made = get(&server, DEFINITIONS).await.body;
     assert_eq!(made["items"].as_array().unwrap().len(), 1);

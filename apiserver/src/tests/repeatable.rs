@@ -14,9 +14,9 @@ fn argo_cd() -> Definitions {
     Definitions::parse(&CRDS.join("\n---\n")).unwrap()
 }
 
-fn repeatable(definitions: &Definitions) -> ApiServer {
-    let definitions = definitions.clone();
-    ApiServer::new(Options { definitions, start: Some(Timestamp::UNIX_EPOCH), ..Options::default() })
+fn repeatable(crds: &Definitions) -> ApiServer {
+    let crds = crds.clone();
+    ApiServer::new(Options { crds, start: Some(Timestamp::UNIX_EPOCH), ..Options::default() })
 }
 
 fn data(server: &ApiServer, path: &str) -> impl Future<Output = http_body_util::Collected<bytes::Bytes>> {

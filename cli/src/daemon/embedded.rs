@@ -217,8 +217,8 @@ pub(crate) fn crds() -> Result<Definitions, Error> {
 /// Opens the API server whose objects are stored in `folder`. `tokens` maps each bearer token to its user. Without any, only this
 /// process can use the API server.
 pub(crate) async fn open(folder: &Path, tokens: BTreeMap<String, String>) -> Result<ApiServer, Error> {
-    let definitions = crds()?;
-    ApiServer::open(Options { tokens, definitions, ..Options::default() }, access::state(folder)).await
+    let crds = crds()?;
+    ApiServer::open(Options { tokens, crds, ..Options::default() }, access::state(folder)).await
 }
 
 /// Returns true if `folder` has the database of a control plane.

@@ -203,8 +203,8 @@ async fn open(folder: &Path) -> Result<ApiServer, Failure> {
     }
     fs::set_permissions(folder, Permissions::from_mode(0o700)).or_fail(format!("cannot protect {shown}"))?;
 
-    let definitions = Definitions::parse(CRDS).or_fail("cannot read the built-in CRDs")?;
-    ApiServer::open(Options { definitions, ..Options::default() }, path).await.map_err(|error| match error {
+    let crds = Definitions::parse(CRDS).or_fail("cannot read the built-in CRDs")?;
+    ApiServer::open(Options { crds, ..Options::default() }, path).await.map_err(|error| match error {
         Error::Disk(DiskError::InUse { .. }) => {
             Failure::new(format!("an agent runs already in {shown}")).remedy("see `tiphys machine status`")
         }

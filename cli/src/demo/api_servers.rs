@@ -41,7 +41,7 @@ impl ApiServerFactory {
     pub(super) async fn start_in_memory(&self, name: &str, layer: &mut Layer) -> Result<Cluster, Failure> {
         let options = tiphys_apiserver::Options {
             tokens: [(self.admin_token.clone(), "demo".to_owned())].into(),
-            definitions: self.crds.clone(),
+            crds: self.crds.clone(),
             ..Default::default()
         };
         self.serve(name, ApiServer::new(options), layer).await

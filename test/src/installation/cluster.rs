@@ -25,7 +25,7 @@ static DEFINITIONS: LazyLock<Definitions> = LazyLock::new(|| {
 
 /// Options of an embedded API server with Argo CD's definitions.
 pub fn with_definitions() -> Options {
-    Options { definitions: DEFINITIONS.clone(), ..Options::default() }
+    Options { crds: DEFINITIONS.clone(), ..Options::default() }
 }
 
 #[derive(Clone)]

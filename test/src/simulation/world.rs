@@ -269,7 +269,7 @@ impl World {
     /// Creates the API servers with the resources that exist before Tiphys starts.
     pub(crate) async fn new(plan: Plan, crds: Definitions) -> anyhow::Result<Self> {
         let journal = Arc::new(Journal::new());
-        let options = || Options { definitions: crds.clone(), start: Some(began()), ..Options::default() };
+        let options = || Options { crds: crds.clone(), start: Some(began()), ..Options::default() };
         let site = |name: &str| {
             let rng = plan.rng(&format!("api of {name}"));
             let trouble = Trouble::new(name, rng, plan.api, Arc::clone(&journal));
@@ -315,7 +315,7 @@ impl World {
 
     /// Options for an API server created during the run.
     pub(crate) fn options(&self) -> Options {
-        Options { definitions: self.crds.clone(), start: Some(self.now()), ..Options::default() }
+        Options { crds: self.crds.clone(), start: Some(self.now()), ..Options::default() }
     }
 
     /// Records a user's declaration, unless the API server of this `generation` was replaced.
