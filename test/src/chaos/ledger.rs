@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 use tiphys_core::model::{Kind, Object};
 
-use crate::simulation::deletion::Step;
+use crate::simulation::deletion::{Step, Way};
 use crate::simulation::workloads::Workloads;
 
 /// Identifies a resource by agent, kind and its name on the owner's side.
@@ -133,9 +133,12 @@ impl Ledger {
         }
     }
 
-    /// Records that users deleted an Application, the original or a copy. `cascade`: with its workload.
-    pub(super) fn delete(&self, object: &Object, cascade: bool) {
-        self.content.lock().workloads.delete(object, cascade);
+    /// Records that users deleted an Application, the original or a copy. A cascading deletion that comes too late does not
+    /// count, because it has no effect on the workload.
+    pub(super) fn delete(&self, object: &Object, way: Way) {
+        if !way.is_too_late(object) {
+            self.content.lock().workloads.delete(object, way.cascades(object));
+        }
     }
 
     /// Records that users confirmed the deletion of a copy with its workload.
@@ -198,6 +201,28 @@ impl Ledger {
     pub fn finish(&self, content: &str) {
         if let Some(operation) = self.content.lock().operations.get_mut(content) {
             operation.finished = true;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::simulation::deletion::CASCADE;
+
+    #[test]
+    fn late_cascade_excuses_no_removed_workload() {
+        for (deleted_at, violations) in [(None, 0), (Some("2026-01-01T00:00:10Z"), 1)] {
+            let metadata = json!({"name": "a", "uid": "1", "deletionTimestamp": deleted_at});
+            let application: Object =
+                serde_json::from_value(json!({"metadata": metadata, "spec": {}})).unwrap();
+            let ledger = Ledger::default();
+            ledger.deploy("edge", &application);
+            ledger.delete(&application, Way::Cascade(CASCADE[0]));
+            ledger.finalize("edge", &application, Step::Workload);
+            assert_eq!(ledger.snapshot().removed.len(), violations, "{deleted_at:?}");
         }
     }
 }

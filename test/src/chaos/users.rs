@@ -188,7 +188,7 @@ impl User<'_> {
     ) -> anyhow::Result<bool> {
         let way = if self.place.kind == Kind::Application { Way::draw(rng) } else { Way::Kubectl };
         let Some(object) = api.get_opt(name).await? else { return Ok(false) };
-        self.ledger.delete(&object, way.cascades(&object));
+        self.ledger.delete(&object, way);
         if let Some(finalizers) = way.finalizers(&object) {
             let patch = json!({"metadata": {"uid": object.uid(), "finalizers": finalizers}});
             if self.merge(api, name, patch).await?.is_none() {
