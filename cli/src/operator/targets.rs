@@ -212,10 +212,10 @@ impl Targets {
         self.agent_context.is_some() || self.agent().is_some() || self.agent_kubeconfig.is_some()
     }
 
-    /// Returns `--agent-namespace`, or else `argocd`. Unlike `agent_cluster`, this ignores the entry of the local configuration
-    /// that `--agent` names.
-    pub(crate) fn agent_namespace(&self) -> String {
-        self.agent_namespace.clone().unwrap_or_else(|| NAMESPACE.to_owned())
+    /// Returns `--agent-namespace`, or else the namespace of the entry that `--agent` names, or else `argocd`.
+    pub(crate) fn agent_namespace(&self) -> Result<String, Failure> {
+        let of_entry = self.agent_entry()?.map(|entry| entry.namespace);
+        Ok(self.agent_namespace.clone().or(of_entry).unwrap_or_else(|| NAMESPACE.to_owned()))
     }
 
     /// Makes a client for the agent's cluster. Fails if no option chooses that cluster.

@@ -78,6 +78,26 @@ async fn added_cluster_joins_once_for_each_token() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn added_cluster_gets_the_namespace_of_its_entry() {
+    let operator = operator().await;
+    operator.does("pki init --dns localhost").await;
+    let folder = tempfile::tempdir().unwrap();
+    let local = folder.path().join("ctl.conf");
+    std::fs::write(&local, "contexts: {agents: {edge: {kube-context: far, namespace: gitops}}}").unwrap();
+    let add = format!("agent add edge-1 --server localhost:1 --config {}", local.display());
+
+    let before = operator.kept().await;
+    let unknown = operator.run(&format!("{add} --agent nosuch")).await;
+    assert!(unknown.code == Some(2) && unknown.stderr.contains("nosuch"), "{}", unknown.stderr);
+    assert_eq!(operator.kept().await, before, "no token is created for an unknown entry");
+
+    for (flag, namespace) in [("", "gitops"), ("--agent-namespace other", "other")] {
+        let printed = operator.does(&format!("{add} --dry-run --agent edge {flag}")).await.stdout;
+        assert!(printed.contains(&format!("--kube-context far --namespace {namespace} ")), "{printed}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pki_init_can_be_repeated_and_replaces_nothing() {
     let operator = operator().await;
     operator.does("pki init --dns principal.example.com --days 30").await;

@@ -69,6 +69,8 @@ pub(super) async fn run(site: &Site, targets: &Targets, options: Add) -> Result<
     let Add { agent, mode, server, chart, ttl, replace, ca_secret_name, dry_run: DryRun { dry_run } } =
         options;
     check_ttl(ttl)?;
+    let cluster = targets.agent_access()?;
+    let namespace = targets.agent_namespace()?;
     check_name(site, &agent).await?;
 
     let found = Installation::find(site, Part::Principal).await?;
@@ -95,12 +97,11 @@ pub(super) async fn run(site: &Site, targets: &Targets, options: Add) -> Result<
         create_namespace(site, &agent, dry_run).await?;
     }
 
-    let cluster = targets.agent_access()?;
     let install = Install {
         chart: chart.as_deref(),
         kubeconfig: cluster.kubeconfig.as_deref(),
         context: cluster.context.as_deref(),
-        namespace: &targets.agent_namespace(),
+        namespace: &namespace,
         image: principal.image.as_deref(),
         server: &server,
         mode,

@@ -148,7 +148,7 @@ impl Agent {
     async fn run(self, targets: &Targets) -> Result<(), Failure> {
         let control = targets.control_plane().await?;
         let edge = if self.same_context && !targets.names_agent_cluster() {
-            Site { namespace: targets.agent_namespace(), ..control.clone() }
+            Site { namespace: targets.agent_namespace()?, ..control.clone() }
         } else {
             targets.agent_cluster().await?
         };
