@@ -159,15 +159,17 @@ impl ClusterNames {
     }
 
     /// Returns true if an AppProject's destination denies all namespaces of this cluster with `!`, by a present or former name
-    /// or URL, and its other field does not allow the cluster.
+    /// or URL. A denial that names namespaces is left to the cluster's Argo CD.
     pub(crate) fn is_denied(&self, destination: &Value) -> bool {
         let (name, server) = self.with_former().match_destination(destination);
-        let is_everywhere = ["", ANY].contains(&Destination::new(destination).namespace());
-        is_everywhere
-            && matches!(
-                (name, server),
-                (Match::Denied, Match::No | Match::Denied) | (Match::No, Match::Denied)
-            )
+        let namespace = Destination::new(destination).namespace();
+        let is_everywhere = namespace.is_empty() || namespace == ANY;
+        match (name, server) {
+            (Match::Denied, Match::No | Match::Denied) | (Match::No, Match::Denied) => is_everywhere,
+            // In Argo CD, the server allows the destination's namespaces in spite of the name, which denies all others.
+            (Match::Denied, Match::Yes) => namespace.is_empty(),
+            (Match::Yes, _) | (Match::No, Match::No | Match::Yes) => false,
+        }
     }
 }
 

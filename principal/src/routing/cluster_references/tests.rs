@@ -71,6 +71,56 @@ fn denied_destination_stays_denied_on_cluster() {
     assert!(!edge().is_denied(&json!({"name": "!edge-1", "namespace": "kube-*"})));
 }
 
+/// Returns the namespaces, of `shop` and `kube-system`, to which Argo CD lets a project with these destinations deploy on a
+/// cluster. The rule is the same in Argo CD 3.2 to 3.6.
+fn permitted(destinations: &Value, cluster: &ClusterNames) -> Vec<&'static str> {
+    let match_of = |pattern: &str, text: &str| Match::of(pattern, |pattern| glob_matches(pattern, text));
+    let is_permitted = |wanted: &&str| {
+        let mut is_allowed = false;
+        for destination in destinations.as_array().unwrap().iter().map(Destination::new) {
+            let name = match_of(destination.name(), cluster.name());
+            let server = match_of(destination.server(), cluster.server.as_deref().unwrap());
+            let namespace = match_of(destination.namespace(), wanted);
+            match (name, server, namespace) {
+                (Match::Yes, _, Match::Yes) | (_, Match::Yes, Match::Yes) => is_allowed = true,
+                (Match::Denied, _, _) | (_, Match::Denied, Match::Yes) | (_, Match::Yes, Match::Denied) => {
+                    return false;
+                }
+                _ => {}
+            }
+        }
+        is_allowed
+    };
+    ["shop", "kube-system"].into_iter().filter(is_permitted).collect()
+}
+
+#[test]
+fn denial_beside_wildcard_permits_same_as_argo_cd() {
+    const NONE: &[&str] = &[];
+    const SHOP: &[&str] = &["shop"];
+    const BOTH: &[&str] = &["shop", "kube-system"];
+    let not_server = format!("!{SERVER}");
+    for (denial, namespaces, is_withheld) in [
+        (json!({"name": "!edge-1", "namespace": "*"}), NONE, true),
+        (json!({"name": "!edge-1", "namespace": "kube-*"}), NONE, false),
+        (json!({"name": "!edge-1", "server": "*"}), NONE, true),
+        (json!({"name": "!edge-1", "server": "*", "namespace": "shop"}), SHOP, false),
+        (json!({"name": "!edge-1", "server": "*", "namespace": "*"}), BOTH, false),
+        (json!({"name": "!edge-2", "server": "*"}), BOTH, false),
+        (json!({"server": not_server, "namespace": "*"}), NONE, true),
+        (json!({"server": not_server, "namespace": "kube-*"}), SHOP, false),
+        (json!({"name": "*", "server": not_server, "namespace": "*"}), BOTH, false),
+        (json!({"server": SERVER, "namespace": "!kube-system"}), SHOP, false),
+        (json!({"name": "edge-1", "namespace": "!kube-system"}), BOTH, false),
+    ] {
+        let original = json!([{"server": "*", "namespace": "*"}, denial]);
+        assert_eq!(permitted(&original, &edge()), namespaces, "{denial} with Argo CD alone");
+        let copy = sent("destinations", original);
+        assert_eq!(permitted(&copy, &ClusterNames::in_cluster()), namespaces, "{denial} on the cluster");
+        assert_eq!(edge().is_denied(&denial), is_withheld, "{denial}");
+    }
+}
+
 #[test]
 fn sync_window_of_cluster_is_sent_as_in_cluster() {
     let window = |fields: Value| {

@@ -60,6 +60,21 @@ fn selected_project_gets_global_restrictions() {
     assert_eq!(merged(setting, json!(null)), json!({"sourceRepos": ["a"]}));
 }
 
+/// Argo CD inherits service accounts from 3.5 on, where a sync without one can run with the controller's own permissions. No
+/// version up to 3.6 inherits the rules for signatures.
+#[test]
+fn global_project_passes_on_accounts_but_no_signature_rules() {
+    let accounts = json!([{"server": "*", "namespace": "*", "defaultServiceAccount": "deployer"}]);
+    let spec = json!({
+        "destinationServiceAccounts": accounts, "signatureKeys": [{"keyID": "1"}], "sourceIntegrity": {"git": {}},
+    });
+    let global = project("global", json!({}), spec);
+    let shop = project("shop", json!({}), json!({}));
+    let setting = Setting::parse("[{projectName: global}]").unwrap();
+    let merged = setting.merge(&shop, |_| Some(Arc::clone(&global)));
+    assert_eq!(merged.data["spec"], json!({"destinationServiceAccounts": accounts}));
+}
+
 #[test]
 fn selectors_match_as_in_kubernetes() {
     for (selector, labels, is_selected) in [
