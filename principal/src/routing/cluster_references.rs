@@ -123,7 +123,9 @@ impl ClusterNames {
 
     /// Returns true if a pattern matches one of the cluster's URLs, or is a URL of the resource proxy for its agent.
     fn matches_server(&self, pattern: &str) -> bool {
-        if pattern == ANY || self.servers().any(|server| glob_matches(pattern, server)) {
+        // Argo CD removes the slashes at the end of a cluster Secret's URL before it matches patterns.
+        let mut spellings = self.servers().flat_map(|server| [server.as_str(), server.trim_end_matches('/')]);
+        if pattern == ANY || spellings.any(|server| glob_matches(pattern, server)) {
             return true;
         }
         // The pattern may name the resource proxy by another host than the cluster Secret does.

@@ -186,6 +186,12 @@ fn in_cluster_is_shown_under_agents_cluster_name() {
 }
 
 #[test]
+fn url_with_final_slash_is_denied_without_it() {
+    let cluster = ClusterNames { server: Some("https://edge.example.com/".to_owned()), ..edge() };
+    assert!(cluster.is_denied(&json!({"server": "!https://edge.example.com", "namespace": "*"})));
+}
+
+#[test]
 fn former_name_denies_but_selects_no_cluster() {
     let prod = ClusterNames { names: vec!["prod".to_owned()], ..ClusterNames::default() };
     let renamed = ClusterNames { former: vec![prod], ..edge() };
