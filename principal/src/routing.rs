@@ -7,6 +7,7 @@ pub(crate) mod global_projects;
 pub(crate) mod holds;
 pub(crate) mod mapping;
 pub(crate) mod pauses;
+pub(crate) mod resource_filters;
 pub(crate) mod used_urls;
 
 pub use self::cluster_references::{ClusterNames, translate};

@@ -88,7 +88,7 @@ impl ClusterNames {
     }
 
     /// Returns the present and the former names together, for the rules that restrict a cluster.
-    fn with_former(&self) -> Self {
+    pub(super) fn with_former(&self) -> Self {
         self.former.iter().cloned().fold(self.clone(), Self::with)
     }
 
@@ -122,7 +122,7 @@ impl ClusterNames {
     }
 
     /// Returns true if a pattern matches one of the cluster's URLs, or is a URL of the resource proxy for its agent.
-    fn matches_server(&self, pattern: &str) -> bool {
+    pub(super) fn matches_server(&self, pattern: &str) -> bool {
         // Argo CD removes the slashes at the end of a cluster Secret's URL before it matches patterns.
         let mut spellings = self.servers().flat_map(|server| [server.as_str(), server.trim_end_matches('/')]);
         if pattern == ANY || spellings.any(|server| glob_matches(pattern, server)) {

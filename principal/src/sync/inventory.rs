@@ -296,9 +296,9 @@ impl Inventory {
             let seen = self.seen_with(&hold, agent, kind, object);
             digest::digest(kind, Scope::Spec, &seen)
         };
-        // These cannot be cached by their original: each agent gets other destinations in an AppProject, and the spec
-        // that a rollout pins changes by itself.
-        if kind == Kind::AppProject || matches!(hold, Hold::By(_)) {
+        // These cannot be cached by their original: each agent gets other destinations in an AppProject and other
+        // exclusions in the settings, and the spec that a rollout pins changes by itself.
+        if matches!(kind, Kind::AppProject | Kind::Settings) || matches!(hold, Hold::By(_)) {
             return compute(object);
         }
         self.digests.digest(kind, Scope::Spec, object, compute)

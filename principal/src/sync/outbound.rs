@@ -73,6 +73,7 @@ impl Component for Outbound {
     }
 
     fn on_cluster(&self, name: &AgentName) {
+        self.send_settings(name);
         self.send_projects(name);
         // With destination-based mapping, the changed cluster Secret may lead further Applications to the agent.
         let is_routed = self.inventory.mapping().by_destination && self.destinations.registry.is_known(name);
@@ -185,6 +186,16 @@ impl Outbound {
             for agent in self.affected_agents(kind, new) {
                 self.send(&agent, kind, new, SendAs::Update);
             }
+        }
+    }
+
+    /// Sends an agent Argo CD's settings again, because their exclusions and inclusions depend on the URL of its cluster.
+    fn send_settings(&self, name: &AgentName) {
+        let Some(agent) = self.inventory.managed(name).filter(|agent| agent.gets(Kind::Settings)) else {
+            return;
+        };
+        for settings in self.inventory.originals_of_kind(Kind::Settings, name) {
+            self.send(&agent, Kind::Settings, &settings, SendAs::Update);
         }
     }
 

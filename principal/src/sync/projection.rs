@@ -8,6 +8,7 @@ use tiphys_sync::protocol::{annotations, finalizers, merge};
 
 use crate::routing::cluster_references::{self, ClusterNames};
 use crate::routing::mapping::Mapping;
+use crate::routing::resource_filters;
 
 /// Returns an original without the parts that belong to the control plane alone, such as owners, status and roles.
 ///
@@ -44,6 +45,7 @@ pub(crate) fn visible_to(
         Kind::Settings => {
             if let Some(Value::Object(settings)) = seen.data.get_mut("data") {
                 settings.retain(|key, _| merge::is_controller_setting(key));
+                resource_filters::translate(settings, &mapping.clusters.names(agent));
             }
         }
         Kind::Repository | Kind::GpgKey | Kind::FleetKeys | Kind::KnownHosts | Kind::TlsCerts => {}

@@ -84,6 +84,33 @@ async fn controller_settings_are_sent_without_other_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn exclusions_follow_url_of_each_cluster() {
+    const REPAIRED: &str = "tiphys_principal_resync_repaired_total";
+    const ROUNDS: &str = "tiphys_agent_resync_rounds_total";
+    let fleet = fleet(false, true).await;
+    let exclusions = |rules: &str| json!({"resource.exclusions": rules});
+    let edge = fleet.at_cluster(Kind::Settings, "edge");
+    let other = fleet.at_cluster(Kind::Settings, "other");
+    create(&edge, config_map(SETTINGS, &exclusions("own"))).await;
+    create(&other, config_map(SETTINGS, &exclusions("own"))).await;
+    let rules = exclusions("- {kinds: [Secret], clusters: ['https://shops.*']}");
+    create(&fleet.at_control(Kind::Settings, "edge"), config_map(SETTINGS, &rules)).await;
+    until_data(&edge, SETTINGS, exclusions("[]")).await;
+    until_data(&other, SETTINGS, exclusions("[]")).await;
+
+    let cluster = json!({"name": "edge", "server": "https://shops.example.com?agentName=edge"});
+    create(&fleet.at_control(Kind::Repository, "edge"), secret("cluster-edge", "cluster", &cluster)).await;
+    until_data(&edge, SETTINGS, exclusions(r#"[{"kinds":["Secret"]}]"#)).await;
+    assert_eq!(other.get(SETTINGS).await.unwrap().data["data"], exclusions("[]"));
+
+    // A resync that began before the change may still repair something.
+    fleet.until_counted_twice("edge", ROUNDS).await;
+    let repaired = fleet.figure(REPAIRED);
+    fleet.until_counted_twice("edge", ROUNDS).await;
+    assert_eq!(fleet.figure(REPAIRED), repaired, "resyncs send the settings again");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unscoped_credentials_follow_applications() {
     for by_destination in [false, true] {
         let fleet = fleet(by_destination, true).await;

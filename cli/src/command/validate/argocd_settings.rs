@@ -2,8 +2,9 @@
 //!
 //! Each setting is read on one side only, so a value that is set on the other side has no effect.
 
-use tiphys_core::model::argocd::SETTINGS;
+use tiphys_core::model::argocd::{SETTINGS, annotation};
 use tiphys_core::text::joined;
+use tiphys_sync::protocol::merge;
 
 use super::check::Check;
 use super::finding::Findings;
@@ -61,6 +62,16 @@ fn ineffective_keys<'a>(unread: &'a Facts, read: &Facts, effects: &[Effect]) -> 
     keys
 }
 
+/// Returns true if `key` has exclusions or inclusions that the principal has sent to the cluster. Their text may differ from the
+/// control plane's, because each cluster gets only its own rules.
+fn is_translated(cluster: &Facts, key: &str) -> bool {
+    let settings = cluster.config_maps.as_ref().and_then(|maps| maps.get(SETTINGS));
+    let annotations = settings.and_then(|map| map.metadata.annotations.as_ref());
+    let Some(record) = annotations.and_then(|all| all.get(annotation::MERGED)) else { return false };
+    let Some(value) = cluster.config_entry(SETTINGS, key) else { return false };
+    matches!(key, merge::EXCLUSIONS | merge::INCLUSIONS) && merge::is_merged_setting(record, key, value)
+}
+
 /// Warns of keys in the control plane's `argocd-cm` for which the agent's cluster has another value or none, because its Argo
 /// CD reads only its own. Keys for rendering do not count if the control plane is the `renderer`.
 pub(super) fn check_control_plane_settings(findings: &mut Findings<'_>, control: &Facts, renderer: Renderer) {
@@ -68,7 +79,8 @@ pub(super) fn check_control_plane_settings(findings: &mut Findings<'_>, control:
         Renderer::Cluster => &[Effect::Deploying, Effect::Rendering],
         Renderer::ControlPlane => &[Effect::Deploying],
     };
-    let keys = ineffective_keys(control, findings.facts, read_on_cluster);
+    let mut keys = ineffective_keys(control, findings.facts, read_on_cluster);
+    keys.retain(|key| !is_translated(findings.facts, key));
     if !keys.is_empty() {
         findings.warn(
             Check::SettingsDiffer,
@@ -96,6 +108,9 @@ pub(super) fn check_cluster_settings(findings: &mut Findings<'_>, control: &Fact
 mod tests {
     use jiff::Timestamp;
     use k8s_openapi::api::core::v1::ConfigMap;
+    use serde_json::json;
+    use tiphys_core::model::Object;
+    use tiphys_core::model::resource::Entries;
 
     use super::*;
 
@@ -104,6 +119,26 @@ mod tests {
         let data = keys.iter().map(|key| ((*key).to_owned(), "false".to_owned())).collect();
         let settings = ConfigMap { data: Some(data), ..ConfigMap::default() };
         Facts { config_maps: Some([(SETTINGS.to_owned(), settings)].into()), ..Facts::default() }
+    }
+
+    #[test]
+    fn exclusions_differ_only_if_principal_has_not_sent_them() {
+        let map = |uid: &str, value: &str| -> Object {
+            let map = json!({"metadata": {"uid": uid}, "data": {"resource.exclusions": value}});
+            serde_json::from_value(map).unwrap()
+        };
+        let merged = merge::merge(Entries::Keys, &map("cluster", "own"), &map("original", "[]"));
+        for (value, expected) in [("[]", 0), ("edited", 1)] {
+            let data = [(merge::EXCLUSIONS.to_owned(), value.to_owned())].into();
+            let settings =
+                ConfigMap { metadata: merged.metadata.clone(), data: Some(data), ..ConfigMap::default() };
+            let cluster =
+                Facts { config_maps: Some([(SETTINGS.to_owned(), settings)].into()), ..Facts::default() };
+            let mut findings =
+                Findings { side: "agent", facts: &cluster, now: Timestamp::UNIX_EPOCH, all: Vec::new() };
+            check_control_plane_settings(&mut findings, &side_with(&[merge::EXCLUSIONS]), Renderer::Cluster);
+            assert_eq!(findings.all.len(), expected, "{value}");
+        }
     }
 
     #[test]

@@ -14,6 +14,11 @@ use tiphys_core::model::{Object, SourceUid};
 
 use super::resync::digest::Digest;
 
+/// The key of `argocd-cm` with the resources that Argo CD ignores. Each cluster gets only the rules that apply to it.
+pub const EXCLUSIONS: &str = "resource.exclusions";
+/// The key of `argocd-cm` with the only resources that Argo CD manages. Each cluster gets only the rules that apply to it.
+pub const INCLUSIONS: &str = "resource.inclusions";
+
 /// Keys of `argocd-cm` that decide how the application controller renders, compares and syncs. Each also stands for the keys that
 /// continue it after a dot. Keys about tracking are left out: a change would orphan the cluster's resources.
 const CONTROLLER_SETTINGS: [&str; 15] = [
@@ -26,10 +31,10 @@ const CONTROLLER_SETTINGS: [&str; 15] = [
     "resource.compareoptions",
     "resource.customizations",
     "resource.excludeEventLabelKeys",
-    "resource.exclusions",
+    EXCLUSIONS,
     "resource.ignoreResourceUpdatesEnabled",
     "resource.includeEventLabelKeys",
-    "resource.inclusions",
+    INCLUSIONS,
     "resource.respectRBAC",
     "resource.sensitive.mask.annotations",
 ];
@@ -104,6 +109,13 @@ pub fn merge(entries: Entries, existing: &Object, wanted: &Object) -> Object {
         annotations.remove(annotation::MERGED);
     }
     next
+}
+
+/// Returns true if a cluster's `value` for the setting `key` came from the control plane. `record` is the annotation
+/// `tiphys.io/merged` of the cluster's ConfigMap.
+pub fn is_merged_setting(record: &str, key: &str, value: &str) -> bool {
+    let added: Vec<Added> = serde_json::from_str(record).unwrap_or_default();
+    added.iter().any(|part| part.key == key && part.digests.contains(&digest(value)))
 }
 
 fn data_of(map: &Object) -> Data {
