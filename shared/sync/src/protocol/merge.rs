@@ -19,16 +19,24 @@ pub const EXCLUSIONS: &str = "resource.exclusions";
 /// The key of `argocd-cm` with the only resources that Argo CD manages. Each cluster gets only the rules that apply to it.
 pub const INCLUSIONS: &str = "resource.inclusions";
 
-/// Keys of `argocd-cm` that decide how the application controller renders, compares and syncs. Each also stands for the keys that
-/// continue it after a dot. Keys about tracking are left out: a change would orphan the cluster's resources.
-const CONTROLLER_SETTINGS: [&str; 15] = [
+/// Keys of `argocd-cm` that the application controller of Argo CD 3.2 to 3.6 reads. Each also stands for the keys that continue
+/// it after a dot. Only the principal filters by this list, so agents of earlier releases merge additions, too.
+///
+/// Keys about tracking are left out, because a change would orphan the cluster's resources. So are those that describe one
+/// installation, such as the paths of Kustomize's binaries, and the timeouts, which the controller reads only when it starts.
+const CONTROLLER_SETTINGS: [&str; 22] = [
+    "application.allowedNodeLabels",
     "application.sync.impersonation.enabled",
+    "application.sync.impersonation.enforced",
+    "commit.author.email",
+    "commit.author.name",
     "helm.enable",
     "helm.valuesFileSchemes",
     "jsonnet.enable",
     "kustomize.buildOptions",
     "kustomize.enable",
     "resource.compareoptions",
+    "resource.customLabels",
     "resource.customizations",
     "resource.excludeEventLabelKeys",
     EXCLUSIONS,
@@ -37,6 +45,8 @@ const CONTROLLER_SETTINGS: [&str; 15] = [
     INCLUSIONS,
     "resource.respectRBAC",
     "resource.sensitive.mask.annotations",
+    "sourceHydrator.commitMessageTemplate",
+    "sourceHydrator.readmeMessageTemplate",
 ];
 
 /// Returns true if this key of `argocd-cm` is sent to clusters. Other keys, such as those for SSO, stay at the control plane.
@@ -277,13 +287,28 @@ mod tests {
     }
 
     #[test]
-    fn sso_and_tracking_are_no_controller_settings() {
-        let keys = [
-            "resource.customizations.health.a_B",
-            "helm.enabled",
-            "dex.config",
-            "application.instanceLabelKey",
-        ];
-        assert_eq!(keys.map(is_controller_setting), [true, false, false, false]);
+    fn only_portable_keys_of_controller_are_sent() {
+        for (key, is_sent) in [
+            ("resource.customizations.health.a_B", true),
+            ("resource.customLabels", true),
+            ("application.allowedNodeLabels", true),
+            ("application.sync.impersonation.enforced", true),
+            ("commit.author.email", true),
+            ("commit.author.name", true),
+            ("sourceHydrator.commitMessageTemplate", true),
+            ("sourceHydrator.readmeMessageTemplate", true),
+            ("helm.enabled", false),
+            ("dex.config", false),
+            ("resource.links", false),
+            ("application.sync.requireOverridePrivilegeForRevisionSync", false),
+            ("application.instanceLabelKey", false),
+            ("installationID", false),
+            ("cluster.inClusterEnabled", false),
+            ("globalProjects", false),
+            ("kustomize.path.v4", false),
+            ("timeout.reconciliation", false),
+        ] {
+            assert_eq!(is_controller_setting(key), is_sent, "{key}");
+        }
     }
 }
