@@ -185,6 +185,7 @@ fn reconciler_rules(settings: &SyncSettings, recorder: &ResourceEventRecorder) -
     Rules {
         scope: Scope::Spec,
         policy: settings.policy,
+        preserved: settings.preserved.clone(),
         on_adoption: Some(recorder.on_adoption()),
         recorder: recorder.recorder(),
         namespaces: settings.create_namespaces.then(NamespaceCreation::default),

@@ -122,6 +122,23 @@ fn all_mistakes_are_reported_together() {
 }
 
 #[test]
+fn preserved_keys_are_patterns_but_never_reserved() {
+    let environment = [("TIPHYS_AGENT_PRESERVED_ANNOTATIONS", "example.com/Owner_ID, *.example.org/*")];
+    let preserved = settings(&GOOD, &environment).unwrap().sync.preserved;
+    let is_preserved = |key: &str| preserved.annotations.iter().any(|pattern| pattern.matches(key));
+    let keys = ["example.com/Owner_ID", "scan.example.org/time", "example.com/other"];
+    assert_eq!(keys.map(is_preserved), [true, true, false]);
+    assert!(preserved.labels.is_empty());
+
+    let wrong = ["--preserved-annotations=argocd.argoproj.io/*", "--preserved-labels=team-["];
+    let expected = [
+        "--preserved-annotations: \"argocd.argoproj.io/*\" cannot be preserved, because Tiphys or Argo CD acts on it",
+        "--preserved-labels: \"team-[\" is not a glob",
+    ];
+    assert_eq!(whats(settings(&[&GOOD[..], &wrong[..]].concat(), &[])), expected);
+}
+
+#[test]
 fn mtls_credentials_over_plaintext_are_refused() {
     let found = whats(settings(&[&GOOD[..], &["--insecure-plaintext"]].concat(), &[]));
     assert_eq!(found, ["--creds mtls needs the client certificate that --insecure-plaintext leaves out"]);

@@ -70,7 +70,7 @@ impl Copies {
         mirror.remove_matching(|_, _| true);
         for kind in Kind::ALL.into_iter().filter(|kind| kind.mode_at(principal.mode()) == Mode::Managed) {
             for copy in reconciler.stores.of(kind).all() {
-                assume_desired(&mut mirror, kind, &copy);
+                assume_desired(&mut mirror, kind, &reconciler.rules.preserved.hide(&copy));
             }
         }
         drop(mirror);
@@ -112,7 +112,8 @@ impl Copies {
             Change::Applied { old, new } => {
                 let is_new = old.is_none();
                 if is_new {
-                    assume_desired(&mut reconciler.mirror.lock(), kind, new);
+                    let visible = reconciler.rules.preserved.hide(new);
+                    assume_desired(&mut reconciler.mirror.lock(), kind, &visible);
                 }
                 if reconciler.is_changed(&key, new) {
                     reconciler.mark(key, Cause::Changed);
@@ -150,7 +151,8 @@ impl Copies {
     }
 }
 
-/// Records an existing copy as the desired state, unless the control plane has already sent one for it.
+/// Records an existing copy as the desired state, unless the control plane has already sent one for it. Pass the copy without
+/// its preserved annotations and labels, which would count as drift.
 fn assume_desired(mirror: &mut Mirror, kind: Kind, copy: &Object) {
     if let Some(assumed) = ownership::desired_from_copy(kind, Scope::Spec, copy) {
         mirror.insert_if_unknown(copy.key(kind), Arc::new(assumed));

@@ -210,6 +210,7 @@ impl SyncTopic {
         let mut local =
             to_local(key.kind, incoming, &key.namespace, (principal_uid, agent), remapped, &settings);
         copy_history(incoming, &mut local);
+        self.outbound.reconciler.rules.preserved.record_copied(&mut local);
         if key.kind == Kind::AppProject && closed_project::is_closed(&local) {
             self.keep_permissions(key, &mut local);
         }

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use clap::{ArgAction, Args, ValueEnum};
 use tiphys_core::model::Mode;
-use tiphys_core::process::options::{self, NamePattern, Problems, non_zero};
+use tiphys_core::process::options::{self, NamePattern, Problem, Problems, non_zero};
 use tiphys_sync::protocol::ownership::{AdoptionPolicy, MismatchPolicy, Policy};
+use tiphys_sync::protocol::preserved::{PreservedKeys, is_reserved};
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Applications")]
@@ -34,6 +35,12 @@ pub(crate) struct ApplicationOptions {
     #[arg(long, env = "ARGOCD_AGENT_ADOPTION_POLICY", value_name = "POLICY")]
     #[arg(default_value = "always", ignore_case = true)]
     adoption_policy: AdoptionPolicy,
+    /// Annotations that tools on this cluster may add to copies without being reverted: keys, globs or /regular expressions/
+    #[arg(long, env = "TIPHYS_AGENT_PRESERVED_ANNOTATIONS", value_name = "LIST", value_delimiter = ',')]
+    preserved_annotations: Vec<String>,
+    /// Labels that tools on this cluster may add to copies without being reverted: keys, globs or /regular expressions/
+    #[arg(long, env = "TIPHYS_AGENT_PRESERVED_LABELS", value_name = "LIST", value_delimiter = ',')]
+    preserved_labels: Vec<String>,
     /// Send changes of one application at most this often, always the newest; 0 sends each at once
     #[arg(long, env = "ARGOCD_AGENT_BUFFER_INFORMER_EVENT_INTERVAL", value_name = "DURATION")]
     #[arg(default_value = "0s", value_parser = options::duration)]
@@ -73,6 +80,8 @@ pub struct SyncSettings {
     /// The rules for a resource that already exists with the name of an incoming one: whether an object of the cluster's own is
     /// adopted, and whether the copy of an earlier original is recreated or updated in place.
     pub policy: Policy,
+    /// The annotations and labels that tools on this cluster may add to copies without being reverted.
+    pub preserved: PreservedKeys,
     /// The operation, such as a sync, that an Application gets when it is recreated after a local deletion. With `None`, it is
     /// recreated without one.
     pub on_recreate: Option<serde_json::Value>,
@@ -94,6 +103,7 @@ impl Default for SyncSettings {
             destination_based_mapping: false,
             create_namespaces: false,
             policy: Policy { mismatch: MismatchPolicy::Recreate, adoption: AdoptionPolicy::Always },
+            preserved: PreservedKeys::default(),
             on_recreate: None,
             label_selector: None,
             resync_interval: Some(Duration::from_secs(60)),
@@ -120,6 +130,10 @@ impl ApplicationOptions {
                 "leave out --create-namespace, or set --destination-based-mapping true here and at the principal",
             );
         }
+        let preserved = PreservedKeys {
+            annotations: key_patterns("--preserved-annotations", &self.preserved_annotations, &mut problems),
+            labels: key_patterns("--preserved-labels", &self.preserved_labels, &mut problems),
+        };
         let resyncs = self.on_application_recreate == OnRecreate::Resync;
         problems.finish(|| {
             Some(SyncSettings {
@@ -127,6 +141,7 @@ impl ApplicationOptions {
                 destination_based_mapping: self.destination_based_mapping,
                 create_namespaces: self.create_namespace,
                 policy: Policy { mismatch: self.source_uid_mismatch_policy, adoption: self.adoption_policy },
+                preserved,
                 on_recreate: resyncs.then(|| serde_json::json!({"sync": {}})),
                 label_selector: self.label_selector.clone(),
                 resync_interval: non_zero(self.resync_interval),
@@ -134,4 +149,22 @@ impl ApplicationOptions {
             })
         })
     }
+}
+
+/// Parses the patterns in `option` for the keys that copies keep. An invalid one is added to `problems`, and so is one that
+/// names only reserved keys, because it would have no effect.
+fn key_patterns(option: &str, texts: &[String], problems: &mut Problems) -> Vec<NamePattern> {
+    let mut patterns = Vec::new();
+    for text in texts.iter().map(|text| text.trim()) {
+        if is_reserved(text) {
+            problems.add(
+                format!("{option}: {text:?} cannot be preserved, because Tiphys or Argo CD acts on it"),
+                "leave it out; to give a copy such a key, set it on the original at the control plane",
+            );
+            continue;
+        }
+        let pattern = NamePattern::for_keys(text).map_err(|invalid| Problem::from((option, invalid)));
+        patterns.extend(problems.ok_or_record(pattern));
+    }
+    patterns
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Mode, ResourceKey};
+use tiphys_core::model::{Kind, Mode, Object, ResourceKey};
 use tiphys_core::process::work_queue::WorkQueue;
 use tiphys_kube::informer::Change;
 use tiphys_sync::protocol::mirror::Desired;
@@ -39,7 +39,7 @@ impl Component for OutdatedCopies {
         if let ResourceChange {
             kind, change: Change::Applied { old: None, new }, mode: Mode::Managed, ..
         } = change
-            && to_local::update(*kind, new, &self.outbound.settings()).is_some()
+            && self.is_outdated(*kind, new)
         {
             self.outdated.enqueue(new.key(*kind), ());
         }
@@ -51,14 +51,19 @@ impl OutdatedCopies {
         Self { outbound, outdated: WorkQueue::default() }
     }
 
+    /// Returns true if a copy on the cluster has to be translated anew. Its preserved annotations and labels are no edit.
+    fn is_outdated(&self, kind: Kind, copy: &Object) -> bool {
+        let visible = self.outbound.reconciler.rules.preserved.hide(copy);
+        to_local::update(kind, &visible, &self.outbound.settings()).is_some()
+    }
+
     /// Queues the copies that do not suit new settings, until cancelled.
     async fn follow_settings(&self, cancel: CancellationToken) {
         let mut changes = self.outbound.settings.clone();
         while let Some(Ok(())) = cancel.run_until_cancelled(changes.changed()).await {
-            let settings = self.outbound.settings();
             for kind in Kind::ALL {
                 for copy in self.outbound.reconciler.stores.of(kind).all() {
-                    if to_local::update(kind, &copy, &settings).is_some() {
+                    if self.is_outdated(kind, &copy) {
                         self.outdated.enqueue(copy.key(kind), ());
                     }
                 }
@@ -97,10 +102,7 @@ impl OutdatedCopies {
     /// because the old sync windows would not apply to its new destination.
     fn awaits_project(&self, key: &ResourceKey) -> bool {
         let projects = self.outbound.reconciler.stores.of(Kind::AppProject);
-        let settings = self.outbound.settings();
-        let is_outdated = || {
-            projects.all().iter().any(|copy| to_local::update(Kind::AppProject, copy, &settings).is_some())
-        };
+        let is_outdated = || projects.all().iter().any(|copy| self.is_outdated(Kind::AppProject, copy));
         key.kind == Kind::Application && (!projects.is_synced() || is_outdated())
     }
 }

@@ -32,8 +32,10 @@ impl Component for ReplacedObjects {
     async fn run(&self, cancel: CancellationToken) {
         // The work returns true when it is done or has failed for good, and false to be retried.
         let work = |key: ResourceKey, ()| async move {
-            let put_back =
-                |existing: Option<&Object>| backup::restore_backup(key.kind, existing, clock::now());
+            let preserved = &self.outbound.reconciler.rules.preserved;
+            let put_back = |existing: Option<&Object>| {
+                preserved.decide(existing, |visible| backup::restore_backup(key.kind, visible, clock::now()))
+            };
             match self.outbound.reconciler.apply_unrecorded(&key, put_back).await {
                 Ok(WriteResult::ChangedOwner) => {
                     tracing::warn!(%key, "restored a resource that was overwritten while this agent ran in managed mode");

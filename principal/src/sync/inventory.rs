@@ -17,6 +17,7 @@ use tiphys_kube::event_recorder::EventRecorder;
 use tiphys_kube::informer::{Store, Stores};
 use tiphys_sync::backend::Backend;
 use tiphys_sync::protocol::ownership::{AdoptionPolicy, MismatchPolicy, Policy};
+use tiphys_sync::protocol::preserved::PreservedKeys;
 use tiphys_sync::protocol::resync::cache::DigestCache;
 use tiphys_sync::protocol::resync::digest::{self, Digest, Scope};
 use tiphys_sync::protocol::resync::tree::{Leaf, LeafName};
@@ -80,6 +81,7 @@ impl Inventory {
             scope: Scope::Whole,
             // Mirrored resources are only views, so one with a new source UID replaces the old one.
             policy: Policy { mismatch: MismatchPolicy::Upsert, adoption: AdoptionPolicy::Always },
+            preserved: PreservedKeys::default(),
             on_adoption: None,
             recorder: EventRecorder::default(),
             namespaces,

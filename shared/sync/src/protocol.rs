@@ -13,6 +13,7 @@ pub mod normalized;
 pub mod operations;
 pub mod outbox;
 pub mod ownership;
+pub mod preserved;
 pub mod refused;
 pub mod resync;
 pub mod rollout_mark;

@@ -30,6 +30,7 @@ use super::backend::{Backend, Error};
 use crate::pause::{self, Record};
 use crate::protocol::mirror::{Desired, Mirror, Refusal};
 use crate::protocol::ownership::{self, AdoptionPolicy, Decision, Policy};
+use crate::protocol::preserved::PreservedKeys;
 use crate::protocol::resync::digest::Scope;
 use crate::protocol::{annotations, backup, refused};
 
@@ -69,6 +70,8 @@ pub struct Rules {
     pub scope: Scope,
     /// Decides about an existing object that has the name of a new original.
     pub policy: Policy,
+    /// The annotations and labels that others may add to a copy without being reverted.
+    pub preserved: PreservedKeys,
     /// The Kubernetes Event to record when a managed agent turns an object of its cluster into a copy. It is `None` at the
     /// principal. Only if it is set does a write that changes an object's owner return `WriteResult::ChangedOwner`.
     pub on_adoption: Option<(EventRecorder, Event)>,
@@ -265,21 +268,25 @@ impl Reconciler {
     }
 
     /// Decides which write gives a resource the state that its owner wants, and the sync windows of the present pauses.
-    /// `existing` is its current state.
+    /// `existing` is its current state, whose preserved annotations and labels stay.
     pub fn decide(&self, key: &ResourceKey, existing: Option<&Object>) -> Decision {
-        let decision = match existing.and_then(|existing| self.with_annotations(key, existing)) {
-            None => self.decide_about(key, existing),
-            Some(copy) => match self.decide_about(key, Some(&copy)) {
-                Decision::Nothing => Decision::Replace(Box::new(copy)),
-                decision => decision,
-            },
-        };
-        self.with_windows(key, decision, existing)
+        self.rules.preserved.decide(existing, |visible| {
+            let decision = match visible.and_then(|visible| self.with_annotations(key, visible)) {
+                None => self.with_backup(key, self.decide_about(key, visible), existing),
+                Some(copy) => match self.decide_about(key, Some(&copy)) {
+                    Decision::Nothing => Decision::Replace(Box::new(copy)),
+                    decision => decision,
+                },
+            };
+            self.with_windows(key, decision, visible)
+        })
     }
 
-    /// Returns true if the object differs from the state that its owner wants, in more than the windows of pauses.
+    /// Returns true if the object differs from the state that its owner wants, in more than the windows of pauses and the
+    /// preserved annotations and labels.
     pub fn is_changed(&self, key: &ResourceKey, object: &Object) -> bool {
-        self.decide(key, Some(object)) != self.with_windows(key, Decision::Nothing, Some(object))
+        let visible = self.rules.preserved.hide(object);
+        self.decide(key, Some(&*visible)) != self.with_windows(key, Decision::Nothing, Some(&*visible))
     }
 
     /// Decides about a resource from the mirror alone, without regard to pauses or to removed annotations.
@@ -295,8 +302,11 @@ impl Reconciler {
         let wanted = self.mirror.lock().desired_for(key, existing);
         let policy = self.policy(key.kind);
         let is_used = || self.is_used(key);
-        let decision =
-            ownership::decide(key.kind, self.rules.scope, existing, wanted.as_ref(), policy, &is_used);
+        ownership::decide(key.kind, self.rules.scope, existing, wanted.as_ref(), policy, &is_used)
+    }
+
+    /// Adds a backup of `existing` to a managed agent's decision that turns this object into a copy.
+    fn with_backup(&self, key: &ResourceKey, decision: Decision, existing: Option<&Object>) -> Decision {
         match self.rules.scope {
             Scope::Spec => backup::add_backup(key.kind, decision, existing, clock::now()),
             Scope::Status | Scope::Whole => decision,

@@ -31,6 +31,7 @@ use tiphys_core::security::token::Issuer;
 use tiphys_kube::event_recorder;
 use tiphys_net::transport::DialOptions;
 use tiphys_sync::protocol::ownership::AdoptionPolicy;
+use tiphys_sync::protocol::preserved::PreservedKeys;
 use tiphys_test::installation::{self, ANY_PORT, Builder, figure, resources};
 pub(crate) use tiphys_test::installation::{Cluster, DAY};
 use tokio::time::{Instant, sleep};
@@ -73,6 +74,8 @@ pub(crate) struct Fleet {
     pub(crate) taking_part: BTreeMap<String, tiphys_agent::pause::PauseSettings>,
     /// How agents treat existing resources.
     pub(crate) adoption: AdoptionPolicy,
+    /// The annotations and labels that agents leave on their copies.
+    pub(crate) preserved: PreservedKeys,
     /// Minimum interval between two changes of an Application that an agent sends.
     pub(crate) buffer_interval: Option<Duration>,
     pub(crate) cluster_view: Option<tiphys_principal::ClusterViewConfig>,
@@ -205,6 +208,7 @@ impl Fleet {
             served: Served::default(),
             taking_part: BTreeMap::new(),
             adoption: AdoptionPolicy::Always,
+            preserved: PreservedKeys::default(),
             buffer_interval: None,
             cluster_view: None,
             cluster_cache: None,

@@ -12,6 +12,7 @@ use kube::api::PostParams;
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
 use tiphys_core::model::Kind;
+use tiphys_core::process::options::NamePattern;
 use tiphys_kube::kinds::{GPG_KEYS, api_resource};
 use tiphys_sync::protocol::ownership::AdoptionPolicy;
 
@@ -58,6 +59,36 @@ fn project(revision: &str) -> Value {
 
 fn repository(password: &str) -> Value {
     json!({"stringData": {"project": "shop", "url": "https://git.example.com/shop.git", "password": password}})
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn preserved_annotation_outlasts_restart_and_update() {
+    const OWNER: &str = "example.com/owner";
+    let mut fleet = Fleet::prepare(Cluster::embedded(), clusters(), &[], 16 << 20).await;
+    fleet.preserved.annotations = vec![NamePattern::for_keys("example.com/*").unwrap()];
+    fleet.start_all().await;
+    let originals = fleet.at_control(Kind::Application, "agent");
+    let copies = fleet.at_cluster(Kind::Application, "agent");
+    let annotate = |annotations: Value| json!({"metadata": {"annotations": annotations}});
+    let lacks = |key: &'static str| move |copy: &DynamicObject| !copy.annotations().contains_key(key);
+    let mut shop = application("shop", "main");
+    shop.annotations_mut().insert("example.com/tier".to_owned(), "gold".to_owned());
+    originals.create(&PostParams::default(), &shop).await.unwrap();
+    Fleet::until_is(&copies, "shop", "the copy", |_| true).await;
+    merge(&copies, "shop", annotate(json!({OWNER: "scanner", "drift": "yes"}))).await;
+    let reverted = Fleet::until_is(&copies, "shop", "the revert", lacks("drift")).await;
+    assert_eq!(reverted.annotations()[OWNER], "scanner");
+
+    fleet.until_quiet().await;
+    fleet.kill_agent("agent");
+    fleet.start_agent("agent");
+    fleet.until_counted_twice("agent", "tiphys_agent_resync_rounds_total").await;
+    assert_eq!(copies.get("shop").await.unwrap().resource_version(), reverted.resource_version());
+
+    merge(&originals, "shop", annotate(json!({"example.com/tier": null}))).await;
+    let updated = Fleet::until_is(&copies, "shop", "the update", lacks("example.com/tier")).await;
+    assert_eq!(updated.annotations()[OWNER], "scanner");
+    assert!(!originals.get("shop").await.unwrap().annotations().contains_key(OWNER));
 }
 
 /// Waits for refusals, then for further comparisons, which must find nothing to repeat.

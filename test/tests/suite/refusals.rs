@@ -22,6 +22,7 @@ use tiphys_kube::informer::{Stores, WatchOptions};
 use tiphys_sync::backend::Backend;
 use tiphys_sync::protocol::mirror::Desired;
 use tiphys_sync::protocol::ownership::{AdoptionPolicy, MismatchPolicy, Policy};
+use tiphys_sync::protocol::preserved::PreservedKeys;
 use tiphys_sync::protocol::resync::digest::Scope;
 use tiphys_sync::reconciler::{Cause, Reconciler, Rules};
 use tiphys_test::installation::resources;
@@ -307,6 +308,7 @@ pub(super) fn reconciler(client: kube::Client) -> Reconciler {
     let rules = Rules {
         scope: Scope::Spec,
         policy: Policy { mismatch: MismatchPolicy::Recreate, adoption: AdoptionPolicy::Always },
+        preserved: PreservedKeys::default(),
         on_adoption: None,
         recorder: EventRecorder::default(),
         namespaces: None,

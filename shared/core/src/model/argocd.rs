@@ -109,6 +109,9 @@ pub mod annotation {
     /// A backup, in JSON, of the cluster's own object that an agent has adopted, and so turned into a copy. It is kept on the
     /// copy, so that the object can become the cluster's own again when the original is gone.
     pub const REPLACED: &str = "tiphys.io/replaced";
+    /// Lists, in JSON, those annotations and labels of a copy that came from its original, although the agent preserves
+    /// their keys. See `protocol::preserved`.
+    pub const COPIED_KEYS: &str = "tiphys.io/copied-keys";
     /// Records, in JSON, which entries of a cluster's own ConfigMap were merged in from the control plane.
     pub const MERGED: &str = "tiphys.io/merged";
     /// If this is `true` on a cluster Secret, Argo CD does not reconcile that cluster.

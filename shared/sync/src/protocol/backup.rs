@@ -26,13 +26,14 @@ const RESTORE_WINDOW: SignedDuration = SignedDuration::from_hours(24);
 /// but cannot be restored.
 const MAX_BACKUP_SIZE: usize = 128 * 1024;
 /// Annotations that only copies have.
-pub const COPY_ANNOTATIONS: [&str; 8] = [
+pub const COPY_ANNOTATIONS: [&str; 9] = [
     annotation::SOURCE_UID,
     annotation::PRINCIPAL_UID,
     annotation::AGENT,
     annotation::NAMESPACE_REMAPPED,
     annotation::GLOBAL_RESTRICTIONS,
     annotation::CHECKSUMS,
+    annotation::COPIED_KEYS,
     annotation::OPERATION_TAKEN,
     annotation::REPLACED,
 ];

@@ -48,6 +48,15 @@ impl NamePattern {
         Ok(Self { text: text.to_owned(), regex })
     }
 
+    /// Parses a pattern for the keys of annotations and labels. Unlike a name, a plain key may have upper case, underscores
+    /// and a prefix that ends with a slash.
+    pub fn for_keys(text: &str) -> Result<Self, InvalidValue> {
+        let is_key = text.starts_with(|c: char| c.is_ascii_alphanumeric())
+            && text.ends_with(|c: char| c.is_ascii_alphanumeric())
+            && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c));
+        if is_key { Ok(Self { text: text.to_owned(), regex: None }) } else { Self::new(text) }
+    }
+
     pub fn matches(&self, name: &str) -> bool {
         match &self.regex {
             Some(regex) => regex.is_match(name),
