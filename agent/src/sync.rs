@@ -173,7 +173,7 @@ impl Synchronisation {
         self.copies.take_over();
     }
 
-    /// Queues refreshes of the affected Applications when a pause begins to block the syncs of this cluster's Argo CD
+    /// Has the affected Applications refreshed when a pause begins to block the syncs of this cluster's Argo CD
     /// (`is_stopped`), or ends. Argo CD would otherwise notice the changed sync windows only at its next comparison.
     pub(crate) fn on_pause(&self, is_stopped: bool) {
         self.late.check_applications(is_stopped);

@@ -193,9 +193,14 @@ impl Reconciler {
     /// Queues an AppProject for a write unless it has exactly the windows of the present pauses. Call this for each new
     /// state of an AppProject.
     pub fn check_windows(&self, key: &ResourceKey, project: &Object) {
-        if self.with_windows(key, Decision::Nothing, Some(project)) != Decision::Nothing {
+        if !self.has_present_windows(key, project) {
             self.queue.enqueue_now(key.clone(), Cause::Unwritten);
         }
+    }
+
+    /// Returns true if an AppProject has exactly the windows of the present pauses, or if windows are left as they are.
+    pub fn has_present_windows(&self, key: &ResourceKey, project: &Object) -> bool {
+        self.with_windows(key, Decision::Nothing, Some(project)) == Decision::Nothing
     }
 
     fn with_windows(&self, key: &ResourceKey, decision: Decision, existing: Option<&Object>) -> Decision {

@@ -111,9 +111,13 @@ async fn out_of_sync_application_is_refreshed_after_pause() {
     let projects = fleet.at_cluster(Kind::AppProject, "agent");
     fleet.create("agent", "guestbook").await;
     let there = fleet.at_control(Kind::Application, "agent");
-    merge(&there, "guestbook", json!({"spec": {"project": "shop"}})).await;
+    merge(
+        &there,
+        "guestbook",
+        json!({"spec": {"project": "shop", "syncPolicy": {"automated": {"prune": true}}}}),
+    )
+    .await;
     Fleet::until_is(&here, "guestbook", "the copy", |app| app.data["spec"]["project"] == "shop").await;
-    merge(&here, "guestbook", json!({"status": {"sync": {"status": "OutOfSync"}}})).await;
     // The watch can report the agent's own write before or after the response.
     for _ in 0..4 {
         command(&fleet, Command::Pause).await;
@@ -122,10 +126,16 @@ async fn out_of_sync_application_is_refreshed_after_pause() {
         })
         .await;
         command(&fleet, Command::Running).await;
+        Fleet::until_is(&projects, "shop", "no window", |it| it.data["spec"]["syncWindows"].is_null()).await;
+        // A comparison that began during the pause ends only now.
+        merge(&here, "guestbook", json!({"status": {"sync": {"status": "OutOfSync"}}})).await;
         let is_requested = |app: &DynamicObject| app.annotations().contains_key("argocd.argoproj.io/refresh");
         Fleet::until_is(&here, "guestbook", "the comparison", is_requested).await;
-        merge(&here, "guestbook", json!({"metadata": {"annotations": {"argocd.argoproj.io/refresh": null}}}))
-            .await;
+        let answer = json!({
+            "metadata": {"annotations": {"argocd.argoproj.io/refresh": null}},
+            "status": {"sync": {"status": "Synced"}},
+        });
+        merge(&here, "guestbook", answer).await;
     }
 }
 
