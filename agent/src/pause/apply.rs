@@ -9,7 +9,7 @@ use futures::future::try_join_all;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use serde_json::json;
-use tiphys_core::model::argocd::field;
+use tiphys_core::model::argocd::{ProjectSpec, field};
 use tiphys_core::model::event::Payload;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{EventKind, Kind, Mode, Object, Target};
@@ -64,6 +64,16 @@ impl Cluster {
             return None;
         }
         Some(pause::pauses_in_windows(projects.all().iter().map(|project| &**project), clock::now()))
+    }
+
+    /// Waits for the first lists, and returns true if any AppProject has a sync window that an agent has added for a pause.
+    async fn has_pause_windows(&self) -> bool {
+        self.wait_for_lists().await;
+        let projects = self.reconciler.stores.of(Kind::AppProject).all();
+        projects.iter().any(|project| {
+            let spec = ProjectSpec::of(project).json();
+            pause::without_agents_windows(spec) != *spec
+        })
     }
 
     /// Returns true if any AppProject is a copy of one at the control plane.
@@ -149,10 +159,11 @@ impl PauseState {
 
         self.wait_for(|state| (state.is_map_read || !self.settings.is_enabled).then_some(())).await;
 
-        // The last process may have ended at a resume, before Argo CD had looked at the Applications again.
-        let was_stopped = is_recent && stored.iter().all(|pause| !pause.is_paused(clock::now()));
-        if was_stopped {
-            cluster.wait_for_lists().await;
+        // A pause may have ended while no agent ran, or just before the last one ended and had refreshed the Applications.
+        let mut was_stopped = false;
+        if setup.stops_argocd && self.pauses(clock::now()).is_empty() {
+            let has_windows = cluster.has_pause_windows().await;
+            was_stopped = has_windows || is_recent || !stored.is_empty();
         }
         Restored { stored, read_at, is_from_windows: in_windows.is_some(), was_stopped }
     }

@@ -56,8 +56,8 @@ pub(super) struct Restored {
     pub(super) read_at: Instant,
     /// The ConfigMap was missing, and the pauses were read from the sync windows of the AppProjects instead.
     pub(super) is_from_windows: bool,
-    /// The stored pauses have changed shortly before the start, and none is active. So a pause may just have ended, and Argo CD
-    /// may still need refreshes to go on with its syncs.
+    /// No pause is active, but one may just have ended, so that Argo CD still needs refreshes to go on with its syncs. The signs
+    /// of that are its sync windows, a stored schedule or expired pause, and a recent change of the stored pauses.
     pub(super) was_stopped: bool,
 }
 

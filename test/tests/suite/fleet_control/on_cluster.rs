@@ -263,6 +263,31 @@ async fn own_pause_ends_without_principal() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pause_that_ends_during_restart_leads_to_refresh() {
+    let mut fleet = Fleet::embedded(&["agent"]).await;
+    let projects = own_project(&fleet, "default").await;
+    let here = copy(&fleet).await;
+    let maps: Api<ConfigMap> = Api::namespaced(fleet.cluster("agent").client(), fleet.namespace());
+    let map = json!({"metadata": {"name": "tiphys-control"}, "data": {"command": "pause"}});
+    maps.create(&PostParams::default(), &serde_json::from_value(map).unwrap()).await.unwrap();
+    Fleet::until_is(&projects, "default", "the window", is_closed).await;
+
+    fleet.kill_agent("agent");
+    let operation = json!({"initiatedBy": {"automated": true}, "sync": {}});
+    let state = json!({
+        "phase": "Running", "startedAt": "2026-01-11T10:00:00Z", "operation": operation,
+        "message": "Sync operation blocked by sync window",
+    });
+    merge(&here, "guestbook", json!({"operation": operation, "status": {"operationState": state}})).await;
+    maps.delete("tiphys-control", &DeleteParams::default()).await.unwrap();
+    fleet.start_agent("agent");
+    let is_asked =
+        |it: &DynamicObject| json!(it.metadata.annotations)["argocd.argoproj.io/refresh"].is_string();
+    Fleet::until_is(&here, "guestbook", "the refresh", is_asked).await;
+    assert!(!is_closed(&projects.get("default").await.unwrap()), "the refresh came before the opening");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn selected_pause_outlasts_cluster_secret() {
     let mut fleet = Fleet::embedded(&["agent"]).await;
