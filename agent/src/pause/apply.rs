@@ -219,6 +219,11 @@ impl PauseState {
             Effect::SetPauses(pauses) => cluster.reconciler.set_pauses(pauses),
             Effect::SetWindows(pauses) => cluster.reconciler.set_windows(pauses),
             Effect::AnnounceStop { is_stopped } => on_stop(is_stopped),
+            Effect::LogEnd(pauses) => {
+                for pause in pauses {
+                    tracing::info!(version = pause.version, reason = pause.reason, "a pause has ended");
+                }
+            }
             Effect::SetReady => self.condition.ready(),
             Effect::SetNotReady(reason) => self.condition.not_ready(reason),
             Effect::MarkApplied => self.applied.cancel(),

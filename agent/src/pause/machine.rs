@@ -121,6 +121,8 @@ pub(super) enum Effect {
     SetWindows(Vec<Record>),
     /// Tells the rest of the agent that a pause now blocks the syncs of this cluster's Argo CD (true), or no longer does (false).
     AnnounceStop { is_stopped: bool },
+    /// Logs that these pauses are no longer active.
+    LogEnd(Vec<Record>),
     /// Lets the readiness check pass.
     SetReady,
     /// Fails the readiness check with this reason.
@@ -273,6 +275,13 @@ impl PauseMachine {
         standing.retain(|pause| pause.is_standing(now));
         let in_force = pause::in_force(&standing, now);
         self.effects.push(Effect::SetPauses(standing.clone()));
+
+        // Only versions are compared, because a pause that was read from its sync windows lacks most other fields.
+        let mut ended = std::mem::take(&mut self.pass.in_force);
+        ended.retain(|pause| in_force.iter().all(|active| active.version != pause.version));
+        if !ended.is_empty() {
+            self.effects.push(Effect::LogEnd(ended));
+        }
 
         // After a resume, Argo CD must not sync before the changes have arrived that the pause has held.
         let is_releasing = known.releasing_until.is_some_and(|until| until > at);

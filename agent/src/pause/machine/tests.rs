@@ -288,6 +288,20 @@ fn fleet_pauses_are_stored_and_active_ones_are_in_force() {
 }
 
 #[test]
+fn end_of_pause_is_logged_once() {
+    let ended = Effect::LogEnd(vec![pause(1)]);
+    let expired = Record { until: Some(NOW), ..pause(1) };
+    for (fleet, is_logged) in
+        [(vec![], true), (vec![expired], true), (vec![pause(2)], true), (vec![pause(1)], false)]
+    {
+        let mut bench = Bench::new();
+        bench.pass(told(&[pause(1)]));
+        assert_eq!(bench.pass(told(&fleet)).has(&ended), is_logged, "{fleet:?}");
+        assert!(!bench.pass(told(&fleet)).has(&ended), "{fleet:?}");
+    }
+}
+
+#[test]
 fn restart_after_resume_lets_argocd_go_on() {
     let mut bench = Bench::new();
     bench.machine.is_stopped = true;
