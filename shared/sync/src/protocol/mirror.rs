@@ -42,6 +42,9 @@ pub struct Deletion {
     pub approved: bool,
     /// True if the original may still exist. The copy is then deleted without its workload, and without running hooks.
     pub released: bool,
+    /// True if the original has vanished while its cascade finalizer still waited for the cluster, so that somebody has removed
+    /// its finalizers. As in Argo CD alone, that ends the deletion, even if a hook hangs.
+    pub is_abandoned: bool,
     /// True if the original has moved to another cluster, or to the same cluster under another name.
     pub is_elsewhere: bool,
     /// UID of the control plane, if the original may have had another UID at another control plane.
@@ -81,6 +84,7 @@ impl Deletion {
             skip_reconcile: None,
             approved: false,
             released: false,
+            is_abandoned: false,
             is_elsewhere: false,
             principal: None,
             began: None,
@@ -218,7 +222,14 @@ impl Mirror {
     }
 
     /// Accepts the deletion of an original. A late message about an earlier original does not delete the present copy.
-    pub fn accept_deletion(&mut self, key: &ResourceKey, ending: Deletion) {
+    ///
+    /// If the last message about that original asked to delete its workload, the deletion [is abandoned](Deletion::is_abandoned).
+    pub fn accept_deletion(&mut self, key: &ResourceKey, mut ending: Deletion) {
+        if let Some(Desired::Absent(earlier)) = self.get(key)
+            && earlier.uid == ending.uid
+        {
+            ending.is_abandoned = earlier.is_abandoned || !earlier.cascade.is_empty();
+        }
         let is_meant = match self.get(key) {
             Some(Desired::Present(wanted)) => wanted.source_uid().is_none_or(|present| present == ending.uid),
             Some(Desired::Absent(_)) => true,
@@ -464,6 +475,30 @@ mod tests {
             Some(Desired::Absent(Deletion::keeping_workload(second)))
         );
         assert_eq!(mirror.desired_for(&key(), Some(&copy("3"))), None, "of that the owner has not spoken");
+    }
+
+    #[test]
+    fn original_that_vanishes_during_cascade_abandons_it() {
+        let vanished = |uid: &str| Deletion::keeping_workload(SourceUid(uid.into()));
+        let cascading = |uid: &str| {
+            let cascade = vec!["resources-finalizer.argocd.argoproj.io".to_owned()];
+            Desired::Absent(Deletion { cascade, ..vanished(uid) })
+        };
+        for (earlier, is_abandoned) in [
+            (cascading("1"), true),
+            (cascading("2"), false),
+            (gone("1"), false),
+            (Desired::Present(copy("1")), false),
+        ] {
+            let mut mirror = Mirror::default();
+            mirror.accept(key(), earlier.clone());
+            let expected = Desired::Absent(Deletion { is_abandoned, ..vanished("1") });
+            // The owner repeats a message that was not acknowledged.
+            for _ in 0..2 {
+                mirror.accept_deletion(&key(), vanished("1"));
+                assert_eq!(mirror.get(&key()), Some(&expected), "{earlier:?}");
+            }
+        }
     }
 
     #[test]

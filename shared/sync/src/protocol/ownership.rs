@@ -238,7 +238,8 @@ fn last_state(kind: Kind, existing: &Object, ending: &Deletion) -> Object {
     if digest::was_written_with_all_finalizers(kind, existing) {
         finalizers::retain(&mut next, finalizers::is_argocd_finalizer);
     }
-    if ending.released {
+    // Once the copy's deletion has begun, it cannot regain a cascade finalizer, which would delete the workload without the hooks.
+    if ending.released || (ending.is_abandoned && existing.is_deleting()) {
         finalizers::retain(&mut next, |finalizer| !finalizers::is_argocd_finalizer(finalizer));
     } else if kind.info().finalizer == Finalizer::DeletesWorkload {
         // An AppProject does not get here, and keeps its finalizer. With that, Argo CD keeps the project while Applications

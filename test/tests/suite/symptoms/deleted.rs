@@ -68,6 +68,23 @@ async fn application_deleted_on_both_sides_stays_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn removing_finalizers_ends_deletion_stuck_in_hook() {
+    const CASCADE: &str = "resources-finalizer.argocd.argoproj.io";
+    const HOOK: &str = "post-delete-finalizer.argocd.argoproj.io";
+    let fleet = Fleet::embedded(&["agent"]).await;
+    let here = fleet.at_cluster(Kind::Application, "agent");
+    let there = fleet.at_control(Kind::Application, "agent");
+    fleet.create("agent", "app").await;
+    merge(&there, "app", json!({"metadata": {"finalizers": [CASCADE]}})).await;
+    Fleet::until_is(&here, "app", "the finalizer", |app| !app.finalizers().is_empty()).await;
+    merge(&here, "app", json!({"metadata": {"finalizers": [CASCADE, HOOK]}})).await;
+    delete(&there, "app").await;
+    Fleet::until_is(&here, "app", "the deletion", |app| app.metadata.deletion_timestamp.is_some()).await;
+    merge(&there, "app", json!({"metadata": {"finalizers": null}})).await;
+    Fleet::until_gone(&here, "app").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restored_copy_receives_later_updates() {
     let fleet = Fleet::embedded(&["agent"]).await;
     let (here, there) =

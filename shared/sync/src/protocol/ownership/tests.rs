@@ -436,6 +436,18 @@ fn released_copy_is_deleted_without_workload_and_hooks() {
 }
 
 #[test]
+fn abandoned_deletion_loses_its_hooks_once_it_runs() {
+    let with = |finalizers: &[&str]| copy_of("a").with_finalizers(finalizers);
+    let abandoned = Deletion { is_abandoned: true, ..deletion_of("a", &[]) };
+    let existing = with(&[CASCADE, HOOK, FOREIGN]);
+    assert_eq!(
+        CLUSTER.on_deletion(&existing, abandoned.clone()),
+        replace_then_delete(&with(&[HOOK, FOREIGN]))
+    );
+    assert_eq!(CLUSTER.on_deletion(&existing.deleting(), abandoned), replace(&with(&[FOREIGN]).deleting()));
+}
+
+#[test]
 fn deletion_removes_finalizers_that_earlier_release_copied() {
     let existing = copy_of("a").with_finalizers(&[CASCADE, FOREIGN]).of_earlier_release();
     let last = existing.with_finalizers(&[CASCADE]);
