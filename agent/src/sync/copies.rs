@@ -128,7 +128,8 @@ impl Copies {
     }
 
     /// Reacts to the deletion of a copy. If the control plane has asked for it, an Application is queued to be reported as gone.
-    /// Otherwise the copy is recreated, unless it has no desired state or another replica of this agent is connected.
+    /// Otherwise the copy is recreated, unless it has no desired state or another replica of this agent is connected. A pause
+    /// delays that, which is reported.
     fn copy_deleted(&self, key: ResourceKey, last: &Arc<Object>) {
         let Outbound { principal, reconciler, .. } = &*self.outbound;
         self.outbound.discard_pending(&key);
@@ -146,6 +147,7 @@ impl Copies {
             }
         } else if !principal.is_replaced() && reconciler.decide(&key, None) != Decision::Nothing {
             tracing::info!(%key, "was deleted here, but not at the control plane; recreating it");
+            self.outbound.report_missing_copy(&key);
             reconciler.mark(key, Cause::Deleted(last.origin_uid()));
         }
     }

@@ -319,6 +319,7 @@ impl SyncTopic {
         {
             self.late.check_project(key, existing);
         }
+        self.outbound.report_missing_copy(key);
         let outcome = self.outcome_of_write(key, written);
         // The control plane needs the status if it still shows the refusal, or if the copy has got a new original.
         if was_refused || existing.is_some_and(|existing| existing.source_uid() != source_uid) {

@@ -10,6 +10,7 @@ use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Event, EventId, EventKind, Kind, Mode, Object, ResourceKey, SourceUid};
 use tiphys_kube::informer::Change;
 use tiphys_sync::protocol::annotations;
+use tiphys_sync::protocol::mirror::Desired;
 use tiphys_sync::protocol::outbox::{Acked, Item, Key};
 use tiphys_sync::protocol::resync::cache::DigestCache;
 use tiphys_sync::protocol::resync::digest::Scope;
@@ -232,6 +233,27 @@ impl Outbound {
         );
     }
 
+    /// Reports a failure if an Application has no copy for a reason that [`why_copy_is_missing`] names. Without a copy, no status
+    /// would tell the control plane.
+    pub(super) fn report_missing_copy(&self, key: &ResourceKey) {
+        // Only a resync would remove a failure that arrives after the status of the new copy.
+        if key.kind != Kind::Application || !self.principal.is_tiphys_principal() {
+            return;
+        }
+        let wanted = {
+            let mirror = self.reconciler.mirror.lock();
+            match mirror.get(key) {
+                // A refusal by the API server has a report of its own.
+                Some(Desired::Present(wanted)) if mirror.refusal(key).is_none() => Arc::clone(wanted),
+                _ => return,
+            }
+        };
+        let existing = self.reconciler.stores.applications().get(key);
+        if let Some(reason) = why_copy_is_missing(&wanted, existing.as_deref(), self.reconciler.is_paused()) {
+            self.report_failure(key, reason);
+        }
+    }
+
     /// Returns the present state of a queued resource. Returns `None` if it is gone, has been replaced, or is no longer published.
     fn present_state(&self, key: &ResourceKey, queued: &Object) -> Option<Arc<Object>> {
         let present = self.reconciler.stores.of(key.kind).get(key)?;
@@ -332,6 +354,21 @@ impl Renderer for Outbound {
     }
 }
 
+/// Returns the message for users if the copy `wanted` has to wait for the end of a deletion or of a pause. `existing` is the
+/// Application that has its name on the cluster.
+fn why_copy_is_missing(wanted: &Object, existing: Option<&Object>, is_paused: bool) -> Option<&'static str> {
+    match existing {
+        Some(other) if other.is_deleting() && other.source_uid() != wanted.source_uid() => Some(
+            "an earlier Application of this name is still being deleted on the cluster: wait for that, or remove its finalizers \
+             there if it hangs",
+        ),
+        None if is_paused => Some(
+            "the Application was deleted on the cluster, and a pause keeps it from being recreated: resume the cluster",
+        ),
+        Some(_) | None => None,
+    }
+}
+
 /// Returns true if a copy has changed in a field that the control plane shows. Without an `old` state, that is so if the copy has
 /// a status or an operation.
 ///
@@ -345,4 +382,36 @@ pub(super) fn has_reportable_change(old: Option<&Object>, new: &Object) -> bool 
         || Application::of(old).operation() != Application::of(new).operation()
         || annotations::requests(old) != annotations::requests(new)
         || old.source_uid() != new.source_uid()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn copy_of(uid: &str, deleted_at: Option<&str>) -> Object {
+        let annotations = json!({annotation::SOURCE_UID: uid});
+        let metadata = json!({"name": "shop", "annotations": annotations, "deletionTimestamp": deleted_at});
+        serde_json::from_value(json!({"metadata": metadata})).unwrap()
+    }
+
+    #[test]
+    fn missing_copy_is_explained_only_if_it_has_to_wait() {
+        let deleted_at = Some("2026-01-01T00:00:00Z");
+        let wanted = copy_of("new", None);
+        // Each row has the object on the cluster, whether the agent is paused, and whether a reason is reported.
+        let cases = [
+            (Some(copy_of("old", deleted_at)), false, true),
+            (Some(copy_of("old", None)), false, false),
+            (Some(copy_of("new", deleted_at)), true, false),
+            (Some(copy_of("new", None)), true, false),
+            (None, true, true),
+            (None, false, false),
+        ];
+        for (existing, is_paused, is_reported) in cases {
+            let reason = why_copy_is_missing(&wanted, existing.as_ref(), is_paused);
+            assert_eq!(reason.is_some(), is_reported, "{existing:?} {is_paused}");
+        }
+    }
 }

@@ -166,7 +166,8 @@ impl Resync {
 
     /// Sends the current state of a resource that differs in `report`. If an autonomous cluster lacks the resource, and the
     /// principal has it with `uid_at_principal`, a check of its deletion is queued instead. A managed cluster without the copy
-    /// sends nothing. A resource that is in the outbox already is skipped, unless the principal has requested it.
+    /// sends only the reason, if it has one. A resource that is in the outbox already is skipped, unless the principal has
+    /// requested it.
     fn repair(&self, report: &Report, name: &LeafName, uid_at_principal: Option<SourceUid>) {
         let principal = &self.outbound.principal;
         let Some(key) = self.key_of(name) else { return };
@@ -175,6 +176,7 @@ impl Resync {
         if !report.is_request() && principal.outbox().read(|outbox| outbox.is_pending(&key)) {
             return;
         }
+        self.outbound.report_missing_copy(&key);
         match (self.outbound.reconciler.stores.of(key.kind).get(&key), principal.mode()) {
             (Some(object), Mode::Autonomous) if is_published(key.kind, &object) => {
                 self.outbound.put_created(key.kind, &object);

@@ -224,7 +224,8 @@ impl Reconciler {
         }
     }
 
-    fn is_paused(&self) -> bool {
+    /// Returns true while one of the pauses from [`Self::set_pauses`] is in force.
+    pub fn is_paused(&self) -> bool {
         let now = clock::now();
         self.pauses.lock().iter().any(|pause| pause.is_paused(now))
     }

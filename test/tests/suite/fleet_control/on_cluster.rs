@@ -107,6 +107,23 @@ async fn agent_is_pausing_until_its_syncs_halt() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
+async fn copy_deleted_in_pause_is_degraded_until_resume() {
+    let fleet = Fleet::embedded(&["agent"]).await;
+    let projects = own_project(&fleet, "default").await;
+    let here = copy(&fleet).await;
+    let there = fleet.at_control(Kind::Application, "agent");
+    command(&fleet, Command::Pause).await;
+    Fleet::until_is(&projects, "default", "the window", is_closed).await;
+
+    here.delete("guestbook", &DeleteParams::default()).await.unwrap();
+    let is_degraded = |it: &DynamicObject| it.data["status"]["health"]["status"] == "Degraded";
+    Fleet::until_is(&there, "guestbook", "the failure", is_degraded).await;
+    command(&fleet, Command::Running).await;
+    Fleet::until_is(&there, "guestbook", "the new copy's status", |it| !is_degraded(it)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn autonomous_cluster_freezes_if_it_agrees() {
     let mut fleet = Fleet::autonomous(&["agent"]).await;
     let projects = own_project(&fleet, "default").await;

@@ -101,6 +101,25 @@ async fn restored_copy_receives_later_updates() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn application_blocked_by_deleting_copy_says_so() {
+    let fleet = Fleet::embedded(&["agent"]).await;
+    let here = fleet.at_cluster(Kind::Application, "agent");
+    let there = fleet.at_control(Kind::Application, "agent");
+    fleet.create("agent", "app").await;
+    Fleet::until_is(&here, "app", "the copy", |_| true).await;
+    merge(&here, "app", json!({"metadata": {"finalizers": ["dns.example.com/records"]}})).await;
+    delete(&there, "app").await;
+    Fleet::until_is(&here, "app", "the deletion", |app| app.metadata.deletion_timestamp.is_some()).await;
+
+    fleet.create("agent", "app").await;
+    let is_told =
+        |app: &DynamicObject| app.data["status"]["conditions"].to_string().contains("still being deleted");
+    Fleet::until_is(&there, "app", "the condition", is_told).await;
+    merge(&here, "app", json!({"metadata": {"finalizers": null}})).await;
+    Fleet::until_is(&there, "app", "the end of the condition", |app| !is_told(app)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restored_copy_has_no_old_operation_state() {
     let fleet = Fleet::embedded(&["agent"]).await;
     let here = fleet.at_cluster(Kind::Application, "agent");
