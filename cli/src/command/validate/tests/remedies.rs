@@ -2,6 +2,7 @@
 
 use clap::ArgMatches;
 
+use super::misconfigurations::cases;
 use super::*;
 
 /// The text parses as a `tiphys` command line, once placeholders are filled in.
