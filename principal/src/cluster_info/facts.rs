@@ -1,6 +1,8 @@
 //! Keeps the metadata of cluster Secrets that ApplicationSets select and read: the agent's name, the version of Kubernetes, the
 //! agent's profile (its role and capabilities), and the cluster's facts. Facts are the key-value pairs of a ConfigMap on the
 //! cluster, which its agent reports, and which become annotations.
+//!
+//! It also keeps the annotation by which an application controller at the control plane skips the cluster.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,6 +13,7 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::api::{ObjectMeta, PostParams};
 use kube::{Api, ResourceExt as _};
 use parking_lot::Mutex;
+use tiphys_core::model::argocd::annotation::SKIP_RECONCILE;
 use tiphys_core::model::argocd::label;
 use tiphys_core::model::cluster_claims::ClusterClaims;
 use tiphys_core::model::cluster_facts::{ClusterFacts, PREFIX};
@@ -63,6 +66,15 @@ impl Topic for FactsTopic {
     }
 }
 
+/// The way by which Argo CD's components reach the cluster of a Secret.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Route {
+    ResourceProxy,
+    /// The Secret has the cluster's own URL and credentials. The control plane's application controller may still deploy
+    /// with them, so only users decide when it stops.
+    Direct,
+}
+
 /// The labels and annotations of a cluster Secret that this module reads or writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct ManagedMetadata {
@@ -73,18 +85,24 @@ struct ManagedMetadata {
 impl ManagedMetadata {
     fn of(metadata: &ObjectMeta) -> Self {
         let mut labels = metadata.labels.clone().unwrap_or_default();
-        labels.retain(|key, _| [label::AGENT_NAME, AUTO_LABEL, KUBERNETES_VERSION].contains(&key.as_str()));
+        let managed = [label::AGENT_NAME, label::SECRET_TYPE, AUTO_LABEL, KUBERNETES_VERSION];
+        labels.retain(|key, _| managed.contains(&key.as_str()));
         let mut annotations = metadata.annotations.clone().unwrap_or_default();
-        annotations.retain(|key, _| is_fact(key) || is_profile(key));
+        annotations.retain(|key, _| key == SKIP_RECONCILE || is_fact(key) || is_profile(key));
         Self { labels, annotations }
     }
 
     /// Returns this metadata as it should be after the agent's report. The parts that the agent has not reported stay
     /// as they are.
-    fn desired(&self, agent: &AgentName, Reported { facts, profile }: Reported) -> Self {
+    fn desired(&self, agent: &AgentName, route: Route, Reported { facts, profile }: Reported) -> Self {
         let mut next = self.clone();
         // The label with the agent's name is restored, because `argocd cluster set --label` replaces all labels.
         next.labels.entry(label::AGENT_NAME.to_owned()).or_insert_with(|| agent.to_string());
+        // `argocd cluster set --annotation` likewise replaces all annotations. A value that users have set stays, even `false`.
+        let is_cluster = self.labels.get(label::SECRET_TYPE).is_some_and(|kind| kind == "cluster");
+        if is_cluster && route == Route::ResourceProxy {
+            next.annotations.entry(SKIP_RECONCILE.to_owned()).or_insert_with(|| "true".to_owned());
+        }
         if self.labels.get(AUTO_LABEL).is_some_and(|value| value == "true")
             && let Some(version) = facts.kubernetes_version
         {
@@ -158,7 +176,7 @@ impl Component for ClusterSecrets {
                 Err(error) if is_conflict(&error) => Progress::Early,
                 Err(error) => {
                     let (_, secret) = key;
-                    tracing::warn!(secret, %error, "cannot write the labels and facts of a cluster Secret; retrying");
+                    tracing::warn!(secret, %error, "cannot write the labels and annotations of a cluster Secret; retrying");
                     Progress::Failed
                 }
             }
@@ -188,7 +206,8 @@ impl ClusterSecrets {
         let first_key = (agent.clone(), String::new());
         let of_agent = known.range(first_key..).take_while(|((owner, _), _)| owner == agent);
         for (key, present) in of_agent {
-            if present.desired(agent, reported.clone()) != *present {
+            // The metadata does not tell the route. `update` reads it, and leaves the annotation of a direct cluster alone.
+            if present.desired(agent, Route::ResourceProxy, reported.clone()) != *present {
                 self.queue.enqueue(key.clone(), ());
             }
         }
@@ -204,7 +223,9 @@ impl ClusterSecrets {
             return Ok(Update::NotNeeded);
         };
         let present = ManagedMetadata::of(&secret.metadata);
-        let desired = present.desired(agent, self.reported_by(agent));
+        let is_direct = cluster_secret::is_direct(&secret, agent);
+        let route = if is_direct { Route::Direct } else { Route::ResourceProxy };
+        let desired = present.desired(agent, route, self.reported_by(agent));
         if desired == present {
             return Ok(Update::NotNeeded);
         }
@@ -220,4 +241,31 @@ impl ClusterSecrets {
 enum Update {
     NotNeeded,
     Written,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::routing::clusters::MACHINE;
+
+    #[test]
+    fn skip_reconcile_is_added_only_behind_the_resource_proxy() {
+        let agent = AgentName::new("edge").unwrap();
+        for (kind, route, annotations, expected) in [
+            ("cluster", Route::ResourceProxy, json!({"team": "shop"}), Some("true")),
+            ("cluster", Route::ResourceProxy, json!({SKIP_RECONCILE: "false"}), Some("false")),
+            ("cluster", Route::Direct, json!({}), None),
+            ("cluster", Route::Direct, json!({SKIP_RECONCILE: "true"}), Some("true")),
+            (MACHINE, Route::ResourceProxy, json!({}), None),
+        ] {
+            let metadata = json!({"labels": {label::SECRET_TYPE: kind}, "annotations": annotations});
+            let present = ManagedMetadata::of(&serde_json::from_value(metadata).unwrap());
+            let desired = present.desired(&agent, route, Reported::default());
+            let value = desired.annotations.get(SKIP_RECONCILE).map(String::as_str);
+            assert_eq!(value, expected, "{kind} {route:?} {annotations}");
+            assert_eq!(desired.desired(&agent, route, Reported::default()), desired);
+        }
+    }
 }

@@ -5,7 +5,7 @@ use kube::api::{Api, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
 use tiphys_core::model::Kind;
-use tiphys_core::model::argocd::{SETTINGS, label};
+use tiphys_core::model::argocd::{SETTINGS, annotation, label};
 use tiphys_core::model::resource::{KNOWN_HOSTS, TLS_CERTS};
 use tiphys_test::installation::figure;
 
@@ -150,12 +150,19 @@ async fn cluster_secret_has_name_version_and_facts() {
     let mut cluster = secret("cluster-edge", "cluster", &json!({"name": "edge", "server": SERVER}));
     cluster["metadata"]["labels"]["argocd.argoproj.io/auto-label-cluster-info"] = json!("true");
     create(&secrets, cluster).await;
-    let has_all = |it: &DynamicObject| it.annotations().len() == 2 && it.labels().contains_key(VERSION);
+    let has_all = |it: &DynamicObject| it.annotations().len() == 3 && it.labels().contains_key(VERSION);
     let labelled = Fleet::until_is(&secrets, "cluster-edge", "facts and version", has_all).await;
     assert_eq!(labelled.labels()[label::AGENT_NAME], "edge");
     assert_eq!(labelled.annotations()["facts.tiphys.io/region"], "eu");
     merge(&maps, "tiphys-cluster-facts", json!({"data": {"gpus": null}})).await;
-    Fleet::until_is(&secrets, "cluster-edge", "one fact", |it| it.annotations().len() == 1).await;
+    Fleet::until_is(&secrets, "cluster-edge", "one fact", |it| it.annotations().len() == 2).await;
+
+    // As `argocd cluster set --annotation team=shop` leaves it.
+    let replaced = json!({annotation::SKIP_RECONCILE: null, "facts.tiphys.io/region": null, "team": "shop"});
+    merge(&secrets, "cluster-edge", json!({"metadata": {"annotations": replaced}})).await;
+    let restored = Fleet::until_is(&secrets, "cluster-edge", "the restored annotations", has_all).await;
+    assert_eq!(restored.annotations()[annotation::SKIP_RECONCILE], "true");
+    assert_eq!(restored.annotations()["team"], "shop");
 
     let version = labelled.labels()[VERSION].as_str();
     let connected = [("server", SERVER), ("k8s_version", version)];
