@@ -4,6 +4,7 @@ pub(crate) mod admission;
 pub(crate) mod assembly;
 pub(crate) mod deletions;
 mod destinations;
+mod duplicate_controller;
 mod foreign_writes;
 mod inbound;
 pub(crate) mod inventory;

@@ -9,6 +9,7 @@ use super::Synchronizer;
 use super::admission::Admission;
 use super::deletions::Deletions;
 use super::destinations::Destinations;
+use super::duplicate_controller::DuplicateController;
 use super::foreign_writes::ForeignWrites;
 use super::inventory::Inventory;
 use super::mirrors::Mirrors;
@@ -77,6 +78,7 @@ impl Synchronization {
             destinations,
             outbound.clone(),
             mirrors,
+            Arc::new(DuplicateController::new(client.clone(), inventory.clone())),
             foreign_writes,
             requests,
             outages,

@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::agents::Agent;
 use crate::component::{Component, ResourceChange};
+use crate::sync::duplicate_controller::is_status_always_replaced;
 use crate::sync::inventory::Inventory;
 use crate::sync::resync_messages::request_state;
 
@@ -103,7 +104,8 @@ impl ForeignWrites {
     /// Asks a managed agent about an Application whose status has changed at the control plane.
     ///
     /// Users change the status when they start, withdraw or terminate an operation. That needs no check, because the agent
-    /// then reports the operation's progress. argocd-agent cannot be asked.
+    /// then reports the operation's progress. argocd-agent cannot be asked. A status that the control plane's own application
+    /// controller would replace again at once is left to the resync.
     fn check_status(&self, agent: &Arc<Agent>, old: &Object, new: &Arc<Object>) {
         if !agent.has(Feature::Resync) {
             return;
@@ -114,7 +116,7 @@ impl ForeignWrites {
         let is_withdrawn = agent.outbox.read(|outbox| outbox.is_withdrawing(&new.key(Kind::Application)));
         let is_by_user =
             operations::is_requested(new) || operations::is_termination(old, new) || is_withdrawn;
-        if is_changed && !is_by_user {
+        if is_changed && !is_by_user && !is_status_always_replaced(self.inventory.mapping(), new) {
             self.check(Arc::clone(agent), Kind::Application, new);
         }
     }

@@ -1,7 +1,7 @@
 //! Completes the deletion of AppProjects that have Argo CD's finalizer.
 //!
-//! Argo CD's application controller removes the finalizer once no Application uses the project. The control plane has no
-//! application controller, so the principal does it.
+//! Argo CD's application controller removes the finalizer once no Application uses the project. The control plane need not
+//! have an application controller, so the principal does it.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,6 @@
 //! Managed mode from end to end.
 
+mod duplicate_controller;
 mod faults;
 mod hostile;
 mod login;

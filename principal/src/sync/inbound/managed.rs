@@ -11,6 +11,7 @@ use tiphys_sync::session::topic::Outcome;
 use super::status;
 use crate::routing::mapping::Rule;
 use crate::sync::SyncTopic;
+use crate::sync::duplicate_controller::keep_condition;
 
 impl SyncTopic {
     /// Handles an event from a managed agent: the status, the deletion or the failure of an Application's copy, or a resync
@@ -77,8 +78,11 @@ impl SyncTopic {
         let original = self.sync.inventory.application_store().get(&key);
         let is_ours = incoming.annotation(annotation::PRINCIPAL_UID) == Some(&self.sync.principal_uid);
         let incoming = &*self.with_conditions(&key, event, incoming);
-        let take =
-            |existing: Option<&Object>, may_be_older| status::take_status(existing, incoming, may_be_older);
+        let take = |existing: Option<&Object>, may_be_older| {
+            // This runs for each attempt to write, because the condition may be added meanwhile.
+            let incoming = keep_condition(self.sync.inventory.mapping(), existing, incoming);
+            status::take_status(existing, &incoming, may_be_older)
+        };
         let outcome = self.with_requests(&key, event, incoming, take).await;
 
         if let Some(original) = original

@@ -162,6 +162,8 @@ pub const SETTINGS: &str = "argocd-cm";
 /// The type of the condition on an Application at the control plane that says why its agent has refused it, or has failed to
 /// apply it.
 pub const AGENT_ERROR: &str = "AgentError";
+/// The type of the condition on an agent's Application that the control plane's own application controller has handled, too.
+pub const DUPLICATE_CONTROLLER: &str = "DuplicateControllerError";
 /// The name of the ConfigMap that stores the identity of a control plane.
 pub const PRINCIPAL_IDENTITY: &str = "argocd-agent-principal-identity";
 /// Argo CD creates this AppProject on every cluster, and uses it for Applications that name none.
