@@ -6,6 +6,7 @@ mod argocd_settings;
 pub(super) mod check;
 mod clusters;
 mod control;
+mod controller;
 mod edge;
 mod finding;
 mod gather;

@@ -114,7 +114,7 @@ pub(in crate::command) enum Check {
     ArgocdNamespaces,
     /// Argo CD's `redis.server` does not point to the Redis proxy.
     RedisServer,
-    /// The control plane runs an application controller, which only directly managed clusters need.
+    /// The control plane's application controller is too old to skip the agents' clusters, and handles their Applications.
     ApplicationController,
     /// A setting in `argocd-cm` has no effect, because only the control plane has it.
     SettingsDiffer,

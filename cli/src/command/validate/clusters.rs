@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt as _;
 use tiphys_core::model::AgentName;
 use tiphys_core::model::argocd::annotation::SKIP_RECONCILE;
+use tiphys_core::model::argocd::is_true;
 use tiphys_core::model::argocd::label::{AGENT_NAME, SECRET_TYPE};
 use tiphys_core::security::pki::{Certificate, Purpose, Usage, VerifyError, verify_chain};
 use tiphys_kube::cluster_secret::Cluster;
@@ -111,7 +112,7 @@ fn check_secret(
         }
     };
 
-    if secret.annotations().get(SKIP_RECONCILE).is_none_or(|value| value != "true") {
+    if secret.annotations().get(SKIP_RECONCILE).is_none_or(|value| !is_true(value)) {
         findings.warn(
             Check::ClusterReconciled,
             format!("{at} lacks the annotation {SKIP_RECONCILE}: \"true\", so an application controller at the control plane would manage the cluster"),

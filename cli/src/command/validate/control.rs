@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use tiphys_admin::held_deletion::{CONFIG_MAP, HeldDeletion, LISTING, Listing, Reason};
-use tiphys_core::model::argocd::{HydratedBranch, label};
+use tiphys_core::model::argocd::{Application, HydratedBranch, label};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Kind, Object};
 use tiphys_core::process::options::NamePattern;
@@ -14,13 +14,13 @@ use tiphys_kube::pod_status::Outlook;
 use tiphys_principal::routing::{Destination, Mapping, Rule};
 
 use super::check::Check;
-use super::clusters;
-use super::finding::{Finding, Findings};
+use super::finding::{Affected, Finding, Findings};
 use super::material::{
     SecretRemedies, Trust, check_ca, check_ca_key, check_key_pair, check_not_blocked, check_signing_key,
     check_trusted,
 };
 use super::snapshot::{ControlPlane, PARAMS, is_repository};
+use super::{clusters, controller};
 use crate::operator::names;
 
 const CA: SecretRemedies = SecretRemedies {
@@ -54,6 +54,7 @@ pub(super) fn check(control: &ControlPlane, now: Timestamp) -> Vec<Finding> {
     check_served_namespaces(&mut findings, control);
     check_hydrated_branches(&mut findings, control);
     check_destinations(&mut findings, control);
+    controller::check(&mut findings, control);
     check_repositories(&mut findings, control);
     check_held_deletions(&mut findings);
     findings.all
@@ -212,20 +213,13 @@ fn check_blocklist(findings: &mut Findings<'_>) {
     }
 }
 
-/// Warns if the control plane runs Argo CD's application controller, or has Argo CD without its server or repo-server. If the
-/// principal's Redis proxy is on, it also warns unless Argo CD uses it.
+/// Warns if the control plane has Argo CD without its server or repo-server. If the principal's Redis proxy is on, it also warns
+/// unless Argo CD uses it.
 fn check_argo_cd(findings: &mut Findings<'_>, control: &ControlPlane) {
     let facts = &control.facts;
     let namespace = &facts.namespace;
     // The components are unknown if the workloads could not be read.
     let components = facts.components.as_ref();
-    if let Some(name) = components.and_then(|all| all.get("application-controller")) {
-        findings.warn(
-            Check::ApplicationController,
-            format!("Argo CD's application controller ({name}) runs at the control plane, in addition to those on the clusters"),
-            format!("scale it to 0, unless it manages other clusters: kubectl -n {namespace} scale {name} --replicas 0"),
-        );
-    }
     for needed in ["server", "repo-server"] {
         if components.is_some_and(|all| !all.is_empty() && !all.contains_key(needed)) {
             findings.warn(
@@ -331,11 +325,17 @@ fn check_agent_projects(
 }
 
 /// Reports Applications in the principal's own namespace, which no agent gets if agents are mapped by namespace and none is
-/// named like it.
+/// named like it. An application controller at the control plane deploys those for clusters without an agent.
 fn check_own_namespace(findings: &mut Findings<'_>, control: &ControlPlane) {
     let ControlPlane { facts, options } = control;
+    let mapping = control.mapping();
+    let is_deployed_here = |application: &Object| {
+        let destination = Application::of(application).spec().destination();
+        facts.controller.is_some() && mapping.clusters.resolve(destination.json()) == Destination::Other
+    };
     let applications = facts.applications.iter().flatten();
-    let lost = applications.filter(|application| application.namespace() == facts.namespace).count();
+    let in_own_namespace = applications.filter(|application| application.namespace() == facts.namespace);
+    let lost = in_own_namespace.filter(|application| !is_deployed_here(application)).count();
     // An agent with the name of this namespace gets these Applications.
     let belongs_to_agent = control.agents().iter().any(|agent| agent.as_str() == facts.namespace);
     if lost > 0 && !options.by_destination && !belongs_to_agent && facts.secrets.is_some() {
@@ -378,32 +378,14 @@ fn check_served_namespaces(findings: &mut Findings<'_>, control: &ControlPlane) 
     }
 }
 
-/// The Applications that share one problem: their number, and the first of them as an example for the message.
-#[derive(Default)]
-struct Affected {
-    count: usize,
-    example: String,
-}
-
-impl Affected {
-    fn add(&mut self, application: &Object) {
-        if self.count == 0 {
-            self.example = format!("{}/{}", application.namespace(), application.name());
-        }
-        self.count += 1;
-    }
-}
-
-/// The control plane's Applications whose destination is a problem: no agent gets them, they name another cluster than the one
-/// that deploys them, or the control plane's own application controller would handle them, too.
+/// The control plane's Applications whose destination is a problem: no agent gets them, or they name another cluster than the
+/// one that deploys them.
 #[derive(Default)]
 struct DestinationProblems {
     /// The Applications that are sent to no agent, by the reason for that.
     unrouted: BTreeMap<String, Affected>,
     /// The Applications whose destination is not the cluster of the agent that gets them, by that agent.
     shown_elsewhere: BTreeMap<AgentName, Affected>,
-    /// The number of agents' Applications that are in the principal's own namespace.
-    in_own_namespace: usize,
 }
 
 /// Routes each original Application as the principal would, and collects those with a problem.
@@ -428,9 +410,6 @@ fn destination_problems(control: &ControlPlane, mapping: &Mapping) -> Destinatio
         if !mapping.rule_allows(Rule::Served, Kind::Application, application, &agent, None) {
             continue;
         }
-        if application.namespace() == control.facts.namespace {
-            problems.in_own_namespace += 1;
-        }
         if mapping.is_shown_elsewhere(application, &agent) {
             problems.shown_elsewhere.entry(agent).or_default().add(application);
         }
@@ -438,8 +417,7 @@ fn destination_problems(control: &ControlPlane, mapping: &Mapping) -> Destinatio
     problems
 }
 
-/// Reports Applications whose destination is no agent's cluster, or another cluster than the one that deploys them, and
-/// those that the control plane's own application controller handles, too.
+/// Reports Applications whose destination is no agent's cluster, or another cluster than the one that deploys them.
 fn check_destinations(findings: &mut Findings<'_>, control: &ControlPlane) {
     let facts = &control.facts;
     // Without the cluster Secrets, no destination can be resolved.
@@ -447,8 +425,7 @@ fn check_destinations(findings: &mut Findings<'_>, control: &ControlPlane) {
         return;
     }
     let mapping = control.mapping();
-    let DestinationProblems { unrouted, shown_elsewhere, in_own_namespace } =
-        destination_problems(control, &mapping);
+    let DestinationProblems { unrouted, shown_elsewhere } = destination_problems(control, &mapping);
 
     for (why, Affected { count, example }) in unrouted {
         findings.error(
@@ -465,20 +442,6 @@ fn check_destinations(findings: &mut Findings<'_>, control: &ControlPlane) {
                  this cluster, for example {example}: Argo CD cannot show their live resources"
             ),
             format!("set spec.destination.name to {}", mapping.clusters.names(&agent).name()),
-        );
-    }
-    let controller = facts.components.as_ref().and_then(|all| all.get("application-controller"));
-    if in_own_namespace > 0
-        && let Some(controller) = controller
-    {
-        findings.warn(
-            Check::ApplicationsOfTwo,
-            format!(
-                "{in_own_namespace} Applications of agents are in namespace {}, where Argo CD's application controller ({controller}) of the \
-                 control plane also handles them, and takes syncs from the agents",
-                facts.namespace
-            ),
-            "move them to a namespace that this controller does not read, or scale it to 0",
         );
     }
 }

@@ -2,6 +2,8 @@
 
 use jiff::Timestamp;
 use serde::Serialize;
+use tiphys_core::model::Object;
+use tiphys_core::model::object::ObjectExt as _;
 
 use super::check::Check;
 use super::snapshot::Facts;
@@ -47,5 +49,21 @@ impl Findings<'_> {
 
     fn add(&mut self, severity: Severity, check: Check, what: String, remedy: String) {
         self.all.push(Finding { check, severity, side: self.side, what, remedy });
+    }
+}
+
+/// The Applications that share one problem: their number, and the first of them as an example for the message.
+#[derive(Default)]
+pub(super) struct Affected {
+    pub(super) count: usize,
+    pub(super) example: String,
+}
+
+impl Affected {
+    pub(super) fn add(&mut self, application: &Object) {
+        if self.count == 0 {
+            self.example = format!("{}/{}", application.namespace(), application.name());
+        }
+        self.count += 1;
     }
 }

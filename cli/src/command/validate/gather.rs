@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
-use k8s_openapi::api::core::v1::{Namespace, Pod, PodSpec, ServiceAccount};
+use k8s_openapi::api::core::v1::{Container, Namespace, Pod, PodSpec, ServiceAccount};
 use kube::api::ListParams;
 use kube::core::{ApiResource, NamespaceResourceScope, Request};
 use kube::{Api, Resource, ResourceExt};
@@ -209,6 +209,11 @@ async fn facts(site: &Site) -> Result<Facts, Failure> {
     let what = format!("the AppProjects of namespace {namespace}");
     let projects = list_custom(&what, &projects, &mut unseen).await?;
 
+    let components = components(site, &mut unseen).await?;
+    let controller = components.iter().flatten().find(|component| component.name == "application-controller");
+    let controller = controller.and_then(|component| component.container.clone());
+    let name_and_workload = |component: Component| (component.name, component.workload);
+
     let settings = config_maps.as_ref().and_then(|maps| maps.get(SETTINGS));
     let mut facts = Facts {
         namespace: namespace.clone(),
@@ -217,7 +222,8 @@ async fn facts(site: &Site) -> Result<Facts, Failure> {
         projects: projects.map(|projects| restrict(projects, settings)),
         config_maps,
         applications,
-        components: components(site, &mut unseen).await?,
+        components: components.map(|all| all.into_iter().map(name_and_workload).collect()),
+        controller,
         clock: clocks(site).await,
         unseen,
         ..Facts::default()
@@ -263,12 +269,18 @@ fn by_name<K: Resource>(all: Vec<K>) -> BTreeMap<String, K> {
     all.into_iter().map(|object| (object.name_any(), object)).collect()
 }
 
-/// Returns the running components of Argo CD in the site's namespace, each with its workload, such as `server` with
-/// `deployment/argocd-server`. Returns `None` if the user may not list the workloads.
-async fn components(
-    site: &Site,
-    unseen: &mut Vec<Problem>,
-) -> Result<Option<BTreeMap<String, String>>, Failure> {
+/// A component of Argo CD that is not scaled to 0.
+struct Component {
+    /// The name of the component, such as `server`.
+    name: String,
+    /// The workload as KIND/NAME, such as `deployment/argocd-server`.
+    workload: String,
+    /// The first container of its pods, or `None` if that cannot be read.
+    container: Option<Container>,
+}
+
+/// Returns the running components of Argo CD in the site's namespace, or `None` if the user may not list the workloads.
+async fn components(site: &Site, unseen: &mut Vec<Problem>) -> Result<Option<Vec<Component>>, Failure> {
     let mut list = async |resource: ApiResource| {
         let api = Api::<Object>::namespaced_with(site.client.clone(), &site.namespace, &resource);
         list_built_in(&format!("the {}s of namespace {}", resource.kind, site.namespace), &api, unseen).await
@@ -368,17 +380,21 @@ fn not_checked(what: &str, error: &kube::Error) -> Problem {
     Problem::new(format!("cannot list {what}: {}", error_chain(error)), NEEDS_PERMISSION)
 }
 
-/// Returns the component of Argo CD that a workload runs, and the workload's name as KIND/NAME. Returns `None` if its
-/// labels do not mark it as a part of Argo CD, or if it is scaled to 0.
-fn component(kind: &str, workload: &Object) -> Option<(String, String)> {
+/// Returns the component of Argo CD that a workload runs. Returns `None` if its labels do not mark it as a part of Argo CD, or
+/// if it is scaled to 0.
+fn component(kind: &str, workload: &Object) -> Option<Component> {
     let labels = workload.metadata.labels.as_ref()?;
     let is_argo_cd = labels.get("app.kubernetes.io/part-of").is_some_and(|part| part == "argocd");
     let is_scaled_to_zero = workload.data["spec"]["replicas"].as_i64() == Some(0);
     if !is_argo_cd || is_scaled_to_zero {
         return None;
     }
-    let component = labels.get("app.kubernetes.io/component")?;
-    Some((component.clone(), format!("{kind}/{}", workload.metadata.name.as_deref().unwrap_or_default())))
+    let container = workload.data["spec"]["template"]["spec"]["containers"][0].clone();
+    Some(Component {
+        name: labels.get("app.kubernetes.io/component")?.clone(),
+        workload: format!("{kind}/{}", workload.metadata.name.as_deref().unwrap_or_default()),
+        container: serde_json::from_value(container).ok(),
+    })
 }
 
 /// Returns the API server's time, from the `Date` header of an answer, and the local time at that moment. Returns `None` if the

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use k8s_openapi::api::core::v1::{ConfigMap, Container, Secret};
 use kube::ResourceExt as _;
 use tiphys_agent::options::Settings;
 use tiphys_core::model::argocd::label;
@@ -38,6 +38,8 @@ pub(super) struct Facts {
     /// The components of Argo CD in the namespace that are not scaled to 0, such as `server`, each with its workload as
     /// KIND/NAME. It is `None` if the user may not list Deployments or StatefulSets.
     pub(super) components: Option<BTreeMap<String, String>>,
+    /// The container of Argo CD's application controller, or `None` if that is not among the `components`.
+    pub(super) controller: Option<Container>,
     /// The pods of Tiphys and Argo CD that should run and do not, including those that are still starting.
     pub(super) stuck_pods: Vec<NotRunning>,
     /// A problem for each Deployment of Tiphys or Argo CD whose pods the API server refuses to create.

@@ -1,6 +1,7 @@
 //! A valid installation on embedded API servers, which the tests of each subject misconfigure.
 
 mod bundles;
+mod controller;
 mod destinations;
 mod misconfigurations;
 mod modes;

@@ -173,6 +173,11 @@ pub const IN_CLUSTER: &str = "in-cluster";
 /// The destination URL of the cluster that Argo CD runs in.
 pub const IN_CLUSTER_SERVER: &str = "https://kubernetes.default.svc";
 
+/// Returns true if Argo CD reads the value of an annotation as true. These are the spellings of Go's `strconv.ParseBool`.
+pub fn is_true(value: &str) -> bool {
+    matches!(value, "1" | "t" | "T" | "true" | "TRUE" | "True")
+}
+
 /// Converts the URL of a Git repository to the form in which Argo CD compares such URLs.
 pub fn normalize_git_url(url: &str) -> String {
     let url = url.trim().to_lowercase();

@@ -4,7 +4,7 @@
 
 use serde_json::{Value, json};
 use tiphys_core::model::argocd::annotation::SKIP_RECONCILE;
-use tiphys_core::model::argocd::{Application, ProjectSpec};
+use tiphys_core::model::argocd::{Application, ProjectSpec, is_true};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object};
 use tiphys_core::process::options::glob_matches;
@@ -57,8 +57,7 @@ pub fn last_spec(existing: &Object, last: &Value) -> Option<Value> {
 /// Turns off each automatic action of Argo CD that is off in `wanted`. Nothing is turned on, because Argo CD would then
 /// deploy the former source.
 fn stop_automation(next: &mut Object, wanted: &Object) {
-    // The spellings of Go's `strconv.ParseBool`.
-    if let Some(skip @ ("1" | "t" | "T" | "true" | "TRUE" | "True")) = wanted.annotation(SKIP_RECONCILE) {
+    if let Some(skip) = wanted.annotation(SKIP_RECONCILE).filter(|value| is_true(value)) {
         next.annotate(SKIP_RECONCILE, skip);
     }
     let Some(Value::Object(policy)) = next.data.pointer_mut("/spec/syncPolicy") else { return };

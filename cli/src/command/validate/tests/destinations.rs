@@ -62,20 +62,3 @@ async fn destination_on_other_cluster_is_found() {
     assert!(invalid.contains("edge-1/c: application destination office is not"), "{invalid}");
     assert!(ignored.starts_with("1 Applications") && ignored.contains("edge-1/b"), "{ignored}");
 }
-
-#[tokio::test]
-async fn application_of_two_controllers_is_found() {
-    let world = sound().await;
-    let by_destination = with_options(&["--destination-based-mapping"], &PRINCIPAL);
-    world.act(Change(Control, "deployment", "argocd-agent-principal", by_destination)).await;
-    let controller = workload("StatefulSet", "argocd-application-controller", "application-controller", &[]);
-    world.act(Create(Control, "statefulset", controller)).await;
-    for (namespace, is_shared) in [("edge-1", false), ("argocd", true)] {
-        let mut application = application(json!({}));
-        application["metadata"]["namespace"] = json!(namespace);
-        application["spec"]["destination"] = json!({"name": "edge-1"});
-        world.act(Create(Control, "application", application)).await;
-        let found = world.findings(false).await;
-        assert_eq!(found.iter().any(|it| it.check.id() == "applications-of-two"), is_shared, "{found:#?}");
-    }
-}

@@ -373,17 +373,6 @@ pub(super) fn cases() -> Vec<Case> {
             &[],
         ),
         (
-            Create(
-                Control,
-                "statefulset",
-                workload("StatefulSet", "argocd-application-controller", "application-controller", &[]),
-            ),
-            "application-controller",
-            "statefulset/argocd-application-controller",
-            "--replicas 0",
-            &[],
-        ),
-        (
             Delete(Edge, "statefulset", "argocd-application-controller"),
             "component-missing",
             "nothing is deployed",

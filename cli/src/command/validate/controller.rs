@@ -1,0 +1,238 @@
+//! Checks that an application controller at the control plane leaves the agents' Applications alone, without I/O.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::{Container, Secret};
+use tiphys_core::model::argocd::annotation::SKIP_RECONCILE;
+use tiphys_core::model::argocd::{self, Application, DUPLICATE_CONTROLLER, IN_CLUSTER, IN_CLUSTER_SERVER};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Object};
+use tiphys_core::process::options::NamePattern;
+use tiphys_kube::cluster_secret;
+use tiphys_principal::routing::{Destination, Rule};
+
+use super::check::Check;
+use super::finding::{Affected, Findings};
+use super::snapshot::{ControlPlane, Facts, is_cluster};
+
+const NAMESPACES_FLAG: &str = "--application-namespaces";
+const NAMESPACES_VARIABLE: &str = "ARGOCD_APPLICATION_NAMESPACES";
+/// The first version of Argo CD that obeys `skip-reconcile` on a cluster Secret.
+const SKIPS_CLUSTERS_SINCE: Version = Version { major: 3, minor: 4 };
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Version {
+    major: u32,
+    minor: u32,
+}
+
+/// The reason why the control plane's controller handles an Application of an agent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Cause {
+    /// The destination is the control plane itself, or another cluster without an agent.
+    DirectCluster,
+    /// The destination's cluster Secret does not tell the controller to skip it.
+    NotSkipped,
+    /// The controller ignores `skip-reconcile` on cluster Secrets.
+    OldVersion,
+    /// No cluster Secret has the destination. The controller handles such an Application, but cannot deploy it.
+    UnknownCluster,
+}
+
+/// The settings that decide which Applications the control plane's application controller handles.
+struct Controller<'a> {
+    /// The namespace in which the controller runs, and which it always reads.
+    namespace: &'a str,
+    other_namespaces: Vec<NamePattern>,
+    /// True unless its image is known to be older than [`SKIPS_CLUSTERS_SINCE`].
+    skips_clusters: bool,
+    /// The cluster Secrets, by their names in Argo CD and by their URLs.
+    clusters: BTreeMap<&'a str, &'a Secret>,
+}
+
+impl<'a> Controller<'a> {
+    fn new(facts: &'a Facts, container: &Container) -> Self {
+        let namespaces = namespace_lists(facts, container).join(",");
+        let patterns = namespaces.split(',').filter_map(|text| NamePattern::new(text.trim()).ok());
+        let version = container.image.as_deref().and_then(version_of);
+        Self {
+            namespace: &facts.namespace,
+            other_namespaces: patterns.collect(),
+            skips_clusters: version.is_none_or(|version| version >= SKIPS_CLUSTERS_SINCE),
+            clusters: clusters_by_destination(facts),
+        }
+    }
+
+    /// Returns why this controller handles an Application, or `None` if it skips it. The rules are those of Argo CD's
+    /// `canProcessApp`.
+    fn cause(&self, application: &Object) -> Option<Cause> {
+        let namespace = application.namespace();
+        let is_read = namespace == self.namespace
+            || self.other_namespaces.iter().any(|pattern| pattern.matches(namespace));
+        if !is_read || application.annotation(SKIP_RECONCILE).is_some_and(argocd::is_true) {
+            return None;
+        }
+
+        let destination = Application::of(application).spec().destination();
+        let server = destination.server().trim_end_matches('/');
+        let cluster = if server.is_empty() { destination.name() } else { server };
+        let Some(&secret) = self.clusters.get(cluster) else {
+            let is_own_cluster = [IN_CLUSTER, IN_CLUSTER_SERVER].contains(&cluster);
+            return Some(if is_own_cluster { Cause::DirectCluster } else { Cause::UnknownCluster });
+        };
+        let skip = secret.metadata.annotations.as_ref().and_then(|all| all.get(SKIP_RECONCILE));
+        let is_annotated = skip.is_some_and(|value| argocd::is_true(value));
+        if is_annotated && self.skips_clusters {
+            None
+        } else if cluster_secret::agent(secret).is_none() {
+            Some(Cause::DirectCluster)
+        } else if self.skips_clusters {
+            Some(Cause::NotSkipped)
+        } else {
+            Some(Cause::OldVersion)
+        }
+    }
+}
+
+/// Reports the Applications of agents that the control plane's application controller handles, too.
+///
+/// The controller's settings decide if Argo CD runs in pods of the namespace. Otherwise they are unknown, and only the
+/// Applications with the principal's condition are reported.
+pub(super) fn check(findings: &mut Findings<'_>, control: &ControlPlane) {
+    let facts = &control.facts;
+    let controller = facts.controller.as_ref().map(|container| Controller::new(facts, container));
+    let runs_in_pods = facts.components.as_ref().is_some_and(|all| !all.is_empty());
+
+    let mut handled: BTreeMap<Cause, Affected> = BTreeMap::new();
+    for application in applications_of_agents(control) {
+        let cause = match &controller {
+            Some(controller) => controller.cause(application),
+            None if runs_in_pods => None,
+            None => {
+                Application::of(application).condition(DUPLICATE_CONTROLLER).map(|_| Cause::DirectCluster)
+            }
+        };
+        if let Some(cause) = cause {
+            handled.entry(cause).or_default().add(application);
+        }
+    }
+    for (cause, affected) in handled {
+        report(findings, cause, &affected);
+    }
+}
+
+fn report(findings: &mut Findings<'_>, cause: Cause, Affected { count, example }: &Affected) {
+    let handled = format!(
+        "the control plane's application controller also handles {count} Applications of agents, for example {example}"
+    );
+    let separate = format!("keep them in namespaces that the controller's {NAMESPACES_FLAG} does not match");
+    match cause {
+        Cause::DirectCluster => findings.error(
+            Check::ApplicationsOfTwo,
+            format!("{handled}: their destination is {IN_CLUSTER} or another cluster without an agent, so they can be deployed twice"),
+            format!("name the agent's cluster in spec.destination, or {separate}; do not delete them, which would delete both workloads"),
+        ),
+        Cause::NotSkipped => findings.error(
+            Check::ApplicationsOfTwo,
+            format!("{handled}: their cluster Secret does not tell it to skip them, so it takes syncs from the agents"),
+            format!("annotate the cluster Secret with {SKIP_RECONCILE}=true"),
+        ),
+        Cause::OldVersion => findings.error(
+            Check::ApplicationController,
+            format!("{handled}: before Argo CD 3.4, it ignores {SKIP_RECONCILE} on cluster Secrets"),
+            format!("upgrade Argo CD, {separate}, or scale it to 0"),
+        ),
+        Cause::UnknownCluster => findings.warn(
+            Check::ApplicationsOfTwo,
+            format!("{handled}: no cluster Secret has their destination, so it marks them as invalid and ends their deletions early"),
+            format!("write the name of the agent's cluster Secret into spec.destination, or {separate}"),
+        ),
+    }
+}
+
+/// Returns the Applications that run on the clusters of registered agents: the originals that managed agents get, and the
+/// copies from autonomous ones.
+fn applications_of_agents(control: &ControlPlane) -> Vec<&Object> {
+    let mapping = control.mapping();
+    let agents = control.agents();
+    let is_of_agent = |application: &Object| {
+        if application.source_uid().is_some() {
+            return agents.iter().any(|agent| agent.as_str() == application.namespace());
+        }
+        let Destination::Agent(agent) = mapping.destination(application) else { return false };
+        let allows = |rule| mapping.rule_allows(rule, Kind::Application, application, &agent, None);
+        agents.contains(&agent) && allows(Rule::Served) && allows(Rule::NotIgnored)
+    };
+    control.facts.applications.iter().flatten().filter(|application| is_of_agent(application)).collect()
+}
+
+/// Returns the cluster Secrets by the names and the URLs with which destinations can refer to them.
+fn clusters_by_destination(facts: &Facts) -> BTreeMap<&str, &Secret> {
+    let mut clusters = BTreeMap::new();
+    for (name, secret) in facts.secrets.iter().flatten().filter(|(_, secret)| is_cluster(secret)) {
+        let text = |key| std::str::from_utf8(facts.secret_entry(name, &[key])?).ok();
+        if let Some(cluster) = text("name") {
+            clusters.insert(cluster, secret);
+        }
+        if let Some(server) = text("server") {
+            clusters.insert(server.trim_end_matches('/'), secret);
+        }
+    }
+    clusters
+}
+
+/// Returns the comma-separated lists of namespaces that the controller reads besides its own: the values of its flag, or else
+/// that of its variable.
+fn namespace_lists<'a>(facts: &'a Facts, container: &'a Container) -> Vec<&'a str> {
+    let mut lists = Vec::new();
+    let mut words = container.command.iter().chain(&container.args).flatten();
+    while let Some(word) = words.next() {
+        match word.split_once('=') {
+            Some((NAMESPACES_FLAG, list)) => lists.push(list),
+            None if word == NAMESPACES_FLAG => lists.extend(words.next().map(String::as_str)),
+            Some(_) | None => {}
+        }
+    }
+    if lists.is_empty() {
+        lists.extend(namespaces_variable(facts, container));
+    }
+    lists
+}
+
+/// Returns the value of the variable for namespaces, which is given in place or by a key of a ConfigMap. Of several entries
+/// with its name, the last one counts.
+fn namespaces_variable<'a>(facts: &'a Facts, container: &'a Container) -> Option<&'a str> {
+    let variable = container.env.as_ref()?.iter().rfind(|variable| variable.name == NAMESPACES_VARIABLE)?;
+    match variable.value_from.as_ref().and_then(|source| source.config_map_key_ref.as_ref()) {
+        Some(reference) => facts.config_entry(&reference.name, &reference.key),
+        None => variable.value.as_deref(),
+    }
+}
+
+/// Returns the version in the tag of Argo CD's image. Returns `None` if the tag has none, or if the image has another name,
+/// because distributions number their own versions.
+fn version_of(image: &str) -> Option<Version> {
+    let (_, tag) = image.split_once("/argocd:")?;
+    let mut numbers = tag.trim_start_matches('v').split('.');
+    let major = numbers.next()?.parse().ok()?;
+    let minor = numbers.next()?.parse().ok()?;
+    Some(Version { major, minor })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn version_is_read_only_from_tags_of_argo_cds_image() {
+        for (image, expected) in [
+            ("quay.io/argoproj/argocd:v3.3.2", Some(Version { major: 3, minor: 3 })),
+            ("mirror:5000/argocd:3.10.0-rc1@sha256:ab", Some(Version { major: 3, minor: 10 })),
+            ("quay.io/argoproj/argocd:latest", None),
+            ("quay.io/argoproj/argocd@sha256:ab", None),
+            ("example.com/gitops/argocd-rhel9:v1.18.0", None),
+        ] {
+            assert_eq!(version_of(image), expected, "{image}");
+        }
+    }
+}
