@@ -7,7 +7,8 @@ use kube::ResourceExt as _;
 use tiphys_core::model::AgentName;
 use tiphys_core::model::argocd::annotation::SKIP_RECONCILE;
 use tiphys_core::model::argocd::is_true;
-use tiphys_core::model::argocd::label::{AGENT_NAME, SECRET_TYPE};
+use tiphys_core::model::argocd::label::{AGENT_NAME, DISCONNECT_GRACE_PERIOD, QUEUE_SYNCS_FOR, SECRET_TYPE};
+use tiphys_core::process::options::duration;
 use tiphys_core::security::pki::{Certificate, Purpose, Usage, VerifyError, verify_chain};
 use tiphys_kube::cluster_secret::Cluster;
 
@@ -40,6 +41,38 @@ pub(super) fn check(findings: &mut Findings<'_>, control: &ControlPlane, ca: Opt
     for (agent, secrets) in secrets_by_agent.into_iter().filter(|(_, secrets)| secrets.len() > 1) {
         let what = format!("agent {agent} has several cluster Secrets: {}", secrets.join(", "));
         findings.error(Check::ClusterDuplicate, what, "leave one and delete the others");
+    }
+    // The Secrets of machines have these labels, too.
+    for (name, secret) in control.facts.secrets.iter().flatten() {
+        if secret.labels().contains_key(AGENT_NAME) {
+            check_durations(findings, name, secret);
+        }
+    }
+}
+
+/// Warns of durations on an agent's Secret that the principal ignores: labels that it cannot parse, and annotations in the
+/// place of labels.
+fn check_durations(findings: &mut Findings<'_>, name: &str, secret: &Secret) {
+    let namespace = &findings.facts.namespace;
+    let at = format!("cluster Secret {namespace}/{name}");
+    for key in [DISCONNECT_GRACE_PERIOD, QUEUE_SYNCS_FOR] {
+        let set_label = format!("kubectl -n {namespace} label --overwrite secret {name} {key}=DURATION");
+        if let Some(value) = secret.labels().get(key)
+            && duration(value).is_err()
+        {
+            findings.warn(
+                Check::ClusterDuration,
+                format!("{at}: the label {key} has no effect, because {value:?} is not a duration"),
+                format!("write a number with a unit up to hours, such as 90s, 30m or 72h: {set_label}"),
+            );
+        }
+        if secret.annotations().contains_key(key) {
+            findings.warn(
+                Check::ClusterDuration,
+                format!("{at}: {key} has no effect as an annotation"),
+                format!("remove the annotation, and set a label: {set_label}"),
+            );
+        }
     }
 }
 

@@ -493,3 +493,24 @@ async fn misconfigurations_are_found_with_remedy() {
         }
     }
 }
+
+#[tokio::test]
+async fn ignored_duration_on_cluster_secret_is_warning() {
+    for key in ["tiphys.io/disconnect-grace-period", "tiphys.io/queue-syncs-for"] {
+        let world = sound().await;
+        for (metadata, expected) in [
+            (json!({"labels": {key: "0"}}), None),
+            (json!({"labels": {key: "tonight"}}), Some(r#""tonight" is not a duration"#)),
+            (json!({"labels": {key: "1h30m"}}), None),
+            (json!({"annotations": {key: "12h"}}), Some("no effect as an annotation")),
+        ] {
+            world.act(Change(Control, "secret", "cluster-edge-1", json!({"metadata": metadata}))).await;
+            let found = world.findings(false).await;
+            assert_eq!(found.len(), usize::from(expected.is_some()), "{metadata}: {found:#?}");
+            for (finding, text) in found.iter().zip(expected) {
+                assert_eq!((finding.check.id(), finding.severity), ("cluster-duration", Severity::Warning));
+                assert!(finding.what.contains(text) && finding.remedy.contains(key), "{finding:?}");
+            }
+        }
+    }
+}
