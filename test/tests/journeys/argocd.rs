@@ -13,6 +13,8 @@ pub(crate) struct ArgoCd {
     folder: PathBuf,
     kubeconfig: String,
     git_config: PathBuf,
+    /// The namespaces that the application controller reads besides its own.
+    pub(crate) controller_namespaces: &'static str,
     pub(crate) processes: Vec<Process>,
 }
 
@@ -21,7 +23,13 @@ impl ArgoCd {
     pub(crate) fn new(root: &Path, name: &str) -> anyhow::Result<Self> {
         let folder = root.join(name);
         create_dir_all(&folder)?;
-        Ok(Self { folder, kubeconfig: String::new(), git_config: git::config(root), processes: Vec::new() })
+        Ok(Self {
+            folder,
+            kubeconfig: String::new(),
+            git_config: git::config(root),
+            controller_namespaces: "*",
+            processes: Vec::new(),
+        })
     }
 
     /// Sets the API server of the components that start after this. Redis needs none.
@@ -99,7 +107,7 @@ impl ArgoCd {
             "argocd-application-controller",
             &[
                 "--namespace=argocd",
-                "--application-namespaces=*",
+                &format!("--application-namespaces={}", self.controller_namespaces),
                 &format!("--hydrator-enabled={}", commit_server.is_some()),
                 &format!("--commit-server={}", commit_server.unwrap_or_default()),
                 &format!("--metrics-port={}", free_port()?),

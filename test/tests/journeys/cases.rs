@@ -5,6 +5,7 @@ mod controllers;
 mod deletions;
 mod destinations;
 mod guestbook;
+mod hybrid;
 mod links;
 mod modes;
 mod operations;
@@ -57,6 +58,8 @@ journeys! {
     COMPARED => deletions: cascade, orphan, confirmed;
     RENDERED => deletions: haunted;
     COMPARED => resources: customized, applied, nested;
+    &[BY_NAMESPACE, BY_DESTINATION] => hybrid: hybrid;
+    &[BY_NAMESPACE] => hybrid: doubled;
     COMPARED => sets: sets, counted;
     RENDERED => repositories: private;
     &[ALONE, WITHOUT_GIT] => without_git: tools, large;
@@ -76,8 +79,19 @@ journeys! {
 }
 
 /// Journeys that would disturb others, and so are walked one at a time.
-pub(crate) const EXCLUSIVE: [&str; 9] =
-    ["offline", "large", "paused", "impersonated", "propagated", "busy", "canary", "overnight", "powerless"];
+pub(crate) const EXCLUSIVE: [&str; 11] = [
+    "offline",
+    "large",
+    "paused",
+    "impersonated",
+    "propagated",
+    "busy",
+    "canary",
+    "overnight",
+    "powerless",
+    "hybrid",
+    "doubled",
+];
 
 /// Two controllers that revert each other's changes show within this time.
 const CALM: Duration = Duration::from_secs(15);

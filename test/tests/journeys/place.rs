@@ -250,6 +250,23 @@ impl Place {
         Self::new(name, root, clients, Some(second), argocd, server, parts)
     }
 
+    /// Starts an application controller at the control plane, which reads these namespaces besides its own, and has its own
+    /// repo-server. Both use the Redis proxy, as `redis.server` makes them do. They end when the result is dropped.
+    pub(crate) fn start_controller(&self, journey: &str, namespaces: &'static str) -> anyhow::Result<ArgoCd> {
+        let Sides::Two(installation, ..) = &self.sides else {
+            anyhow::bail!("{} has no principal", self.name)
+        };
+        let proxy = installation.principal.redis.context("the principal has no Redis proxy")?;
+        let redis = format!("127.0.0.1:{}", proxy.port());
+        let folder = self.name.rsplit(' ').next().unwrap_or(self.name);
+        let mut components = ArgoCd::new(&self.home, &format!("{folder}-{journey}"))?;
+        components.controller_namespaces = namespaces;
+        components.connect_to(installation.control.cluster.kubeconfig());
+        let repo_server = components.repo_server(&redis)?;
+        components.application_controller((&repo_server, false), &redis, None)?;
+        Ok(components)
+    }
+
     /// Resources of this kind at the control plane, in the namespace where people have them.
     pub(crate) fn api(&self, kind: &str) -> Api<DynamicObject> {
         let namespace = if matches!(kind, "Application" | "ApplicationSet") { EDGE } else { ARGOCD };
