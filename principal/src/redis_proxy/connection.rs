@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -19,7 +18,6 @@ use super::resp::command::{CommandParser, Malformed, Step};
 use super::resp::reply_markers::{Found, ReplyMarkers};
 use super::route::agent_of;
 use super::subscriptions::Follower;
-use crate::agents::pending_requests::NoAnswer;
 
 /// How many bytes are read from a socket at once.
 const CHUNK: usize = 32 * 1024;
@@ -375,10 +373,7 @@ impl ClientConnection<'_> {
         client: &mut (impl AsyncWrite + Unpin),
     ) -> io::Result<()> {
         let ProxyState { principal, trees, .. } = self.shared;
-        let answer = match principal.agents.get(agent) {
-            Some(agent) => trees.get(&agent, key).await,
-            None => Err(Arc::new(NoAnswer::NotConnected.into())),
-        };
+        let answer = trees.get(agent, key).await;
         self.activity.fetch_add(1, Ordering::Relaxed);
         match answer {
             Ok(Some(value)) => {

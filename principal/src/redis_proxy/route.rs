@@ -19,6 +19,16 @@ pub(super) fn agent_of(principal: &Principal, key: &CacheKey<'_>) -> Option<Agen
     (principal.agents.get(&agent).is_some() || mapping.clusters.has(&agent)).then_some(agent)
 }
 
+/// Returns the Application that a key is about, if it exists at the control plane.
+pub(super) fn application_of(principal: &Principal, key: &CacheKey<'_>) -> Option<Arc<Object>> {
+    let applications = &principal.applications;
+    applications.store.get(&application_key(&applications.mapping, key))
+}
+
+fn application_key(mapping: &Mapping, key: &CacheKey<'_>) -> ResourceKey {
+    ResourceKey::new(Kind::Application, key.namespace.unwrap_or(&mapping.namespace), key.name)
+}
+
 /// Returns the agent that runs the Application in a key. `find` looks up an Application, and also tells whether that is a
 /// copy from an autonomous agent.
 fn owner(
@@ -26,8 +36,7 @@ fn owner(
     key: &CacheKey<'_>,
     find: impl Fn(&ResourceKey) -> Option<(Arc<Object>, bool)>,
 ) -> Option<AgentName> {
-    let namespace = key.namespace.unwrap_or(&mapping.namespace);
-    let (application, is_mirror) = find(&ResourceKey::new(Kind::Application, namespace, key.name))?;
+    let (application, is_mirror) = find(&application_key(mapping, key))?;
     mapping.agent_running(&application, is_mirror)
 }
 

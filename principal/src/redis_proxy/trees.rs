@@ -3,6 +3,9 @@
 //! Argo CD's server reads a tree for each event in each browser, one after the other, and gives up after three seconds.
 //! Therefore readers share one request, and a tree is cached until its cluster reports a change. While a slow cluster
 //! sends the new tree, readers get the cached one, and are notified when the new one arrives.
+//!
+//! While a cluster is offline, readers get a substitute for the tree, in which every health is `Unknown`. All other keys fail
+//! then: `argocd app diff` would take old or empty managed resources for proof that nothing differs.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,20 +15,27 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
-use tiphys_core::model::AgentName;
+use tiphys_core::model::argocd::Application;
 use tiphys_core::model::cache_key::CacheKey;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{AgentName, Object, resource_tree};
 use tiphys_core::process::tasks;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use super::remote::{self, Failure};
+use super::route::application_of;
 use super::subscriptions::{Follower, MessageNumber, Subscriptions};
 use crate::agents::Agent;
 use crate::agents::pending_requests::NoAnswer;
 
 /// For this time after a request for a new tree was sent, readers wait for it. Then they get the outdated one from the cache. If
-/// none is cached, they wait until the request ends.
+/// none is cached, they wait until the request ends, unless the agent is silent.
 const REFRESH_WAIT: Duration = Duration::from_millis(200);
-/// Trees that were not read for this long are dropped.
+/// An agent that owes an acknowledgement, and has sent nothing for this long, is silent. Its cluster has probably lost its power
+/// or its link, and the connection has yet to time out.
+const MAX_SILENCE: Duration = Duration::from_secs(5);
+/// Trees that were not read for this long are dropped, unless their cluster is offline.
 const IDLE: Duration = Duration::from_secs(600);
 /// Size limit of all cached trees together, in bytes. Beyond it, those that were read least recently are dropped.
 const MAX_BYTES: usize = 64 << 20;
@@ -39,9 +49,21 @@ pub(super) struct Trees {
     subscriptions: Arc<Subscriptions>,
 }
 
+/// The key of a resource tree, with the Application that it belongs to.
+struct TreeKey<'a> {
+    key: &'a str,
+    /// The channel on which the cluster announces changes of the tree.
+    channel: String,
+    is_compressed: bool,
+    application: Arc<Object>,
+}
+
 /// The cached resource tree of one Application, and the request for a newer one.
 struct CachedTree {
     agent: AgentName,
+    /// Cancelled when the agent's session ends. The tree is then good only for a substitute.
+    session: Option<CancellationToken>,
+    application_uid: String,
     /// The channel on which the cluster announces changes of the tree.
     channel: String,
     value: Option<Bytes>,
@@ -53,7 +75,7 @@ struct CachedTree {
     /// True if a reader may have got an outdated tree, and must be notified when the new one arrives.
     must_notify: bool,
     /// Keeps the agent subscribed to changes of the tree.
-    _follower: Option<Follower>,
+    follower: Option<Follower>,
 }
 
 /// A running request for a tree, which all readers of that tree share.
@@ -74,7 +96,26 @@ enum Lookup {
     Requested { request: TreeRequest, older: Option<Bytes> },
 }
 
+impl TreeKey<'_> {
+    /// Returns the tree to show while the cluster cannot be asked, for this `cause`. `last` is the last tree that it has sent.
+    fn substitute(&self, last: Option<&[u8]>, cause: &str) -> Option<Bytes> {
+        let application = Application::of(&self.application);
+        resource_tree::substitute(application, last, cause, self.is_compressed).ok().map(Bytes::from)
+    }
+}
+
 impl CachedTree {
+    /// Returns false if the Application has moved to another agent, or has been replaced by another one of its name.
+    fn belongs_to(&self, agent: &AgentName, tree: &TreeKey<'_>) -> bool {
+        self.agent == *agent && self.application_uid == tree.application.uid()
+    }
+
+    /// Returns true if the entry's session has ended, and the agent has another one, `present`.
+    fn is_of_earlier_session(&self, present: Option<&CancellationToken>) -> bool {
+        self.session.as_ref().is_none_or(CancellationToken::is_cancelled)
+            && present.is_some_and(|session| !session.is_cancelled())
+    }
+
     /// Returns true if a tree is cached, the agent is subscribed to its changes, and `message`, the latest of them, is the
     /// same as when the tree was requested.
     fn is_current(&self, message: Option<MessageNumber>) -> bool {
@@ -91,50 +132,96 @@ impl Trees {
         Self { entries: Mutex::default(), subscriptions }
     }
 
-    /// Reads a key from the Redis of an agent's cluster. Resource trees come from the cache while they are current. If the
-    /// cluster is slow to send a newer tree, the reader gets the outdated one, and a notification later. If the request fails
-    /// quickly, the reader gets the error, even if an outdated tree is cached.
+    /// Reads a key from the Redis of an agent's cluster. For a resource tree of a disconnected agent, returns a substitute.
     ///
     /// # Errors
-    /// If the agent does not answer, or answers with an error.
-    pub(super) async fn get(self: &Arc<Self>, agent: &Arc<Agent>, key: &str) -> Answer {
-        let Some(channel) = CacheKey::parse(key).and_then(|key| key.tree_channel()) else {
-            return self.read(agent, key).await;
+    /// If the agent does not answer, or answers with an error. For other keys than trees, also if it is disconnected.
+    pub(super) async fn get(self: &Arc<Self>, name: &AgentName, key: &str) -> Answer {
+        let tree = self.tree_key(key);
+        let answer = match (self.connected(name), &tree) {
+            (Some(agent), Some(tree)) => self.get_tree(&agent, tree).await,
+            (Some(agent), None) => self.read(&agent, key).await,
+            (None, _) => Err(Arc::new(NoAnswer::NotConnected.into())),
         };
-        match self.look_up(agent, key, channel) {
-            Lookup::Current(tree) => Ok(tree),
-            Lookup::Requested { request, older: None } => request.answer.await,
+        // The agent may also have disconnected during the request.
+        if answer.is_err()
+            && self.connected(name).is_none()
+            && let Some(tree) = &tree
+            && let Some(substitute) = self.offline_tree(name, tree)
+        {
+            return Ok(Some(substitute));
+        }
+        answer
+    }
+
+    fn connected(&self, name: &AgentName) -> Option<Arc<Agent>> {
+        self.subscriptions.principal.agents.get_connected(name)
+    }
+
+    /// Returns `None` unless `key` is that of a resource tree, and its Application exists.
+    fn tree_key<'a>(&self, key: &'a str) -> Option<TreeKey<'a>> {
+        let parsed = CacheKey::parse(key)?;
+        let channel = parsed.tree_channel()?;
+        let application = application_of(&self.subscriptions.principal, &parsed)?;
+        Some(TreeKey { key, channel, is_compressed: parsed.is_compressed(), application })
+    }
+
+    /// Returns the substitute for a tree of a disconnected agent. It is made from the cached tree, if there is one.
+    fn offline_tree(&self, name: &AgentName, tree: &TreeKey<'_>) -> Option<Bytes> {
+        let mut last = None;
+        if let Some(entry) = self.entries.lock().get_mut(tree.key)
+            && entry.belongs_to(name, tree)
+        {
+            entry.last_read = Instant::now();
+            last.clone_from(&entry.value);
+        }
+        tree.substitute(last.as_deref(), &format!("agent {name} is disconnected"))
+    }
+
+    /// Reads a tree of a connected agent, from the cache while it is current. If the cluster is slow to send a newer tree, the
+    /// reader gets the outdated one, and a notification later. If the request fails quickly, the reader gets the error, even if
+    /// an outdated tree is cached.
+    async fn get_tree(self: &Arc<Self>, agent: &Arc<Agent>, tree: &TreeKey<'_>) -> Answer {
+        match self.look_up(agent, tree) {
+            Lookup::Current(value) => Ok(value),
+            Lookup::Requested { request, older: None } if !is_silent(agent) => request.answer.await,
             Lookup::Requested { request, older } => {
                 if let Ok(answer) = tokio::time::timeout_at(request.until, request.answer).await {
                     return answer;
                 }
-                if let Some(entry) = self.entries.lock().get_mut(key)
+                if let Some(entry) = self.entries.lock().get_mut(tree.key)
                     && entry.request.is_some()
                 {
                     entry.must_notify = true;
                 }
-                Ok(older)
+                Ok(older.or_else(|| tree.substitute(None, &format!("agent {} does not answer", agent.name))))
             }
         }
     }
 
-    /// Returns the cached tree if it is current. Otherwise joins the running request for it, or starts one.
-    fn look_up(self: &Arc<Self>, agent: &Arc<Agent>, key: &str, channel: String) -> Lookup {
-        let message = self.subscriptions.latest_message(&channel);
+    /// Returns the cached tree if it is current. Otherwise joins the running request for it, or starts one. A tree from an
+    /// earlier session is dropped, because it can be days old.
+    fn look_up(self: &Arc<Self>, agent: &Arc<Agent>, tree: &TreeKey<'_>) -> Lookup {
+        let key = tree.key;
+        let message = self.subscriptions.latest_message(&tree.channel);
+        let session = agent.session_token();
         let mut entries = self.entries.lock();
-        // The Application may have moved to another agent.
-        if entries.get(key).is_some_and(|entry| entry.agent != agent.name) {
+        if let Some(entry) = entries.get(key)
+            && (entry.is_of_earlier_session(session.as_ref()) || !entry.belongs_to(&agent.name, tree))
+        {
             entries.remove(key);
         }
         let entry = entries.entry(key.to_owned()).or_insert_with(|| CachedTree {
             agent: agent.name.clone(),
+            session,
+            application_uid: tree.application.uid().to_owned(),
+            channel: tree.channel.clone(),
             value: None,
             message: None,
             request: None,
             last_read: Instant::now(),
             must_notify: false,
-            _follower: self.subscriptions.follow(&channel),
-            channel,
+            follower: self.subscriptions.follow(&tree.channel),
         });
         entry.last_read = Instant::now();
         if entry.is_current(message) {
@@ -200,13 +287,32 @@ impl Trees {
         evict_least_recently_read(&mut entries);
     }
 
-    /// Periodically drops the trees that have not been read for [`IDLE`]. Never returns.
+    /// Periodically drops the trees that have not been read for [`IDLE`], except those of offline clusters. Never returns.
     pub(super) async fn run(&self) {
         loop {
             tokio::time::sleep(IDLE / 10).await;
-            self.entries.lock().retain(|_, entry| entry.last_read.elapsed() < IDLE);
+            self.entries.lock().retain(|key, entry| {
+                if entry.last_read.elapsed() < IDLE {
+                    return true;
+                }
+                // The number of channels is limited, and connected clusters need them.
+                drop(entry.follower.take());
+                self.is_last_of_offline_cluster(key, entry)
+            });
         }
     }
+
+    /// Returns true if an entry has the last tree of an existing Application, whose agent is disconnected.
+    fn is_last_of_offline_cluster(&self, key: &str, entry: &CachedTree) -> bool {
+        entry.value.is_some()
+            && self.connected(&entry.agent).is_none()
+            && self.tree_key(key).is_some_and(|tree| entry.belongs_to(&entry.agent, &tree))
+    }
+}
+
+/// Returns true if an agent is connected to this principal, and has been silent for [`MAX_SILENCE`].
+fn is_silent(agent: &Agent) -> bool {
+    agent.connected_since().is_some() && agent.outbox.silence() >= MAX_SILENCE
 }
 
 /// Drops trees, the least recently read first, until all together take at most [`MAX_BYTES`].

@@ -4,6 +4,7 @@ pub mod agent;
 pub mod api_request;
 pub mod argocd;
 pub mod cache_key;
+mod cache_value;
 pub mod catalog;
 pub mod cluster;
 pub mod cluster_claims;

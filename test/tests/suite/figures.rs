@@ -54,8 +54,10 @@ async fn view(stage: &Stage, key: &str) -> Duration {
             let mut connection = stage.client().get_multiplexed_async_connection().await.ok()?;
             connection.get::<_, Option<Vec<u8>>>(key).await.ok()?
         };
-        if let Ok(Some(value)) = tokio::time::timeout(Duration::from_secs(3), answer).await {
-            assert_eq!(value.len(), TREE);
+        // A shorter value is the substitute that the principal serves while the agent seems to be silent.
+        if let Ok(Some(value)) = tokio::time::timeout(Duration::from_secs(3), answer).await
+            && value.len() == TREE
+        {
             return begun.elapsed();
         }
         assert!(begun.elapsed() < Duration::from_secs(60), "there is no tree");

@@ -213,19 +213,13 @@ async fn failed_read_names_agent_and_cause() {
     until_there(&mut connection, &tree("edge_shop")).await;
 
     stage.fleet.kill_agent("edge");
-    let cause = Fleet::until("the end of the agent", async || {
-        connection.get::<_, Option<String>>(tree("edge_shop")).await.err()
-    })
-    .await;
-    assert!(cause.to_string().contains("agent edge"), "{cause}");
+    // A miss or an empty list would let `argocd app diff` report that nothing differs.
     let away = Fleet::until("no agent", async || {
-        let error = connection.get::<_, Option<String>>(tree("edge_shop")).await.unwrap_err().to_string();
+        let error = connection.get::<_, Option<String>>(changes("edge_shop")).await.err()?.to_string();
         error.contains("not connected").then_some(error)
     })
     .await;
-    assert!(away.contains(&tree("edge_shop")), "{away}");
-    stage.fleet.start_agent("edge");
-    until_there(&mut connection, &tree("edge_shop")).await;
+    assert!(away.contains(&changes("edge_shop")) && away.contains("agent edge"), "{away}");
 
     stage.control.stop().await;
     let heard = raw(&stage.fleet, b"PING\r\n").await;

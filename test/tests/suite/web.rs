@@ -262,7 +262,7 @@ async fn page_shows_queue_of_agent_at_other_principal() {
     assert!(edge["principal"].is_string() && edge["events_sent"].is_null(), "{edge}");
 }
 
-async fn register(fleet: &Fleet, agent: &str) -> Api<Secret> {
+pub(super) async fn register(fleet: &Fleet, agent: &str) -> Api<Secret> {
     let secrets: Api<Secret> = Api::namespaced(fleet.control_client(), fleet.namespace());
     let labels = json!({"argocd.argoproj.io/secret-type": "cluster", "argocd-agent.argoproj-labs.io/agent-name": agent});
     let secret = json!({"metadata": {"name": agent, "labels": labels}, "stringData": {"name": agent}});

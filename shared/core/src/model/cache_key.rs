@@ -53,6 +53,11 @@ impl<'a> CacheKey<'a> {
         Some(channel.in_namespace(self.namespace))
     }
 
+    /// Returns true if Argo CD expects the value of this key to be compressed with gzip.
+    pub fn is_compressed(&self) -> bool {
+        self.suffix.ends_with(".gz")
+    }
+
     /// Returns this key as it would be if the Application were in `namespace`. `None` means Argo CD's own namespace.
     pub fn in_namespace(&self, namespace: Option<&str>) -> String {
         let Self { prefix, name, suffix, .. } = self;

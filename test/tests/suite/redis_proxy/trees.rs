@@ -1,7 +1,10 @@
 //! The principal caches resource trees, because Argo CD reads them often and has short timeouts.
 
+use serde_json::{Value, json};
+
 use super::subscriptions::next;
 use super::*;
+use crate::fleet::merge;
 
 impl Stage {
     /// Reads a tree until the principal answers from its cache.
@@ -56,4 +59,62 @@ async fn cached_tree_is_served_while_cluster_is_slow() {
     stage.cluster.slow(false);
     assert_eq!(next(&mut pubsub).await, changes("edge_shop"), "the news that the new tree is there");
     stage.until_kept(&mut connection, &tree("edge_shop"), b"two").await;
+}
+
+/// The key of a tree that is not compressed, at the control plane and on the cluster.
+const PLAIN: &str = "app|resources-tree|edge_shop|1.8.3";
+const PLAIN_ON_CLUSTER: &str = "app|resources-tree|shop|1.8.3";
+
+fn tree_of_pod(name: &str) -> Vec<u8> {
+    json!({"nodes": [{"name": name, "health": {"status": "Healthy"}}]}).to_string().into_bytes()
+}
+
+/// Reads the tree [`PLAIN`], and returns the name and the health of its first node.
+async fn first_node(connection: &mut MultiplexedConnection) -> Option<Value> {
+    let tree = connection.get::<_, Option<Vec<u8>>>(PLAIN).await.ok()??;
+    let tree: Value = serde_json::from_slice(&tree).unwrap();
+    let node = &tree["nodes"][0];
+    Some(json!([node["name"], node["health"]["status"]]))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn last_tree_is_served_only_while_agent_is_offline() {
+    let mut stage = Stage::managed().await;
+    stage.create("shop").await;
+    stage.cluster.keep(PLAIN_ON_CLUSTER, tree_of_pod("old"));
+    let mut connection = stage.connection().await;
+    stage.until_kept(&mut connection, PLAIN, &tree_of_pod("old")).await;
+
+    stage.fleet.kill_agent("edge");
+    Fleet::until("the last tree", async || {
+        (first_node(&mut connection).await? == json!(["old", "Unknown"])).then_some(())
+    })
+    .await;
+
+    stage.cluster.keep(PLAIN_ON_CLUSTER, tree_of_pod("new"));
+    stage.cluster.slow(true);
+    stage.fleet.start_agent("edge");
+    stage.create("other").await;
+    assert_eq!(first_node(&mut connection).await, None, "the reader waits until the agent gives up");
+    stage.cluster.slow(false);
+    stage.until_kept(&mut connection, PLAIN, &tree_of_pod("new")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn offline_tree_after_restart_comes_from_status() {
+    let mut stage = Stage::managed().await;
+    crate::web::register(&stage.fleet, "edge").await;
+    stage.create("shop").await;
+    let resources = json!([{"version": "v1", "kind": "ConfigMap", "name": "colour", "status": "Synced"}]);
+    let copies = stage.fleet.at_cluster(Kind::Application, "edge");
+    merge(&copies, "shop", json!({"status": {"resources": resources}})).await;
+    let originals = stage.fleet.at_control(Kind::Application, "edge");
+    Fleet::until_is(&originals, "shop", "the status", |it| it.data["status"]["resources"] == resources).await;
+
+    stage.fleet.kill_agent("edge");
+    stage.fleet.kill_principal();
+    stage.fleet.start_principal().await;
+    let mut connection = stage.connection().await;
+    let node = Fleet::until("the tree", async || first_node(&mut connection).await).await;
+    assert_eq!(node, json!(["colour", "Unknown"]));
 }
