@@ -20,12 +20,13 @@ use tiphys_kube::informer::Store;
 use tiphys_sync::redis::{self, Redis};
 use tiphys_sync::session::topic::{Outcome, Topic};
 use tiphys_sync::session::urgent::SendError;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use self::metrics::Metrics;
 use self::subscriptions::Subscriptions;
 use self::translate::{KeyTranslator, Refused};
+use crate::argocd_settings::ArgoCdSettings;
 use crate::component::{Component, Context};
 
 /// How long the principal waits for the response to a Redis request. The agent counts it from the request's arrival, and drops a
@@ -82,8 +83,9 @@ impl RedisProxy {
         metrics: Metrics,
         redis: Option<redis::Config>,
         applications: Store,
+        settings: watch::Receiver<Option<ArgoCdSettings>>,
     ) -> Self {
-        let keys = KeyTranslator { principal: Arc::clone(context.principal()), applications };
+        let keys = KeyTranslator { principal: Arc::clone(context.principal()), applications, settings };
         let metrics = Arc::new(metrics);
         let workers = redis.map(|config| {
             let (get_requests, waiting) = mpsc::channel(WAITING);
@@ -205,6 +207,19 @@ async fn read_all(
     requests.for_each_concurrent(READERS, |request| read(&keys, &metrics, &redis, request)).await;
 }
 
+/// Returns the value for a key of the control plane, or `None` if this cluster has none. An error is a text for the principal.
+async fn translated_value(keys: &KeyTranslator, redis: &Redis, key: &str) -> Result<Option<Vec<u8>>, String> {
+    // The Application may not have arrived here yet.
+    let Some(local) = keys.key(key).map_err(|refused| refused.to_string())? else { return Ok(None) };
+    let Some(value) = redis.get(&local).await.map_err(|error| format!("redis: {error}"))? else {
+        return Ok(None);
+    };
+    let keys = keys.clone();
+    let key = key.to_owned();
+    let translation = tokio::task::spawn_blocking(move || keys.value(&key, &local, value));
+    translation.await.map(Some).map_err(|error| error.to_string())
+}
+
 /// Reads one value from Redis, and sends it to the principal. If it cannot be read or is too large, the principal gets an error.
 /// A request that has waited beyond its deadline gets no answer.
 async fn read(keys: &KeyTranslator, metrics: &Metrics, redis: &Redis, request: GetRequest) {
@@ -214,17 +229,8 @@ async fn read(keys: &KeyTranslator, metrics: &Metrics, redis: &Redis, request: G
         count_error();
         return;
     }
-    let value = match keys.key(&key) {
-        Err(refused) => Err(refused.to_string()),
-        // The Application may not have arrived here yet.
-        Ok(None) => Ok(None),
-        Ok(Some(local)) => redis.get(&local).await.map_err(|error| format!("redis: {error}")),
-    };
-    let answer = match value {
-        Ok(value) => {
-            let bytes = value.map(|value| keys.value(&key, value));
-            RedisAnswer::Get { hit: bytes.is_some(), bytes, error: String::new() }
-        }
+    let answer = match translated_value(keys, redis, &key).await {
+        Ok(bytes) => RedisAnswer::Get { hit: bytes.is_some(), bytes, error: String::new() },
         Err(error) => {
             count_error();
             tracing::warn!(key, error, "cannot read a redis key for the principal");

@@ -72,7 +72,7 @@ pub(super) fn assemble<L: Link>(config: &Config, context: &Context, base: Base<L
         metrics.resource_proxy,
         config.proxy.clone(),
         applications.clone(),
-        argocd_settings,
+        argocd_settings.clone(),
         runner_namespace,
     );
     let resource_proxy = Arc::new(resource_proxy);
@@ -82,8 +82,13 @@ pub(super) fn assemble<L: Link>(config: &Config, context: &Context, base: Base<L
     });
     let repo_server = repo_server
         .map(|port| RepoServer::new(context, metrics.repo_server, port, link.clone(), reconciler.clone()));
-    let redis_proxy =
-        RedisProxy::start(context, metrics.redis_proxy, config.redis.clone(), applications.clone());
+    let redis_proxy = RedisProxy::start(
+        context,
+        metrics.redis_proxy,
+        config.redis.clone(),
+        applications.clone(),
+        argocd_settings,
+    );
 
     // These features follow pauses, and report about this cluster. `is_stopped` is true while a pause blocks Argo CD's syncs.
     let has_selector = config.sync.label_selector.is_some();

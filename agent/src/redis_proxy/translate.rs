@@ -1,11 +1,15 @@
-//! Translates the control plane's Redis keys to this cluster's, with the same mapping as for Applications.
+//! Translates the control plane's Redis keys to this cluster's, with the same mapping as for Applications, and their values back.
 
+use std::io;
 use std::sync::Arc;
 
 use tiphys_core::model::cache_key::CacheKey;
+use tiphys_core::model::managed_resources::Renaming;
 use tiphys_core::model::{Kind, Mode, ResourceKey, resource_tree};
 use tiphys_kube::informer::Store;
+use tokio::sync::watch;
 
+use crate::argocd_settings::ArgoCdSettings;
 use crate::connection::namespaces::{self, Namespaces};
 use crate::connection::principal::Principal;
 
@@ -35,6 +39,8 @@ pub(super) struct LocalKey {
 pub(super) struct KeyTranslator {
     pub(super) principal: Arc<Principal>,
     pub(super) applications: Store,
+    /// The settings of this cluster's Argo CD, or `None` until they have been read.
+    pub(super) settings: watch::Receiver<Option<ArgoCdSettings>>,
 }
 
 impl KeyTranslator {
@@ -52,22 +58,49 @@ impl KeyTranslator {
         local(self.principal.mode(), self.principal.namespaces(), name.as_deref(), channel)
     }
 
-    /// Translates the value of `key` for the control plane. Only the resource trees of an autonomous cluster change: their child
-    /// Applications get the namespace of their copies, so that links in Argo CD's UI lead to them.
-    pub(super) fn value(&self, key: &str, value: Vec<u8>) -> Vec<u8> {
-        if self.principal.mode() != Mode::Autonomous {
-            return value;
-        }
-        let tree = CacheKey::parse(key).filter(|key| key.tree_channel().is_some());
-        let Some(namespace_of_copies) = tree.and_then(|key| key.namespace) else { return value };
-        match resource_tree::move_children(&value, self.principal.namespaces().own(), namespace_of_copies) {
-            Ok(Some(moved)) => moved,
+    /// Translates a value of this cluster's key `local` for the control plane's key `key`. This can take a second of CPU time.
+    pub(super) fn value(&self, key: &str, local: &str, value: Vec<u8>) -> Vec<u8> {
+        let (Some(there), Some(here)) = (CacheKey::parse(key), CacheKey::parse(local)) else { return value };
+        let translated = if there.tree_channel().is_some() {
+            self.tree(&there, &value)
+        } else {
+            self.managed_resources(&there, &here, &value)
+        };
+        match translated {
+            Ok(Some(translated)) => translated,
             Ok(None) => value,
             Err(error) => {
-                tracing::warn!(key, %error, "cannot read a resource tree; sending it unchanged");
+                tracing::warn!(key, %error, "cannot parse a value of this cluster's redis; sending it unchanged");
                 value
             }
         }
+    }
+
+    /// Gives the child Applications in a resource tree of an autonomous cluster the namespace of their copies, so that links in
+    /// Argo CD's UI lead to them. Returns `None` if the tree needs no change.
+    fn tree(&self, there: &CacheKey<'_>, value: &[u8]) -> io::Result<Option<Vec<u8>>> {
+        let (Mode::Autonomous, Some(namespace_of_copies)) = (self.principal.mode(), there.namespace) else {
+            return Ok(None);
+        };
+        resource_tree::move_children(value, self.principal.namespaces().own(), namespace_of_copies)
+    }
+
+    /// Marks managed resources with the name that their Application has at the control plane. `argocd app diff` marks the
+    /// manifests of `--revision` and `--local` with that name, so every resource would differ otherwise. Returns `None` if both
+    /// sides use the same name.
+    fn managed_resources(
+        &self,
+        there: &CacheKey<'_>,
+        here: &CacheKey<'_>,
+        value: &[u8],
+    ) -> io::Result<Option<Vec<u8>>> {
+        if here.namespace == there.namespace {
+            return Ok(None);
+        }
+        let tracking = self.settings.borrow().clone().unwrap_or_default().tracking;
+        let from = here.instance_name();
+        let to = there.instance_name();
+        Renaming { from: &from, to: &to, label: tracking.written_label() }.apply(value).map(Some)
     }
 
     /// Returns true if the Application exists on this cluster, and the control plane knows it.

@@ -11,6 +11,7 @@ pub mod cluster_claims;
 pub mod cluster_facts;
 pub mod event;
 pub mod go_json;
+pub mod managed_resources;
 pub mod object;
 pub mod packed_json;
 pub mod profile;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use redis::aio::{MultiplexedConnection, PubSub};
 use redis::{AsyncCommands as _, AsyncConnectionConfig, Client};
+use serde_json::json;
 use tiphys_core::model::Kind;
 use tiphys_core::process::clock;
 use tiphys_core::security::tls::{Alpn, Policy, ServerTls, TlsCredentials};
@@ -224,6 +225,20 @@ async fn failed_read_names_agent_and_cause() {
     stage.control.stop().await;
     let heard = raw(&stage.fleet, b"PING\r\n").await;
     assert!(heard.starts_with("-ERR the control plane's redis cannot be reached: "), "{heard:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn managed_resources_get_name_of_control_plane() {
+    let stage = Stage::managed().await;
+    stage.create("shop").await;
+    let items = |application: &str| {
+        let id = format!("{application}:/ConfigMap:guests/colour");
+        let live = json!({"metadata": {"annotations": {"argocd.argoproj.io/tracking-id": id}}});
+        json!([{"liveState": live.to_string()}]).to_string().into_bytes()
+    };
+    stage.cluster.keep(&changes("shop"), items("shop"));
+    let mut connection = stage.connection().await;
+    assert_eq!(until_there(&mut connection, &changes("edge_shop")).await, items("edge_shop"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -53,6 +53,14 @@ impl<'a> CacheKey<'a> {
         Some(channel.in_namespace(self.namespace))
     }
 
+    /// Returns the name by which Argo CD tracks the Application's resources: `NAME`, or `NAMESPACE_NAME`.
+    pub fn instance_name(&self) -> String {
+        match self.namespace {
+            Some(namespace) => format!("{namespace}_{}", self.name),
+            None => self.name.to_owned(),
+        }
+    }
+
     /// Returns true if Argo CD expects the value of this key to be compressed with gzip.
     pub fn is_compressed(&self) -> bool {
         self.suffix.ends_with(".gz")
@@ -60,11 +68,8 @@ impl<'a> CacheKey<'a> {
 
     /// Returns this key as it would be if the Application were in `namespace`. `None` means Argo CD's own namespace.
     pub fn in_namespace(&self, namespace: Option<&str>) -> String {
-        let Self { prefix, name, suffix, .. } = self;
-        match namespace {
-            Some(namespace) => format!("{prefix}{namespace}_{name}|{suffix}"),
-            None => format!("{prefix}{name}|{suffix}"),
-        }
+        let application = CacheKey { namespace, ..*self }.instance_name();
+        format!("{}{application}|{}", self.prefix, self.suffix)
     }
 }
 

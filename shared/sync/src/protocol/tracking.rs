@@ -11,6 +11,8 @@ pub enum Tracking {
     /// Resources name their Application in the annotation `tracking-id`.
     #[default]
     Annotation,
+    /// Like `Annotation`, but Argo CD also sets the label with this key, for other tools.
+    AnnotationAndLabel(String),
     /// Resources name their Application in the label with this key.
     Label(String),
     /// `argocd-cm` names a method that this release does not support. No resource is then attributed to an Application.
@@ -20,11 +22,11 @@ pub enum Tracking {
 impl Tracking {
     pub fn read(settings: &BTreeMap<String, String>) -> Self {
         let setting = |key: &str| settings.get(key).map(String::as_str).filter(|text| !text.is_empty());
+        let label_key = || setting("application.instanceLabelKey").unwrap_or(label::INSTANCE).to_owned();
         match setting("application.resourceTrackingMethod") {
-            None | Some("annotation" | "annotation+label") => Self::Annotation,
-            Some("label") => {
-                Self::Label(setting("application.instanceLabelKey").unwrap_or(label::INSTANCE).to_owned())
-            }
+            None | Some("annotation") => Self::Annotation,
+            Some("annotation+label") => Self::AnnotationAndLabel(label_key()),
+            Some("label") => Self::Label(label_key()),
             Some(other) => Self::Unknown(other.chars().take(40).collect()),
         }
     }
@@ -33,6 +35,14 @@ impl Tracking {
     pub fn label(&self) -> Option<&str> {
         match self {
             Self::Label(key) => Some(key),
+            Self::Annotation | Self::AnnotationAndLabel(_) | Self::Unknown(_) => None,
+        }
+    }
+
+    /// Returns the key of the label that Argo CD sets to the Application's name, even if it does not read it.
+    pub fn written_label(&self) -> Option<&str> {
+        match self {
+            Self::Label(key) | Self::AnnotationAndLabel(key) => Some(key),
             Self::Annotation | Self::Unknown(_) => None,
         }
     }
@@ -41,7 +51,7 @@ impl Tracking {
     /// unsupported. An Application in another namespace than Argo CD's is called `NAMESPACE_NAME`.
     pub fn application<'a>(&self, resource: &'a ObjectMeta) -> Option<&'a str> {
         let name = match self {
-            Self::Annotation => {
+            Self::Annotation | Self::AnnotationAndLabel(_) => {
                 application_in_id(resource.annotations.as_ref()?.get(annotation::TRACKING_ID)?)?
             }
             Self::Label(key) => resource.labels.as_ref()?.get(key)?,
@@ -75,7 +85,10 @@ mod tests {
     fn tracking_method_is_the_configured_one() {
         assert_eq!(read(&[]), Tracking::Annotation);
         assert_eq!(read(&[(METHOD, "")]), Tracking::Annotation);
-        assert_eq!(read(&[(METHOD, "annotation+label")]), Tracking::Annotation);
+        assert_eq!(
+            read(&[(METHOD, "annotation+label")]),
+            Tracking::AnnotationAndLabel(label::INSTANCE.into())
+        );
         assert_eq!(read(&[(METHOD, "label")]), Tracking::Label(label::INSTANCE.into()));
         let own_key = [(METHOD, "label"), ("application.instanceLabelKey", "example.com/app")];
         assert_eq!(read(&own_key), Tracking::Label("example.com/app".into()));

@@ -59,6 +59,8 @@ pub(super) async fn guestbook(on: &Journey<'_>) -> anyhow::Result<()> {
     // By commit: the control plane's repo-server may have cached for minutes which commit the branch points to.
     let rendered = on.argocd(&format!("app manifests APP --revision {blue}")).await?;
     ensure!(rendered.iter().all(|manifests| manifests.contains("a: blue")), "{rendered:?}");
+    // This command fails if it finds a difference.
+    on.argocd(&format!("app diff APP --revision {blue}")).await?;
 
     on.argocd(r#"app patch-resource APP --kind ConfigMap --patch {"data":{"a":"red"}}"#).await?;
     coloured("red").await?;

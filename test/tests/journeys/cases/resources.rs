@@ -1,9 +1,10 @@
 //! Resources that need more than a plain apply: health checks, server-side apply, and Applications.
 
+use anyhow::ensure;
 use serde_json::{Value, json};
 
-use super::super::journey::Journey;
-use super::super::place::project;
+use super::super::journey::{Journey, wait};
+use super::super::place::{EDGE, Place, project};
 use super::{CASCADE, automated, config_map, is_gone, is_synced_to, text};
 
 /// A health check that `argocd-cm` has on both sides decides about the Application's health.
@@ -17,7 +18,7 @@ pub(super) async fn customized(on: &Journey<'_>) -> anyhow::Result<()> {
 }
 
 /// A custom resource is created and changed with `ServerSideApply=true`. Argo CD needs its type from the API server's
-/// OpenAPI document to compare it.
+/// OpenAPI document to compare it. `argocd app diff` finds the change in the earlier commit, and none in the deployed one.
 pub(super) async fn applied(on: &Journey<'_>) -> anyhow::Result<()> {
     let custom = |description: &str| {
         let mut custom = project("custom", json!({"description": description}));
@@ -34,7 +35,27 @@ pub(super) async fn applied(on: &Journey<'_>) -> anyhow::Result<()> {
     on.refresh(on.name).await?;
     let is_applied = |it: &Value| text(it, "/status/operationState/syncResult/revision") == second;
     on.until(on.name, "the second commit", |it| is_synced_to(&second)(it) && is_applied(it)).await?;
-    on.same("changed", on.name).await
+    on.same("changed", on.name).await?;
+
+    let diff = format!("app diff {EDGE}/{} --exit-code=false", on.name);
+    on.each(async |place| {
+        // Argo CD's cache may still have the live state from before the sync.
+        let look = async || changed_lines(place, &format!("{diff} --revision={second}")).await;
+        wait("an empty diff", look, |lines| *lines == json!([])).await?;
+        let plain = changed_lines(place, &diff).await?;
+        ensure!(plain == json!([]), "the diff without a revision is {plain}");
+        let earlier = changed_lines(place, &format!("{diff} --revision={first}")).await?;
+        let expected = json!([r#"<   description: "2""#, r#">   description: "1""#]);
+        ensure!(earlier == expected, "the diff with the earlier commit is {earlier}");
+        Ok(())
+    })
+    .await
+}
+
+/// Runs a command `argocd app diff`, and returns the lines that it reports as removed or added.
+async fn changed_lines(place: &Place, command: &str) -> anyhow::Result<Value> {
+    let diff = place.run(command).await?;
+    Ok(diff.lines().filter(|line| line.starts_with(['<', '>'])).collect())
 }
 
 /// An app of apps deploys a child to its own cluster, and is deleted with the child and the child's workload.

@@ -1,6 +1,6 @@
 //! The principal caches resource trees, because Argo CD reads them often and has short timeouts.
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::subscriptions::next;
 use super::*;
