@@ -1,6 +1,7 @@
 //! Synchronisation of Argo CD resources with the control plane.
 
 mod absent;
+mod children;
 mod claims;
 mod copies;
 mod debouncer;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use serde_json::Value;
 use tiphys_core::model::argocd::{self, AGENT_ERROR, Application, annotation, field};
 use tiphys_core::model::event::{Failure, Payload};
 use tiphys_core::model::object::ObjectExt as _;
@@ -13,7 +14,7 @@ use tiphys_sync::protocol::annotations;
 use tiphys_sync::protocol::mirror::Desired;
 use tiphys_sync::protocol::outbox::{Acked, Item, Key};
 use tiphys_sync::protocol::resync::cache::DigestCache;
-use tiphys_sync::protocol::resync::digest::Scope;
+use tiphys_sync::protocol::resync::digest::{self, Digest, Scope};
 use tiphys_sync::reconciler::Reconciler;
 use tiphys_sync::session::pump::{Outgoing, resource_ids};
 use tiphys_sync::session::topic::Renderer;
@@ -23,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 use crate::argocd_settings::ArgoCdSettings;
 use crate::component::{Component, ResourceChange};
 use crate::connection::principal::{Principal, is_published};
+use crate::sync::children::{BrokenChildren, Parents};
 use crate::sync::debouncer::Debouncer;
 use crate::sync::metrics::Metrics;
 
@@ -35,6 +37,7 @@ pub(super) struct Outbound {
     pub(super) digests: DigestCache,
     /// The settings of this cluster's Argo CD, or `None` until they have been read.
     pub(super) settings: watch::Receiver<Option<ArgoCdSettings>>,
+    children: Mutex<BrokenChildren>,
     /// Limits how often each Application is sent. Without it, each update is queued at once.
     debouncer: Option<Mutex<Debouncer>>,
     /// Wakes the task that sends delayed updates when the debouncer has held one back.
@@ -67,13 +70,16 @@ impl Component for Outbound {
         }
     }
 
-    /// Drops a cached digest that the change has made invalid, and queues the change if this cluster owns the resource.
+    /// Drops a cached digest that the change has made invalid, and queues the change if this cluster owns the resource. On a
+    /// managed cluster, it follows the children of copies.
     fn on_resource(&self, &ResourceChange { kind, change, mode, is_listed }: &ResourceChange<'_>) {
         if let Some(last) = change.with_void_versions() {
             self.digests.remove(&last.key(kind));
         }
         if mode == Mode::Autonomous {
             self.original_changed(kind, change, is_listed);
+        } else if kind == Kind::Application {
+            self.child_changed(change, is_listed);
         }
     }
 }
@@ -94,6 +100,7 @@ impl Outbound {
             metrics,
             digests: DigestCache::default(),
             settings,
+            children: Mutex::default(),
             debouncer,
             debouncer_changed: Notify::new(),
         }
@@ -120,6 +127,47 @@ impl Outbound {
             }
             Change::Deleted(last) => self.discard_pending(&last.key(kind)),
         }
+    }
+
+    /// Queues the status of the copy that has deployed an Application, if the problems of that Application have changed. A
+    /// change from the first list (`is_listed`) is not queued, because the resync covers it.
+    fn child_changed(&self, change: &Change, is_listed: bool) {
+        let has_changed = self.children.lock().record(change);
+        if has_changed
+            && !is_listed
+            && let Some(copy) = self.parents().copy_above(change.object())
+        {
+            self.put_debounced(Kind::Application, &copy, false);
+        }
+    }
+
+    fn parents(&self) -> Parents<'_, impl Fn(&ResourceKey) -> Option<Arc<Object>>> {
+        let applications = self.reconciler.stores.applications();
+        Parents {
+            tracking: self.settings().tracking,
+            namespace: self.principal.namespaces().own(),
+            find: move |key: &ResourceKey| applications.get(key),
+        }
+    }
+
+    /// Returns the condition about a copy's children with problems, or `None` if it has none.
+    fn children_condition(&self, copy: &Object) -> Option<Value> {
+        let children = self.children.lock();
+        if children.is_empty() {
+            return None;
+        }
+        children.condition(copy, &self.parents())
+    }
+
+    /// Returns the digest of a copy's status with the condition about its children, as the control plane has it. Without that
+    /// condition, each resync would find a difference.
+    pub(super) fn status_digest(&self, copy: &Object) -> Digest {
+        let Some(condition) = self.children_condition(copy) else {
+            return self.digests.digest_of(Kind::Application, Scope::Status, copy);
+        };
+        let mut reported = copy.clone();
+        argocd::add_condition(&mut reported, condition);
+        digest::digest(Kind::Application, Scope::Status, &reported)
     }
 
     /// Returns true if two states of an original differ in anything that the control plane shows.
@@ -263,8 +311,9 @@ impl Outbound {
     }
 
     /// Returns a resource as the control plane should see it in an event of this `kind`: without kubectl's last-applied
-    /// annotation, and for an argocd-agent principal without its operation. A status gets a condition if the API server keeps
-    /// refusing the desired state. Under destination-based mapping, an Application gets its namespace at the control plane.
+    /// annotation, and for an argocd-agent principal without its operation. A status gets a condition if children have problems,
+    /// and if the API server keeps refusing the desired state. Under destination-based mapping, an Application gets its namespace
+    /// at the control plane.
     fn payload(&self, key: &ResourceKey, object: &Object, kind: &EventKind) -> Object {
         let mut payload = match self.principal.mode() {
             // An argocd-agent principal would write preserved annotations and labels into the original.
@@ -277,6 +326,11 @@ impl Outbound {
         if !self.principal.is_tiphys_principal() {
             // An argocd-agent principal would mistake it for an operation requested there, and request it again.
             payload.set_field(field::OPERATION, None);
+        }
+        if *kind == EventKind::StatusUpdate
+            && let Some(condition) = self.children_condition(object)
+        {
+            argocd::add_condition(&mut payload, condition);
         }
         if *kind == EventKind::StatusUpdate
             && let Some(refusal) = self.reconciler.mirror.lock().refusal(key)

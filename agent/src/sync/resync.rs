@@ -82,7 +82,7 @@ impl Resync {
     fn tree_of_statuses(&self) -> Tree {
         let leaf = |application: &Arc<Object>| {
             let name = self.leaf_name(&application.key(Kind::Application));
-            let digest = self.outbound.digests.digest_of(Kind::Application, Scope::Status, application);
+            let digest = self.outbound.status_digest(application);
             Some(Leaf { name, uid: application.source_uid()?, digest })
         };
         let applications = self.outbound.reconciler.stores.applications().all();

@@ -3,7 +3,6 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tiphys_core::model::AgentName;
-use tiphys_core::model::argocd::{HealthStatus, SyncStatus};
 
 /// Maximum number of `items` in an answer, if the request names no `limit`.
 pub const DEFAULT_LIMIT: usize = 500;
@@ -41,7 +40,7 @@ pub struct ApplicationRow {
     pub health: String,
     /// The commit or chart version that `sync` refers to, one for each source, separated by commas. Empty if unknown.
     pub revision: String,
-    /// Argo CD's message about a failed comparison or sync, or about a degraded resource.
+    /// The message about a failed comparison or sync, about children with problems, or about a degraded resource.
     pub error: Option<String>,
 }
 
@@ -52,16 +51,6 @@ impl ApplicationRow {
         let parts = self.revision.split(',').map(|part| if is_commit(part) { &part[..7] } else { part });
         parts.collect::<Vec<_>>().join(",")
     }
-}
-
-/// Returns true if an Application needs attention: it has an error, is out of sync, or is degraded or missing.
-///
-/// `Unknown` alone is no problem: every new Application has it, and Argo CD adds an error when it cannot find out the status.
-pub fn is_problem(sync: &str, health: &str, has_error: bool) -> bool {
-    has_error
-        || sync == SyncStatus::OutOfSync.as_str()
-        || health == HealthStatus::Degraded.as_str()
-        || health == HealthStatus::Missing.as_str()
 }
 
 /// A summary of the Applications of one ApplicationSet. Applications without an ApplicationSet are grouped by their name.

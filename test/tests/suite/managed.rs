@@ -92,6 +92,39 @@ async fn preserved_annotation_outlasts_restart_and_update() {
     assert!(!originals.get("shop").await.unwrap().annotations().contains_key(OWNER));
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn broken_child_is_shown_on_its_parent_until_it_heals() {
+    let fleet = Fleet::embedded(&["agent"]).await;
+    let originals = fleet.at_control(Kind::Application, "agent");
+    let on_cluster = fleet.at_cluster(Kind::Application, "agent");
+    let health = |health: &str| json!({"status": {"health": {"status": health}}});
+    fleet.create("agent", "root").await;
+    Fleet::until_is(&on_cluster, "root", "the copy", |_| true).await;
+    merge(&on_cluster, "root", health("Healthy")).await;
+    let mut child = application("web", "main");
+    let id = "root:argoproj.io/Application:argocd/web";
+    child.annotations_mut().insert("argocd.argoproj.io/tracking-id".to_owned(), id.to_owned());
+    on_cluster.create(&PostParams::default(), &child).await.unwrap();
+
+    merge(&on_cluster, "web", health("Degraded")).await;
+    let message = "child Applications with problems: web (Degraded)";
+    let conditions = json!([{"type": "ChildApplicationWarning", "message": message}]);
+    Fleet::until_is(&originals, "root", "the condition", |root| {
+        root.data["status"]["conditions"] == conditions
+    })
+    .await;
+
+    // A comparison that began before the condition was written may still repair it.
+    fleet.until_counted_twice("agent", "tiphys_agent_resync_rounds_total").await;
+    let repairs = || fleet.agent_figure("agent", "tiphys_agent_resync_repaired_total");
+    let before = repairs();
+    fleet.until_counted_twice("agent", "tiphys_agent_resync_rounds_total").await;
+    assert_eq!(repairs(), before, "the status is sent again and again");
+
+    merge(&on_cluster, "web", health("Healthy")).await;
+    Fleet::until_is(&originals, "root", "its end", |root| root.data["status"]["conditions"].is_null()).await;
+}
+
 /// Waits for refusals, then for further comparisons, which must find nothing to repeat.
 async fn until_refused(fleet: &Fleet, number: u64) {
     let refused = || fleet.figure("argocd_principal_event_writer_events_discarded_total");

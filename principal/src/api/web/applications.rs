@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::Serialize;
-use tiphys_admin::applications::is_problem;
-use tiphys_core::model::argocd::{self, HealthStatus, SyncStatus, project_of};
+use tiphys_core::model::argocd::{self, CHILD_WARNING, HealthStatus, SyncStatus, project_of};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Object};
 
@@ -21,7 +20,7 @@ pub(super) struct ApplicationCounts {
     synced: usize,
     out_of_sync: usize,
     degraded: usize,
-    /// The number of Applications that are Degraded, Missing or OutOfSync, or have an error.
+    /// The number of Applications that are Degraded, Missing or OutOfSync, or have an error or a broken child.
     problems: usize,
 }
 
@@ -36,7 +35,7 @@ pub(super) struct Application {
     health: String,
     /// The revision of each of the Application's sources, separated by commas.
     revision: String,
-    /// Argo CD's message about a failed comparison or sync, or about a degraded resource.
+    /// The message about a failed comparison or sync, about children with problems, or about a degraded resource.
     error: Option<String>,
 }
 
@@ -83,18 +82,19 @@ pub(super) fn revisions(application: &Object) -> Vec<&str> {
     argocd::Application::of(application).compared_revisions().iter().collect()
 }
 
-/// Returns true if an Application is degraded, missing or out of sync, or has an error.
+/// Returns true if an Application is degraded, missing or out of sync, or has an error or a child with problems.
 pub(super) fn has_problem(application: &Object) -> bool {
-    let sync = sync_status(application);
-    let health = health_status(application);
-    is_problem(sync.as_str(), health.as_str(), error(application).is_some())
+    !argocd::Application::of(application).problems().is_empty()
 }
 
-/// Returns the error of an Application, or else the reason why it is degraded. This can parse a large part of the status, so
-/// it is too slow to call for all Applications.
+/// Returns the error of an Application, or else its children with problems, or else the reason why it is degraded. This can
+/// parse a large part of the status, so it is too slow to call for all Applications.
 pub(super) fn message(application: &Object) -> Option<String> {
     if let Some(error) = error(application) {
         return Some(error);
+    }
+    if let Some(children) = argocd::Application::of(application).condition(CHILD_WARNING) {
+        return Some(shorten(children.message()));
     }
     if health_status(application) != HealthStatus::Degraded {
         return None;
@@ -218,6 +218,14 @@ mod tests {
             let status = json!({ "health": { "status": health }, "resources": resources });
             assert_eq!(message(&application("a", status)).as_deref(), expected);
         }
+    }
+
+    #[test]
+    fn healthy_parent_of_broken_child_has_a_problem() {
+        let conditions = json!([{ "type": CHILD_WARNING, "message": "web (Degraded)" }]);
+        let parent = application("a", json!({ "health": { "status": "Healthy" }, "conditions": conditions }));
+        assert!(has_problem(&parent));
+        assert_eq!(message(&parent).as_deref(), Some("web (Degraded)"));
     }
 
     #[test]

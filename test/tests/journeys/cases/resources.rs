@@ -4,8 +4,9 @@ use anyhow::ensure;
 use serde_json::{Value, json};
 
 use super::super::journey::{Journey, wait};
-use super::super::place::{EDGE, Place, project};
-use super::{CASCADE, automated, config_map, is_gone, is_synced_to, text};
+use super::super::place::{ALONE, EDGE, Place, project};
+use super::super::view;
+use super::{CASCADE, automated, config_map, has_condition, is_gone, is_synced_to, text};
 
 /// A health check that `argocd-cm` has on both sides decides about the Application's health.
 pub(super) async fn customized(on: &Journey<'_>) -> anyhow::Result<()> {
@@ -58,19 +59,33 @@ async fn changed_lines(place: &Place, command: &str) -> anyhow::Result<Value> {
     Ok(diff.lines().filter(|line| line.starts_with(['<', '>'])).collect())
 }
 
-/// An app of apps deploys a child to its own cluster, and is deleted with the child and the child's workload.
+/// An app of apps deploys a child to its own cluster, shows that the child is degraded, and is deleted with the child and the
+/// child's workload.
 pub(super) async fn nested(on: &Journey<'_>) -> anyhow::Result<()> {
     let mut child = on.application("nested-child", automated());
     child["metadata"] = json!({"name": "nested-child", "namespace": "argocd", "finalizers": [CASCADE]});
     child["spec"]["source"]["path"] = json!("child");
     child["spec"]["destination"] = json!({"server": "https://kubernetes.default.svc", "namespace": on.name});
-    on.git.commit_to("child", &[config_map("one", "1")]).await?;
+    let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "two"}});
+    on.git.commit_to("child", &[config_map("one", "1"), secret]).await?;
     let first = on.git.commit(&[child]).await?;
     on.create(on.application(on.name, automated())).await?;
     on.until(on.name, "the first commit", is_synced_to(&first)).await?;
     on.until_on_cluster("nested-child", "the child's sync", |found| is_synced_to(&first)(&found[0])).await?;
     on.until_deployed("ConfigMap", json!({"one": {"a": "1"}})).await?;
     on.same("deployed", on.name).await?;
+
+    on.change_workload("Secret", "two", json!({"metadata": {"labels": {"health": "Degraded"}}})).await?;
+    on.each(async |place| {
+        // Argo CD alone lists the child itself.
+        if place.name == ALONE {
+            return Ok(());
+        }
+        let look = async || view::application(place, on.name).await;
+        wait("the degraded child", look, has_condition("ChildApplicationWarning")).await.map(drop)
+    })
+    .await?;
+
     on.ask("DELETE", on.name, "?cascade=true", Value::Null).await?;
     on.until(on.name, "the deletion", is_gone).await?;
     on.until_on_cluster("nested-child", "the child's deletion", |found| *found == json!([])).await?;

@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 
+use super::CHILD_WARNING;
 use super::field::{CONDITIONS, HEALTH, OPERATION, OPERATION_STATE, SYNC};
 use super::operation::Operation;
 use super::source::Revisions;
@@ -63,6 +64,31 @@ impl<'a> Application<'a> {
     /// Returns the first condition of this type.
     pub fn condition(self, kind: &str) -> Option<Condition<'a>> {
         self.conditions().find(|condition| condition.kind() == kind)
+    }
+
+    /// Returns a word for each reason why the Application needs attention: it is out of sync, degraded or missing, has an error
+    /// or a child with problems, or its last sync has failed.
+    ///
+    /// `Unknown` alone is no problem: every new Application has it, and Argo CD adds an error when it cannot find out the status.
+    pub fn problems(self) -> Vec<String> {
+        let mut problems = Vec::new();
+        if let Some(sync @ SyncStatus::OutOfSync) = self.sync_status() {
+            problems.push(sync.to_string());
+        }
+        if let Some(health @ (HealthStatus::Degraded | HealthStatus::Missing)) = self.health_status() {
+            problems.push(health.to_string());
+        }
+        let is_problem =
+            |condition: &Condition<'_>| condition.is_error() || condition.kind() == CHILD_WARNING;
+        if let Some(condition) = self.conditions().find(is_problem) {
+            problems.push(condition.kind().to_owned());
+        }
+        if self.operation_phase().is_some_and(|phase| phase.has_failed())
+            && !self.operation_message().is_empty()
+        {
+            problems.push("failed sync".to_owned());
+        }
+        problems
     }
 
     /// Returns the operation that Argo CD has started last, which may have ended.

@@ -37,6 +37,25 @@ fn sources_prefer_a_list_with_entries() {
 }
 
 #[test]
+fn problems_are_named_and_unknown_is_none() {
+    let cases: [(Value, &[&str]); 6] = [
+        (json!({"sync": {"status": "Unknown"}, "health": {"status": "Unknown"}}), &[]),
+        (
+            json!({"sync": {"status": "OutOfSync"}, "health": {"status": "Missing"}}),
+            &["OutOfSync", "Missing"],
+        ),
+        (json!({"conditions": [{"type": "OrphanedResourceWarning"}]}), &[]),
+        (json!({"conditions": [{"type": "ComparisonError"}]}), &["ComparisonError"]),
+        (json!({"conditions": [{"type": CHILD_WARNING}]}), &[CHILD_WARNING]),
+        (json!({"operationState": {"phase": "Failed", "message": "a hook failed"}}), &["failed sync"]),
+    ];
+    for (status, expected) in cases {
+        let application = object(json!({"metadata": {"name": "a"}, "status": status}));
+        assert_eq!(Application::of(&application).problems(), expected, "{status}");
+    }
+}
+
+#[test]
 fn unknown_word_is_kept_as_it_is() {
     for word in ["Healthy", "Hibernating", "healthy", ""] {
         let health: HealthStatus = serde_json::from_value(json!(word)).unwrap();

@@ -1,0 +1,184 @@
+//! Shows the problems of an app of apps' children in the status of their parent. This module does no I/O.
+//!
+//! The children exist only on a managed cluster, and Argo CD keeps their parent `Synced` and `Healthy` whatever becomes of them.
+//! So the agent adds a condition to the status that it reports. That has no time and none of the children's messages, which can
+//! differ at each comparison: it changes only when the state of a child does.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+use tiphys_core::model::argocd::{Application, CHILD_WARNING};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Object, ResourceKey};
+use tiphys_kube::informer::Change;
+use tiphys_sync::protocol::tracking::Tracking;
+
+/// How many generations are searched for a copy. The limit ends the search among Applications that deploy each other.
+const MAX_GENERATIONS: usize = 8;
+/// How many children a condition names. The others are only counted.
+const MAX_NAMED: usize = 5;
+
+/// Finds the parents of this cluster's Applications, by the marks with which Argo CD tracks the resources that it deploys.
+pub(super) struct Parents<'a, F> {
+    pub(super) tracking: Tracking,
+    /// The namespace of Argo CD, which a tracking mark leaves out.
+    pub(super) namespace: &'a str,
+    /// Looks up an Application on this cluster.
+    pub(super) find: F,
+}
+
+impl<F: Fn(&ResourceKey) -> Option<Arc<Object>>> Parents<'_, F> {
+    /// Returns the copy that has deployed an Application, directly or through others. Returns `None` if there is none, and for
+    /// an Application that is a copy itself, because the control plane shows that one.
+    pub(super) fn copy_above(&self, child: &Object) -> Option<Arc<Object>> {
+        if child.source_uid().is_some() {
+            return None;
+        }
+        let ancestors = std::iter::successors(self.parent_of(child), |parent| self.parent_of(parent));
+        ancestors.take(MAX_GENERATIONS).find(|ancestor| ancestor.source_uid().is_some())
+    }
+
+    fn parent_of(&self, child: &Object) -> Option<Arc<Object>> {
+        let name = self.tracking.application(&child.metadata)?;
+        let (namespace, name) = name.split_once('_').unwrap_or((self.namespace, name));
+        (self.find)(&ResourceKey::new(Kind::Application, namespace, name))
+    }
+}
+
+/// The problems of the Applications on this cluster that are no copies. Those without problems have no entry.
+#[derive(Debug, Default)]
+pub(super) struct BrokenChildren {
+    problems: BTreeMap<ResourceKey, Vec<String>>,
+}
+
+impl BrokenChildren {
+    pub(super) fn is_empty(&self) -> bool {
+        self.problems.is_empty()
+    }
+
+    /// Records the change of an Application. Returns true if its problems differ from the recorded ones.
+    pub(super) fn record(&mut self, change: &Change) -> bool {
+        let key = change.object().key(Kind::Application);
+        let problems = match change {
+            Change::Applied { new, .. } if new.source_uid().is_none() => Application::of(new).problems(),
+            Change::Applied { .. } | Change::Deleted(_) => Vec::new(),
+        };
+        if problems.is_empty() {
+            return self.problems.remove(&key).is_some();
+        }
+        let former = self.problems.insert(key, problems.clone());
+        former != Some(problems)
+    }
+
+    /// Returns the condition that names the broken Applications below a copy, or `None` if there are none.
+    pub(super) fn condition(
+        &self,
+        copy: &Object,
+        parents: &Parents<'_, impl Fn(&ResourceKey) -> Option<Arc<Object>>>,
+    ) -> Option<Value> {
+        let mut children = Vec::new();
+        for (key, problems) in &self.problems {
+            let above = (parents.find)(key).and_then(|child| parents.copy_above(&child));
+            if above.is_some_and(|above| above.uid() == copy.uid()) {
+                children.push(format!("{} ({})", key.name, problems.join(", ")));
+            }
+        }
+        if children.is_empty() {
+            return None;
+        }
+
+        if children.len() > MAX_NAMED {
+            let more = children.len() - MAX_NAMED;
+            children.truncate(MAX_NAMED);
+            children.push(format!("and {more} more"));
+        }
+        let message = format!("child Applications with problems: {}", children.join(", "));
+        Some(json!({"type": CHILD_WARNING, "message": message}))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tiphys_core::model::argocd::annotation::{SOURCE_UID, TRACKING_ID};
+
+    use super::*;
+
+    fn application(name: &str, annotations: Value, status: Value) -> Arc<Object> {
+        let metadata = json!({"namespace": "argocd", "name": name, "uid": name, "annotations": annotations});
+        Arc::new(serde_json::from_value(json!({"metadata": metadata, "status": status})).unwrap())
+    }
+
+    fn copy(name: &str) -> Arc<Object> {
+        application(name, json!({SOURCE_UID: "original"}), json!({"health": {"status": "Degraded"}}))
+    }
+
+    fn child(name: &str, parent: &str, health: &str) -> Arc<Object> {
+        let id = format!("{parent}:argoproj.io/Application:argocd/{name}");
+        application(name, json!({TRACKING_ID: id}), json!({"health": {"status": health}}))
+    }
+
+    fn applied(new: &Arc<Object>) -> Change {
+        Change::Applied { old: None, new: Arc::clone(new) }
+    }
+
+    /// Returns the children in the condition of the copy `root`, on a cluster that also has the `others`.
+    fn reported(mut others: Vec<Arc<Object>>) -> Option<String> {
+        let root = copy("root");
+        others.push(Arc::clone(&root));
+        let mut broken = BrokenChildren::default();
+        for application in &others {
+            broken.record(&applied(application));
+        }
+        let find = |key: &ResourceKey| others.iter().find(|it| it.key(Kind::Application) == *key).cloned();
+        let parents = Parents { tracking: Tracking::Annotation, namespace: "argocd", find };
+        let condition = broken.condition(&root, &parents)?;
+        Some(condition["message"].as_str()?.split_once(": ")?.1.to_owned())
+    }
+
+    #[test]
+    fn condition_names_broken_descendants_of_the_copy() {
+        let broken = |name: &str, parent: &str| child(name, parent, "Degraded");
+        for (others, expected) in [
+            (vec![], None),
+            (vec![child("web", "root", "Progressing")], None),
+            (
+                vec![broken("web", "root"), child("db", "root", "Missing")],
+                Some("db (Missing), web (Degraded)"),
+            ),
+            (vec![broken("web", "argocd_root")], Some("web (Degraded)")),
+            (vec![broken("web", "team_root")], None),
+            (vec![child("apps", "root", "Healthy"), broken("web", "apps")], Some("web (Degraded)")),
+            (vec![copy("other"), broken("web", "other")], None),
+            (vec![broken("one", "two"), broken("two", "one")], None),
+        ] {
+            assert_eq!(reported(others.clone()).as_deref(), expected, "{others:?}");
+        }
+    }
+
+    #[test]
+    fn condition_with_many_children_counts_the_rest() {
+        let children = (1..=7).map(|number| child(&format!("c{number}"), "root", "Missing")).collect();
+        assert!(reported(children).unwrap().ends_with("c5 (Missing), and 2 more"));
+    }
+
+    #[test]
+    fn record_reports_only_changes_of_problems() {
+        let failing = |message: &str| {
+            let conditions = json!([{"type": "ComparisonError", "message": message}]);
+            application("web", json!({}), json!({"conditions": conditions}))
+        };
+        let mut broken = BrokenChildren::default();
+        for (change, is_news) in [
+            (applied(&copy("root")), false),
+            (applied(&child("web", "root", "Healthy")), false),
+            (applied(&failing("port 40001 is refused")), true),
+            (applied(&failing("port 40002 is refused")), false),
+            (applied(&child("web", "root", "Degraded")), true),
+            (Change::Deleted(child("web", "root", "Degraded")), true),
+        ] {
+            assert_eq!(broken.record(&change), is_news, "{change:?}");
+        }
+        assert!(broken.is_empty());
+    }
+}
