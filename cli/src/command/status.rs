@@ -124,6 +124,9 @@ fn say_problems(fleet: &Fleet) {
         if let Some(reason) = &row.refusal {
             output::say(&format!("{} is refused: {reason}", row.agent));
         }
+        if let Some(warning) = &row.warning {
+            output::say(&format!("warning: {warning}"));
+        }
     }
     let held = fleet.held_deletions() as usize;
     if held > 0 {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Api, PatchParams, PostParams};
+use tiphys_admin::agent_state::AgentState;
 use tiphys_admin::join_secret::StoredToken;
 use tiphys_admin::{agent_registry, join_secret};
 use tiphys_core::model::AgentName;
@@ -14,6 +15,7 @@ use tiphys_core::security::pki::Ca;
 use tiphys_kube::client::{is_conflict, is_forbidden, is_not_found};
 use tiphys_kube::credentials::{first_filled, pem_bundle};
 
+use super::agent_states::agents_if_known;
 use super::site::Site;
 use super::write;
 use crate::failure::{OrFail as _, Remedy as _};
@@ -52,6 +54,18 @@ pub(crate) async fn warn_if_in_use(site: &Site, agent: &AgentName) {
         Err(error) => {
             output::say(&format!("warning: cannot check whether a cluster uses the name {agent}: {error}"));
         }
+    }
+}
+
+/// Warns if the agent is connected, because a cluster that joins with `--replace` would then displace a running one. It also
+/// says if the principals cannot be asked.
+pub(crate) async fn warn_if_connected(site: &Site, agent: &AgentName) {
+    let Some(rows) = agents_if_known(site).await else { return };
+    if rows.iter().any(|row| row.name == agent.as_str() && row.state != AgentState::Away) {
+        output::say(&format!(
+            "warning: {agent} is connected now. If another cluster joins with this token, it gets the Applications of {agent}, \
+             and the connected one is refused. If that is not intended, revoke the token with `tiphys agent token delete`"
+        ));
     }
 }
 

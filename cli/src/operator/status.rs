@@ -170,6 +170,9 @@ pub(crate) struct Row {
     lag_seconds: Option<f64>,
     /// The number of copies on the agent's cluster whose deletion is held until it is confirmed or its cause is fixed.
     held_deletions: Option<u64>,
+    /// The agent's newest recent error that needs a person, with the remedy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) warning: Option<String>,
     events_sent: Option<u64>,
     events_received: Option<u64>,
     proxy_requests: Option<u64>,
@@ -311,7 +314,7 @@ impl Row {
     }
 
     /// Combines the rows that two principals have for one agent. The result is the row with the higher [`Authority`], except for
-    /// the numbers that do not belong to a session.
+    /// the numbers and the warning, which do not belong to a session.
     fn merge(self, other: Self) -> Self {
         // Any principal can get a request for the agent's cluster, and only that one counts it.
         let proxy_requests = match (self.proxy_requests, other.proxy_requests) {
@@ -320,8 +323,9 @@ impl Row {
         };
         // All principals that have not seen the agent since their start count the same stored deletions.
         let held_deletions = self.held_deletions.max(other.held_deletions);
+        let warning = self.warning.clone().max(other.warning.clone());
         let best = if other.authority() > self.authority() { other } else { self };
-        Self { held_deletions, proxy_requests, ..best }
+        Self { held_deletions, warning, proxy_requests, ..best }
     }
 
     fn authority(&self) -> Authority {

@@ -54,6 +54,11 @@ impl AgentEventRecorder {
         self.record_about_agent(agent, Event::warning("AgentRefused", "Connect", &note));
     }
 
+    /// Records that another cluster has taken the agent's name from a connected one. `note` has the way back.
+    pub(crate) fn cluster_displaced(&self, agent: &AgentName, note: &str) {
+        self.record_about_agent(agent, Event::warning("ClusterDisplaced", "Connect", note));
+    }
+
     /// Records that the principal has refused a message which the agent sent on its event stream.
     pub(crate) fn event_refused(&self, agent: &AgentName, why: &str) {
         let note = format!("an event from agent {agent} was refused: {why}");

@@ -1,4 +1,4 @@
-//! Recent errors, for the web page.
+//! Recent errors, for the web page and, if they need a person, for `tiphys status`.
 
 use std::collections::VecDeque;
 
@@ -22,6 +22,16 @@ pub(crate) struct RecentError {
     /// The agent that the error is about. It is null if no agent was authenticated.
     pub(crate) agent: Option<AgentName>,
     pub(crate) what: String,
+    /// True if a person has to act, although the agent's state may look fine. `tiphys status` shows only such errors.
+    pub(crate) needs_action: bool,
+}
+
+impl RecentError {
+    /// Returns an error that has occurred once, just now.
+    pub(crate) fn new(agent: Option<&AgentName>, what: &str) -> Self {
+        let what = what.chars().map(|c| if c.is_control() { ' ' } else { c }).take(MAX_TEXT_LENGTH).collect();
+        Self { last: clock::now(), times: 1, agent: agent.cloned(), what, needs_action: false }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -33,20 +43,24 @@ impl RecentErrors {
     /// Adds an error. If the same agent already has an error with this text, that one is counted again and becomes the
     /// newest.
     pub(crate) fn record(&self, agent: Option<&AgentName>, what: &str) {
-        let what: String =
-            what.chars().map(|c| if c.is_control() { ' ' } else { c }).take(MAX_TEXT_LENGTH).collect();
+        self.add(RecentError::new(agent, what));
+    }
+
+    /// Like [`Self::record`], for an error that [needs a person](RecentError::needs_action).
+    pub(crate) fn record_for_action(&self, agent: &AgentName, what: &str) {
+        self.add(RecentError { needs_action: true, ..RecentError::new(Some(agent), what) });
+    }
+
+    fn add(&self, mut error: RecentError) {
         let mut kept = self.errors.lock();
-        let same = kept.iter().position(|known| known.agent.as_ref() == agent && known.what == what);
-        let times = same.and_then(|index| kept.remove(index)).map_or(0, |known| known.times);
+        let same = kept.iter().position(|known| known.agent == error.agent && known.what == error.what);
+        if let Some(known) = same.and_then(|index| kept.remove(index)) {
+            error.times = known.times.saturating_add(1);
+        }
         if kept.len() >= MAX_ERRORS {
             kept.pop_front();
         }
-        kept.push_back(RecentError {
-            last: clock::now(),
-            times: times.saturating_add(1),
-            agent: agent.cloned(),
-            what,
-        });
+        kept.push_back(error);
     }
 
     /// Returns the errors, the newest first.

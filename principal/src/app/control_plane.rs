@@ -186,6 +186,18 @@ impl ControlPlane {
         self.agents.must_move(agent) || self.agents.is_refused_once(agent)
     }
 
+    /// Checks that the cluster in an agent's `claims` may use the agent's name, without opening a session.
+    ///
+    /// # Errors
+    /// [`Mismatch`] if the name belongs to another cluster.
+    pub(crate) fn check_cluster(
+        &self,
+        subject: &Subject,
+        claims: Option<&ClusterClaims>,
+    ) -> Result<(), Mismatch> {
+        self.admission.check_cluster(subject, claims)
+    }
+
     /// Returns the agents that are connected here, each with its mode and the number of its session.
     pub fn sessions(&self) -> Vec<(AgentName, Mode, u64)> {
         let reports = self.agents.sessions(agent_pauses::report).into_values();

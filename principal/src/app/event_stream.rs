@@ -112,9 +112,14 @@ impl EventStream for EventStreamService {
         let agents = Arc::clone(&self.control_plane.agents);
         if claims.as_ref().is_some_and(|claims| claims.is_replaced)
             && let Some(instance) = &instance
-            && agents.must_wait(&subject.agent, instance, clock::now())
         {
-            return Err(replaced());
+            // A process whose cluster has lost the agent's name is no replica that waits for its turn.
+            self.control_plane
+                .check_cluster(&subject, claims.as_ref())
+                .map_err(|mismatch| refuse(Code::FailedPrecondition, mismatch.to_string()))?;
+            if agents.must_wait(&subject.agent, instance, clock::now()) {
+                return Err(replaced());
+            }
         }
         // An agent that claims a version has reused its token and skipped the login, so the login's work is done here.
         if let Some(version) = claims.as_ref().and_then(|claims| claims.version.as_deref()) {

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use tiphys_admin::agent_registry::RefusalReason;
+use tiphys_admin::agent_registry::{Entry, RefusalReason};
 use tiphys_admin::held_deletion::Reason;
 use tiphys_core::model::argocd::SETTINGS;
 use tiphys_core::model::cluster_claims::ClusterClaims;
@@ -110,6 +110,28 @@ impl Mismatch {
     }
 }
 
+/// Refuses a cluster that may not use the agent's name, whose `entry` in the registry names another one.
+fn other_cluster(agent: &AgentName, entry: &Entry, claims: Option<&ClusterClaims>) -> Option<Mismatch> {
+    let cluster = claims?.cluster.clone()?;
+    if entry.admits(&cluster, clock::now()) {
+        return None;
+    }
+    let known = entry.cluster.clone()?;
+    if entry.replaced.as_ref() == Some(&cluster) {
+        return Some(Mismatch::ReplacedCluster { agent: agent.clone(), cluster });
+    }
+    Some(Mismatch::AnotherCluster { agent: agent.clone(), cluster, known })
+}
+
+/// Returns the message for operators about the cluster with the UID `former`, which has lost the agent's name and still runs.
+fn displaced(agent: &AgentName, former: &str) -> String {
+    format!(
+        "another cluster has taken the name {agent} from one whose agent still runs (the UID of its namespace kube-system is \
+         {former}): that one is refused, and keeps its workloads. If this is intended, uninstall its agent. To go back, stop the \
+         agent of the new cluster, wait until `tiphys status` shows {agent} as refused, and run `tiphys agent approve {agent}`"
+    )
+}
+
 /// Decides whether an agent that is authenticated already may begin a session. It refuses one whose mode, options or cluster do
 /// not fit this control plane, before either side can overwrite or delete the other's resources.
 #[derive(Debug)]
@@ -125,35 +147,75 @@ impl Admission {
     /// Checks an authenticated agent against the `claims` that it makes about its cluster. argocd-agent and older releases make
     /// none: they are refused only if they are managed, and the control plane has copies from their time in autonomous mode.
     ///
+    /// If the agent's cluster takes the name from one that is still connected, that is reported.
+    ///
     /// # Errors
     /// If the agent does not fit this control plane. The refusal is logged, recorded as an Event and stored in the registry.
     /// Copies that have caused it may be put on the list of held deletions.
     pub(crate) fn admit(&self, subject: &Subject, claims: Option<&ClusterClaims>) -> Result<(), Mismatch> {
         let Subject { agent, mode, .. } = subject;
-        let Some(mismatch) = self.mismatch(agent, *mode, claims) else { return Ok(()) };
+        if let Some(mismatch) = self.mismatch(agent, *mode, claims) {
+            self.report_refusal(subject, &mismatch);
+            self.list_mismatch(agent, &mismatch, claims);
+            return Err(mismatch);
+        }
+        self.report_displacement(agent, claims);
+        Ok(())
+    }
+
+    /// Makes the first check of [`Self::admit`] alone: whether the agent's cluster may use its name.
+    ///
+    /// # Errors
+    /// If the name belongs to another cluster. The refusal is reported like any other.
+    pub(crate) fn check_cluster(
+        &self,
+        subject: &Subject,
+        claims: Option<&ClusterClaims>,
+    ) -> Result<(), Mismatch> {
+        let entry = self.registry.entry(&subject.agent);
+        let Some(mismatch) = other_cluster(&subject.agent, &entry, claims) else { return Ok(()) };
+        self.report_refusal(subject, &mismatch);
+        Err(mismatch)
+    }
+
+    fn report_refusal(&self, subject: &Subject, mismatch: &Mismatch) {
+        let Subject { agent, mode, .. } = subject;
         let why = mismatch.to_string();
         let agents = self.inventory.agents();
         tracing::warn!(%agent, %mode, reason = why, "agent refused");
-        agents.recent_errors.record(Some(agent), &why);
+        if let Mismatch::ReplacedCluster { cluster, .. } = mismatch {
+            // The agent's state is that of the new cluster, and so shows nothing of this refusal.
+            agents.recent_errors.record_for_action(agent, &displaced(agent, cluster));
+        } else {
+            agents.recent_errors.record(Some(agent), &why);
+        }
         agents.event_recorder.login_refused(agent, &why);
         let (reason, other) = mismatch.as_refusal();
         self.registry.refuse(agent, reason, other.cloned());
-        self.list_mismatch(agent, &mismatch, claims);
-        Err(mismatch)
+    }
+
+    /// Reports an admitted cluster that takes the agent's name from a connected one. A cluster that was really rebuilt has no
+    /// connection any more, so this is often a mistake, such as a pipeline with `--replace` and the wrong name.
+    fn report_displacement(&self, agent: &AgentName, claims: Option<&ClusterClaims>) {
+        let agents = self.inventory.agents();
+        if let Some(new) = claims.and_then(|claims| claims.cluster.as_ref())
+            && let Some(former) = self.registry.cluster(agent)
+            && former != *new
+            && agents.get_connected(agent).is_some()
+        {
+            let note = displaced(agent, &former);
+            tracing::warn!(%agent, cluster = new.as_str(), "{note}");
+            agents.recent_errors.record_for_action(agent, &note);
+            agents.event_recorder.cluster_displaced(agent, &note);
+        }
     }
 
     /// Returns why an agent does not fit this control plane, or `None` if it does. `claims` is `None` for argocd-agent and
     /// for older releases.
     fn mismatch(&self, agent: &AgentName, mode: Mode, claims: Option<&ClusterClaims>) -> Option<Mismatch> {
         let entry = self.registry.entry(agent);
-        if let Some(cluster) = claims.and_then(|claims| claims.cluster.clone())
-            && !entry.admits(&cluster, clock::now())
-            && let Some(known) = entry.cluster
-        {
-            if entry.replaced.as_ref() == Some(&cluster) {
-                return Some(Mismatch::ReplacedCluster { agent: agent.clone(), cluster });
-            }
-            return Some(Mismatch::AnotherCluster { agent: agent.clone(), cluster, known });
+        if let Some(mismatch) = other_cluster(agent, &entry, claims) {
+            return Some(mismatch);
         }
         match mode {
             Mode::Managed => self.mismatch_of_managed(agent, claims, &entry.approved),

@@ -122,7 +122,7 @@ impl RefusalReason {
         match self {
             Self::OtherCluster => format!("another cluster had this name: if the new one replaces it, run {approve}"),
             Self::ReplacedCluster => {
-                "only the cluster that was replaced connects: stop its agent, and look at that of the new one".to_owned()
+                format!("only the cluster that was replaced connects: look at the agent of the new one, or to go back, run {approve}")
             }
             Self::OtherControlPlane => {
                 format!("its cluster has copies of another control plane: if it has moved here, run {approve}")

@@ -6,13 +6,16 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use serde_json::json;
-use tiphys_admin::agent_registry::{self, LEGACY_CLUSTERS};
+use tiphys_admin::agent_registry::{self, Entry, LEGACY_CLUSTERS};
 use tiphys_agent::pause::PauseSettings;
 use tiphys_core::model::Kind;
+use tiphys_core::process::clock;
+use tiphys_principal::Access;
 use tiphys_sync::pause::{Command, STORED_PAUSES};
 
-use super::fleet::{Cluster, Fleet, delete, merge, revision};
+use super::fleet::{Cluster, DAY, Fleet, delete, merge, revision};
 use super::fleet_control;
+use super::web::ask;
 
 const AGENT: &str = "edge";
 /// An agent with the certificate of [`AGENT`].
@@ -67,6 +70,37 @@ async fn other_cluster_with_known_name_needs_confirmation() {
     Fleet::until_is(&copies, "kept", "the copy on the new cluster", |_| true).await;
     fleet.start_agent(AGENT);
     assert!(fleet.refusal(AGENT).await.is_some(), "the former cluster is still accepted");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn displaced_cluster_is_reported_refused_and_can_return() {
+    let mut fleet = with_twin(Cluster::embedded(), Cluster::embedded()).await;
+    until_known(&fleet, AGENT).await;
+    let maps: Api<ConfigMap> = Api::namespaced(fleet.control.client(), fleet.namespace());
+    // This is the effect of `tiphys agent add --replace`.
+    let replace = |entry: &mut Entry| entry.replace_until = Some(clock::now() + DAY);
+    agent_registry::update(&maps, &AGENT.parse().unwrap(), replace).await.unwrap();
+    fleet.kill_principal();
+    fleet.viewers = Some(Access::everybody());
+    fleet.start_principal().await;
+    let is_connected =
+        |fleet: &Fleet| fleet.principal().agents().iter().any(|it| it.connected_since.is_some());
+    Fleet::until("the first cluster", async || is_connected(&fleet).then_some(())).await;
+
+    fleet.start_agent(TWIN);
+    let refusal = Fleet::until("the refusal of the first cluster", async || {
+        fleet.reasons(AGENT).into_iter().find(|reason| reason.contains("has replaced this one"))
+    })
+    .await;
+    let errors = ask(&fleet, "GET", "/api/fleet", "").await.json()["problems"].take();
+    let reported = errors.as_array().unwrap().iter().find(|error| error["needs_action"] == true).unwrap();
+    assert!(reported["what"].as_str().unwrap().contains("tiphys agent approve edge"), "{reported}");
+    assert!(reported["times"].as_u64() >= Some(2), "the displacement or the refusal is missing: {reported}");
+
+    fleet.kill_agent(TWIN);
+    follow_remedy(&fleet, AGENT, &refusal).await;
+    fleet.create(AGENT, "back").await;
+    Fleet::until_is(&fleet.at_cluster(Kind::Application, AGENT), "back", "the copy", |_| true).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -15,7 +15,9 @@ use tiphys_core::security::join_token::{self, JoinToken};
 use tiphys_kube::cluster_secret;
 
 use crate::failure::{Failure, OrFail as _};
-use crate::operator::join_token::{allow_replacement, forbid_replacement, issue, warn_if_in_use};
+use crate::operator::join_token::{
+    allow_replacement, forbid_replacement, issue, warn_if_connected, warn_if_in_use,
+};
 use crate::operator::principal_address::{Address, principal_address};
 use crate::operator::standby::check_role;
 use crate::operator::{DryRun, Site, Targets, machine, names, write};
@@ -169,13 +171,16 @@ pub(super) struct Terms<'a> {
 impl Terms<'_> {
     /// Stores a new token at the control plane, and returns it with the time at which it expires. A dry run stores nothing.
     ///
-    /// With `replace`, it also records in the registry that another cluster may take the agent's name. Without, it warns if the
-    /// name is in use.
+    /// With `replace`, it also records in the registry that another cluster may take the agent's name, and warns if the
+    /// present one is connected. Without, it warns if the name is in use.
     pub(super) async fn issue(&self, site: &Site) -> Result<(JoinToken, Timestamp), Failure> {
         let (token, expires) = issue(site, self.agent, self.ca_secret_name, self.ttl, self.dry_run).await?;
         if !self.replace {
             warn_if_in_use(site, self.agent).await;
-        } else if !self.dry_run {
+            return Ok((token, expires));
+        }
+        warn_if_connected(site, self.agent).await;
+        if !self.dry_run {
             allow_replacement(site, self.agent, expires).await?;
         }
         Ok((token, expires))

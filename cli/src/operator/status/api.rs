@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 use tiphys_admin::agent_summary::AgentSummary;
 use tiphys_core::process::clock;
@@ -13,6 +13,8 @@ use crate::operator::client::ApiClient;
 
 /// The request for a principal's own view. `status` asks every principal, so none has to ask the others.
 pub(super) const OWN_FLEET: &str = "/api/fleet?own=true";
+/// How long an error that needs a person is shown after it has last occurred. A refused agent tries again well within this time.
+const ERROR_SHOWN_FOR: SignedDuration = SignedDuration::from_mins(5);
 
 /// The parts of the answer that `status` uses. They are documented in `principal/src/api/web/fleet.rs`.
 #[derive(Deserialize)]
@@ -21,6 +23,18 @@ pub(super) struct Answer {
     /// The number of held deletions by the name of their agent. This field has no default: an answer without it also lacks the
     /// counters, and must not be used.
     held_deletions: BTreeMap<String, u64>,
+    /// The principal's recent errors, the newest first.
+    #[serde(default)]
+    problems: Vec<RecentError>,
+}
+
+#[derive(Deserialize)]
+struct RecentError {
+    last: Timestamp,
+    agent: Option<String>,
+    what: String,
+    #[serde(default)]
+    needs_action: bool,
 }
 
 /// Asks a principal's `/api/fleet` for its report about the agents in `only`, or about all if that is empty.
@@ -31,7 +45,8 @@ pub(super) async fn ask(principal: &ApiClient, only: &[String]) -> Result<Report
 
 impl Answer {
     pub(super) fn into_report(self, only: &[String], now: Timestamp) -> Report {
-        let Self { mut agents, mut held_deletions } = self;
+        let Self { mut agents, mut held_deletions, mut problems } = self;
+        problems.retain(|error| error.needs_action && now.duration_since(error.last) < ERROR_SHOWN_FOR);
         agents.retain(|agent| is_wanted(agent.name.as_str(), only));
         held_deletions.retain(|agent, _| is_wanted(agent, only));
 
@@ -43,13 +58,22 @@ impl Answer {
         };
         for agent in agents {
             let held = held_deletions.remove(agent.name.as_str());
-            report.rows.push(Row { held_deletions: held, ..row_of(agent, now) });
+            let error = problems.iter().find(|error| error.agent.as_deref() == Some(agent.name.as_str()));
+            let warning = error.map(RecentError::describe);
+            report.rows.push(Row { held_deletions: held, warning, ..row_of(agent, now) });
         }
         // The remaining deletions belong to agents that are no longer listed. They still wait for a confirmation.
         for (agent, held) in held_deletions {
             report.rows.push(Row { held_deletions: Some(held), ..Row::new(&agent, UNKNOWN) });
         }
         report
+    }
+}
+
+impl RecentError {
+    /// Returns the text with the time of the last occurrence, because the error is shown for a while after it has ended.
+    fn describe(&self) -> String {
+        format!("{} (last noticed at {})", self.what, self.last.strftime("%H:%M:%S"))
     }
 }
 

@@ -141,6 +141,25 @@ fn answer_of_newer_principal_is_read() {
     assert_eq!(report.rows[0].cells()[..3], ["here", "draining", "mixed"]);
 }
 
+#[test]
+fn only_fresh_error_that_needs_action_is_a_warning() {
+    let shown = "displaced (last noticed at 00:16:40)";
+    for (last, needs_action, expected) in [(1000, true, Some(shown)), (1000, false, None), (700, true, None)]
+    {
+        let mut answer = fleet_answer();
+        answer["problems"] = json!([
+            {"last": at(1080), "agent": "here", "what": "its stream ended"},
+            {"last": at(last), "agent": "here", "what": "displaced", "needs_action": needs_action},
+        ]);
+        let answer: api::Answer = serde_json::from_value(answer).unwrap();
+        let of_other_principal = serde_json::from_value::<api::Answer>(fleet_answer()).unwrap();
+        let reports = [of_other_principal, answer].map(|answer| answer.into_report(&[], at(1090)));
+        let fleet = Fleet::of(reports.into(), &BTreeSet::new(), at(1090));
+        assert_eq!(fleet.row("here").unwrap().warning.as_deref(), expected, "{last} {needs_action}");
+        assert_eq!(fleet.row("there").unwrap().warning, None);
+    }
+}
+
 #[tokio::test]
 async fn named_agent_is_read_from_the_api_with_its_totals() {
     let principal = principal_answering(200, fleet_answer().to_string()).await;

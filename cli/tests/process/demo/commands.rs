@@ -29,6 +29,7 @@ const AT_FIRST_SITE: Lines = &[
     ("! tiphys status -l env=prd -l argocd-agent.argoproj-labs.io/agent-name=cluster-1", "no agent matches"),
     ("! tiphys status -l env=prd", "no agent matches env=prd"),
     ("! tiphys agent approve cluster-1 --yes", "waits for no approval"),
+    ("tiphys agent token create cluster-1 --replace --dry-run", "cluster-1 is connected now"),
     ("! tiphys deletions confirm --agent clutser-1 --yes", "there is no agent"),
     (
         "script -qfc 'tiphys top --interval 1' screen >/dev/null &

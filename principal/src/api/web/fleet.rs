@@ -118,7 +118,7 @@ pub(super) async fn ask_others<T: DeserializeOwned>(
         Err(_) => "a principal does not answer in time".to_owned(),
     };
     let what = format!("queues and certificates of agents at other principals are not shown: {error}");
-    problems.insert(0, RecentError { last: clock::now(), times: 1, agent: None, what });
+    problems.insert(0, RecentError::new(None, &what));
     Vec::new()
 }
 
