@@ -188,6 +188,7 @@ impl Agent {
             behind,
             delivery,
             cluster_problem: self.cluster_problem(),
+            stall: self.stall(),
             lag: self.lag.lock().recent(),
             version,
             certificate_due: long_lived.map(Certificate::due),
@@ -225,6 +226,9 @@ pub struct AgentStatus {
     /// The agent's explanation of why it cannot use its cluster's API server or, on a machine without Kubernetes, its runner. It
     /// is `None` if the agent reports no problem, or is disconnected.
     pub cluster_problem: Option<String>,
+    /// Why the agent takes its cluster's application controller for stalled. It is `None` if the agent reports no stall, or is
+    /// disconnected.
+    pub stall: Option<String>,
 }
 
 /// Returns true for a short-lived certificate from SPIRE. Its expiry needs no alert, because SPIRE gives even a

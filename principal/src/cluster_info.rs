@@ -106,21 +106,39 @@ impl ClusterInfoTopic {
         }
     }
 
-    /// Stores why the agent cannot use its API server or, on a machine without Kubernetes, its runner, or that it can. Warns if
-    /// the agent had no problem before, and has its entry in Argo CD's cluster view written again.
-    fn set_health(&self, Health { problem }: Health) {
-        let problem = problem.as_deref().map(shortened);
-        let former = self.health.replace_problem(problem.clone());
-        if former.is_none()
-            && let Some(problem) = problem
+    /// Stores the agent's report about its API server or runner, and about its application controller. Warns of a problem or a
+    /// stall that begins with this report, and has the agent's entry in Argo CD's cluster view written again.
+    fn set_health(&self, Health { problem, stalled }: Health) {
+        let health =
+            Health { problem: problem.as_deref().map(shortened), stalled: stalled.as_deref().map(shortened) };
+        let former = self.health.replace(health.clone());
+        if former.problem.is_none()
+            && let Some(problem) = health.problem
         {
             tracing::warn!(agent = %self.agent, problem, "an agent cannot use its API server or runner");
             let about = if problem.starts_with("its runner") { "" } else { "it has lost its API server: " };
             self.agents.recent_errors.record(Some(&self.agent), &format!("{about}{problem}"));
         }
+        match (former.stalled, health.stalled) {
+            (None, Some(stall)) => self.report_stall(&stall),
+            (Some(_), None) => self.report_recovery(),
+            (None, None) | (Some(_), Some(_)) => {}
+        }
         if let Some(view) = &self.view {
             view.mark(&self.agent);
         }
+    }
+
+    fn report_stall(&self, stall: &str) {
+        tracing::warn!(agent = %self.agent, stall, "an agent's application controller is stalled");
+        let error = format!("its application controller is stalled: {stall}");
+        self.agents.recent_errors.record(Some(&self.agent), &error);
+        self.agents.event_recorder.controller_stalled(&self.agent, stall);
+    }
+
+    fn report_recovery(&self) {
+        tracing::info!(agent = %self.agent, "an agent's application controller is no longer stalled");
+        self.agents.event_recorder.controller_recovered(&self.agent);
     }
 }
 
@@ -246,6 +264,7 @@ impl ClusterViewWriter {
         }
 
         let problem = known.as_ref().and_then(|agent| agent.cluster_problem());
+        let stall = known.as_ref().and_then(|agent| agent.stall());
         let kubernetes_version = known.as_ref().and_then(|agent| agent.kubernetes_version());
         let connection = match known {
             Some(agent) => agent.connected_since().map_or(Connection::Ended, Connection::OpenSince),
@@ -263,6 +282,8 @@ impl ClusterViewWriter {
         }
         if let Some(problem) = problem {
             info.connection_state = ConnectionState::unreachable(agent.as_str(), &problem, clock::now());
+        } else if let Some(stall) = stall {
+            info.connection_state = ConnectionState::stalled(agent.as_str(), &stall, clock::now());
         }
 
         match info.encode(self.compression) {

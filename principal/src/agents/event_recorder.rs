@@ -43,6 +43,17 @@ impl AgentEventRecorder {
         }
     }
 
+    /// Records that the agent takes its cluster's application controller for stalled. `stall` is the agent's explanation.
+    pub(crate) fn controller_stalled(&self, agent: &AgentName, stall: &str) {
+        let note = format!("agent {agent} has a stalled application controller: {stall}");
+        self.record_about_agent(agent, Event::warning("ControllerStalled", "Monitor", &note));
+    }
+
+    pub(crate) fn controller_recovered(&self, agent: &AgentName) {
+        let note = format!("the application controller of agent {agent} is no longer stalled");
+        self.record_about_agent(agent, Event::normal("ControllerRecovered", "Monitor", &note));
+    }
+
     pub(crate) fn revoked(&self, agent: &AgentName, blocked: &RevokedCertificate) {
         let note = format!("agent {agent} was cut off: {blocked}; it needs another certificate");
         self.record_about_agent(agent, Event::warning("AgentRevoked", "Disconnect", &note));

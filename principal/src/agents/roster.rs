@@ -63,9 +63,9 @@ impl ListedAgent {
     /// Returns the word for the agent's state.
     ///
     /// A disconnected agent is `refused`, else `dormant` if it has shut down, else `away`. A connected one is `unreachable` if it
-    /// cannot use its API server or runner, because its other reports are then outdated. Otherwise, during a pause, it is
-    /// `pausing`, `paused`, `held`, `advisory` or `dormant`, however long its changes have waited. Without a pause, or if it
-    /// has opted out, it is `connected`, `slow` or `stuck`.
+    /// cannot use its API server or runner, because its other reports are then outdated, and else `stalled` if its application
+    /// controller is. Otherwise, during a pause, it is `pausing`, `paused`, `held`, `advisory` or `dormant`, however long its
+    /// changes have waited. Without a pause, or if it has opted out, it is `connected`, `slow` or `stuck`.
     pub(crate) fn state(&self) -> &'static str {
         let connected = self.status.as_ref().filter(|status| status.connected_since.is_some());
         let Some(status) = connected else {
@@ -77,6 +77,9 @@ impl ListedAgent {
         };
         if status.cluster_problem.is_some() {
             return "unreachable";
+        }
+        if status.stall.is_some() {
+            return "stalled";
         }
         if !matches!(self.part, AgentState::Running | AgentState::OptedOut) {
             return self.part.name();
@@ -118,6 +121,7 @@ impl Agent {
 mod tests {
     use std::sync::Arc;
 
+    use tiphys_core::model::cluster::Health;
     use tiphys_core::model::{Kind, Mode, ResourceKey};
     use tiphys_sync::session::pump::Outgoing;
     use tokio_util::sync::CancellationToken;
@@ -132,20 +136,31 @@ mod tests {
         (agents, session)
     }
 
+    fn listed(agents: &Agents, part: AgentState) -> ListedAgent {
+        let name = AgentName::new("a").unwrap();
+        ListedAgent { name, status: agents.status().pop(), part, pauses: Vec::new(), refusal: None }
+    }
+
+    #[test]
+    fn stall_outranks_a_pause_but_not_a_lost_api_server() {
+        let (agents, session) = connected();
+        let stalled = Health { problem: None, stalled: Some("why".to_owned()) };
+        session.health().replace(stalled.clone());
+        assert_eq!(listed(&agents, AgentState::Running).state(), "stalled");
+        assert_eq!(listed(&agents, AgentState::Paused).state(), "stalled");
+
+        session.health().replace(Health { problem: Some("refused".to_owned()), ..stalled });
+        assert_eq!(listed(&agents, AgentState::Running).state(), "unreachable");
+
+        let agent = Arc::clone(&session.agent);
+        session.end(Timestamp::UNIX_EPOCH);
+        assert_eq!(agent.stall(), None);
+    }
+
     #[tokio::test(start_paused = true)]
     async fn waiting_change_is_slow_then_stuck_unless_paused() {
         let (agents, session) = connected();
-        let name = session.agent.name.clone();
-        let state = |part| {
-            ListedAgent {
-                name: name.clone(),
-                status: agents.status().pop(),
-                part,
-                pauses: Vec::new(),
-                refusal: None,
-            }
-            .state()
-        };
+        let state = |part| listed(&agents, part).state();
         session
             .agent
             .outbox

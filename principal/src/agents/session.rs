@@ -133,13 +133,17 @@ pub(super) struct ActiveSession {
 pub(crate) struct SessionHealth(Arc<Mutex<Health>>);
 
 impl SessionHealth {
-    /// Records why the agent cannot use its API server or runner, or with `None` that it can. Returns the former problem.
-    pub(crate) fn replace_problem(&self, problem: Option<String>) -> Option<String> {
-        std::mem::replace(&mut self.0.lock().problem, problem)
+    /// Records the agent's newest report, and returns the former one.
+    pub(crate) fn replace(&self, health: Health) -> Health {
+        std::mem::replace(&mut *self.0.lock(), health)
     }
 
     fn problem(&self) -> Option<String> {
         self.0.lock().problem.clone()
+    }
+
+    fn stall(&self) -> Option<String> {
+        self.0.lock().stalled.clone()
     }
 }
 
@@ -218,6 +222,16 @@ impl Agent {
         match &session.active {
             Some(live) => live.health.problem(),
             None => session.remote.as_ref()?.details.cluster_problem.clone(),
+        }
+    }
+
+    /// Returns why the agent takes its cluster's application controller for stalled, as a clause without the agent's name.
+    /// Returns `None` if it reports no stall, or is connected to no principal.
+    pub(crate) fn stall(&self) -> Option<String> {
+        let session = self.session.lock();
+        match &session.active {
+            Some(live) => live.health.stall(),
+            None => session.remote.as_ref()?.details.stall.clone(),
         }
     }
 

@@ -57,7 +57,7 @@ pub(crate) fn register_argocd(
         )?,
         gauge(
             "argocd_cluster_connection_status",
-            "1 while the agent is connected and can use its API server, else 0",
+            "1 while the agent is connected, can use its API server, and its application controller is not stalled, else 0",
             &["server", "k8s_version"],
         )?,
     ];
@@ -96,7 +96,8 @@ fn set_clusters(
         if let Some(server) = &names.server {
             let version = agent.as_ref().and_then(|agent| agent.kubernetes_version());
             let version = version.unwrap_or_default();
-            let works = connected.is_some_and(|agent| agent.cluster_problem().is_none());
+            let works =
+                connected.is_some_and(|agent| agent.cluster_problem().is_none() && agent.stall().is_none());
             cluster.with_label_values(&[server, &version, names.name()]).set(1.0);
             connection.with_label_values(&[server, &version]).set(f64::from(u8::from(works)));
         }

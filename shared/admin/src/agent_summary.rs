@@ -14,6 +14,8 @@ pub struct AgentSummary {
     pub state: String,
     /// Why the agent cannot use its cluster's API server, if its state is `unreachable`.
     pub cluster_problem: Option<String>,
+    /// Why the agent takes its cluster's application controller for stalled, if its state is `stalled`.
+    pub stall: Option<String>,
     /// Why the principal refuses the agent and how to mend that, if its state is `refused`.
     pub refusal: Option<String>,
     /// The agent's mode, `managed` or `autonomous`. It is empty if the agent has not connected since this principal

@@ -222,6 +222,7 @@ impl Agent {
             state: entry.state().to_owned(),
             refusal: entry.refusal.clone(),
             cluster_problem: status.and_then(|status| status.cluster_problem.clone()),
+            stall: status.and_then(|status| status.stall.clone()),
             mode: status.map_or("", |status| status.mode.as_str()).to_owned(),
             connected_since: status.and_then(|status| status.connected_since),
             disconnected_since: status.and_then(|status| status.disconnected_since),

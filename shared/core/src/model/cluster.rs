@@ -92,7 +92,8 @@ impl Counts {
     }
 }
 
-/// An agent's report whether it can use its cluster's API server or, on a machine without Kubernetes, run commands.
+/// An agent's report whether it can use its cluster's API server, and whether Argo CD's application controller works there. On
+/// a machine without Kubernetes, it says whether commands can run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Health {
@@ -102,12 +103,21 @@ pub struct Health {
     /// The principal does more than show a problem: it marks the cluster's Applications as `Unknown` after the grace period, and
     /// rollouts count the cluster as disconnected. So this field must not carry a mere warning.
     pub problem: Option<String>,
+    /// Why the agent takes its cluster's application controller for stalled: the request that is not answered, and the cause if
+    /// one is visible. It is `None` while the controller works. Principals of earlier releases ignore this field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stalled: Option<String>,
 }
 
 impl ConnectionState {
     /// Returns the state `Failed` for an agent that is connected, but reports that it cannot use its own API server.
     pub fn unreachable(agent: &str, problem: &str, found: Timestamp) -> Self {
         Self::new("Failed", format!("Agent: '{agent}' cannot use its API server: {problem}"), found)
+    }
+
+    /// Returns the state `Failed` for an agent that is connected, but reports that its application controller is stalled.
+    pub fn stalled(agent: &str, stall: &str, found: Timestamp) -> Self {
+        Self::new("Failed", format!("Agent: '{agent}' has a stalled application controller: {stall}"), found)
     }
 
     pub fn connected(agent: &str, since: Timestamp) -> Self {
@@ -230,6 +240,13 @@ mod tests {
         bomb.write_all(&vec![b' '; 8 << 20]).unwrap();
         let bomb = bomb.finish().unwrap();
         assert!(matches!(ClusterInfo::decode(&bomb, Compression::Gzip), Err(Error::TooLarge)));
+    }
+
+    #[test]
+    fn health_without_stall_has_its_released_form() {
+        let text = r#"{"problem":null}"#;
+        assert_eq!(serde_json::to_string(&Health::default()).unwrap(), text);
+        assert_eq!(serde_json::from_str::<Health>(text).unwrap(), Health::default());
     }
 
     #[test]

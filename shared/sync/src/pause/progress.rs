@@ -191,4 +191,7 @@ pub struct Details {
     pub may_deploy: bool,
     /// Why the connected agent cannot use its cluster's API server or, on a machine without Kubernetes, its runner.
     pub cluster_problem: Option<String>,
+    /// Why the connected agent takes its cluster's application controller for stalled.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stall: Option<String>,
 }
