@@ -154,7 +154,8 @@ impl Rollouts {
     fn agent(&self, name: &AgentName, now: Timestamp) -> Agent {
         let connected = self.agents.get_connected(name);
         let is_paused = self.pauses.is_paused(name, connected.as_deref(), now);
+        let is_stalled = connected.as_ref().is_some_and(|agent| agent.stall().is_some());
         let is_connected = connected.is_some_and(|agent| agent.cluster_problem().is_none());
-        Agent { labels: self.applications.mapping.clusters.labels(name), is_connected, is_paused }
+        Agent { labels: self.applications.mapping.clusters.labels(name), is_connected, is_stalled, is_paused }
     }
 }

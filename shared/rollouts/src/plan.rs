@@ -56,6 +56,8 @@ pub struct Agent {
     pub labels: Labels,
     /// True if the agent has a session with any principal, and can use its API server.
     pub is_connected: bool,
+    /// True if the agent reports that its application controller is stalled.
+    pub is_stalled: bool,
     pub is_paused: bool,
 }
 
@@ -180,9 +182,9 @@ pub fn plan(snapshot: &Snapshot<'_>, memory: &mut Memory) -> Vec<Plan> {
         let rollout = records.rollouts.get(name).map(Arc::as_ref);
         let policy = rollout.and_then(|rollout| rollout.policy.as_ref().ok());
         let cluster = |(name, members)| {
-            let Agent { labels, is_connected, is_paused } = (snapshot.agent)(name);
+            let Agent { labels, is_connected, is_stalled, is_paused } = (snapshot.agent)(name);
             let wave = policy.and_then(|policy| policy.wave_of(name, &labels));
-            Cluster { name, wave, is_connected, is_paused, members }
+            Cluster { name, wave, is_connected, is_stalled, is_paused, members }
         };
         let step = Step {
             name,
@@ -284,22 +286,27 @@ struct Cluster<'a> {
     name: &'a AgentName,
     wave: Option<usize>,
     is_connected: bool,
+    is_stalled: bool,
     is_paused: bool,
     members: Vec<Member<'a>>,
 }
 
 impl Cluster<'_> {
+    /// Returns the word for the reason why the cluster's statuses are outdated, or `None` if they are current.
+    fn outage(&self) -> Option<&'static str> {
+        if !self.is_connected {
+            return Some("disconnected");
+        }
+        self.is_stalled.then_some("stalled")
+    }
+
     fn is_available(&self) -> bool {
-        self.is_connected && !self.is_paused
+        self.outage().is_none() && !self.is_paused
     }
 
     /// Why it is not available; else empty.
     fn absence(&self) -> &'static str {
-        match (self.is_paused, self.is_connected) {
-            (true, _) => "paused",
-            (false, false) => "disconnected",
-            (false, true) => "",
-        }
+        if self.is_paused { "paused" } else { self.outage().unwrap_or_default() }
     }
 }
 

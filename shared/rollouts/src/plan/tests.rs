@@ -72,6 +72,7 @@ impl Fleet {
             agent: Agent {
                 labels: [("wave".into(), format!("w{wave}"))].into(),
                 is_connected: true,
+                is_stalled: false,
                 is_paused: false,
             },
             copy: None,

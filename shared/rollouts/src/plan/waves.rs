@@ -113,8 +113,8 @@ impl<'a> Step<'a> {
             return None;
         }
         // The change may be the cause, and the stored status may be from before its effect.
-        if !cluster.is_connected {
-            return Some(Verdict::new(Vote::Wait, "disconnected"));
+        if let Some(outage) = cluster.outage() {
+            return Some(Verdict::new(Vote::Wait, outage));
         }
         let verdicts = parts.iter().map(|(member, entry, next)| {
             // After a rejection, the scout follows the branch again.
@@ -280,9 +280,9 @@ impl<'a> Step<'a> {
     /// Gives the change to the clusters of the opened waves, as far as `maxParallel` allows.
     fn give(&self, policy: &Policy, open: usize, change: &Change, votes: &Votes, steps: &mut Steps) {
         let is_busy = |cluster: &&Cluster<'a>| {
-            // A wave that has passed without a disconnected cluster does not wait for it any more.
+            // A wave that has passed without a disconnected or stalled cluster does not wait for it any more.
             cluster.wave.is_some_and(|wave| {
-                Self::counts(change, &policy.waves[wave]) && (wave == open || cluster.is_connected)
+                Self::counts(change, &policy.waves[wave]) && (wave == open || cluster.outage().is_none())
             }) && votes.get(cluster.name).is_some_and(|ballot| ballot.verdict.vote != Vote::Yes)
         };
         let mut room = policy

@@ -142,6 +142,16 @@ fn healthy_status_of_a_disconnected_cluster_is_no_yes() {
 }
 
 #[test]
+fn healthy_status_of_a_stalled_cluster_is_no_yes() {
+    let mut fleet = Fleet::new(&[1, 1], &json!({"soak": "1m"}));
+    fleet.push(None);
+    fleet.run(ENOUGH);
+    fleet.sites[0].agent.is_stalled = true;
+    assert_eq!(fleet.after(300), (Progressing, vec![1, 0]));
+    assert_eq!(fleet.status().waves[0].clusters[0].reason, "stalled");
+}
+
+#[test]
 fn another_canary_takes_over_from_an_absent_scout() {
     let mut fleet = Fleet::new(&[2, 1], &json!({}));
     fleet.sites[0].agent.is_connected = false;
