@@ -87,7 +87,7 @@ principal() { # METHOD OPTION...
 }
 agent() { # DOMAIN METHOD OPTION...
   start agent "$1/edge-1" agent --kubecontext cluster-1 --agent-mode managed --server-address 127.0.0.1 --server-port 8443 "${common[@]}" \
-    --redis-addr none --spire-agent-socket "unix://$scratch/$1/api.sock" --spire-auth-method "${@:2}"
+    --redis-addr none --controller-timeout 0 --spire-agent-socket "unix://$scratch/$1/api.sock" --spire-auth-method "${@:2}"
 }
 arrives() { # NAME
   kubectl --context cluster-0 create -f - <<END

@@ -126,6 +126,7 @@ for file in "${sources[@]}"; do
     principal/src/sync/removals/rules* | principal/src/sync/deletions/verdict* | principal/src/sync/deletions/schedule*) inner+=("$file") ;;
     principal/src/sync/outages/rules* | principal/src/sync/outages/mark*) inner+=("$file") ;;
     agent/src/pause/machine* | agent/src/sync/late_applications/*) inner+=("$file") ;;
+    agent/src/cluster_info/controller/activity* | agent/src/cluster_info/controller/detector*) inner+=("$file") ;;
   esac
   case $file in
     shared/sync/src/session/codec* | shared/sync/tests/* | test/*) ;;

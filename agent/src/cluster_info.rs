@@ -1,6 +1,7 @@
 //! Reports about this cluster to the control plane: its health, the statistics that its Argo CD keeps in Redis, and its "facts",
 //! which are the version of Kubernetes and the entries of the ConfigMap `tiphys-cluster-facts`.
 
+pub(crate) mod controller;
 mod facts;
 mod health;
 pub(crate) mod options;
@@ -22,7 +23,8 @@ use tiphys_sync::session::topic::Topic;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::component::{Component, Context};
+use self::controller::ControllerWatch;
+use crate::component::{Component, Context, ResourceChange};
 use crate::connection::principal::Principal;
 use crate::connection::report::ReportTopic;
 
@@ -58,6 +60,8 @@ pub(crate) struct ClusterReports {
     facts: Arc<ReportTopic<ClusterFacts>>,
     health: Arc<ReportTopic<Health>>,
     source: HealthSource,
+    /// Adds a stall of Argo CD's application controller to the health. With `None`, the controller is not checked.
+    controller: Option<ControllerWatch>,
     /// The Redis with Argo CD's statistics. They are not reported if this is `None`, or if the agent is autonomous.
     cache: Option<ClusterCacheConfig>,
     connected: watch::Receiver<bool>,
@@ -72,6 +76,7 @@ impl ClusterReports {
         machine_health: Option<(watch::Receiver<Option<String>>, Duration)>,
         applications: &Store,
         readiness: Arc<Condition>,
+        controller: Option<ControllerWatch>,
     ) -> Self {
         let client = context.client();
         let principal = context.principal();
@@ -92,6 +97,7 @@ impl ClusterReports {
             facts: Arc::new(ReportTopic::new(facts::REPORT, Arc::clone(principal.outbox()))),
             health: Arc::new(ReportTopic::new(health::REPORT, Arc::clone(principal.outbox()))),
             source,
+            controller,
             cache,
             connected: context.connected(),
         }
@@ -123,7 +129,18 @@ impl Component for ClusterReports {
                 report_changes(cache, &self.principal, self.connected.clone()).await;
             }
         };
-        cancel.run_until_cancelled(futures::future::join(health_and_facts, statistics)).await;
+        let stalls = async {
+            if let Some(controller) = &self.controller {
+                controller.follow(&self.health).await;
+            }
+        };
+        cancel.run_until_cancelled(futures::future::join3(health_and_facts, statistics, stalls)).await;
+    }
+
+    fn on_resource(&self, change: &ResourceChange<'_>) {
+        if let Some(controller) = &self.controller {
+            controller.on_resource(change);
+        }
     }
 
     fn topics(self: Arc<Self>) -> Vec<Arc<dyn Topic>> {

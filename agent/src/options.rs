@@ -33,7 +33,7 @@ use tls::TlsOptions;
 pub use tls::Transport;
 
 use crate::catalog::options::CatalogOptions;
-use crate::cluster_info::options::StatisticsOptions;
+use crate::cluster_info::options::{ControllerOptions, StatisticsOptions};
 use crate::commands::RunnerAddress;
 use crate::commands::options::RunnerOptions;
 use crate::pause::PauseSettings;
@@ -55,6 +55,8 @@ pub struct Options {
     tls: TlsOptions,
     #[command(flatten)]
     applications: ApplicationOptions,
+    #[command(flatten)]
+    controller: ControllerOptions,
     #[command(flatten)]
     kubernetes: KubernetesOptions,
     #[command(flatten)]
@@ -127,6 +129,9 @@ pub struct Settings {
     pub redis: Option<tiphys_sync::redis::Access>,
     /// How often a managed agent reads Argo CD's statistics about this cluster from Redis, while it is connected.
     pub cache_refresh_interval: Duration,
+    /// How long a request may wait for a silent application controller until that is reported as stalled. With `None`, the
+    /// controller is not checked.
+    pub controller_timeout: Option<Duration>,
     /// The address at which the agent serves manifests in place of a repo-server. It is `None` on a cluster with Git access, and
     /// always for an autonomous agent.
     pub repo_server: Option<ListenAddress>,
@@ -220,6 +225,7 @@ impl Options {
                 proxy: proxy?,
                 redis: redis?,
                 cache_refresh_interval: cache_refresh_interval?,
+                controller_timeout: self.controller.timeout(),
                 repo_server,
                 profiles: ListenAddress::loopback_unless_zero(self.process.pprof_port),
                 collector: collector?,

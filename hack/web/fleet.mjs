@@ -131,7 +131,7 @@ export class Fleet {
     const { mode, options = [] } = AGENTS.find((agent) => agent.name === name);
     return this.start(name, [
       "agent", "--kubeconfig", this.kubeconfig("clusters"), "--namespace", name, "--agent-mode", mode, "--creds=mtls:any",
-      "--server-address=localhost", `--server-port=${this.port}`, "--redis-addr=none", ...options,
+      "--server-address=localhost", `--server-port=${this.port}`, "--redis-addr=none", "--controller-timeout=0", ...options,
     ]);
   }
 

@@ -17,6 +17,7 @@ use crate::app::tunnel::Hosts;
 use crate::argocd_settings::SettingsWatch;
 use crate::catalog::Catalog;
 use crate::cluster_info::ClusterReports;
+use crate::cluster_info::controller::ControllerWatch;
 use crate::commands::{RunnerAddress, RunnerLink};
 use crate::component::{Components, Context, PlainTopic};
 use crate::connection::Link;
@@ -95,12 +96,16 @@ pub(super) fn assemble<L: Link>(config: &Config, context: &Context, base: Base<L
     let paused = sync.clone();
     let on_stop = move |is_stopped| paused.on_pause(is_stopped);
     let pause = PauseFollower::new(context, pauses, link, reconciler.clone(), has_selector, on_stop);
+    let controller = config.controller_timeout.map(|timeout| {
+        ControllerWatch::new(context, timeout, reconciler.clone(), argocd_settings, config.redis.clone())
+    });
     let reports = ClusterReports::new(
         context,
         config.cluster_cache.clone(),
         config.machine_health.clone(),
         applications,
         cluster,
+        controller,
     );
 
     let mut list = sync.components();

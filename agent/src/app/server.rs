@@ -48,6 +48,9 @@ pub struct Config {
     /// The Redis from which a managed agent reads Argo CD's statistics about this cluster, and how often. With `None`, and in
     /// autonomous mode, the control plane gets no statistics.
     pub cluster_cache: Option<ClusterCacheConfig>,
+    /// How long a request may wait for a silent application controller until that is reported as stalled. With `None`, the
+    /// controller is not checked.
+    pub controller_timeout: Option<Duration>,
     /// The control plane's access to this cluster's API. With `None`, it has no access.
     pub proxy: Option<ProxyConfig>,
     /// The Redis of this cluster's Argo CD, from which the control plane reads cached data of its Applications. With `None`, the
@@ -79,7 +82,8 @@ pub struct Config {
 }
 
 impl Config {
-    /// Creates a configuration with the defaults of the command line, but without Redis and the resource proxy.
+    /// Creates a configuration with the defaults of the command line, but without Redis, the resource proxy, and the check of
+    /// the application controller.
     pub fn new(mode: Mode, client: kube::Client, namespace: impl Into<String>) -> Self {
         Self {
             mode,
@@ -87,6 +91,7 @@ impl Config {
             namespace: namespace.into(),
             sync: SyncSettings::default(),
             cluster_cache: None,
+            controller_timeout: None,
             proxy: None,
             redis: None,
             repo_server: None,

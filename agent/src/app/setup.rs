@@ -98,6 +98,7 @@ pub async fn prepare(
         namespace: settings.namespace.clone(),
         sync: settings.sync.clone(),
         cluster_cache,
+        controller_timeout: settings.controller_timeout,
         proxy,
         redis,
         repo_server,

@@ -21,15 +21,15 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// An outage is reported once it has lasted this long. This is also the timeout of a request to the API server.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The report that tells the principal why this cluster's API server cannot be used or, on a machine without Kubernetes, why
-/// commands cannot run. The principal assumes that each session begins without a problem, so the start of a session sends the
-/// report only if a problem exists.
+/// The report that tells the principal why this cluster's API server cannot be used or its application controller is stalled or,
+/// on a machine without Kubernetes, why commands cannot run. The principal assumes that each session begins in good health, so
+/// the start of a session sends the report only if that is not so.
 pub(super) const REPORT: Report<Health> = Report {
     target: &[Target::ClusterCacheInfo],
     kind: EventKind::ClusterHealth,
     name: "health",
     feature: Feature::ClusterHealth,
-    is_due: |health, occasion| !occasion.is_new_session || health.problem.is_some(),
+    is_due: |health, occasion| !occasion.is_new_session || *health != Health::default(),
     document: |health| Some(json!(health)),
 };
 

@@ -3,7 +3,26 @@
 use std::time::Duration;
 
 use clap::Args;
-use tiphys_core::process::options::{self, Problem};
+use tiphys_core::process::options::{self, Problem, non_zero};
+
+// The controller works on Applications, so `--help` lists this option with theirs.
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Applications")]
+pub(crate) struct ControllerOptions {
+    /// Report the application controller as stalled if it leaves a refresh or sync unanswered for this long; 0 turns this off
+    ///
+    /// A controller that still writes to any application is not stalled, and one that runs or is starting gets 8 minutes.
+    #[arg(long, env = "TIPHYS_AGENT_CONTROLLER_TIMEOUT", value_name = "DURATION")]
+    #[arg(default_value = "45s", value_parser = options::duration)]
+    controller_timeout: Duration,
+}
+
+impl ControllerOptions {
+    /// Returns how long a request may wait for the application controller, or `None` if the controller is not checked.
+    pub(crate) fn timeout(&self) -> Option<Duration> {
+        non_zero(self.controller_timeout)
+    }
+}
 
 // The statistics come from Redis, so `--help` lists this option with those of Redis.
 #[derive(Debug, Clone, Args)]

@@ -64,6 +64,13 @@ fn default_settings_equal_those_of_the_command_line() {
 }
 
 #[test]
+fn controller_is_checked_unless_its_timeout_is_zero() {
+    assert_eq!(settings(&GOOD, &[]).unwrap().controller_timeout, Some(Duration::from_secs(45)));
+    let turned_off = [("TIPHYS_AGENT_CONTROLLER_TIMEOUT", "0")];
+    assert_eq!(settings(&GOOD, &turned_off).unwrap().controller_timeout, None);
+}
+
+#[test]
 fn upstream_config_map_is_accepted() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("userpass.creds");

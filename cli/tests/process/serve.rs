@@ -252,6 +252,7 @@ impl Cluster {
             "--server-port",
             port,
             "--agent-mode=managed",
+            "--controller-timeout=0",
             "--creds",
             credentials,
         ];

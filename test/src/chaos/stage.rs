@@ -125,6 +125,7 @@ impl Stage {
                 format!("--server-port={}", stream.address().port()),
                 format!("--agent-mode={}", realm.mode),
                 "--creds=mtls:any".to_owned(),
+                "--controller-timeout=0".to_owned(),
                 // On the agent's side, only this ping detects a hanging connection.
                 "--keep-alive-ping-interval=5s".to_owned(),
             ];

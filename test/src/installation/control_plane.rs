@@ -151,6 +151,8 @@ impl ControlPlane {
             "--agent-mode=managed",
             "--creds=mtls:any",
             "--redis-addr=none",
+            // Most of these clusters have no Argo CD.
+            "--controller-timeout=0",
         ];
         let named = cluster.named();
         let line = [&named.each_ref().map(String::as_str)[..], &line, extra].concat();

@@ -229,7 +229,9 @@ impl Pair {
             format!("--healthz-port={health}"),
         ];
         let arguments = fixed.map(str::to_owned).into_iter().chain(own).chain(cluster.named());
-        let mut agent = Process::new(AGENT, &plan.tiphys, arguments.collect(), control.folder())?;
+        let agent = Process::new(AGENT, &plan.tiphys, arguments.collect(), control.folder())?;
+        // No Argo CD runs here. The program may be an earlier release, which would refuse the flag.
+        let mut agent = agent.with_environment(vec![("TIPHYS_AGENT_CONTROLLER_TIMEOUT", "0".to_owned())]);
         agent.start()?;
         let ready = until("an agent that is ready", async || page(health, "/readyz").await.is_ok());
         ready.await.with_context(|| std::fs::read_to_string(agent.log()).unwrap_or_default())?;

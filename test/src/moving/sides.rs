@@ -156,9 +156,10 @@ impl Fleet {
                 own.push(format!("--allowed-namespaces={TEAM}"));
             }
         }
-        // The principal of argocd-agent refuses agents of other versions.
+        // The principal of argocd-agent refuses agents of other versions, and no Argo CD runs on these clusters.
         if number > 0 && software == Software::Tiphys {
             own.push(format!("--announce-version={}", self.version));
+            own.push("--controller-timeout=0".to_owned());
         }
         own.extend(common);
         Ok(own)

@@ -227,17 +227,28 @@ impl Place {
                 .await?;
             control.address = link.address();
             links.push(link);
+            // Applications move to the second cluster only by their destination.
+            let has_controller = cluster == EDGE || principal.contains(&DESTINATIONS);
+            let timeout = if has_controller { "--controller-timeout=45s" } else { "--controller-timeout=0" };
             let edge = control
                 .edge(
                     cluster,
-                    &[&[redis.as_str(), "--redis-password", REDIS_PASSWORD, "--proxy-policy=managed"], agent]
-                        .concat(),
+                    &[
+                        &[
+                            redis.as_str(),
+                            "--redis-password",
+                            REDIS_PASSWORD,
+                            "--proxy-policy=managed",
+                            timeout,
+                        ],
+                        agent,
+                    ]
+                    .concat(),
                 )
                 .await?;
             until("the agent's connection", async || edge.witness.is_open()).await?;
             settings(&edge.cluster.client(), false).await?;
-            // Applications move to the second cluster only by their destination.
-            if cluster == EDGE || principal.contains(&DESTINATIONS) {
+            if has_controller {
                 far.connect_to(edge.cluster.kubeconfig());
                 let repo_server = far.repo_server(&far_redis)?;
                 far.application_controller((&repo_server, false), &far_redis, None)?;

@@ -8,9 +8,11 @@ use tiphys_sync::protocol::ownership::{
 use tiphys_sync::protocol::tracking::Tracking;
 
 use super::*;
+use crate::argocd_settings::Polling;
 
 /// Settings of Argo CD.
-const DEFAULT: ArgoCdSettings = ArgoCdSettings { tracking: Tracking::Annotation, refuses_own_url: false };
+const DEFAULT: ArgoCdSettings =
+    ArgoCdSettings { tracking: Tracking::Annotation, polling: Polling::DEFAULT, refuses_own_url: false };
 const POLICY: Policy = Policy { mismatch: MismatchPolicy::Recreate, adoption: AdoptionPolicy::Always };
 
 fn object(value: Value) -> Object {

@@ -114,7 +114,7 @@ pub mod annotation {
     pub const COPIED_KEYS: &str = "tiphys.io/copied-keys";
     /// Records, in JSON, which entries of a cluster's own ConfigMap were merged in from the control plane.
     pub const MERGED: &str = "tiphys.io/merged";
-    /// If this is `true` on a cluster Secret, Argo CD does not reconcile that cluster.
+    /// If this is `true` on a cluster Secret or an Application, Argo CD does not reconcile that cluster or Application.
     pub const SKIP_RECONCILE: &str = "argocd.argoproj.io/skip-reconcile";
     /// The name of the tool that maintains a cluster Secret.
     pub const MANAGED_BY: &str = "managed-by";

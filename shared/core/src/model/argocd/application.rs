@@ -3,6 +3,7 @@
 use serde_json::Value;
 
 use super::CHILD_WARNING;
+use super::annotation::SKIP_RECONCILE;
 use super::field::{CONDITIONS, HEALTH, OPERATION, OPERATION_STATE, SYNC};
 use super::operation::Operation;
 use super::source::Revisions;
@@ -37,6 +38,12 @@ impl<'a> Application<'a> {
 
     pub fn has_operation(self) -> bool {
         self.operation().is_some()
+    }
+
+    /// Returns true if the annotation `skip-reconcile` makes the application controller ignore this Application. These are the
+    /// spellings of true that Go accepts.
+    pub fn skips_reconcile(self) -> bool {
+        matches!(self.0.annotation(SKIP_RECONCILE), Some("1" | "t" | "T" | "true" | "TRUE" | "True"))
     }
 
     /// Returns a reader of the whole status, which leaves nothing in memory when it is dropped.
