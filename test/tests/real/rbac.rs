@@ -132,6 +132,8 @@ async fn managed_agent_needs_exactly_its_roles() {
         let has_followed = || figure(&fleet.figures, "tiphys_fleet_agents", &[("state", state)]) >= 2.0;
         Fleet::until(state, async || has_followed().then_some(())).await;
     }
+    fleet.create(&name, "unanswered").await;
+    until_stall_is_examined(&mut fleet, &name, &first).await;
     principal.record.assert_nothing_was_refused("the principal");
     second.record.assert_nothing_was_refused("the other agent");
     first.assert_roles_fit().await;
@@ -140,6 +142,17 @@ async fn managed_agent_needs_exactly_its_roles() {
     assert!(!principal.may("list", "secrets", &name).await, "it may read secrets besides its own");
     assert!(!first.may("list", "secrets", "kube-system").await, "it may read secrets besides its own");
     assert!(!first.may("create", "pods", &namespace).await, "it may start pods");
+}
+
+/// Restarts an agent with the check of its application controller, and waits until it lists that controller's pods. The agent
+/// must have an Application that was never compared.
+async fn until_stall_is_examined(fleet: &mut Fleet, agent: &str, installed: &Installed) {
+    fleet.controller_timeout = Some(Duration::from_millis(100));
+    fleet.kill_agent(agent);
+    fleet.start_agent(agent);
+    let is_reported = || fleet.principal().agents().iter().any(|agent| agent.stall.is_some());
+    Fleet::until("the stall", async || is_reported().then_some(())).await;
+    assert!(installed.record.uses().contains(&("list".into(), "pods".into())));
 }
 
 /// Creates, changes and deletes a project, a repository and the GPG keys.
@@ -258,6 +271,9 @@ async fn autonomous_agent_and_principal_need_their_roles() {
     Fleet::until_gone(&shown_projects, &view).await;
     delete(&here, "guestbook").await;
     Fleet::until_gone(&shown, "guestbook").await;
+
+    here.create(&PostParams::default(), &application("unanswered", "main")).await.unwrap();
+    until_stall_is_examined(&mut fleet, &name, &autonomous).await;
 
     principal.assert_roles_fit().await;
     // It writes ConfigMaps only if the control plane has a second site.

@@ -80,6 +80,8 @@ pub(crate) struct Fleet {
     pub(crate) buffer_interval: Option<Duration>,
     pub(crate) cluster_view: Option<tiphys_principal::ClusterViewConfig>,
     pub(crate) cluster_cache: Option<tiphys_agent::ClusterCacheConfig>,
+    /// Time after which agents report a silent application controller. It is `None` by default, because no Argo CD runs.
+    pub(crate) controller_timeout: Option<Duration>,
     /// Maps Applications to agents by their destination.
     pub(crate) by_destination: bool,
     pub(crate) allowed_namespaces: Vec<NamePattern>,
@@ -212,6 +214,7 @@ impl Fleet {
             buffer_interval: None,
             cluster_view: None,
             cluster_cache: None,
+            controller_timeout: None,
             by_destination: false,
             allowed_namespaces: vec![NamePattern::new("*").unwrap()],
             label_selector: None,

@@ -41,6 +41,12 @@ rules:
     resources: [appprojects]
     verbs: [update]
 {{- end }}
+{{- if not (has (include "tiphys-agent.param" (list . "agent.controller-timeout")) (list "0" "0s")) }}
+  # Tells a starting application controller from a stalled one, and finds the cause of a stall.
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [list]
+{{- end }}
 {{- if ne (include "tiphys-agent.param" (list . "agent.kubernetes-events")) "false" }}
   - apiGroups: [events.k8s.io]
     resources: [events]

@@ -195,6 +195,7 @@ impl Fleet {
         config.pause = self.taking_part.get(name).copied().unwrap_or_default();
         (config.catalog, config.import_limit) = (self.catalog, self.import_limit);
         config.cluster_cache = self.cluster_cache.clone();
+        config.controller_timeout = self.controller_timeout;
         config.runner = self.runners.get(name).cloned();
         config.repo_server = self.repo_server_ports.get(name).map(|address| {
             let listener = std::net::TcpListener::bind(address).unwrap();
