@@ -72,6 +72,7 @@ journeys! {
     &[MANAGED, AUTONOMOUS] => guestbook: guestbook;
     &[MANAGED, AUTONOMOUS] => modes: lifecycle, approved;
     &[AUTONOMOUS] => modes: family;
+    &[MANAGED, AUTONOMOUS] => controllers: stalled;
     &[MANAGED] => controllers: hydrated, notified, impersonated;
     &[MANAGED] => deletions: propagated;
     &[MANAGED] => projects: retained;
@@ -79,10 +80,11 @@ journeys! {
 }
 
 /// Journeys that would disturb others, and so are walked one at a time.
-pub(crate) const EXCLUSIVE: [&str; 11] = [
+pub(crate) const EXCLUSIVE: [&str; 12] = [
     "offline",
     "large",
     "paused",
+    "stalled",
     "impersonated",
     "propagated",
     "busy",

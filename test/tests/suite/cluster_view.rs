@@ -115,6 +115,23 @@ async fn argocd_sees_connected_agents_and_cluster_counts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn cluster_with_stalled_controller_has_failed() {
+    let (control, cluster) = (RedisServer::start("").await, RedisServer::start("").await);
+    let mut fleet = fleet(&["edge"], &["edge"], &control, &cluster).await;
+    fleet.controller_timeout = Some(Duration::from_millis(200));
+    fleet.kill_agent("edge");
+    fleet.start_agent("edge");
+    fleet.create("edge", "shop").await;
+
+    let names_cause = |info: &Value| {
+        let message = info["connectionState"]["message"].as_str().unwrap_or_default();
+        message.contains("stalled application controller: the first comparison of shop")
+    };
+    assert_eq!(status(&until_shown(&control, "edge", "the stall", names_cause).await), "Failed");
+    assert_eq!(fleet.figure("argocd_cluster_connection_status"), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn restarted_principal_gets_unchanged_counts() {
     let (control, cluster) = (RedisServer::start("").await, RedisServer::start("hunter2").await);
     cluster.keep(HERE, counted(3));

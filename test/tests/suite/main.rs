@@ -37,6 +37,7 @@ mod simulation;
 mod site;
 mod sites;
 mod skew;
+mod stalls;
 mod symptoms;
 mod topology;
 mod traces;

@@ -8,7 +8,7 @@ use tiphys_test::installation::realm::ARGOCD;
 
 use super::super::journey::{Journey, wait};
 use super::super::place::{SERVER, project};
-use super::{CALM, config_map, config_maps, has_ended, is_out_of_sync, phase};
+use super::{CALM, config_map, config_maps, has_condition, has_ended, is_compared, is_out_of_sync, phase};
 
 /// The cluster's Argo CD renders manifests into a Git branch once for each change, and deploys them from there.
 pub(super) async fn hydrated(on: &Journey<'_>) -> anyhow::Result<()> {
@@ -28,6 +28,26 @@ pub(super) async fn hydrated(on: &Journey<'_>) -> anyhow::Result<()> {
     let commits = on.git.count("rendered").await?;
     tokio::time::sleep(CALM).await;
     ensure!(on.git.count("rendered").await? == commits, "it is rendered again and again");
+    on.remove(on.name).await
+}
+
+/// The cluster's application controller hangs. Its Application becomes `Unknown` after a refresh, and recovers with it.
+pub(super) async fn stalled(on: &Journey<'_>) -> anyhow::Result<()> {
+    let is_marked = has_condition("ControllerStalledError");
+    on.git.commit(&[config_map("main", "1")]).await?;
+    on.create(on.cascading(on.name, json!({}))).await?;
+    on.until(on.name, "the comparison", is_compared).await?;
+
+    on.each(async |place| place.set_controller_frozen(true).await).await?;
+    let while_frozen = async {
+        on.refresh(on.name).await?;
+        on.until(on.name, "the stall", |it| is_marked(it) && !is_compared(it)).await
+    };
+    let outcome = while_frozen.await;
+    on.each(async |place| place.set_controller_frozen(false).await).await?;
+    outcome?;
+
+    on.until(on.name, "the recovery", |it| !is_marked(it) && is_compared(it)).await?;
     on.remove(on.name).await
 }
 
