@@ -45,6 +45,19 @@ tests:
         exp_samples:
           - {labels: '{alertname="TiphysClusterUnreachable",agent_name="a"}', value: 1}
 
+  - name: a stalled controller rings, unless it recovers soon or its cluster is paused
+    interval: 1m
+    input_series:
+      - {series: 'argocd_principal_connected_agents', values: 3x20}
+      - {series: 'tiphys_principal_agent_state{agent_name="a",state="stalled",command="running"}', values: 1x20}
+      - {series: 'tiphys_principal_agent_state{agent_name="b",state="stalled",command="running"}', values: 1 1 stale}
+      - {series: 'tiphys_principal_agent_state{agent_name="c",state="stalled",command="pause"}', values: 1x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="TiphysControllerStalled",agent_name="a"}', value: 1}
+
   - name: a pause of one agent silences no other
     interval: 1m
     input_series:

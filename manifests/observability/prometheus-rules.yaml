@@ -63,6 +63,16 @@ groups:
           summary: Agent {{ $labels.agent_name }} is connected, and cannot use the API server of its cluster
           description: Changes and pauses do not reach the cluster, and the status of its Applications is outdated.
           runbook_url: docs/src/runbooks.md#tiphysclusterunreachable
+      - alert: TiphysControllerStalled
+        # Operators scale the controller down on purpose to enforce a pause.
+        expr: max by (agent_name) (tiphys_principal_agent_state{state="stalled",command="running"})
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: The application controller of agent {{ $labels.agent_name }} is stalled
+          description: Its cluster neither compares nor syncs its Applications, and their status is outdated.
+          runbook_url: docs/src/runbooks.md#tiphyscontrollerstalled
       - alert: TiphysAgentFlapping
         expr: increase(argocd_principal_agent_connections_total[15m]) > 5
         labels:

@@ -9,7 +9,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use self::screen::frame;
 use crate::failure::Failure;
-use crate::operator::agent_states::unreachable;
+use crate::operator::agent_states::{stalled, unreachable};
 use crate::operator::selection::{Labels, no_such_agent};
 use crate::operator::status::{Fleet, Row, read_fleet, table};
 use crate::operator::{ApiClient, Site, Targets};
@@ -115,11 +115,14 @@ fn print(fleet: &Fleet, previous: Option<&Fleet>, first_rows: &[Row], format: Fo
     Ok(())
 }
 
-/// Reports unreachable clusters, refused agents and held deletions below the table.
+/// Reports unreachable and stalled clusters, refused agents and held deletions below the table.
 fn say_problems(fleet: &Fleet) {
     for row in &fleet.agents {
         if let Some(problem) = &row.cluster_problem {
             output::say(&unreachable(&row.agent, problem));
+        }
+        if let Some(stall) = &row.stall {
+            output::say(&stalled(&row.agent, stall));
         }
         if let Some(reason) = &row.refusal {
             output::say(&format!("{} is refused: {reason}", row.agent));

@@ -60,3 +60,8 @@ pub(crate) fn unreachable(agent: &str, problem: &str) -> String {
     let about = if problem.starts_with("its runner") { "" } else { " cannot use its API server" };
     format!("{agent}{about}: {}", output::visible(problem))
 }
+
+/// Returns the line that reports an agent whose application controller is stalled. `stall` is the agent's explanation.
+pub(crate) fn stalled(agent: &str, stall: &str) -> String {
+    format!("{agent} has a stalled application controller: {}", output::visible(stall))
+}

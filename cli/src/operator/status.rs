@@ -157,6 +157,9 @@ pub(crate) struct Row {
     pub(crate) principal: Option<String>,
     /// Why the agent cannot use its API server or, on a host without Kubernetes, its runner.
     pub(crate) cluster_problem: Option<String>,
+    /// Why the agent takes its cluster's application controller for stalled.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) stall: Option<String>,
     /// Why the principal refuses the agent, with the remedy, if its state is `refused`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) refusal: Option<String>,

@@ -216,7 +216,7 @@ fn colour(state: &str) -> Option<u8> {
     const GREEN: &str = "connected running active healthy synced succeeded accepted good";
     const YELLOW: &str =
         "paused pausing held dormant slow advisory opted-out unknown progressing suspended outofsync warning";
-    const RED: &str = "disconnected refused unreachable stuck unhealthy degraded missing failed rejected expired lost error";
+    const RED: &str = "disconnected refused unreachable stalled stuck unhealthy degraded missing failed rejected expired lost error";
     let has = |words: &str| words.split(' ').any(|word| word.eq_ignore_ascii_case(state));
     [(GREEN, 32), (YELLOW, 33), (RED, 31)].into_iter().find(|(words, _)| has(words)).map(|(_, code)| code)
 }

@@ -34,6 +34,7 @@ fn root() -> PathBuf {
 const LATE: &str = "\
 tiphys_principal_agent_state{state=\"stuck\"} 1
 tiphys_principal_agent_state{state=\"unreachable\"} 1
+tiphys_principal_agent_state{state=\"stalled\",command=\"running\"} 1
 tiphys_principal_agent_state{state=\"paused\",command=\"pause\"} 1
 tiphys_principal_agent_state{state=\"pausing\",command=\"shutdown\"} 1
 tiphys_principal_renderings_total{outcome=\"unavailable\"} 1
@@ -104,7 +105,7 @@ fn alarms_and_runbooks_match() {
     let alarms = alarms();
     let alarms = alarms.as_array().unwrap();
     let named: BTreeSet<&str> = alarms.iter().map(|alarm| alarm["alert"].as_str().unwrap()).collect();
-    assert_eq!((written, named.len()), (named.clone(), 28));
+    assert_eq!((written, named.len()), (named.clone(), 29));
     for alarm in alarms {
         let name = alarm["alert"].as_str().unwrap();
         let anchor = format!("docs/src/runbooks.md#{}", name.to_lowercase());

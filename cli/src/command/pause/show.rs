@@ -10,7 +10,7 @@ use tiphys_sync::pause::{Command, ListedPause, Record, Unfinished, Unlogged, in_
 use super::log::read_log;
 use crate::failure::Failure;
 use crate::operator::Site;
-use crate::operator::agent_states::{AgentRow, agents_if_known, state_word, unreachable};
+use crate::operator::agent_states::{AgentRow, agents_if_known, stalled, state_word, unreachable};
 use crate::operator::selection::Selected;
 use crate::output::{self, Format, Table};
 
@@ -77,7 +77,7 @@ fn no_pause_message(agents: &[AgentRow], selected: &Selected) -> &'static str {
 }
 
 /// Describes the agents for the user: a line with their number in each state, then a line for each cluster that still
-/// deploys or is unreachable, and advice for each pause that the log has lost.
+/// deploys, is unreachable or is stalled, and advice for each pause that the log has lost.
 pub(super) fn summary(agents: &[AgentRow]) -> String {
     let mut lines = vec![format!("{}: {}", output::counted(agents.len(), "agent"), count_states(agents))];
     let mut unlogged: BTreeMap<&Unlogged, usize> = BTreeMap::new();
@@ -88,6 +88,10 @@ pub(super) fn summary(agents: &[AgentRow]) -> String {
         }
         if let Some(problem) = &agent.details.cluster_problem {
             lines.push(format!("  {}", unreachable(&agent.name, problem)));
+        }
+        // A stalled controller does not end its syncs, so this can be the reason why the agent stays `pausing`.
+        if let Some(stall) = &agent.details.stall {
+            lines.push(format!("  {}", stalled(&agent.name, stall)));
         }
         for pause in &agent.details.unlogged_pauses {
             *unlogged.entry(pause).or_default() += 1;
@@ -164,12 +168,15 @@ fn reasons_for_deploying(agent: &AgentRow) -> String {
     reasons.join("; ")
 }
 
-/// Prints a row for each agent, and then the clusters whose API server is unreachable.
+/// Prints a row for each agent, and then the clusters whose API server is unreachable or whose controller is stalled.
 pub(super) fn print_agents(format: Format, agents: &[AgentRow]) -> Result<(), Failure> {
     print_rows(format, agents)?;
     for agent in agents {
         if let Some(problem) = &agent.details.cluster_problem {
             output::say(&unreachable(&agent.name, problem));
+        }
+        if let Some(stall) = &agent.details.stall {
+            output::say(&stalled(&agent.name, stall));
         }
     }
     Ok(())

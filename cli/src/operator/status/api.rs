@@ -85,6 +85,7 @@ fn row_of(agent: AgentSummary, now: Timestamp) -> Row {
         connected: agent.connected_since.is_some(),
         principal: agent.principal,
         cluster_problem: agent.cluster_problem,
+        stall: agent.stall,
         refusal: agent.refusal,
         proxy_requests: session.proxy_requests,
         ..Row::default()

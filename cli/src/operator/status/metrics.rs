@@ -115,10 +115,13 @@ impl Row {
         self.refusal = agent.refusal;
         self.principal = agent.principal;
         self.cluster_problem = agent.details.cluster_problem;
+        self.stall = agent.details.stall;
 
         if self.state == UNKNOWN && self.principal.is_some() {
             self.state = if self.cluster_problem.is_some() {
                 "unreachable".to_owned()
+            } else if self.stall.is_some() {
+                "stalled".to_owned()
             } else if agent.pauses.is_empty() {
                 "connected".to_owned()
             } else {

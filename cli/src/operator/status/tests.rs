@@ -216,6 +216,21 @@ fn agents_at_other_principals_are_connected() {
 }
 
 #[test]
+fn stall_has_its_cause_from_both_sources() {
+    let mut answer = fleet_answer();
+    answer["agents"][2]["state"] = json!("stalled");
+    answer["agents"][2]["stall"] = json!("why");
+    let answer: api::Answer = serde_json::from_value(answer).unwrap();
+    let agents = json!([{"name": "there", "state": "running", "pauses": [], "principal": "10.0.0.2:8005", "stall": "why"}]);
+    let scraped = Report::of_samples(&parse(TEXT), Some(serde_json::from_value(agents).unwrap()), at(1090));
+    for report in [answer.into_report(&[], at(1090)), scraped] {
+        let fleet = Fleet::of(vec![report], &BTreeSet::new(), at(1090));
+        let row = fleet.row("there").unwrap();
+        assert_eq!((row.state.as_str(), row.stall.as_deref()), ("stalled", Some("why")));
+    }
+}
+
+#[test]
 fn principal_that_has_the_agent_decides_its_state() {
     let page = |state: &str, connected: u8| {
         format!(

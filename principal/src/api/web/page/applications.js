@@ -51,8 +51,10 @@ export function applicationTable(rows, argocd, { hasCluster }) {
   ].filter(Boolean), rows, (it) => (it.health === "Degraded" || it.error ? "failing" : null));
 }
 
-export const staleReason = (cluster, isConnected) =>
-  (!isConnected ? "the cluster is disconnected" : cluster?.state === "unreachable" && "the cluster is unreachable");
+/** The states of a connected agent in which its statuses are outdated, with the reason. */
+const STALE = new Map(Object.entries({ unreachable: "the cluster is unreachable", stalled: "the cluster's application controller is stalled" }));
+
+export const staleReason = (cluster, isConnected) => (isConnected ? STALE.get(cluster?.state) : "the cluster is disconnected");
 
 function groupCard({ name, total, problems, clusters, revisions, totalRevisions }) {
   const listed = revisions.reduce((sum, it) => ({ total: sum.total + it.total, problems: sum.problems + it.problems }), { total: 0, problems: 0 });
@@ -86,8 +88,8 @@ export function showApplications({ clusters, applications: list, applicationsFai
     ["app", "cluster"].map((key) => place[key] && h("a", { href: changed({ [key]: null }), class: "chip", title: "Remove this filter" }, `${place[key]} ✕`)));
   const error = failure && h("p", "empty bad", `Cannot list Applications: ${failure.message}`);
   if (!list) return fill("applications", error || empty("Loading…"));
-  const unreachable = new Map(clusters.filter((it) => it.state === "unreachable").map((it) => [it.name, it]));
-  const rows = list.items.map((it) => ({ ...it, stale: staleReason(unreachable.get(it.agent), it.connected) }));
+  const outdated = new Map(clusters.filter((it) => STALE.has(it.state)).map((it) => [it.name, it]));
+  const rows = list.items.map((it) => ({ ...it, stale: staleReason(outdated.get(it.agent), it.connected) }));
   fill("applications", error, rows.length ? [applicationTable(rows, argocd, { hasCluster: true }), pager(paging(list.total))] : none(list, clusters, place));
 }
 

@@ -6,7 +6,7 @@ export const NAME_LABEL = "argocd-agent.argoproj-labs.io/agent-name";
 const SLOW_SECONDS = 10;
 /** States that are no problem. Those that are not listed here or below are warnings. */
 const CALM = { connected: "good", paused: "calm", held: "calm", advisory: "calm", dormant: "calm" };
-const BAD = ["away", "refused", "unreachable", "stuck"];
+const BAD = ["away", "refused", "unreachable", "stalled", "stuck"];
 
 /** True for an agent that should be connected, and is not. */
 export const isDisconnected = ({ state }) => state === "away" || state === "refused";
@@ -34,7 +34,7 @@ export function readCluster(agent, now) {
     name, state, stateText, mode, version, outbox, repaired, refusal, expiry, isDue, labels,
     total, synced, outOfSync, degraded, problems,
     isConnected: agent.connected_since != null, since: since == null ? null : -since,
-    lag: agent.lag_seconds, behind: agent.behind_seconds, clusterProblem: agent.cluster_problem,
+    lag: agent.lag_seconds, behind: agent.behind_seconds, clusterProblem: agent.cluster_problem, stall: agent.stall,
     hasProblem: problem >= 0, rank: problem >= 0 ? problem : state === "connected" ? 7 : 6,
   };
 }

@@ -25,7 +25,7 @@ const COLUMNS = [
   { key: "name", title: "Cluster", class: "name", cell: (it) => agentLink(it.name) },
   {
     key: "state", title: "State", class: "state", cell: (it) => pill(it.stateText, tone.state(it)),
-    about: "Clusters with problems come first. slow: a change has been unacknowledged for 10 s; stuck: for 5 minutes; unreachable: the agent cannot use its API server",
+    about: "Clusters with problems come first. slow: a change has been unacknowledged for 10 s; stuck: for 5 minutes; unreachable: the agent cannot use its API server; stalled: the application controller does not answer",
   },
   { key: "since", title: "Since", class: "n wide", isDown: true, cell: (it) => span(it.since), about: "Time since the agent connected or disconnected" },
   {

@@ -17,9 +17,10 @@ export function ofApplications({ problems, degraded, outOfSync }, href) {
   return problems ? [{ title: counted(problems, "Application"), href, text, aside: "now", tone: degraded ? "bad" : "warn" }] : [];
 }
 
-function ofState({ state, behind, since, clusterProblem, refusal }) {
+function ofState({ state, behind, since, clusterProblem, stall, refusal }) {
   if (state === "stuck" || state === "slow") return { text: "does not acknowledge a change", aside: `for ${span(behind)}` };
   if (state === "unreachable") return { text: clusterProblem?.startsWith("its runner") ? clusterProblem : `cannot use its API server: ${clusterProblem}` };
+  if (state === "stalled") return { text: `its application controller is stalled: ${stall}` };
   if (state === "refused") return { text: `refused: ${refusal}` };
   if (state !== "away") return null;
   return since == null ? { text: "has not connected since the principal started" } : { text: "disconnected", aside: `for ${span(since)}` };
