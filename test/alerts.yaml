@@ -33,6 +33,26 @@ tests:
         exp_samples:
           - {labels: '{alertname="TiphysAgentDisconnected",agent_name="a"}', value: 1}
 
+  - name: sleeping clusters are quiet, and one that stays off for too long rings alone
+    interval: 1m
+    input_series:
+      - {series: 'argocd_principal_connected_agents', values: 0x60}
+      - {series: 'tiphys_principal_agent_connected{agent_name="a"}', values: 0x60}
+      - {series: 'tiphys_principal_agent_sleeping{agent_name="a"}', values: 1x29 stale}
+      - {series: 'tiphys_principal_agent_connected{agent_name="b"}', values: 0x60}
+      - {series: 'tiphys_principal_agent_sleeping{agent_name="b"}', values: 1x60}
+      - {series: 'tiphys_principal_agent_connected{agent_name="c"}', values: 0x60}
+      - {series: 'tiphys_principal_agent_sleeping{agent_name="c"}', values: 1x60}
+      # A user has left a live view of this cluster open.
+      - {series: 'argocd_principal_resource_proxy_errors_total{agent_name="b",reason="agent_disconnected"}', values: 0+1x60}
+      - {series: 'tiphys_principal_resource_proxy_request_duration_seconds_count{code="5xx"}', values: 0+1x60}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 29m, exp_samples: []}
+      - expr: *firing
+        eval_time: 45m
+        exp_samples:
+          - {labels: '{alertname="TiphysAgentDisconnected",agent_name="a"}', value: 1}
+
   - name: a lost API server rings, its restart does not
     interval: 1m
     input_series:

@@ -32,21 +32,23 @@ groups:
           description: It was last in sync {{ $value | humanizeDuration }} ago. If it takes over now, later changes are lost.
           runbook_url: docs/src/runbooks.md#tiphysstandbyoutofsync
       - alert: TiphysFleetDisconnected
-        # Each of several principals reports an agent that is disconnected.
+        # Each of several principals reports an agent that is disconnected. A sleeping cluster counts as connected: without
+        # those, a single missing cluster could be the majority at night.
         expr: >-
-          avg(max by (agent_name) (tiphys_principal_agent_connected)
+          avg((max by (agent_name) (tiphys_principal_agent_sleeping) or max by (agent_name) (tiphys_principal_agent_connected))
           unless on (agent_name) tiphys_principal_agent_state{command="shutdown"}) < 0.5
         for: 5m
         labels:
           severity: critical
         annotations:
           summary: More than half of the agents are not connected
-          description: Only {{ $value | humanizePercentage }} of the agents are connected.
+          description: Only {{ $value | humanizePercentage }} of the agents are connected or sleeping.
           runbook_url: docs/src/runbooks.md#tiphysfleetdisconnected
       - alert: TiphysAgentDisconnected
         expr: >-
           max by (agent_name) (tiphys_principal_agent_connected) == 0
           unless on (agent_name) tiphys_principal_agent_state{command="shutdown"}
+          unless on (agent_name) tiphys_principal_agent_sleeping
         for: 10m
         labels:
           severity: warning
@@ -203,8 +205,11 @@ groups:
           description: It expires in {{ $value | humanizeDuration }}. Then nobody can connect with it, or be reached by it.
           runbook_url: docs/src/runbooks.md#tiphyscertificateexpires
       - alert: TiphysResourceProxyFailing
+        # Requests for a sleeping cluster are expected to fail.
         expr: >-
-          sum(rate(tiphys_principal_resource_proxy_request_duration_seconds_count{code="5xx"}[10m]))
+          (sum(rate(tiphys_principal_resource_proxy_request_duration_seconds_count{code="5xx"}[10m]))
+          - (sum(rate(argocd_principal_resource_proxy_errors_total{reason="agent_disconnected"}[10m])
+          and on (agent_name) max_over_time(tiphys_principal_agent_sleeping[10m])) or vector(0)))
           / sum(rate(tiphys_principal_resource_proxy_request_duration_seconds_count[10m])) > 0.05
         for: 10m
         labels:

@@ -5,6 +5,7 @@
 //! [stored entries](agent_registry). An entry records whether the agent was ever accepted, which cluster owns its name,
 //! and why it is refused.
 
+mod sleep;
 mod state;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,6 +51,8 @@ pub(crate) struct AgentRegistry {
     clusters: Clusters,
     maps: Api<ConfigMap>,
     state: Mutex<RegistryState>,
+    /// When this principal has begun to serve the control plane.
+    started: Timestamp,
     /// Wakes the task that writes the entries.
     edited: Notify,
     /// Whether the registry's own ConfigMaps have been read.
@@ -114,6 +117,10 @@ impl Component for AgentRegistry {
         }
     }
 
+    fn on_disconnect(&self, agent: &AgentName) {
+        self.store_disconnection(agent);
+    }
+
     /// Records that the agent was accepted, and which cluster has its name. If that is another cluster than before, admission
     /// has already checked that an operator approved the replacement.
     fn on_connect(&self, session: &SessionHandle, claims: &ClusterClaims) {
@@ -142,6 +149,7 @@ impl AgentRegistry {
             clusters,
             maps,
             state: Mutex::default(),
+            started: clock::now(),
             edited: Notify::new(),
             shards_status: ReadStatus::default(),
             legacy_status: ReadStatus::default(),

@@ -22,7 +22,6 @@ use self::address::server_url;
 use self::create::{Create, create};
 use super::Program;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
-use crate::operator::agent_states::state_word;
 use crate::operator::authority::{LEAF_DAYS, authority, issue};
 use crate::operator::cluster_secrets::cluster_secret_of;
 use crate::operator::keys::KeyOptions;
@@ -236,7 +235,7 @@ async fn print_with_states(site: &Site, summaries: &[Summary], format: Format) -
     let rows = status::rows(site).await;
     let by_name: BTreeMap<_, _> = rows.iter().map(|row| (row.agent.as_str(), row)).collect();
     let row = |agent: &Summary| by_name.get(agent.name.as_str()).copied();
-    let state = |agent| state_word(row(agent).map_or("unknown", |row| row.state.as_str()));
+    let state = |agent| row(agent).map_or("unknown", status::Row::shown_state);
     // On a terminal, the URL would leave no room for the state. Output for scripts keeps the URL's column.
     if format == Format::Table && output::is_interactive() {
         return format.print_rows(summaries, ["AGENT", "STATE", "NOT AFTER"], |agent| {

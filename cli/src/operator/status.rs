@@ -152,6 +152,9 @@ pub(crate) struct Row {
     pub(crate) state: String,
     /// Whether the agent has an open stream to a principal.
     connected: bool,
+    /// True if the agent is disconnected, and the grace period in the label of its cluster Secret is not over.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    sleeping: bool,
     /// The address of the principal that the agent is connected to. It is `None` if the agent is disconnected, and also if only
     /// one principal runs.
     pub(crate) principal: Option<String>,
@@ -229,7 +232,8 @@ impl Fleet {
     /// Returns the rows of the agents that are new or have another state than in `before`. Agents that are gone follow, with the
     /// state `removed`.
     pub(crate) fn changed_since(&self, before: &Self) -> Vec<Row> {
-        let is_changed = |row: &&Row| before.row(&row.agent).is_none_or(|known| known.state != row.state);
+        let is_changed =
+            |row: &&Row| before.row(&row.agent).is_none_or(|known| known.shown_state() != row.shown_state());
         let mut changed: Vec<Row> = self.agents.iter().filter(is_changed).cloned().collect();
         let gone = before.agents.iter().filter(|row| self.row(&row.agent).is_none());
         changed.extend(gone.map(|row| Row::new(&row.agent, "removed")));
@@ -239,8 +243,12 @@ impl Fleet {
     /// Returns one line with the fleet's totals and the time at which they were read.
     pub(crate) fn headline(&self) -> String {
         let queued = self.agents.iter().filter_map(|row| row.outbox).sum::<u64>();
+        let sleeping = match self.agents.iter().filter(|row| row.sleeping).count() {
+            0 => String::new(),
+            number => format!(", {number} sleeping"),
+        };
         format!(
-            "{} of {} connected, {} queued, {}, {}, at {}",
+            "{} of {} connected{sleeping}, {} queued, {}, {}, at {}",
             self.connected,
             counted(self.agents.len(), "agent"),
             counted(queued as usize, "change"),
@@ -256,13 +264,13 @@ impl Fleet {
     }
 
     /// Returns the rows with the worst first: disconnected agents, then those with another state than `connected`, then those
-    /// with the most held deletions, then those with the oldest queued changes.
+    /// with the most held deletions, then those with the oldest queued changes. Sleeping agents come last.
     pub(crate) fn worst_first(&self) -> Vec<Row> {
         let mut rows = self.agents.clone();
         // The sorts are stable, so the last one has the highest priority.
         rows.sort_by(|one, other| descending(one.oldest_seconds, other.oldest_seconds));
         rows.sort_by_key(|row| Reverse(row.held_deletions.unwrap_or_default()));
-        rows.sort_by_key(|row| (row.connected, row.state == "connected"));
+        rows.sort_by_key(|row| (row.sleeping, row.connected, row.state == "connected"));
         rows
     }
 }
@@ -316,6 +324,11 @@ impl Row {
         Self { agent: agent.to_owned(), state: state.to_owned(), ..Self::default() }
     }
 
+    /// Returns the word that tables show for the agent's state. In JSON and metrics, a sleeping agent is `away`.
+    pub(crate) fn shown_state(&self) -> &str {
+        if self.sleeping { "sleeping" } else { state_word(&self.state) }
+    }
+
     /// Combines the rows that two principals have for one agent. The result is the row with the higher [`Authority`], except for
     /// the numbers and the warning, which do not belong to a session.
     fn merge(self, other: Self) -> Self {
@@ -347,7 +360,7 @@ impl Row {
         let time = |value: Option<f64>| value.map_or_else(|| "-".to_owned(), span);
         [
             self.agent.clone(),
-            state_word(&self.state).to_owned(),
+            self.shown_state().to_owned(),
             self.mode.clone().unwrap_or_else(|| "-".to_owned()),
             time(self.connected_seconds),
             number(self.outbox),

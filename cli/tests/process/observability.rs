@@ -37,6 +37,8 @@ tiphys_principal_agent_state{state=\"unreachable\"} 1
 tiphys_principal_agent_state{state=\"stalled\",command=\"running\"} 1
 tiphys_principal_agent_state{state=\"paused\",command=\"pause\"} 1
 tiphys_principal_agent_state{state=\"pausing\",command=\"shutdown\"} 1
+tiphys_principal_agent_sleeping{agent_name=\"edge-2\"} 1
+argocd_principal_resource_proxy_errors_total{reason=\"agent_disconnected\"} 1
 tiphys_principal_renderings_total{outcome=\"unavailable\"} 1
 tiphys_principal_renderings_total{outcome=\"disabled\"} 1
 tiphys_principal_renderings_total{outcome=\"refused\"} 1

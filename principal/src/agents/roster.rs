@@ -57,6 +57,8 @@ pub(crate) struct ListedAgent {
     pub(crate) pauses: Vec<Record>,
     /// The reason why the principal refuses the agent's connections, if it does.
     pub(crate) refusal: Option<String>,
+    /// The cluster has a grace period of its own, which is not over if it is disconnected.
+    pub(crate) is_within_grace_period: bool,
 }
 
 impl ListedAgent {
@@ -89,6 +91,11 @@ impl ListedAgent {
             Delivery::Slow => "slow",
             Delivery::Stuck => "stuck",
         }
+    }
+
+    /// Returns true if the agent is `away`, and that is expected: its cluster's own grace period is not over.
+    pub(crate) fn is_sleeping(&self) -> bool {
+        self.is_within_grace_period && self.state() == AgentState::Away.name()
     }
 
     /// Returns the strictest command that is in force for the agent: shutdown, else pause, else running.
@@ -138,7 +145,14 @@ mod tests {
 
     fn listed(agents: &Agents, part: AgentState) -> ListedAgent {
         let name = AgentName::new("a").unwrap();
-        ListedAgent { name, status: agents.status().pop(), part, pauses: Vec::new(), refusal: None }
+        ListedAgent {
+            name,
+            status: agents.status().pop(),
+            part,
+            pauses: Vec::new(),
+            refusal: None,
+            is_within_grace_period: true,
+        }
     }
 
     #[test]
@@ -172,6 +186,17 @@ mod tests {
         }
         session.end(Timestamp::UNIX_EPOCH);
         assert_eq!([AgentState::OptedOut, AgentState::Dormant].map(state), ["away", "dormant"]);
+    }
+
+    #[test]
+    fn only_an_agent_that_is_away_is_sleeping() {
+        let (agents, session) = connected();
+        assert!(!listed(&agents, AgentState::Running).is_sleeping());
+        session.end(Timestamp::UNIX_EPOCH);
+        let away = || listed(&agents, AgentState::Away);
+        assert!(away().is_sleeping());
+        assert!(!ListedAgent { is_within_grace_period: false, ..away() }.is_sleeping());
+        assert!(!ListedAgent { refusal: Some("why".to_owned()), ..away() }.is_sleeping());
     }
 
     #[test]

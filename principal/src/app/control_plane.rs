@@ -272,7 +272,7 @@ impl ControlPlane {
         // as the future that it awaits.
         let pump = Box::pin(pump::run(topics, outbox, features, limit, incoming.boxed(), sender, cancel));
 
-        let agents = Arc::clone(&self.agents);
+        let registry = Arc::clone(&self.registry);
         let metrics = Arc::clone(&self.metrics);
         let components = self.components.clone();
         let shutdown = self.shutdown.clone();
@@ -280,7 +280,7 @@ impl ControlPlane {
         self.tasks.spawn(async move {
             let end = pump.await;
             let name = session.agent.name.clone();
-            let was_newest = finish_session(&agents, &metrics, session, &end);
+            let was_newest = finish_session(&registry, &metrics, session, &end);
             if was_newest {
                 shutdown.run_until_cancelled(tokio::time::sleep(RECONNECT_TIME)).await;
                 for component in components.iter() {
@@ -307,23 +307,29 @@ impl ControlPlane {
 }
 
 /// Ends a session whose stream has ended. Returns false if a newer session has replaced it.
-fn finish_session(agents: &Agents, metrics: &Metrics, session: SessionHandle, end: &pump::End) -> bool {
+fn finish_session(
+    registry: &AgentRegistry,
+    metrics: &Metrics,
+    session: SessionHandle,
+    end: &pump::End,
+) -> bool {
     let agent = Arc::clone(&session.agent);
     let since = session.since;
     if matches!(end, pump::End::Broken(_)) {
         metrics.send_errors.with_label_values(&[agent.name.as_str(), "transport-closing"]).inc();
     }
     let newest = session.end(clock::now());
-    report_end(agents, &agent.name, end, newest);
-    agents.notify_routing_change();
+    report_end(registry, &agent.name, end, newest);
+    registry.agents().notify_routing_change();
     tracing::info!(agent = %agent.name, %since, reason = %end, replaced = !newest, "agent's stream ended");
     newest
 }
 
 /// Reports the end of a stream in the recent errors and as a Kubernetes Event. Nothing is reported if this principal
 /// has cancelled the session. `newest` is false if a newer session has replaced it; the agent then gets no Event about
-/// a disconnection.
-fn report_end(agents: &Agents, name: &AgentName, end: &pump::End, newest: bool) {
+/// a disconnection. The broken stream of a cluster that may sleep is no error, because it ends so when the power is cut.
+fn report_end(registry: &AgentRegistry, name: &AgentName, end: &pump::End, newest: bool) {
+    let agents = registry.agents();
     if matches!(end, pump::End::Cancelled) {
         return;
     }
@@ -332,7 +338,7 @@ fn report_end(agents: &Agents, name: &AgentName, end: &pump::End, newest: bool) 
         agents.event_recorder.revoked(name, &blocked);
         return;
     }
-    if !matches!(end, pump::End::Closed) {
+    if !matches!(end, pump::End::Closed) && !registry.may_sleep(name) {
         agents.recent_errors.record(Some(name), &format!("its stream ended: {end}"));
     }
     if newest {

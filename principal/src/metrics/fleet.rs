@@ -26,6 +26,10 @@ pub(crate) fn register_roster(
         GaugeVec::new(state, &[AGENT, "state", "command"])?,
         GaugeVec::new(connected, &[AGENT, "mode"])?,
         gauge(
+            "tiphys_principal_agent_sleeping",
+            "1 while the agent is disconnected, and the grace period in the label of its cluster Secret is not over; otherwise absent",
+        )?,
+        gauge(
             "tiphys_principal_agent_connection_start_timestamp_seconds",
             "When the agent's open stream was opened, in seconds since 1970",
         )?,
@@ -51,7 +55,7 @@ pub(crate) fn register_roster(
         )?,
     ];
     ScrapedGauges::register(registry, gauges, move |gauges| {
-        let [state, connected, start, expiry, due, lag, entries, oldest] = gauges else { return };
+        let [state, connected, sleeping, start, expiry, due, lag, entries, oldest] = gauges else { return };
         for entry in roster() {
             let name = entry.name.as_str();
             let status = entry.status.as_ref();
@@ -63,6 +67,9 @@ pub(crate) fn register_roster(
             let is_connected = status.is_some_and(|status| status.connected_since.is_some());
             let mode = status.map_or("", |status| status.mode.as_str());
             connected.with_label_values(&[name, mode]).set(f64::from(u8::from(is_connected)));
+            if entry.is_sleeping() {
+                sleeping.with_label_values(&[name]).set(1.0);
+            }
             let Some(status) = status else { continue };
             for (gauge, value) in [
                 (start, status.connected_since.map(seconds)),

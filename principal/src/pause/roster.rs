@@ -23,6 +23,7 @@ impl PauseController {
             };
             ListedAgent {
                 refusal: self.registry.refusal(&name),
+                is_within_grace_period: self.registry.is_within_grace_period(&name, now),
                 status: statuses.remove(&name),
                 name,
                 part,

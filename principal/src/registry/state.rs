@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
 
+use jiff::Timestamp;
 use tiphys_admin::agent_registry::{Entries, Entry, Refusal};
 use tiphys_core::model::AgentName;
 
@@ -17,6 +18,8 @@ pub(super) enum Edit {
         /// The UIDs of the control planes whose copies the cluster has. Approvals of any others are dropped.
         control_planes: BTreeSet<String>,
     },
+    /// The session of an agent that may sleep has ended at this time.
+    Disconnect(Timestamp),
     /// The cluster with this UID takes the agent's name from another cluster.
     Replace(String),
     Refuse(Refusal),
@@ -34,10 +37,12 @@ impl Edit {
             Self::Accept { cluster, control_planes } => {
                 entry.accepted = true;
                 entry.refused = None;
+                entry.disconnected = None;
                 // If two principals have accepted different clusters at once, the first one keeps the name.
                 entry.cluster = entry.cluster.take().or_else(|| cluster.clone());
                 entry.approved.retain(|other| control_planes.contains(other));
             }
+            Self::Disconnect(ended) => entry.disconnected = Some(*ended),
             Self::Replace(cluster) => {
                 let former = entry.cluster.replace(cluster.clone());
                 if let Some(former) = former
@@ -192,6 +197,17 @@ mod tests {
         state.set_legacy([("edge".to_owned(), "a".to_owned())].into());
         state.edit(&edge(), accept("a"));
         assert!(state.unwritten.is_empty());
+    }
+
+    #[test]
+    fn disconnection_is_kept_until_the_agent_connects() {
+        let mut state = RegistryState::default();
+        state.edit(&edge(), accept("a"));
+        state.edit(&edge(), Edit::Disconnect(Timestamp::UNIX_EPOCH));
+        assert_eq!(state.entries[&edge()].disconnected, Some(Timestamp::UNIX_EPOCH));
+        state.edit(&edge(), accept("a"));
+        state.set_shard(&Entries::new(), Some(&shard("a")), |_| true);
+        assert_eq!(state.entries, shard("a"));
     }
 
     #[test]

@@ -36,6 +36,10 @@ pub struct Entry {
     /// unless a user allows a replacement. While it is `None`, any cluster is admitted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
+    /// When the agent's last session has ended. It is stored only for a cluster with a grace period of its own, and is removed
+    /// when the agent connects.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disconnected: Option<Timestamp>,
     /// The UID of the cluster that had this agent's name before the present one, and whose agent may still run. It is `None`
     /// if no cluster was ever replaced.
     #[serde(skip_serializing_if = "Option::is_none")]

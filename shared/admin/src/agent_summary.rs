@@ -9,7 +9,7 @@ use tiphys_core::model::AgentName;
 #[derive(Debug, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct AgentSummary {
     pub name: AgentName,
-    /// The agent's state: `connected`, `slow`, `stuck`, `away`, `refused` or `unreachable`. During a pause, it is the
+    /// The agent's state: `connected`, `slow`, `stuck`, `away`, `refused`, `unreachable` or `stalled`. During a pause, it is the
     /// agent's part in the pause instead of `slow` or `stuck`.
     pub state: String,
     /// Why the agent cannot use its cluster's API server, if its state is `unreachable`.
@@ -18,6 +18,9 @@ pub struct AgentSummary {
     pub stall: Option<String>,
     /// Why the principal refuses the agent and how to mend that, if its state is `refused`.
     pub refusal: Option<String>,
+    /// True if the state is `away`, and the grace period in the label of the agent's cluster Secret is not over.
+    #[serde(default)]
+    pub is_sleeping: bool,
     /// The agent's mode, `managed` or `autonomous`. It is empty if the agent has not connected since this principal
     /// started.
     pub mode: String,

@@ -8,10 +8,11 @@ use base64::engine::general_purpose::STANDARD;
 use futures::StreamExt as _;
 use http_body_util::{BodyStream, StreamBody};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
-use kube::api::{Api, DeleteParams, PostParams};
+use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use tiphys_core::model::Kind;
+use tiphys_admin::agent_registry;
+use tiphys_core::model::{AgentName, Kind};
 use tiphys_core::security::passwords::{self, Passwords};
 use tiphys_principal::Access;
 use tiphys_sync::pause::Command;
@@ -286,6 +287,34 @@ async fn until_states(fleet: &Fleet, expected: &[(&str, &str)]) {
         is_so.then_some(())
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cluster_sleeps_for_its_grace_period_across_restarts() {
+    let mut fleet = seen_by(Access::everybody()).await;
+    let secrets = register(&fleet, "far").await;
+    let label = json!({"metadata": {"labels": {"tiphys.io/disconnect-grace-period": "12h"}}});
+    secrets.patch("far", &PatchParams::default(), &Patch::Merge(label)).await.unwrap();
+    Fleet::until("the label", async || {
+        let far = ask(&fleet, "GET", "/api/fleet", "").await.json()["agents"][1].clone();
+        (far["state"] == "connected" && far["labels"] != json!({})).then_some(())
+    })
+    .await;
+    fleet.kill_agent("far");
+
+    let maps: Api<ConfigMap> = Api::namespaced(fleet.control_client(), fleet.namespace());
+    let far = AgentName::new("far").unwrap();
+    Fleet::until("the stored time", async || agent_registry::read(&maps, &far).await.ok()?.disconnected)
+        .await;
+    assert_eq!(ask(&fleet, "GET", "/api/agents/far", "").await.json()["agent"]["is_sleeping"], true);
+    assert_eq!(fleet.figure("tiphys_principal_agent_sleeping"), 1);
+
+    fleet.kill_principal();
+    let long_ago = |entry: &mut agent_registry::Entry| entry.disconnected = Some(jiff::Timestamp::UNIX_EPOCH);
+    agent_registry::update(&maps, &far, long_ago).await.unwrap();
+    fleet.start_principal().await;
+    until_states(&fleet, &[("edge", "connected"), ("far", "away")]).await;
+    assert_eq!(fleet.figure("tiphys_principal_agent_sleeping"), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -87,6 +87,7 @@ fn row_of(agent: AgentSummary, now: Timestamp) -> Row {
         cluster_problem: agent.cluster_problem,
         stall: agent.stall,
         refusal: agent.refusal,
+        sleeping: agent.is_sleeping,
         proxy_requests: session.proxy_requests,
         ..Row::default()
     };

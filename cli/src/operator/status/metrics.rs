@@ -79,6 +79,7 @@ impl Row {
                 }
             }
             "tiphys_principal_agent_state" => self.set_state(sample.label("state").unwrap_or(UNKNOWN)),
+            "tiphys_principal_agent_sleeping" => self.sleeping = value > 0.0,
             "tiphys_principal_agent_connection_start_timestamp_seconds" => {
                 self.connected_seconds = Some((now - value).max(0.0));
             }

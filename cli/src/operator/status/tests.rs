@@ -200,6 +200,18 @@ fn disconnected_agents_are_sorted_first() {
 }
 
 #[test]
+fn sleeping_agent_is_away_but_shown_as_expected() {
+    let page = format!("{TEXT}tiphys_principal_agent_sleeping{{agent_name=\"edge-2\"}} 1\n");
+    let fleet = Fleet::of_pages(&[page.as_str()], &[], at(1090));
+    let last = fleet.worst_first().pop().unwrap();
+    assert_eq!((last.state.as_str(), last.shown_state()), ("away", "sleeping"));
+    assert!(fleet.headline().starts_with("1 of 2 agents connected, 1 sleeping, 3 changes queued"));
+
+    let overdue = Fleet::of_pages(&[TEXT], &[], at(1091)).changed_since(&fleet);
+    assert_eq!(overdue[0].shown_state(), "disconnected");
+}
+
+#[test]
 fn agents_at_other_principals_are_connected() {
     let agents = json!([
         {"name": "edge-1", "state": "running", "pauses": [], "principal": "10.0.0.1:8005"},

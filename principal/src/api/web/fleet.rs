@@ -71,6 +71,7 @@ impl PrincipalInfo {
     }
 }
 
+/// One agent of the fleet: its connection, its changes and its pauses.
 #[derive(Debug, Serialize, schemars::JsonSchema)]
 pub(super) struct Agent {
     #[serde(flatten)]
@@ -221,6 +222,7 @@ impl Agent {
             name: entry.name.clone(),
             state: entry.state().to_owned(),
             refusal: entry.refusal.clone(),
+            is_sleeping: entry.is_sleeping(),
             cluster_problem: status.and_then(|status| status.cluster_problem.clone()),
             stall: status.and_then(|status| status.stall.clone()),
             mode: status.map_or("", |status| status.mode.as_str()).to_owned(),

@@ -1,7 +1,7 @@
 // The page of one cluster. It needs only /api/agents/NAME, because a user may have the permission for this agent alone.
 import { address } from "./address.js";
 import { applicationTable, staleReason } from "./applications.js";
-import { isDisconnected, readCluster, tone } from "./cluster.js";
+import { readCluster, tone } from "./cluster.js";
 import { applicationsTile } from "./clusters.js";
 import { fill, h } from "./dom.js";
 import { dotted, number, span, until } from "./format.js";
@@ -12,7 +12,7 @@ export function showAgent({ details: { agent, applications, waiting, problems },
   const it = readCluster(agent, now);
   const ownApplications = (show) => address({ view: "applications", cluster: it.name, show });
   fill("agent", h("h2", null, link("#/", "Clusters"), " / ", it.name), pill(it.stateText, tone.state(it)),
-    h("span", "dim", dotted(it.since != null && `${isDisconnected(it) ? "for" : "connected for"} ${span(it.since)}`, it.mode)),
+    h("span", "dim", dotted(it.since != null && `${it.isConnected ? "connected for" : "for"} ${span(it.since)}`, it.mode)),
     it.labels.map((label) => link(address({ group: label }), label, "chip")));
   fill("facts",
     applicationsTile(it, { show: ownApplications }),

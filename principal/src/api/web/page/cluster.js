@@ -5,7 +5,7 @@ import { left } from "./format.js";
 export const NAME_LABEL = "argocd-agent.argoproj-labs.io/agent-name";
 const SLOW_SECONDS = 10;
 /** States that are no problem. Those that are not listed here or below are warnings. */
-const CALM = { connected: "good", paused: "calm", held: "calm", advisory: "calm", dormant: "calm" };
+const CALM = { connected: "good", paused: "calm", held: "calm", advisory: "calm", dormant: "calm", sleeping: "calm" };
 const BAD = ["away", "refused", "unreachable", "stalled", "stuck"];
 
 /** True for an agent that should be connected, and is not. */
@@ -22,14 +22,16 @@ export const tone = {
 export const certificate = (expiry, due, now) => ({ expiry: left(expiry, now), isDue: due != null && left(due, now) < 0 });
 
 export function readCluster(agent, now) {
-  const { name, state, mode, version, outbox, repaired, refusal } = agent;
+  const { name, mode, version, outbox, repaired, refusal } = agent;
+  // The API calls a sleeping cluster `away`, too, but its absence is expected.
+  const state = agent.is_sleeping ? "sleeping" : agent.state;
   const { expiry, isDue } = certificate(agent.certificate_expiry, agent.certificate_due, now);
   const { total, synced, out_of_sync: outOfSync, degraded, problems } = agent.applications;
   const since = left(agent.connected_since ?? agent.disconnected_since, now);
   const labels = Object.entries(agent.labels).map(([key, value]) => `${key}=${value}`);
   const stateText = state === "away" ? "disconnected" : state;
   // The worst first.
-  const problem = [isDisconnected(agent), BAD.includes(state), degraded > 0, !CALM[state], problems > 0, isDue].indexOf(true);
+  const problem = [isDisconnected({ state }), BAD.includes(state), degraded > 0, !CALM[state], problems > 0, isDue].indexOf(true);
   return {
     name, state, stateText, mode, version, outbox, repaired, refusal, expiry, isDue, labels,
     total, synced, outOfSync, degraded, problems,

@@ -12,6 +12,7 @@ import { agentLink, empty, link, onPage, pager, paging, pill, table, tile } from
 const SHOW = new Map(Object.entries({
   problems: (it) => it.hasProblem,
   away: isDisconnected,
+  sleeping: (it) => it.state === "sleeping",
   connected: (it) => it.isConnected,
   degraded: (it) => it.degraded > 0,
   "out-of-sync": (it) => it.outOfSync > 0,
@@ -25,7 +26,7 @@ const COLUMNS = [
   { key: "name", title: "Cluster", class: "name", cell: (it) => agentLink(it.name) },
   {
     key: "state", title: "State", class: "state", cell: (it) => pill(it.stateText, tone.state(it)),
-    about: "Clusters with problems come first. slow: a change has been unacknowledged for 10 s; stuck: for 5 minutes; unreachable: the agent cannot use its API server; stalled: the application controller does not answer",
+    about: "Clusters with problems come first. slow: a change has been unacknowledged for 10 s; stuck: for 5 minutes; unreachable: the agent cannot use its API server; stalled: the application controller does not answer; sleeping: disconnected within its own grace period",
   },
   { key: "since", title: "Since", class: "n wide", isDown: true, cell: (it) => span(it.since), about: "Time since the agent connected or disconnected" },
   {
@@ -110,6 +111,7 @@ export function applicationsTile(counts, to) {
 function figures(clusters, { fleet: { history }, certificates }, { group }) {
   const connected = clusters.filter(SHOW.get("connected"));
   const disconnected = clusters.filter(isDisconnected).length;
+  const sleeping = clusters.filter(SHOW.get("sleeping")).length;
   const most = (field) => connected.reduce((worst, it) => (it[field] > (worst[field] ?? 0) ? it : worst), {});
   const [slowest, oldest] = [most("lag"), most("behind")];
   const queued = clusters.reduce((total, it) => total + it.outbox, 0);
@@ -123,7 +125,11 @@ function figures(clusters, { fleet: { history }, certificates }, { group }) {
     tile({
       id: "connected", label: "Clusters connected", value: [number(connected.length), h("small", null, `/${number(clusters.length)}`)],
       chart: line(history.connected, number) || meter([[connected.length, "good"], [clusters.length - connected.length - disconnected, "dim"], [disconnected, "bad"]]),
-      notes: [disconnected ? link(to("clusters", "away"), `${number(disconnected)} disconnected`, "bad") : "none disconnected"],
+      notes: [
+        disconnected > 0 && link(to("clusters", "away"), `${number(disconnected)} disconnected`, "bad"),
+        sleeping > 0 && link(to("clusters", "sleeping"), `${number(sleeping)} sleeping`),
+        disconnected + sleeping === 0 && "none disconnected",
+      ],
     }),
     applicationsTile(sumApplications(clusters), { id: "synced", show: (show) => to("applications", show) }),
     tile({

@@ -1,0 +1,64 @@
+//! Tells whether a disconnected cluster is *sleeping*: its Secret has a grace period of its own, and that is not over yet.
+//!
+//! The time at which such a cluster has disconnected is stored in its entry, so that a restart of the principal does not begin
+//! the grace period anew. Other clusters cause no such writes.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use tiphys_core::model::AgentName;
+use tiphys_core::model::argocd::label::DISCONNECT_GRACE_PERIOD;
+
+use super::AgentRegistry;
+use super::state::Edit;
+
+impl AgentRegistry {
+    /// Returns true if the agent's cluster Secret has a grace period of its own, so that disconnections are expected.
+    pub(crate) fn may_sleep(&self, agent: &AgentName) -> bool {
+        self.own_grace_period(agent).is_some()
+    }
+
+    /// Returns true if the agent may sleep, and its last session has ended less than its grace period ago. If that end is
+    /// unknown, the time counts from this principal's start. The result means nothing while the agent is connected.
+    pub(crate) fn is_within_grace_period(&self, agent: &AgentName, now: Timestamp) -> bool {
+        let Some(grace_period) = self.own_grace_period(agent) else { return false };
+        let seen = self.agents.get(agent).and_then(|agent| agent.disconnected_since());
+        let stored = self.entry(agent).disconnected;
+        is_within(grace_period, seen.max(stored).unwrap_or(self.started), now)
+    }
+
+    /// Stores when the session of an agent that may sleep has ended, unless it has connected again.
+    pub(super) fn store_disconnection(&self, agent: &AgentName) {
+        if !self.may_sleep(agent) || self.agents.get_connected(agent).is_some() {
+            return;
+        }
+        let Some(ended) = self.agents.get(agent).and_then(|agent| agent.disconnected_since()) else { return };
+        let whole_seconds = Timestamp::from_second(ended.as_second()).unwrap_or(ended);
+        self.edit(agent, Edit::Disconnect(whole_seconds));
+    }
+
+    fn own_grace_period(&self, agent: &AgentName) -> Option<Duration> {
+        self.clusters.duration_label(agent, DISCONNECT_GRACE_PERIOD)
+    }
+}
+
+/// Returns true if a grace period that has begun at `since` still lasts. One of zero never ends.
+fn is_within(grace_period: Duration, since: Timestamp, now: Timestamp) -> bool {
+    let elapsed = Duration::try_from(now.duration_since(since)).unwrap_or_default();
+    grace_period.is_zero() || elapsed < grace_period
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn grace_period_ends_unless_it_is_zero() {
+        let cases = [(60, 59, true), (60, 60, false), (60, -5, true), (0, 1_000_000, true)];
+        for (grace_period, second, expected) in cases {
+            let now = Timestamp::from_second(second).unwrap();
+            let found = is_within(Duration::from_secs(grace_period), Timestamp::UNIX_EPOCH, now);
+            assert_eq!(found, expected, "{grace_period} {second}");
+        }
+    }
+}
