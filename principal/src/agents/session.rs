@@ -23,6 +23,9 @@ use super::{Agent, Agents};
 /// agent that has disconnected less than this long ago.
 const TUNNEL_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// An agent that owes an acknowledgement, and has sent nothing for this long, is silent.
+const MAX_SILENCE: Duration = Duration::from_secs(5);
+
 /// Two processes of one agent may run side by side for this long, as in a rolling update. A longer overlap is reported
 /// as an error.
 const OVERLAP: Duration = Duration::from_secs(60);
@@ -208,6 +211,12 @@ impl Agent {
     /// Returns when the agent's session began, with this principal or with another one, or `None` if it has none.
     pub(crate) fn joined(&self) -> Option<Timestamp> {
         self.connected_since().or_else(|| Some(self.remote_session()?.since))
+    }
+
+    /// Returns true if the agent is connected to this principal, but has been silent for [`MAX_SILENCE`]. Its cluster has
+    /// probably lost its power or its link, and the connection has yet to time out.
+    pub(crate) fn is_silent(&self) -> bool {
+        self.connected_since().is_some() && self.outbox.silence() >= MAX_SILENCE
     }
 
     /// Returns when a session of the agent last ended, even if it has connected again since, or `None` if none has ended.

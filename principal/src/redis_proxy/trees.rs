@@ -32,9 +32,6 @@ use crate::agents::pending_requests::NoAnswer;
 /// For this time after a request for a new tree was sent, readers wait for it. Then they get the outdated one from the cache. If
 /// none is cached, they wait until the request ends, unless the agent is silent.
 const REFRESH_WAIT: Duration = Duration::from_millis(200);
-/// An agent that owes an acknowledgement, and has sent nothing for this long, is silent. Its cluster has probably lost its power
-/// or its link, and the connection has yet to time out.
-const MAX_SILENCE: Duration = Duration::from_secs(5);
 /// Trees that were not read for this long are dropped, unless their cluster is offline.
 const IDLE: Duration = Duration::from_secs(600);
 /// Size limit of all cached trees together, in bytes. Beyond it, those that were read least recently are dropped.
@@ -184,7 +181,7 @@ impl Trees {
     async fn get_tree(self: &Arc<Self>, agent: &Arc<Agent>, tree: &TreeKey<'_>) -> Answer {
         match self.look_up(agent, tree) {
             Lookup::Current(value) => Ok(value),
-            Lookup::Requested { request, older: None } if !is_silent(agent) => request.answer.await,
+            Lookup::Requested { request, older: None } if !agent.is_silent() => request.answer.await,
             Lookup::Requested { request, older } => {
                 if let Ok(answer) = tokio::time::timeout_at(request.until, request.answer).await {
                     return answer;
@@ -308,11 +305,6 @@ impl Trees {
             && self.connected(&entry.agent).is_none()
             && self.tree_key(key).is_some_and(|tree| entry.belongs_to(&entry.agent, &tree))
     }
-}
-
-/// Returns true if an agent is connected to this principal, and has been silent for [`MAX_SILENCE`].
-fn is_silent(agent: &Agent) -> bool {
-    agent.connected_since().is_some() && agent.outbox.silence() >= MAX_SILENCE
 }
 
 /// Drops trees, the least recently read first, until all together take at most [`MAX_BYTES`].

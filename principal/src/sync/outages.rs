@@ -43,8 +43,6 @@ use crate::sync::resync_messages::request_state;
 
 /// How often the agents are checked for outages. It is also the first delay before a failed write is repeated, which doubles.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// An agent that owes an acknowledgement counts as unreachable after this time, for refreshes only.
-const MAX_SILENCE: Duration = Duration::from_secs(5);
 /// The Applications of an unreachable cluster are checked again this often, because a late status can replace a mark.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 /// The delay after each write that no user waits for, so that an outage of the whole fleet causes at most 50 a second.
@@ -258,8 +256,7 @@ impl Outages {
         if agent.session_token().is_none() {
             return Some(Cause::Disconnected(agent.disconnected_since()));
         }
-        let is_silent = agent.connected_since().is_some() && agent.outbox.silence() >= MAX_SILENCE;
-        reported_cause(&agent).or_else(|| is_silent.then_some(Cause::Silent))
+        reported_cause(&agent).or_else(|| agent.is_silent().then_some(Cause::Silent))
     }
 
     /// Returns the present outage of an agent's cluster, or `None` if it has none, or this principal cannot tell: the agent may
