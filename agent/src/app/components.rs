@@ -88,7 +88,7 @@ pub(super) fn assemble<L: Link>(config: &Config, context: &Context, base: Base<L
         metrics.redis_proxy,
         config.redis.clone(),
         applications.clone(),
-        argocd_settings,
+        argocd_settings.clone(),
     );
 
     // These features follow pauses, and report about this cluster. `is_stopped` is true while a pause blocks Argo CD's syncs.
