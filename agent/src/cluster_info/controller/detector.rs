@@ -338,7 +338,13 @@ mod tests {
 
     #[test]
     fn running_or_starting_controller_gets_eight_minutes() {
-        for (heartbeat, pods) in [(Heartbeat::Beating, Pods::Unknown), (Heartbeat::Stopped, Pods::Starting)] {
+        let cases = [
+            (Heartbeat::Beating, Pods::Unknown),
+            (Heartbeat::Stopped, Pods::Starting),
+            // The controller lists all resources of its cluster.
+            (Heartbeat::Stopped, Pods::Ready),
+        ];
+        for (heartbeat, pods) in cases {
             let mut cluster = Cluster::new(heartbeat, pods);
             cluster.refresh("shop");
             assert_eq!(cluster.run(600), Some(485));
@@ -347,8 +353,8 @@ mod tests {
     }
 
     #[test]
-    fn patience_ends_with_the_heartbeat() {
-        let mut cluster = Cluster::new(Heartbeat::Beating, Pods::Running);
+    fn patience_ends_with_the_last_sign_of_life() {
+        let mut cluster = Cluster::new(Heartbeat::Beating, Pods::Unknown);
         cluster.refresh("shop");
         assert_eq!(cluster.run(100), None);
         cluster.evidence.heartbeat = Heartbeat::Stopped;
@@ -357,7 +363,7 @@ mod tests {
 
     #[test]
     fn overlooked_request_is_no_stall_without_polling() {
-        let mut cluster = Cluster::new(Heartbeat::Beating, Pods::Running);
+        let mut cluster = Cluster::new(Heartbeat::Beating, Pods::Ready);
         cluster.polling = NO_POLLING;
         cluster.refresh("overlooked");
         for round in 1..=10 {

@@ -25,7 +25,10 @@ const START_TIME: SignedDuration = SignedDuration::from_mins(2);
 /// A container is in a crash loop if its last run has failed within this time. The kubelet resets its backoff after the same.
 const STABLE_RUN: SignedDuration = SignedDuration::from_mins(10);
 
-/// The state of the entry about its own cluster that the controller keeps writing to Redis, however busy it is.
+/// The state of the entry about its own cluster that the controller keeps writing to Redis.
+///
+/// The writes also stop while a working controller lists all resources of the cluster, which can take minutes. It does that
+/// before its first comparison, every twelve hours, and when its settings for resources change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Heartbeat {
     /// Redis cannot be read, or lacks the entry. The entry expires ten minutes after the last write.
@@ -58,8 +61,9 @@ pub(super) enum Pods {
     /// The pods cannot be listed, for example for lack of the permission.
     Unknown,
     Missing,
-    Running,
-    /// A pod cannot start, or keeps crashing. The text names the pod and the cause.
+    /// A pod runs and passes its readiness probe, which a frozen process does not.
+    Ready,
+    /// A pod cannot start, keeps crashing, or is not ready. The text names the pod and the cause.
     Failing(String),
     Starting,
 }
@@ -73,7 +77,7 @@ impl Pods {
         let Some(found) = NotRunning::suspected(pod, now) else {
             let containers = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
             let states = containers.map(|container| Self::of_running(pod, container, now));
-            return states.max().unwrap_or(Self::Running);
+            return states.max().unwrap_or(Self::Ready);
         };
         match found.outlook {
             Outlook::Starting => Self::Starting,
@@ -85,15 +89,16 @@ impl Pods {
         }
     }
 
-    /// Tells a container that has just started from one that runs only between two crashes.
+    /// Judges a container that runs. One that has just started need not be ready, but may run only between two crashes.
     fn of_running(pod: &Pod, container: &ContainerStatus, now: Timestamp) -> Self {
         let started = container.state.as_ref().and_then(|state| state.running.as_ref()?.started_at.as_ref());
         let is_young = started.is_some_and(|started| now.duration_since(started.0) < START_TIME);
+        let failing = |how: &str| Self::Failing(format!("its pod {} {how}", pod.name_any()));
         if !is_young {
-            return Self::Running;
+            return if container.ready { Self::Ready } else { failing("is not ready") };
         }
         match early_crash(container) {
-            Some(reason) => Self::Failing(format!("its pod {} keeps restarting: {reason}", pod.name_any())),
+            Some(reason) => failing(&format!("keeps restarting: {reason}")),
             None => Self::Starting,
         }
     }
@@ -115,14 +120,9 @@ pub(super) struct Evidence {
 }
 
 impl Evidence {
-    /// Returns true if the controller runs or is starting, so that it may merely be slow. A pod that runs is weaker evidence
-    /// than the heartbeat, because its process may be frozen.
+    /// Returns true if the controller runs or is starting, so that it may merely be slow.
     pub(super) fn suggests_life(&self) -> bool {
-        match self.heartbeat {
-            Heartbeat::Beating => true,
-            Heartbeat::Stopped => self.pods == Pods::Starting,
-            Heartbeat::Unknown => matches!(self.pods, Pods::Starting | Pods::Running),
-        }
+        self.heartbeat == Heartbeat::Beating || matches!(self.pods, Pods::Starting | Pods::Ready)
     }
 
     /// Returns the likely cause of a stall, or `None` if the evidence shows none.
@@ -131,11 +131,13 @@ impl Evidence {
             (Pods::Failing(cause), _) => Some(cause.clone()),
             (Pods::Starting, _) => Some("its pod is starting".to_owned()),
             // The pods of other installers may have another label, so the heartbeat comes before a missing pod.
-            (_, Heartbeat::Beating) | (Pods::Running, Heartbeat::Unknown) => {
+            (_, Heartbeat::Beating) | (Pods::Ready, _) => {
                 Some("the controller runs, but hangs or is overloaded".to_owned())
             }
             (Pods::Missing, _) => Some(format!("no pod with the label {POD_LABEL} runs")),
-            (_, Heartbeat::Stopped) => Some("the controller has stopped writing to Redis".to_owned()),
+            (Pods::Unknown, Heartbeat::Stopped) => {
+                Some("the controller has stopped writing to Redis".to_owned())
+            }
             (Pods::Unknown, Heartbeat::Unknown) => None,
         }
     }
@@ -186,6 +188,11 @@ mod tests {
         pod(&json!({"phase": "Running", "containerStatuses": [container]}))
     }
 
+    fn long_running(is_ready: bool) -> Pod {
+        let container = json!({"name": "main", "state": running_for(3600), "ready": is_ready});
+        pod(&json!({"phase": "Running", "containerStatuses": [container]}))
+    }
+
     fn running_for(seconds: i64) -> Value {
         json!({"running": {"startedAt": ago(seconds).to_string()}})
     }
@@ -215,7 +222,7 @@ mod tests {
     #[test]
     fn restart_of_a_pod_is_told_from_a_crash_loop() {
         let none = json!({});
-        let running = || with_container(&running_for(3600), &none);
+        let running = || long_running(true);
         let evicted = || pod(&json!({"phase": "Failed", "reason": "Evicted"}));
         let backing_off =
             with_container(&json!({"waiting": {"reason": "CrashLoopBackOff"}}), &killed_after(30));
@@ -224,7 +231,8 @@ mod tests {
         let cases = [
             (vec![], Pods::Missing),
             (vec![evicted()], Pods::Missing),
-            (vec![evicted(), running()], Pods::Running),
+            (vec![evicted(), running()], Pods::Ready),
+            (vec![long_running(false)], failing("is not ready")),
             (vec![running(), pod(&none)], Pods::Starting),
             (vec![with_container(&running_for(10), &none)], Pods::Starting),
             (vec![with_container(&running_for(10), &killed_after(3600))], Pods::Starting),
@@ -252,9 +260,10 @@ mod tests {
             (Heartbeat::Beating, Pods::Missing, true, "hangs"),
             (Heartbeat::Beating, failing(), true, "OOMKilled"),
             (Heartbeat::Stopped, Pods::Starting, true, "starting"),
-            (Heartbeat::Stopped, Pods::Running, false, "Redis"),
+            (Heartbeat::Stopped, Pods::Ready, true, "hangs"),
+            (Heartbeat::Stopped, Pods::Unknown, false, "Redis"),
             (Heartbeat::Stopped, Pods::Missing, false, "no pod"),
-            (Heartbeat::Unknown, Pods::Running, true, "hangs"),
+            (Heartbeat::Unknown, Pods::Ready, true, "hangs"),
             (Heartbeat::Unknown, failing(), false, "OOMKilled"),
         ];
         for (heartbeat, pods, suggests_life, cause) in cases {
