@@ -198,7 +198,10 @@ pub(super) fn keep_condition<'a>(
     incoming: &'a Object,
 ) -> Cow<'a, Object> {
     let mut incoming = Cow::Borrowed(incoming);
-    if let Some(condition) = original.and_then(|original| valid_condition(mapping, original)) {
+    // During an outage, `incoming` has been given the original's status, and so has the condition already.
+    if let Some(condition) = original.and_then(|original| valid_condition(mapping, original))
+        && !has_condition(&incoming)
+    {
         argocd::add_condition(incoming.to_mut(), condition.json().clone());
     }
     incoming
@@ -262,6 +265,7 @@ mod tests {
             assert_eq!(add_condition(&mapping, Some(&shown), "twice", Timestamp::MAX), Decision::Nothing);
             assert_eq!(remove_condition(&mapping, Some(&shown)), Decision::Nothing);
             assert_eq!(*keep_condition(&mapping, Some(&shown), &plain), shown);
+            assert_eq!(*keep_condition(&mapping, Some(&shown), &shown), shown);
             assert_eq!(*keep_condition(&mapping, Some(&plain), &plain), plain);
         }
     }
