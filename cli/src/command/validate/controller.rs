@@ -69,7 +69,7 @@ impl<'a> Controller<'a> {
         let namespace = application.namespace();
         let is_read = namespace == self.namespace
             || self.other_namespaces.iter().any(|pattern| pattern.matches(namespace));
-        if !is_read || application.annotation(SKIP_RECONCILE).is_some_and(argocd::is_true) {
+        if !is_read || Application::of(application).skips_reconcile() {
             return None;
         }
 

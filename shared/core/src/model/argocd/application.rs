@@ -2,7 +2,6 @@
 
 use serde_json::Value;
 
-use super::CHILD_WARNING;
 use super::annotation::SKIP_RECONCILE;
 use super::field::{CONDITIONS, HEALTH, OPERATION, OPERATION_STATE, SYNC};
 use super::operation::Operation;
@@ -11,6 +10,7 @@ use super::spec::ApplicationSpec;
 use super::states::{HealthStatus, OperationPhase, SyncStatus};
 use super::status::{Condition, Status};
 use super::view::{list, text};
+use super::{CHILD_WARNING, is_true};
 use crate::model::Object;
 use crate::model::object::ObjectExt as _;
 
@@ -40,10 +40,9 @@ impl<'a> Application<'a> {
         self.operation().is_some()
     }
 
-    /// Returns true if the annotation `skip-reconcile` makes the application controller ignore this Application. These are the
-    /// spellings of true that Go accepts.
+    /// Returns true if the annotation `skip-reconcile` makes the application controller ignore this Application.
     pub fn skips_reconcile(self) -> bool {
-        matches!(self.0.annotation(SKIP_RECONCILE), Some("1" | "t" | "T" | "true" | "TRUE" | "True"))
+        self.0.annotation(SKIP_RECONCILE).is_some_and(is_true)
     }
 
     /// Returns a reader of the whole status, which leaves nothing in memory when it is dropped.
