@@ -238,7 +238,8 @@ fn last_state(kind: Kind, existing: &Object, ending: &Deletion) -> Object {
     if digest::was_written_with_all_finalizers(kind, existing) {
         finalizers::retain(&mut next, finalizers::is_argocd_finalizer);
     }
-    // Once the copy's deletion has begun, it cannot regain a cascade finalizer, which would delete the workload without the hooks.
+    // An abandoned deletion gives up its hooks only after it has begun on this cluster. Until then, somebody could add a cascade
+    // finalizer again, and Argo CD would delete the workload without running them.
     if ending.released || (ending.is_abandoned && existing.is_deleting()) {
         finalizers::retain(&mut next, |finalizer| !finalizers::is_argocd_finalizer(finalizer));
     } else if kind.info().finalizer == Finalizer::DeletesWorkload {
