@@ -14,38 +14,47 @@ use super::cluster_references::ClusterNames;
 const CLUSTERS: &str = "clusters";
 
 /// Rewrites the exclusions and inclusions in the data of `argocd-cm` for the cluster with these names.
-///
-/// Rules for a former URL still restrict the cluster, but allow nothing more. So former inclusions count only if the present URLs
-/// have none, in which case Argo CD would include every resource.
 pub(crate) fn translate(settings: &mut Map<String, Value>, cluster: &ClusterNames) {
-    let with_former = cluster.with_former();
-    rewrite(settings, EXCLUSIONS, |rules| rules_for(rules, &with_former));
-    rewrite(settings, INCLUSIONS, |rules| {
-        let present = rules_for(rules, cluster);
-        if present.is_empty() { rules_for(rules, &with_former) } else { present }
-    });
-}
-
-/// Replaces the rules of one setting by those that `select` returns. Without any, the setting is an empty list, which still
-/// overrides the cluster's own value.
-///
-/// The text stays as users wrote it if the rules do not change, or if it is no list in YAML. The cluster's Argo CD then reports
-/// the mistake and deploys nothing, as Argo CD alone would.
-fn rewrite(settings: &mut Map<String, Value>, key: &str, select: impl Fn(&[Value]) -> Vec<Value>) {
-    let Some(Value::String(text)) = settings.get_mut(key) else { return };
-    let options = serde_saphyr::options! { duplicate_keys: DuplicateKeyPolicy::LastWins };
-    let Ok(Value::Array(rules)) = serde_saphyr::from_str_with_options::<Value>(text.as_str(), options) else {
-        return;
-    };
-    let selected = select(&rules);
-    if selected != rules {
-        // JSON is valid YAML.
-        *text = Value::Array(selected).to_string();
+    let cluster = with_all_urls(cluster);
+    for key in [EXCLUSIONS, INCLUSIONS] {
+        if let Some(Value::String(text)) = settings.get_mut(key)
+            && let Some(translated) = translate_setting(text, &cluster)
+        {
+            *text = translated;
+        }
     }
 }
 
-fn rules_for(rules: &[Value], cluster: &ClusterNames) -> Vec<Value> {
-    rules.iter().filter_map(|rule| translate_rule(rule, cluster)).collect()
+/// Returns the cluster with every URL whose rules apply to it. The former ones are among them, so that a cluster keeps its rules
+/// if its Secret is deleted by mistake. A cluster without any URL gets one without a host, for patterns such as `*agentName=*`.
+fn with_all_urls(cluster: &ClusterNames) -> ClusterNames {
+    let mut cluster = cluster.with_former();
+    if cluster.server.is_none() {
+        cluster.server = cluster.agent.as_ref().map(|agent| format!("https://?agentName={agent}"));
+    }
+    cluster
+}
+
+/// Returns the text of one setting with only the rules for the cluster. Without any, it is an empty list, which still overrides
+/// the cluster's own value.
+///
+/// Returns `None` if the text stays as users wrote it: its rules do not change, or it is no list in YAML. The cluster's Argo CD
+/// then reports the mistake and deploys nothing, as Argo CD alone would.
+fn translate_setting(text: &str, cluster: &ClusterNames) -> Option<String> {
+    // This runs at each resync of each agent, and Argo CD's long default has no such field.
+    if !text.to_ascii_lowercase().contains(CLUSTERS) {
+        return None;
+    }
+    let options = serde_saphyr::options! { duplicate_keys: DuplicateKeyPolicy::LastWins };
+    let Ok(Value::Array(rules)) = serde_saphyr::from_str_with_options::<Value>(text, options) else {
+        return None;
+    };
+    let selected: Vec<Value> = rules.iter().filter_map(|rule| translate_rule(rule, cluster)).collect();
+    if selected == rules {
+        return None;
+    }
+    // JSON is valid YAML.
+    Some(Value::Array(selected).to_string())
 }
 
 /// Returns a rule without its `clusters`, or `None` if these do not match the cluster. A rule stays as it is if that field is
@@ -165,16 +174,27 @@ mod tests {
     }
 
     #[test]
-    fn former_url_restricts_but_includes_nothing_more() {
-        let cluster = ClusterNames { former: vec![cluster_at("https://former")], ..cluster_at(SERVER) };
-        let former = json!({"kinds": ["Pod"], "clusters": ["https://former"]});
-        let present = json!({"kinds": ["Job"], "clusters": [SERVER]});
-        for (key, rules, expected) in [
-            (EXCLUSIONS, json!([former, present]), json!([{"kinds": ["Pod"]}, {"kinds": ["Job"]}])),
-            (INCLUSIONS, json!([former, present]), json!([{"kinds": ["Job"]}])),
-            (INCLUSIONS, json!([former]), json!([{"kinds": ["Pod"]}])),
+    fn cluster_whose_secret_is_deleted_keeps_its_rules() {
+        let cluster = ClusterNames { server: None, former: vec![cluster_at(SERVER)], ..cluster_at(SERVER) };
+        let rules = json!([{"kinds": ["Job"]}, {"kinds": ["Pod"], "clusters": ["https://proxy:9090*"]}]);
+        for key in [EXCLUSIONS, INCLUSIONS] {
+            assert_eq!(sent(key, &rules, &cluster), json!([{"kinds": ["Job"]}, {"kinds": ["Pod"]}]), "{key}");
+        }
+    }
+
+    #[test]
+    fn cluster_without_secret_gets_rules_for_any_host() {
+        let cluster = ClusterNames { server: None, ..cluster_at(SERVER) };
+        for (pattern, applies) in [
+            ("https://*", true),
+            ("*agentName=*", true),
+            ("*agentName=edge-1", true),
+            ("*agentName=edge-2", false),
+            ("https://kubernetes.default.svc", false),
         ] {
-            assert_eq!(sent(key, &rules, &cluster), expected, "{key}: {rules}");
+            let rules = json!([{"kinds": ["Secret"], "clusters": [pattern]}]);
+            let expected = if applies { json!([{"kinds": ["Secret"]}]) } else { json!([]) };
+            assert_eq!(sent(EXCLUSIONS, &rules, &cluster), expected, "{pattern}");
         }
     }
 }
