@@ -124,8 +124,11 @@ impl ClusterNames {
     /// Returns true if a pattern matches one of the cluster's URLs, or is a URL of the resource proxy for its agent.
     pub(super) fn matches_server(&self, pattern: &str) -> bool {
         // Argo CD removes the slashes at the end of a cluster Secret's URL before it matches patterns.
-        let mut spellings = self.servers().flat_map(|server| [server.as_str(), server.trim_end_matches('/')]);
-        if pattern == ANY || spellings.any(|server| glob_matches(pattern, server)) {
+        let is_match = |server: &String| {
+            glob_matches(pattern, server)
+                || (server.ends_with('/') && glob_matches(pattern, server.trim_end_matches('/')))
+        };
+        if pattern == ANY || self.servers().any(is_match) {
             return true;
         }
         // The pattern may name the resource proxy by another host than the cluster Secret does.
