@@ -71,30 +71,32 @@ impl BrokenChildren {
         former != Some(problems)
     }
 
-    /// Returns the condition that names the broken Applications below a copy, or `None` if there are none.
-    pub(super) fn condition(
+    /// Returns the condition for each copy that has broken Applications below it, by the UID of that copy. This looks up the
+    /// parents of all broken Applications, so a resync calls it once, and not for each copy.
+    pub(super) fn conditions(
         &self,
-        copy: &Object,
         parents: &Parents<'_, impl Fn(&ResourceKey) -> Option<Arc<Object>>>,
-    ) -> Option<Value> {
-        let mut children = Vec::new();
-        for (key, problems) in &self.problems {
-            let above = (parents.find)(key).and_then(|child| parents.copy_above(&child));
-            if above.is_some_and(|above| above.uid() == copy.uid()) {
-                children.push(format!("{} ({})", key.name, problems.join(", ")));
+    ) -> BTreeMap<String, Value> {
+        let mut by_copy = BTreeMap::<String, Vec<&ResourceKey>>::new();
+        for key in self.problems.keys() {
+            if let Some(copy) = (parents.find)(key).and_then(|child| parents.copy_above(&child)) {
+                by_copy.entry(copy.uid().to_owned()).or_default().push(key);
             }
         }
-        if children.is_empty() {
-            return None;
-        }
+        by_copy.into_iter().map(|(uid, children)| (uid, self.condition(&children))).collect()
+    }
 
-        if children.len() > MAX_NAMED {
-            let more = children.len() - MAX_NAMED;
-            children.truncate(MAX_NAMED);
-            children.push(format!("and {more} more"));
+    /// Returns the condition that names these broken Applications.
+    fn condition(&self, children: &[&ResourceKey]) -> Value {
+        let mut named = Vec::new();
+        for &key in children.iter().take(MAX_NAMED) {
+            named.push(format!("{} ({})", key.name, self.problems[key].join(", ")));
         }
-        let message = format!("child Applications with problems: {}", children.join(", "));
-        Some(json!({"type": CHILD_WARNING, "message": message}))
+        if children.len() > MAX_NAMED {
+            named.push(format!("and {} more", children.len() - MAX_NAMED));
+        }
+        let message = format!("child Applications with problems: {}", named.join(", "));
+        json!({"type": CHILD_WARNING, "message": message})
     }
 }
 
@@ -132,7 +134,7 @@ mod tests {
         }
         let find = |key: &ResourceKey| others.iter().find(|it| it.key(Kind::Application) == *key).cloned();
         let parents = Parents { tracking: Tracking::Annotation, namespace: "argocd", find };
-        let condition = broken.condition(&root, &parents)?;
+        let condition = broken.conditions(&parents).remove(root.uid())?;
         Some(condition["message"].as_str()?.split_once(": ")?.1.to_owned())
     }
 

@@ -1,5 +1,6 @@
 //! Queues updates for the principal: a managed agent sends status, an autonomous agent specs and status.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -150,23 +151,23 @@ impl Outbound {
         }
     }
 
-    /// Returns the condition about a copy's children with problems, or `None` if it has none.
-    fn children_condition(&self, copy: &Object) -> Option<Value> {
+    /// Returns the condition for each copy whose children have problems, by the UID of that copy.
+    pub(super) fn children_conditions(&self) -> BTreeMap<String, Value> {
         let children = self.children.lock();
         if children.is_empty() {
-            return None;
+            return BTreeMap::new();
         }
-        children.condition(copy, &self.parents())
+        children.conditions(&self.parents())
     }
 
-    /// Returns the digest of a copy's status with the condition about its children, as the control plane has it. Without that
+    /// Returns the digest of a copy's status with the `condition` about its children, as the control plane has it. Without that
     /// condition, each resync would find a difference.
-    pub(super) fn status_digest(&self, copy: &Object) -> Digest {
-        let Some(condition) = self.children_condition(copy) else {
+    pub(super) fn status_digest(&self, copy: &Object, condition: Option<&Value>) -> Digest {
+        let Some(condition) = condition else {
             return self.digests.digest_of(Kind::Application, Scope::Status, copy);
         };
         let mut reported = copy.clone();
-        argocd::add_condition(&mut reported, condition);
+        argocd::add_condition(&mut reported, condition.clone());
         digest::digest(Kind::Application, Scope::Status, &reported)
     }
 
@@ -328,7 +329,7 @@ impl Outbound {
             payload.set_field(field::OPERATION, None);
         }
         if *kind == EventKind::StatusUpdate
-            && let Some(condition) = self.children_condition(object)
+            && let Some(condition) = self.children_conditions().remove(object.uid())
         {
             argocd::add_condition(&mut payload, condition);
         }

@@ -80,9 +80,10 @@ impl Resync {
 
     /// Builds the tree of the statuses of a managed cluster's Applications. It leaves out those that are no copies.
     fn tree_of_statuses(&self) -> Tree {
+        let conditions = self.outbound.children_conditions();
         let leaf = |application: &Arc<Object>| {
             let name = self.leaf_name(&application.key(Kind::Application));
-            let digest = self.outbound.status_digest(application);
+            let digest = self.outbound.status_digest(application, conditions.get(application.uid()));
             Some(Leaf { name, uid: application.source_uid()?, digest })
         };
         let applications = self.outbound.reconciler.stores.applications().all();
