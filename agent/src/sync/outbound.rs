@@ -316,11 +316,7 @@ impl Outbound {
     /// and if the API server keeps refusing the desired state. Under destination-based mapping, an Application gets its namespace
     /// at the control plane.
     fn payload(&self, key: &ResourceKey, object: &Object, kind: &EventKind) -> Object {
-        let mut payload = match self.principal.mode() {
-            // An argocd-agent principal would write preserved annotations and labels into the original.
-            Mode::Managed => self.reconciler.rules.preserved.hide(object).into_owned(),
-            Mode::Autonomous => object.clone(),
-        };
+        let mut payload = object.clone();
         if let Some(annotations) = &mut payload.metadata.annotations {
             annotations.remove(annotation::LAST_APPLIED);
         }

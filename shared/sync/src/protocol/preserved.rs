@@ -65,13 +65,7 @@ impl PreservedKeys {
     /// Returns an object without its local entries. A copy is then as the agent has written it, unless it has drifted.
     pub fn hide<'a>(&self, object: &'a Object) -> Cow<'a, Object> {
         let local = self.local(object);
-        if local.is_empty() {
-            return Cow::Borrowed(object);
-        }
-        let mut visible = object.clone();
-        remove(&mut visible.metadata.annotations, &local.annotations);
-        remove(&mut visible.metadata.labels, &local.labels);
-        Cow::Owned(visible)
+        if local.is_empty() { Cow::Borrowed(object) } else { Cow::Owned(without(object, &local)) }
     }
 
     /// Calls `decide` with `existing` without its local entries, and adds those to the object that is to be written. If that
@@ -82,8 +76,11 @@ impl PreservedKeys {
         decide: impl FnOnce(Option<&Object>) -> Decision,
     ) -> Decision {
         let Some(existing) = existing else { return decide(None) };
-        let Cow::Owned(visible) = self.hide(existing) else { return decide(Some(existing)) };
         let local = self.local(existing);
+        if local.is_empty() {
+            return decide(Some(existing));
+        }
+        let visible = without(existing, &local);
         let with_local = |mut next: Object| {
             restore(&mut next.metadata.annotations, &existing.metadata.annotations, &local.annotations);
             restore(&mut next.metadata.labels, &existing.metadata.labels, &local.labels);
@@ -119,6 +116,13 @@ fn matching_keys(entries: &Entries, patterns: &[NamePattern]) -> BTreeSet<String
     keys.filter(|key| patterns.iter().any(|pattern| pattern.matches(key)) && !is_reserved(key))
         .cloned()
         .collect()
+}
+
+fn without(object: &Object, keys: &Keys) -> Object {
+    let mut rest = object.clone();
+    remove(&mut rest.metadata.annotations, &keys.annotations);
+    remove(&mut rest.metadata.labels, &keys.labels);
+    rest
 }
 
 /// Removes the entries with these keys. If none are left, the map is absent, as an API server would store it.
