@@ -7,6 +7,10 @@ use serde_json::{Value, json};
 use super::argocd::{Application, Health, HealthStatus, ResourceStatus, SyncStatus, field, is_application};
 use super::cache_value;
 
+/// Size limit of the JSON text from which a substitute is made, in bytes, which is enough for about 2,000 resources. The
+/// principal parses it at each read, and an agent could exhaust its memory with a small value that unpacks to a huge one.
+const MAX_SUBSTITUTE_BYTES: u64 = 1 << 20;
+
 /// Rewrites a resource tree from Argo CD's Redis so that its child Applications in the namespace `from` appear in `to`.
 /// The result is compressed if `entry` is. Returns `None` if the tree names no Application, and so needs no change.
 pub fn move_children(entry: &[u8], from: &str, to: &str) -> io::Result<Option<Vec<u8>>> {
@@ -59,9 +63,11 @@ pub fn substitute(
     cache_value::encode(&tree, is_compressed)
 }
 
-/// Parses a tree. Returns `None` if that fails, or if it is only the first of several shards: the others may be lost.
+/// Parses a tree. Returns `None` if that fails, if it is too large, or if it is only the first of several shards: the others may
+/// be lost.
 fn whole_tree(entry: &[u8]) -> Option<Value> {
-    let tree: Value = serde_json::from_reader(cache_value::decoder(entry)).ok()?;
+    let text = cache_value::decoder(entry).take(MAX_SUBSTITUTE_BYTES);
+    let tree: Value = serde_json::from_reader(text).ok()?;
     let shards = tree["shardsCount"].as_u64().unwrap_or(1);
     (tree.is_object() && shards <= 1).then_some(tree)
 }
@@ -146,6 +152,13 @@ mod tests {
         for last in [None, Some("no JSON"), Some("null"), Some(r#"{"nodes": [], "shardsCount": 2}"#)] {
             assert_eq!(substitute_for(last.map(str::as_bytes), true), expected, "{last:?}");
         }
+    }
+
+    #[test]
+    fn substitute_with_huge_tree_lists_the_status() {
+        let huge = json!({"nodes": [{"name": "a".repeat(MAX_SUBSTITUTE_BYTES as usize)}]});
+        let last = cache_value::encode(&huge, true).unwrap();
+        assert!(substitute_for(Some(last.as_slice()), true) == substitute_for(None, true));
     }
 
     #[test]
