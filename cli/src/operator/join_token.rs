@@ -64,7 +64,8 @@ pub(crate) async fn warn_if_connected(site: &Site, agent: &AgentName) {
     if rows.iter().any(|row| row.name == agent.as_str() && row.state != AgentState::Away) {
         output::say(&format!(
             "warning: {agent} is connected now. If another cluster joins with this token, it gets the Applications of {agent}, \
-             and the connected one is refused. If that is not intended, revoke the token with `tiphys agent token delete`"
+             and the connected one is refused. If that is not intended, find the token with `tiphys agent token list`, and \
+             revoke it with `tiphys agent token delete ID`"
         ));
     }
 }
