@@ -94,6 +94,8 @@ pub(in crate::command) enum Check {
     AgentNotServed,
     /// No AppProject has an agent among its `destinations`.
     ProjectDestinations,
+    /// An AppProject's destination looks as if it denied a cluster, but its other field allows every cluster.
+    ProjectDenial,
     /// AppProjects have an agent as a destination, but not in their `sourceNamespaces`.
     SourceNamespaces,
     /// A repository Secret has no `project`, so no cluster receives it.

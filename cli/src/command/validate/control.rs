@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use tiphys_admin::held_deletion::{CONFIG_MAP, HeldDeletion, LISTING, Listing, Reason};
-use tiphys_core::model::argocd::{Application, HydratedBranch, label};
+use tiphys_core::model::argocd::{Application, HydratedBranch, ProjectSpec, label};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Kind, Object};
 use tiphys_core::process::options::NamePattern;
@@ -50,6 +50,7 @@ pub(super) fn check(control: &ControlPlane, now: Timestamp) -> Vec<Finding> {
     check_blocklist(&mut findings);
     check_argo_cd(&mut findings, control);
     check_agents(&mut findings, control);
+    check_denials(&mut findings);
     check_own_namespace(&mut findings, control);
     check_served_namespaces(&mut findings, control);
     check_hydrated_branches(&mut findings, control);
@@ -321,6 +322,33 @@ fn check_agent_projects(
             format!("agent {name} is a destination of {}, but sourceNamespaces there does not match {name}: it gets no AppProject", with_destination.join(", ")),
             format!("add {name} (or a pattern) to spec.sourceNamespaces"),
         );
+    }
+}
+
+/// Warns of each destination of an AppProject that has a denial in `name` or `server`, and `*` in the other field. Argo CD allows
+/// a cluster if either field matches, before it looks at denials.
+fn check_denials(findings: &mut Findings<'_>) {
+    let projects = findings.facts.projects.iter().flatten();
+    for project in projects.filter(|project| project.source_uid().is_none()) {
+        for destination in ProjectSpec::of(project).destinations() {
+            let (denial, wildcard_field) = match (destination.name(), destination.server()) {
+                // Without a namespace, the server allows none, and the name denies them all.
+                (name, "*") if name.starts_with('!') && !destination.namespace().is_empty() => {
+                    (name, "server")
+                }
+                ("*", server) if server.starts_with('!') => (server, "name"),
+                _ => continue,
+            };
+            findings.warn(
+                Check::ProjectDenial,
+                format!(
+                    "AppProject {} has the denial {denial:?} in a destination whose {wildcard_field} is \"*\": Argo CD allows a \
+                     cluster if either field matches, so the denied cluster is allowed",
+                    project.name()
+                ),
+                format!("remove the field {wildcard_field} from that destination"),
+            );
+        }
     }
 }
 

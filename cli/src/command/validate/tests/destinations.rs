@@ -38,6 +38,25 @@ async fn unserved_namespace_and_held_deletion_are_found() {
 }
 
 #[tokio::test]
+async fn denial_beside_wildcard_is_found() {
+    let world = sound().await;
+    for (denial, is_found) in [
+        (json!({"name": "!edge-2", "server": "*", "namespace": "*"}), true),
+        (json!({"name": "!edge-2", "server": "*", "namespace": "shop"}), true),
+        (json!({"name": "*", "server": "!https://office", "namespace": "*"}), true),
+        (json!({"name": "!edge-2", "server": "*"}), false),
+        (json!({"name": "!edge-2", "namespace": "*"}), false),
+        (json!({"server": "*", "namespace": "!kube-system"}), false),
+    ] {
+        let patch = json!({"spec": {"destinations": [{"name": "edge-*", "namespace": "*"}, denial]}});
+        world.act(Change(Control, "project", "default", patch)).await;
+        let found = world.findings(false).await;
+        let checks: Vec<_> = found.iter().map(|finding| finding.check.id()).collect();
+        assert_eq!(checks.contains(&"project-denial"), is_found, "{denial}: {found:#?}");
+    }
+}
+
+#[tokio::test]
 async fn destination_on_other_cluster_is_found() {
     let world = sound().await;
     let mut office = secret(
