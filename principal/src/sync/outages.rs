@@ -60,13 +60,15 @@ pub(crate) struct Outages {
     inventory: Arc<Inventory>,
     registry: Arc<AgentRegistry>,
     /// How long a cluster without a label for this may be unreachable before its Applications are marked. With `None`, this
-    /// process marks none of them, but still ends the marks of others.
+    /// process marks them only for a stall, but still ends the marks of others.
     grace_period: Option<Duration>,
     /// How long a sync may be queued for a cluster without a label for this.
     queue_syncs_for: Duration,
     detector: Mutex<Detector>,
     /// When the mark ended, for each Application that may be a step of a progressive sync. Entries stay for [`RECOVERY_TIME`].
     recovered: Mutex<BTreeMap<ResourceKey, Instant>>,
+    /// The time limit of each queued sync. An entry stays until that time, even if its sync has ended.
+    limits: Mutex<BTreeMap<ResourceKey, Timestamp>>,
     /// The Applications with a requested refresh or sync, which are updated at once because a user waits.
     urgent: WorkQueue<ResourceKey, ()>,
     /// The other Applications to update, one at a time at the [`PACE`].
@@ -96,6 +98,9 @@ impl Component for Outages {
                 .is_some_and(|agent| self.outage(&agent, Instant::now()).is_some())
         };
         let had_operation = old.as_ref().is_some_and(|old| operations::is_requested(old));
+        if let Some(until) = waiting::queued_until(new) {
+            self.limits.lock().insert(key(), until);
+        }
         if has_refresh(new) {
             self.urgent.enqueue_now(key(), ());
         } else if (had_operation || operations::is_requested(new)) && waiting::is_queued(new) {
@@ -134,6 +139,7 @@ impl Outages {
             queue_syncs_for: settings.queue_syncs_for,
             detector: Mutex::default(),
             recovered: Mutex::default(),
+            limits: Mutex::default(),
             urgent: WorkQueue::default(),
             paced: WorkQueue::default(),
         }
@@ -175,18 +181,15 @@ impl Outages {
         }
     }
 
-    /// Returns true if the sync that is requested on an Application must not be sent to its agent, which is connected: it was
-    /// only requested because of the outage, or its time in the queue is over.
-    pub(super) fn is_obsolete(&self, agent: &AgentName, application: &Object) -> bool {
+    /// Returns true if the sync that is requested on an Application must not be sent to its agent, which is connected.
+    pub(super) fn is_obsolete(&self, application: &Object) -> bool {
         let has_just_recovered = self.recovered.lock().contains_key(&application.key(Kind::Application));
-        rules::is_caused_by_mark(application, has_just_recovered)
-            || rules::answer(application, None, self.queue_limit(agent), clock::now()) != Answer::Nothing
+        rules::is_obsolete(application, has_just_recovered, clock::now())
     }
 
-    /// Returns the grace periods of an agent's cluster, or `None` if its Applications are never marked.
-    fn grace(&self, agent: &AgentName) -> Option<Grace> {
+    fn grace(&self, agent: &AgentName) -> Grace {
         let own = self.inventory.mapping().clusters.duration_label(agent, label::DISCONNECT_GRACE_PERIOD);
-        Grace::new(self.grace_period, own)
+        Grace::new(self.grace_period, own, self.registry.is_within_grace_period(agent, clock::now()))
     }
 
     /// Returns how long a sync may be queued for an agent's cluster.
@@ -204,8 +207,17 @@ impl Outages {
                 let due = self.find_due_agents(&mut swept);
                 self.queue_applications_of(&due);
             }
+            self.queue_expired_syncs();
             self.recovered.lock().retain(|_, at| at.elapsed() < RECOVERY_TIME);
             sleep(INTERVAL).await;
+        }
+    }
+
+    fn queue_expired_syncs(&self) {
+        let now = clock::now();
+        let mut limits = self.limits.lock();
+        for (key, _) in limits.extract_if(.., |_, until| *until <= now) {
+            self.urgent.enqueue(key, ());
         }
     }
 
@@ -229,7 +241,7 @@ impl Outages {
             return due;
         }
         for (agent, outage) in detector.all() {
-            let deadlines_passed = self.grace(agent).map_or(0, |grace| grace.deadlines_passed(outage, now));
+            let deadlines_passed = self.grace(agent).deadlines_passed(outage, now);
             if deadlines_passed > swept.get(agent).map_or(0, |sweep| sweep.deadlines_passed) {
                 swept.insert(agent.clone(), Sweep { at: now, deadlines_passed });
                 due.insert(agent.clone());
@@ -262,7 +274,10 @@ impl Outages {
     /// Returns the present outage of an agent's cluster, or `None` if it has none, or this principal cannot tell: the agent may
     /// be connected to a principal that this one cannot reach.
     fn outage(&self, agent: &AgentName, now: Instant) -> Option<Outage> {
-        let cause = self.cause(agent).filter(|_| self.inventory.agents().sees_all_principals())?;
+        let cause = self.cause(agent)?;
+        if !self.inventory.agents().sees_all_principals() {
+            return None;
+        }
         self.detector.lock().outage(agent, cause, now, clock::now())
     }
 
@@ -279,14 +294,14 @@ impl Outages {
         let time = clock::now();
         let mut next = existing.clone();
         let mut cause_for_syncs = None;
+        let grace = self.grace(agent);
         if let Some(outage) = self.outage(agent, now)
-            && let Some(grace) = self.grace(agent)
             && grace.must_mark(existing, &outage, now)
         {
             let kind = if matches!(outage.cause, Cause::Stalled(_)) { STALLED } else { UNREACHABLE };
             let cause = outage.describe(agent);
             next = mark::mark(existing, kind, &cause, time);
-            cause_for_syncs = grace.is_over_for_syncs(&outage, now).then_some(cause);
+            cause_for_syncs = grace.is_over(&outage, now).then_some(cause);
         }
 
         let cause = cause_for_syncs.as_deref();
@@ -294,7 +309,7 @@ impl Outages {
             Answer::Nothing => {}
             Answer::Queue { since, until } => next = queued(next, since, until, cause.unwrap_or_default()),
             Answer::Terminate => {
-                waiting::end(&mut next, &OperationPhase::Failed, "Operation terminated", time)
+                waiting::end(&mut next, &OperationPhase::Failed, "Operation terminated", time);
             }
             Answer::Fail(why) => {
                 waiting::end(&mut next, &OperationPhase::Error, &why, time);
@@ -382,13 +397,11 @@ impl Outages {
         if self.update(key).await.is_none() {
             return Progress::Failed;
         }
-        let may_need_answer = self.inventory.application_store().get(key).is_some_and(|application| {
-            has_refresh(&application)
-                && self
-                    .inventory
-                    .agent_running(&application)
-                    .is_some_and(|agent| self.grace(&agent).is_some())
-        });
+        let Some(application) = self.inventory.application_store().get(key) else { return Progress::Done };
+        let Some(agent) = self.inventory.agent_running(&application) else { return Progress::Done };
+        // The copy from an autonomous agent cannot be written until the reconciler has reverted other edits.
+        let may_need_answer = (has_refresh(&application) && self.grace(&agent).is_limited())
+            || rules::needs_ending(&application, clock::now());
         if may_need_answer { Progress::Early } else { Progress::Done }
     }
 

@@ -117,7 +117,7 @@ impl SyncTopic {
                 if operations::requested(&present) != operations::requested(queued) {
                     return true;
                 }
-                let is_obsolete = self.sync.outages.is_obsolete(&self.agent.name, &present);
+                let is_obsolete = self.sync.outages.is_obsolete(&present);
                 if is_obsolete {
                     // The cluster's next status takes the request off the Application.
                     self.sync.requests.crossed(&self.agent, key);

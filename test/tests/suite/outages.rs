@@ -209,6 +209,15 @@ async fn terminated_queued_sync_ends_and_never_starts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn queued_sync_fails_at_its_limit() {
+    let (mut fleet, control, cluster) = fleet(false, Duration::from_secs(1)).await;
+    fleet.kill_agent("edge");
+    request_sync(&control, "queued", Some("5s")).await;
+    Fleet::until_is(&control, APP, "the failure", has_sync_message("has not started this queued sync")).await;
+    assert_no_sync_arrives(&mut fleet, &control, &cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn queued_sync_never_undoes_newer_one() {
     let (mut fleet, control, cluster) = fleet(false, Duration::from_secs(1)).await;
     fleet.kill_agent("edge");
@@ -241,7 +250,6 @@ async fn progressive_sync_caused_by_mark_never_starts() {
     fleet.kill_agent("edge");
     Fleet::until_is(&control, APP, "the mark, long before the grace period ends", is_unknown).await;
     merge(&control, APP, json!({"operation": {"sync": {}, "initiatedBy": by_set}})).await;
-    Fleet::until_is(&control, APP, "the ID", |it| !it.data["operation"]["info"].is_null()).await;
 
     fleet.start_agent("edge");
     Fleet::until_is(&cluster, APP, "the refresh", |it| it.annotations().contains_key(REFRESH)).await;

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use serde_json::json;
 use tiphys_core::model::Object;
 use tiphys_core::model::argocd::{
-    self, AGENT_ERROR, Application, Condition, HealthStatus, OperationPhase, annotation, field,
+    self, AGENT_ERROR, Application, Condition, HealthStatus, Operation, OperationPhase, annotation, field,
 };
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_sync::protocol::operations::{self, Requested};
@@ -27,6 +27,15 @@ pub(crate) const REFRESH_PENDING: &str = "RefreshPending";
 /// Returns true for the conditions that mark an outage of the cluster.
 pub(crate) fn is_mark(condition: Condition<'_>) -> bool {
     matches!(condition.kind(), UNREACHABLE | STALLED | REFRESH_PENDING)
+}
+
+/// Returns true if the ApplicationSet controller has requested a sync of an Application that has the mark of an outage. It takes
+/// the mark's missing revision for a change, so such a request gets no ID and is never sent. If a commit does wait, the
+/// controller requests the sync again when it sees the cluster's revision.
+pub(crate) fn is_sync_caused_by_mark(application: &Object) -> bool {
+    let application = Application::of(application);
+    application.operation().is_some_and(Operation::is_progressive_sync)
+        && application.conditions().any(is_mark)
 }
 
 /// Returns the write that replaces an Application's status with that of its copy on the cluster. Nothing is written if the
@@ -116,13 +125,13 @@ pub(crate) fn has_open_request(existing: Option<&Object>, incoming: &Object) -> 
 
 /// Returns true if `existing` has a request that is missing in `reported`, the state that the watch has last reported.
 ///
-/// That happens if `existing` was read after a conflict. An operation without an ID always counts, because it is not
-/// sent before it has one.
+/// That happens if `existing` was read after a conflict. An operation without an ID counts, because it is not sent before it
+/// has one, unless it is never going to be sent.
 pub(crate) fn has_unreported_request(existing: Option<&Object>, reported: Option<&Object>) -> bool {
     let Some(existing) = existing else { return false };
     let has_new_operation = match operations::requested(existing) {
         Requested::Nothing | Requested::Running => false,
-        Requested::WithoutId => true,
+        Requested::WithoutId => !is_sync_caused_by_mark(existing),
         named @ Requested::WithId(_) => {
             reported.is_none_or(|reported| operations::requested(reported) != named)
         }
@@ -298,6 +307,28 @@ mod tests {
         refreshed.annotate(annotation::REFRESH, "hard");
         assert!(has_unreported_request(Some(&refreshed), Some(&before)));
         assert!(!has_unreported_request(Some(&refreshed), Some(&refreshed)));
+    }
+
+    #[test]
+    fn sync_caused_by_mark_does_not_keep_the_mark() {
+        let requested = |user: &str, condition: &str| {
+            application(json!({
+                "metadata": {"name": "a"}, "operation": {"sync": {}, "initiatedBy": {"username": user}},
+                "status": {"conditions": [{"type": condition}]},
+            }))
+        };
+        for (user, condition, is_awaited) in [
+            ("applicationset-controller", REFRESH_PENDING, false),
+            ("applicationset-controller", "SyncError", true),
+            ("ann", REFRESH_PENDING, true),
+        ] {
+            let existing = requested(user, condition);
+            assert_eq!(
+                has_unreported_request(Some(&existing), Some(&existing)),
+                is_awaited,
+                "{user} {condition}"
+            );
+        }
     }
 
     #[test]

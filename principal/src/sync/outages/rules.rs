@@ -14,66 +14,87 @@ use tokio::time::Instant;
 
 use super::detector::{Cause, Outage};
 use super::mark::{Mark, may_gate_a_rollout};
+use crate::sync::inbound::status::is_sync_caused_by_mark;
 
 /// The shorter grace period of an Application whose requested refresh waits. An agent can restart within this time.
 const REFRESH_GRACE: Duration = Duration::from_secs(5);
 /// The shorter grace period of a step of a progressive sync, whose old status would let later steps deploy. An agent that moves
 /// to another principal, or has renewed its certificate, is back within this time.
 const STEP_GRACE: Duration = Duration::from_secs(3);
+/// The message of a sync that fails because it may not be queued begins with this text.
+const NOT_CONFIRMED: &str = "the cluster has not confirmed this sync";
 
 /// How long one cluster may be unreachable before the principal acts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Grace {
-    /// After this time, all Applications of the cluster are marked.
-    status: Duration,
-    /// After this time, a sync fails or is queued. A cluster that may sleep for a night does not make users wait that long.
-    syncs: Duration,
+    /// After this time, syncs fail or are queued, and all Applications are marked unless the cluster sleeps. With `None`, only a
+    /// stall has these effects.
+    period: Option<Duration>,
+    /// The cluster is expected to be disconnected, so an Application is marked only if somebody relies on its status.
+    is_sleeping: bool,
 }
 
 impl Grace {
-    /// Combines the fleet's grace period with the one in the cluster's label. Returns `None` if the one that applies is off.
-    pub(super) fn new(of_fleet: Option<Duration>, of_cluster: Option<Duration>) -> Option<Self> {
-        let status = of_cluster.or(of_fleet).filter(|period| !period.is_zero())?;
-        let syncs = of_fleet.map_or(status, |of_fleet| of_fleet.min(status));
-        Some(Self { status, syncs })
+    /// Takes the shorter of the fleet's grace period and the one in the cluster's label. A longer label counts through
+    /// `is_sleeping`, so users of a cluster that may be off for a night do not wait that long for an answer.
+    pub(super) fn new(of_fleet: Option<Duration>, of_cluster: Option<Duration>, is_sleeping: bool) -> Self {
+        let of_cluster = of_cluster.filter(|period| !period.is_zero());
+        Self { period: of_fleet.into_iter().chain(of_cluster).min(), is_sleeping }
     }
 
-    /// Returns how many of the times at which Applications become due an outage has passed. They need a check whenever this
+    /// Returns false if the cluster's Applications keep their status, however long it is unreachable.
+    pub(super) fn is_limited(self) -> bool {
+        self.period.is_some()
+    }
+
+    /// Returns how many of the moments at which Applications become due an outage has passed. They need a check whenever this
     /// number grows.
     pub(super) fn deadlines_passed(self, outage: &Outage, now: Instant) -> usize {
-        let deadlines = [STEP_GRACE, self.syncs, self.status];
-        deadlines.into_iter().filter(|deadline| is_over(*deadline, outage, now)).count()
+        let passed = [
+            self.has_waited(STEP_GRACE, outage, now),
+            self.is_over(outage, now),
+            self.must_mark_all(outage, now),
+        ];
+        passed.into_iter().filter(|is_passed| *is_passed).count()
     }
 
     /// Returns true if syncs have waited long enough for the cluster.
-    pub(super) fn is_over_for_syncs(self, outage: &Outage, now: Instant) -> bool {
-        is_over(self.syncs, outage, now)
+    pub(super) fn is_over(self, outage: &Outage, now: Instant) -> bool {
+        self.has_waited(self.period.unwrap_or_default(), outage, now)
     }
 
     /// Returns true if an Application of the unreachable cluster must be shown as `Unknown` now.
     pub(super) fn must_mark(self, application: &Object, outage: &Outage, now: Instant) -> bool {
-        let is_over = |period| is_over(period, outage, now);
-        if is_over(self.status) || (is_over(self.syncs) && waiting::unstarted(application).is_some()) {
+        let has_overdue_sync = self.is_over(outage, now) && waiting::unstarted(application).is_some();
+        if has_overdue_sync || self.must_mark_all(outage, now) {
             return true;
         }
+        if !self.is_limited() {
+            return false;
+        }
         if !has_refresh(application) {
-            return is_over(STEP_GRACE) && is_idle_step(application);
+            return self.has_waited(STEP_GRACE, outage, now) && is_idle_step(application);
         }
         // A webhook refreshes all steps of a progressive sync at once, so the answer for this one must not come last.
         outage.cause == Cause::Silent
-            || is_over(REFRESH_GRACE)
+            || self.has_waited(REFRESH_GRACE, outage, now)
             || Mark::of(application).is_some()
-            || (is_over(Duration::ZERO) && is_idle_step(application))
+            || (self.has_waited(Duration::ZERO, outage, now) && is_idle_step(application))
     }
-}
 
-/// Returns true if an outage has outlasted a grace period. An agent reports a stall only after it has waited itself, and one
-/// that is merely silent may still be there.
-fn is_over(period: Duration, outage: &Outage, now: Instant) -> bool {
-    match outage.cause {
-        Cause::Disconnected(_) | Cause::ApiServer(_) => outage.has_lasted(period, now),
-        Cause::Stalled(_) => true,
-        Cause::Silent => false,
+    fn must_mark_all(self, outage: &Outage, now: Instant) -> bool {
+        let is_expected = self.is_sleeping && matches!(outage.cause, Cause::Disconnected(_));
+        self.is_over(outage, now) && !is_expected
+    }
+
+    /// Returns true if the principal has waited this long for the cluster. An agent reports a stall only after it has waited
+    /// itself, and one that is merely silent may still be there.
+    fn has_waited(self, time: Duration, outage: &Outage, now: Instant) -> bool {
+        match outage.cause {
+            Cause::Disconnected(_) | Cause::ApiServer(_) => self.is_limited() && outage.has_lasted(time, now),
+            Cause::Stalled(_) => true,
+            Cause::Silent => false,
+        }
     }
 }
 
@@ -116,33 +137,41 @@ pub(super) fn answer(
     now: Timestamp,
 ) -> Answer {
     let view = Application::of(application);
-    let is_queued = waiting::is_queued(application);
-    if is_queued && (!view.has_operation() || view.operation_phase() == Some(OperationPhase::Terminating)) {
+    let is_ended_by_user =
+        !view.has_operation() || view.operation_phase() == Some(OperationPhase::Terminating);
+    if is_ended_by_user && waiting::is_queued(application) {
         return Answer::Terminate;
     }
-    let Some(sync) = waiting::unstarted(application) else { return Answer::Nothing };
-    if outage.is_none() && !is_queued {
+    if let Some(until) = waiting::queued_until(application) {
+        return if now < until { Answer::Nothing } else { expired(until) };
+    }
+    let (Some(sync), Some(cause)) = (waiting::unstarted(application), outage) else { return Answer::Nothing };
+    // Argo CD 3.4 repeats the request of a progressive sync at once if the template has automated sync. It has its answer.
+    if sync.is_progressive_sync()
+        && view.last_operation().is_some_and(Operation::is_progressive_sync)
+        && view.operation_message().starts_with(NOT_CONFIRMED)
+    {
         return Answer::Nothing;
     }
 
-    let limit = match time_limit(sync, queue_for) {
-        Ok(limit) => limit,
-        Err(invalid) => return Answer::Fail(format!("{}: {invalid}", label::QUEUE_SYNCS_FOR)),
-    };
-    let since = requested_or_queued_at(application).unwrap_or(now);
-    let until = since.checked_add(limit).unwrap_or(Timestamp::MAX);
-    let is_expired = limit.is_zero() || now >= until;
-    match (outage, is_expired) {
-        (Some(_), false) => Answer::Queue { since, until },
-        (None, false) => Answer::Nothing,
-        (Some(cause), true) if limit.is_zero() => Answer::Fail(format!(
-            "the cluster has not confirmed this sync: {cause}. Sync again when it is back, or queue the sync with --info {}=12h",
-            label::QUEUE_SYNCS_FOR
+    let key = label::QUEUE_SYNCS_FOR;
+    match time_limit(sync, queue_for) {
+        Err(invalid) => Answer::Fail(format!("{key}: {invalid}")),
+        Ok(limit) if limit.is_zero() => Answer::Fail(format!(
+            "{NOT_CONFIRMED}: {cause}. Sync again when it is back, or queue the sync with --info {key}=12h"
         )),
-        (_, true) => Answer::Fail(format!(
-            "the cluster has not started this queued sync by {until:.0}. Sync again when it is back"
-        )),
+        Ok(limit) => {
+            let since = waiting::requested_at(application).unwrap_or(now);
+            let until = since.checked_add(limit).unwrap_or(Timestamp::MAX);
+            if now < until { Answer::Queue { since, until } } else { expired(until) }
+        }
     }
+}
+
+fn expired(until: Timestamp) -> Answer {
+    Answer::Fail(format!(
+        "the cluster has not started this queued sync by {until:.0}. Sync again when it is back"
+    ))
 }
 
 /// Returns for how long a sync may be queued: as its own `info` says, or else `of_cluster`.
@@ -159,23 +188,21 @@ fn time_limit(sync: Operation<'_>, of_cluster: Duration) -> Result<Duration, opt
     }
 }
 
-/// Returns the time from which a sync's limit counts: the one in its ID, or else the one at which it was first shown as queued.
-fn requested_or_queued_at(application: &Object) -> Option<Timestamp> {
-    let queued_at =
-        Application::of(application).operation_started_at().filter(|_| waiting::is_queued(application));
-    waiting::requested_at(application).or_else(|| queued_at?.parse().ok())
+/// Returns true if the sync that is requested on an Application must not be sent to its cluster, although that is reachable: it
+/// has only been requested because of an outage, or its time in the queue is over.
+///
+/// `has_just_recovered` tells that the mark has ended moments ago, so that the ApplicationSet controller may have decided on it.
+pub(super) fn is_obsolete(application: &Object, has_just_recovered: bool, now: Timestamp) -> bool {
+    let view = Application::of(application);
+    let is_needless = has_just_recovered
+        && view.operation().is_some_and(Operation::is_progressive_sync)
+        && view.sync_status() == Some(SyncStatus::Synced);
+    is_needless || is_sync_caused_by_mark(application) || needs_ending(application, now)
 }
 
-/// Returns true if the ApplicationSet controller has requested a sync only because of an outage: it takes the missing revision
-/// of a mark for a change. `has_just_recovered` tells that the mark has ended moments ago, so that the controller may have
-/// decided on it.
-///
-/// If a commit does wait, the controller requests the sync again when it sees the cluster's revision.
-pub(super) fn is_caused_by_mark(application: &Object, has_just_recovered: bool) -> bool {
-    let view = Application::of(application);
-    let is_synced = view.sync_status() == Some(SyncStatus::Synced);
-    view.operation().is_some_and(Operation::is_progressive_sync)
-        && (Mark::of(application).is_some() || (has_just_recovered && is_synced))
+/// Returns true if an Application shows a queued sync that a user has ended, or whose time is over.
+pub(super) fn needs_ending(application: &Object, now: Timestamp) -> bool {
+    answer(application, None, Duration::ZERO, now) != Answer::Nothing
 }
 
 #[cfg(test)]

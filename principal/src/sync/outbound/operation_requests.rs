@@ -11,6 +11,7 @@ use tiphys_sync::session::pump::Outgoing;
 
 use super::{Outbound, SendAs};
 use crate::agents::Agent;
+use crate::sync::inbound::status::is_sync_caused_by_mark;
 
 impl Outbound {
     /// Sends the agent the change of an Application's operation: a new request, its withdrawal, or its termination.
@@ -23,6 +24,7 @@ impl Outbound {
             Requested::Nothing => self.withdraw_operation(agent, old, new),
             // Like Argo CD's server, the principal starts no operation of an Application that is being deleted.
             _ if new.is_deleting() => agent.outbox.fill(|outbox| outbox.withdraw(key.clone(), None)),
+            _ if is_sync_caused_by_mark(new) => {}
             _ if operations::needs_id(old.map(Arc::as_ref), new) => {
                 self.operation_ids.assign(old.map(Arc::as_ref), new);
             }

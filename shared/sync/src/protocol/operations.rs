@@ -192,7 +192,7 @@ pub fn copy_running_operation(application: &mut Object, on_cluster: &Object, pen
 
 /// Returns the status that `application` at the control plane gets: that of `on_cluster`, but without undoing two edits of Argo
 /// CD's server that the cluster has not seen yet. The server removes the state of the last operation to start another, and sets
-/// the phase `Terminating` to stop the running one. Returns `None` if the cluster has no status.
+/// the phase `Terminating` to stop the running one. The state of a queued sync stays, too. Returns `None` if the cluster has no status.
 pub fn merge_status(application: &Object, on_cluster: &Object) -> Option<PackedJson> {
     let has_unstarted_request = match requested(application) {
         Requested::WithoutId => true,
@@ -202,6 +202,11 @@ pub fn merge_status(application: &Object, on_cluster: &Object) -> Option<PackedJ
     let mut merged = Object { status: on_cluster.status.clone(), ..Object::default() };
     if has_unstarted_request && !has_state(application) {
         remove_state(&mut merged);
+    } else if has_unstarted_request
+        && waiting::queued_until(application).is_some()
+        && let Some(queued) = application.parse_status(&[OPERATION_STATE])
+    {
+        merged.edit_status(|status| status[OPERATION_STATE] = queued);
     } else if has_phase(application, OperationPhase::Terminating)
         && has_phase(on_cluster, OperationPhase::Running)
         && started_at(on_cluster) == started_at(application)

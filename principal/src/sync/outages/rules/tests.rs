@@ -57,30 +57,40 @@ fn queued_for(limit: &str) -> Value {
     json!({"sync": {"revision": "a1"}, "info": [{"name": label::QUEUE_SYNCS_FOR, "value": limit}]})
 }
 
-/// Returns the first of the seconds that matter in which the Application of a cluster that may sleep for a night is marked.
+/// Returns the first of the seconds that matter in which an Application is marked. Its cluster may sleep for a night.
 fn marked_after(application: &Object, cause: &Cause) -> Option<u64> {
-    let grace = Grace::new(Some(MINUTE), Some(NIGHT)).unwrap();
     let start = Instant::now();
     let outage = Outage::beginning(cause.clone(), start, at(0));
-    let seconds = [0, 2, 3, 4, 5, 59, 60, 43_199, 43_200];
-    seconds
-        .into_iter()
-        .find(|second| grace.must_mark(application, &outage, start + Duration::from_secs(*second)))
+    [0, 2, 3, 4, 5, 59, 60, 43_199, 43_200].into_iter().find(|second| {
+        let lasted = Duration::from_secs(*second);
+        Grace::new(Some(MINUTE), Some(NIGHT), lasted < NIGHT).must_mark(application, &outage, start + lasted)
+    })
 }
 
 #[test]
-fn label_overrides_grace_period_but_not_for_syncs() {
-    let grace = |status, syncs| Some(Grace { status, syncs });
-    let second = Duration::from_secs(1);
+fn requests_wait_for_the_shorter_grace_period() {
+    let second = Some(Duration::from_secs(1));
     for (of_fleet, of_cluster, expected) in [
-        (Some(MINUTE), None, grace(MINUTE, MINUTE)),
-        (Some(MINUTE), Some(NIGHT), grace(NIGHT, MINUTE)),
-        (Some(MINUTE), Some(second), grace(second, second)),
-        (Some(MINUTE), Some(Duration::ZERO), None),
-        (None, Some(NIGHT), grace(NIGHT, NIGHT)),
+        (Some(MINUTE), None, Some(MINUTE)),
+        (Some(MINUTE), Some(NIGHT), Some(MINUTE)),
+        (Some(MINUTE), second, second),
+        (Some(MINUTE), Some(Duration::ZERO), Some(MINUTE)),
+        (None, Some(NIGHT), Some(NIGHT)),
         (None, None, None),
     ] {
-        assert_eq!(Grace::new(of_fleet, of_cluster), expected, "{of_fleet:?}, {of_cluster:?}");
+        assert_eq!(Grace::new(of_fleet, of_cluster, false).period, expected, "{of_fleet:?}, {of_cluster:?}");
+    }
+}
+
+#[test]
+fn without_grace_period_only_a_stall_is_marked() {
+    let start = Instant::now();
+    let application = with_sync(refreshed(step()), by_user());
+    for (cause, expected) in
+        [(Cause::Disconnected(None), false), (Cause::Silent, false), (Cause::Stalled(String::new()), true)]
+    {
+        let outage = Outage::beginning(cause, start, at(0));
+        assert_eq!(Grace::new(None, None, false).must_mark(&application, &outage, start + NIGHT), expected);
     }
 }
 
@@ -97,6 +107,7 @@ fn application_is_marked_when_somebody_relies_on_it() {
         ("a refresh of a step", refreshed(step()), &off, Some(0)),
         ("a step with a sync", with_sync(step(), by_set()), &off, Some(60)),
         ("synced by hand", generated("ann"), &off, Some(43_200)),
+        ("awake without its API server", plain(), &Cause::ApiServer(String::new()), Some(60)),
         ("stalled", plain(), &stalled, Some(0)),
         ("silent", step(), &Cause::Silent, None),
         ("silent with a sync", with_sync(plain(), by_user()), &Cause::Silent, None),
@@ -108,11 +119,25 @@ fn application_is_marked_when_somebody_relies_on_it() {
 
 #[test]
 fn each_deadline_causes_one_more_check() {
-    let grace = Grace::new(Some(MINUTE), Some(NIGHT)).unwrap();
     let start = Instant::now();
     let outage = Outage::beginning(Cause::Disconnected(None), start, at(0));
-    let passed = |second| grace.deadlines_passed(&outage, start + Duration::from_secs(second));
+    let passed = |second| {
+        let lasted = Duration::from_secs(second);
+        Grace::new(Some(MINUTE), Some(NIGHT), lasted < NIGHT).deadlines_passed(&outage, start + lasted)
+    };
     assert_eq!([2, 3, 59, 60, 43_199, 43_200].map(passed), [0, 1, 1, 2, 2, 3]);
+}
+
+#[test]
+fn repeated_progressive_sync_fails_only_once() {
+    let answer_to = |application: &Object| answer(application, Some("it is off"), Duration::ZERO, at(1060));
+    let mut failed = with_sync(step(), by_set());
+    let Answer::Fail(why) = answer_to(&failed) else { panic!("it does not fail") };
+    waiting::end(&mut failed, &OperationPhase::Error, &why, at(1060));
+    for (operation, is_answered) in [(by_set(), false), (by_user(), true)] {
+        failed.set_field("operation", Some(operation));
+        assert_eq!(answer_to(&failed) != Answer::Nothing, is_answered);
+    }
 }
 
 #[test]
@@ -151,7 +176,9 @@ fn sync_without_outage_or_with_start_is_left_alone() {
 fn queued_sync_expires_or_is_terminated() {
     let mut queued = with_sync(plain(), by_user());
     waiting::show_queued(&mut queued, at(1000), at(44_200), "it is off");
-    assert_eq!(answer(&queued, None, NIGHT, at(44_199)), Answer::Nothing);
+    // Each replica describes the outage in its own words, and must not write them over those of another.
+    assert_eq!(answer(&queued, Some("it is off since noon"), NIGHT, at(44_199)), Answer::Nothing);
+    assert!(!is_obsolete(&queued, false, at(44_199)) && is_obsolete(&queued, false, at(44_200)));
     assert!(matches!(answer(&queued, None, NIGHT, at(44_200)), Answer::Fail(_)));
 
     let mut terminated = queued.clone();
@@ -164,7 +191,7 @@ fn queued_sync_expires_or_is_terminated() {
 }
 
 #[test]
-fn only_sync_of_set_after_mark_is_caused_by_it() {
+fn only_sync_of_set_after_mark_is_obsolete() {
     let marked = || mark(&step(), UNREACHABLE, "off", at(0));
     let mut out_of_sync = step();
     out_of_sync.edit_status(|status| status["sync"]["status"] = json!("OutOfSync"));
@@ -175,6 +202,6 @@ fn only_sync_of_set_after_mark_is_caused_by_it() {
         ("no outage", with_sync(step(), by_set()), false, false),
         ("by a user", with_sync(marked(), by_user()), true, false),
     ] {
-        assert_eq!(is_caused_by_mark(&application, has_just_recovered), expected, "{case}");
+        assert_eq!(is_obsolete(&application, has_just_recovered, at(1000)), expected, "{case}");
     }
 }

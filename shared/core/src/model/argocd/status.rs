@@ -3,7 +3,7 @@
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
-use jiff::{Timestamp, Unit};
+use jiff::Timestamp;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
@@ -235,9 +235,10 @@ impl<'a> Condition<'a> {
     }
 }
 
-/// Writes a time for the status of an Application. It is rounded, because Kubernetes stores whole seconds.
+/// Writes a time for the status of an Application. Like Argo CD, it cuts off fractions of a second, so that
+/// the times of both can be compared.
 pub fn time_text(time: Timestamp) -> String {
-    time.round(Unit::Second).unwrap_or(time).to_string()
+    format!("{time:.0}")
 }
 
 /// Builds a condition for the status of an Application.

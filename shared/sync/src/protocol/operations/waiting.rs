@@ -9,6 +9,7 @@ use serde_json::json;
 use tiphys_core::model::Object;
 use tiphys_core::model::argocd::field::{OPERATION, OPERATION_STATE, RECONCILED_AT};
 use tiphys_core::model::argocd::{self, Application, Operation, OperationPhase, OperationState, Sources};
+use tiphys_core::model::object::ObjectExt as _;
 
 use super::{Requested, ended_state, equal_ignoring_empty_fields, id_of, last_operation, requested};
 
@@ -47,12 +48,21 @@ pub fn unstarted(application: &Object) -> Option<Operation<'_>> {
             is_queued(application) || last_operation(application).and_then(id_of) != Some(id)
         }
     };
-    Application::of(application).operation().filter(|_| is_unstarted)
+    if is_unstarted { Application::of(application).operation() } else { None }
 }
 
 /// Returns true if an Application's operation state is not from Argo CD, but shows a queued sync.
 pub fn is_queued(application: &Object) -> bool {
     Application::of(application).operation_message().starts_with(QUEUED)
+}
+
+/// Returns the time limit of an Application's requested sync, or `None` unless that very sync is shown as queued.
+pub fn queued_until(application: &Object) -> Option<Timestamp> {
+    let Requested::WithId(id) = requested(application) else { return None };
+    let rest = Application::of(application).operation_message().strip_prefix(QUEUED)?;
+    let (until, _cause) = rest.split_once(": ")?;
+    let is_same_sync = last_operation(application).and_then(id_of) == Some(id);
+    if is_same_sync { until.parse().ok() } else { None }
 }
 
 /// Shows an Application's requested sync as queued. It gets the phase `Running`, because Argo CD's server terminates only
@@ -131,7 +141,7 @@ fn are_equal(one: Sources<'_>, other: Sources<'_>) -> bool {
 mod tests {
     use serde_json::Value;
 
-    use super::super::{assign_id, has_taken, is_running};
+    use super::super::{assign_id, has_taken, is_running, merge_status};
     use super::*;
     use crate::protocol::ownership::Decision;
 
@@ -178,6 +188,18 @@ mod tests {
         );
         let Requested::WithId(id) = requested(&queued) else { panic!("it is not requested") };
         assert!(unstarted(&queued).is_some() && !is_running(&queued));
+
+        assert_eq!(queued_until(&queued), Some(at(3700)));
+
+        // A pause holds the request back, while the cluster reports its last sync.
+        let older =
+            application(json!({"metadata": {}, "status": {"operationState": {"phase": "Succeeded"}}}));
+        let merged = Object { status: merge_status(&queued, &older), ..queued.clone() };
+        assert_eq!(queued_until(&merged), Some(at(3700)));
+
+        let mut replaced = queued.clone();
+        replaced.set_field(OPERATION, requested_in_second(200).field(OPERATION).cloned());
+        assert_eq!(queued_until(&replaced), None);
 
         let mut state_only = queued.clone();
         state_only.set_field(OPERATION, None);
