@@ -105,6 +105,8 @@ impl Stage {
             "--listen-port=0".to_owned(),
             "--disable-redis-proxy".to_owned(),
             "--resource-proxy-listen-port=0".to_owned(),
+            // The verdict counts a sync that fails during an outage as lost.
+            "--queue-syncs-for=24h".to_owned(),
         ];
         if plan.principals > 1 {
             arguments.extend(["--peer-host=127.0.0.1", "--peer-port=0"].map(str::to_owned));
