@@ -11,7 +11,12 @@ async fn trees_and_changes_pass_through_other_principal() {
     stage.cluster.keep(&tree("shop"), b"old".into());
     let _first = stage.fleet.start_next_principal().await;
     let mut connection = stage.connection().await;
-    assert_eq!(until_there(&mut connection, &tree("edge_shop")).await, b"old");
+    // The principal answers with a substitute tree until it knows of the agent's session at the other one.
+    Fleet::until("the cluster's tree", async || {
+        let tree: Option<Vec<u8>> = connection.get(tree("edge_shop")).await.ok()?;
+        (tree? == b"old").then_some(())
+    })
+    .await;
 
     let mut subscription = stage.pubsub().await;
     subscription.subscribe(changes("edge_shop")).await.unwrap();
