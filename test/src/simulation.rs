@@ -23,8 +23,10 @@ mod mistakes;
 mod observer;
 mod operations;
 pub(crate) mod operators;
+mod outage;
 mod plan;
 mod promises;
+mod reachability;
 mod rollouts;
 mod sides;
 mod site;
@@ -34,6 +36,7 @@ pub(crate) mod workloads;
 mod world;
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
@@ -44,6 +47,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 pub use self::mistakes::{MistakeKind, Mistakes};
+pub use self::outage::{Effect, Outage, OutageKind};
 use self::plan::Plan;
 pub use self::plan::Selection;
 use self::world::{Principal, World};
@@ -90,6 +94,8 @@ pub struct Outcome {
     pub has_lost_workload: bool,
     /// Planned mistakes that were not made, because the run never reached the state that they need.
     pub skipped_mistakes: Vec<MistakeKind>,
+    /// The consequences of outages that the run has had.
+    pub effects: BTreeSet<Effect>,
     /// Journal of the run, in order.
     pub trace: Vec<String>,
     /// Hash of the trace, equal for all runs of the same seed.
@@ -114,6 +120,11 @@ impl Simulation {
     /// Returns the mistakes that [`Self::run`] plans with these arguments. This is cheap, because nothing runs.
     pub fn planned_mistakes(seed: u64, selection: Selection, mistakes: Mistakes) -> Vec<MistakeKind> {
         Plan::draw(seed, selection, mistakes).mistakes.iter().map(|planned| planned.mistake.kind()).collect()
+    }
+
+    /// Like [`Self::planned_mistakes`], for the long outage.
+    pub fn planned_outage(seed: u64, selection: Selection, mistakes: Mistakes) -> Option<Outage> {
+        Plan::draw(seed, selection, mistakes).outage
     }
 
     /// Runs one seed on this thread.
@@ -177,6 +188,7 @@ async fn live(plan: Plan, crds: Definitions, idle_tasks: usize) -> anyhow::Resul
     users::start(&world, &mut acting);
     faults::start(&world, &mut acting);
     mistakes::start(&world, &mut acting);
+    outage::start(&world, &mut acting);
     let finished = async { while acting.join_next().await.is_some() {} };
     if timeout(ACTING_TIMEOUT, finished).await.is_err() {
         acting.abort_all();
@@ -203,6 +215,7 @@ async fn live(plan: Plan, crds: Definitions, idle_tasks: usize) -> anyhow::Resul
         violations,
         has_lost_workload: ledger.has_lost_workload,
         skipped_mistakes: ledger.skipped_mistakes.clone(),
+        effects: ledger.effects.clone(),
         trace,
         hash,
         settled,

@@ -41,6 +41,8 @@ struct State {
     unreachable_until: Option<Instant>,
     /// This side may not read or write the ConfigMaps whose names begin with this text.
     forbidden: Option<&'static str>,
+    /// The last request to list or watch Applications has failed.
+    are_applications_unreadable: bool,
 }
 
 /// Outcome of one call.
@@ -58,7 +60,13 @@ enum Fate {
 
 impl Trouble {
     pub(crate) fn new(name: &str, rng: Rng, rate: f64, journal: Arc<Journal>) -> Arc<Self> {
-        let state = Mutex::new(State { rng, rate, unreachable_until: None, forbidden: None });
+        let state = Mutex::new(State {
+            rng,
+            rate,
+            unreachable_until: None,
+            forbidden: None,
+            are_applications_unreadable: false,
+        });
         Arc::new(Self { name: name.to_owned(), state, heard: Mutex::default(), journal })
     }
 
@@ -86,6 +94,11 @@ impl Trouble {
         let query = request.uri().query().unwrap_or_default();
         request.uri().path().contains(&format!("/configmaps/{name}"))
             || query.split('&').any(|part| part == format!("fieldSelector=metadata.name%3D{name}"))
+    }
+
+    /// True from a failed request to list or watch Applications until the next one that succeeds.
+    pub(crate) fn are_applications_unreadable(&self) -> bool {
+        self.state.lock().are_applications_unreadable
     }
 
     /// True once a list or watch response has shown this side that the object was deleted.
@@ -190,6 +203,9 @@ async fn carry_out(
     pass(trouble.delay()).await;
     let is_forbidden = trouble.is_forbidden(&request);
     let fate = if is_forbidden { Fate::Refused(403, "Forbidden") } else { trouble.fate(&method, watch) };
+    if method == Method::GET && path.ends_with("/applications") {
+        trouble.state.lock().are_applications_unreadable = !matches!(fate, Fate::Well);
+    }
     let note = |what: &str| trouble.journal.note(&trouble.name, format_args!("{what}: {method} {path}"));
     match fate {
         Fate::Unreachable => {

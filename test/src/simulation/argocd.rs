@@ -1,23 +1,30 @@
 //! Simulated application controller of Argo CD on each cluster. It runs operations, updates the status, handles refresh
-//! requests, and deletes workloads if the finalizers of their Application ask for it.
+//! requests, and deletes workloads if the finalizers of their Application ask for it. While the cluster's link is down for
+//! long, it also starts syncs of its own.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use fastrand::Rng;
+use jiff::Timestamp;
 use kube::api::{ListParams, PostParams};
 use serde_json::{Value, json};
 use tiphys_core::model::argocd::annotation;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::belongings;
 use super::deletion::{self, CASCADE, Step, cascades};
+use super::outage::OutageKind;
 use super::plan::random_delay;
+use super::promises::waiting_syncs;
 use super::site::Site;
 use super::world::{NAMESPACE, Place, World};
+
+/// The IDs of the syncs that the controller starts itself begin with this text.
+const OWN_SYNC: &str = "own-";
 
 pub(crate) fn start(world: &Arc<World>, tasks: &mut JoinSet<()>) {
     for index in 0..world.clusters.len() {
@@ -28,6 +35,7 @@ pub(crate) fn start(world: &Arc<World>, tasks: &mut JoinSet<()>) {
 async fn control(world: Arc<World>, index: usize) {
     let Some(site) = world.clusters.get(index) else { return };
     let mut rng = world.plan.rng(&format!("controller {index}"));
+    let mut commits = world.plan.rng(&format!("commits for controller {index}"));
     let api = site.api(Kind::Application, NAMESPACE);
     let name = world.name_of(Place::Cluster(index));
     let mut idle_at = None;
@@ -35,6 +43,10 @@ async fn control(world: Arc<World>, index: usize) {
     loop {
         let mean = if world.is_acting() { 2_000 } else { 500 };
         sleep(random_delay(&mut rng, Duration::from_millis(mean))).await;
+        let outage = world.outage_of(index);
+        if matches!(outage, Some(OutageKind::Power | OutageKind::Controller)) {
+            continue;
+        }
         let (state, is_calm) = (site.slot.state(), !world.is_acting());
         // After the acting phase, controllers only react to changes.
         if is_calm && idle_at == Some(state) {
@@ -68,7 +80,10 @@ async fn control(world: Arc<World>, index: usize) {
                 None
             } else {
                 world.ledger.lock().workloads.deploy(&name, &application);
-                look(&mut next, &mut rng, world.is_acting())
+                if outage == Some(OutageKind::Link) {
+                    sometimes_sync_a_commit(&mut next, &mut commits);
+                }
+                look(&mut next, &mut rng, world.is_acting(), world.now())
             };
             if next == application {
                 continue;
@@ -82,8 +97,17 @@ async fn control(world: Arc<World>, index: usize) {
                     if !written.is_deleting() {
                         ledger.workloads.deploy(&name, &written);
                     }
+                    let compared_at = ["status", "reconciledAt"];
+                    if written.at(&compared_at) != application.at(&compared_at) {
+                        world.wires[index].reachability.lock().controller_compared();
+                    }
                     if let Some(started) = started {
                         world.journal.note(&name, format_args!("{} starts {started}", next.name()));
+                        if started.starts_with(OWN_SYNC) {
+                            ledger.own_syncs.insert((index, written.uid().to_owned()), Instant::now());
+                        } else {
+                            waiting_syncs::on_start(&world, &mut ledger, index, &written, &started);
+                        }
                         *ledger.started.entry((index, started)).or_default() += 1;
                     }
                 }
@@ -150,36 +174,48 @@ async fn finalize_projects(site: &Site) {
     }
 }
 
+/// Gives an Application the operation of an automated sync, about once a minute. Like Argo CD, it replaces no operation.
+fn sometimes_sync_a_commit(application: &mut Object, rng: &mut Rng) {
+    if application.field("operation").is_none() && rng.u8(0..15) == 0 {
+        let revision = format!("{OWN_SYNC}{}", rng.u32(..));
+        let operation = json!({"initiatedBy": {"automated": true}, "sync": {"revision": revision}});
+        application.set_field("operation", Some(operation));
+    }
+}
+
 /// Simulates one reconciliation of an Application. Returns the operation that it starts.
-fn look(application: &mut Object, rng: &mut Rng, acting: bool) -> Option<String> {
+fn look(application: &mut Object, rng: &mut Rng, acting: bool, now: Timestamp) -> Option<String> {
+    let now = now.to_string();
     deletion::set_hook_finalizers(application);
     if let Some(annotations) = &mut application.metadata.annotations {
         annotations.remove(annotation::REFRESH);
     }
-    if application.field("status").is_none() || (acting && rng.u8(0..6) == 0) {
+    if application.at(&["status", "sync"]).is_none() || (acting && rng.u8(0..6) == 0) {
         let revision = format!("s{}", rng.u16(..));
         let child =
             json!({"group": "argoproj.io", "kind": "Application", "name": "child", "namespace": NAMESPACE});
         set_status(application, "sync", json!({"status": "Synced", "revision": revision}));
         set_status(application, "resources", json!([child]));
+        set_status(application, "reconciledAt", json!(now));
     }
-    let running = application.at(&["status", "operationState"]).cloned().unwrap_or(Value::Null);
+    let mut running = application.at(&["status", "operationState"]).cloned().unwrap_or(Value::Null);
     match running["phase"].as_str() {
         Some(phase @ ("Running" | "Terminating")) => {
             // The `operation` field is removed only when the operation has ended.
             let end = if phase == "Running" { "Succeeded" } else { "Failed" };
-            set_status(
-                application,
-                "operationState",
-                json!({"phase": end, "operation": running["operation"]}),
-            );
+            running["phase"] = json!(end);
+            running["finishedAt"] = json!(now);
+            set_status(application, "operationState", running);
             application.set_field("operation", None);
             None
         }
         _ => {
             let operation = application.field("operation")?.clone();
             let id = operation["sync"]["revision"].as_str().unwrap_or_default().to_owned();
-            set_status(application, "operationState", json!({"phase": "Running", "operation": operation}));
+            let state = json!({
+                "phase": "Running", "operation": operation, "startedAt": now, "syncResult": {"revision": id},
+            });
+            set_status(application, "operationState", state);
             Some(id)
         }
     }

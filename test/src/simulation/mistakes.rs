@@ -66,7 +66,7 @@ pub enum Mistakes {
     Pause,
     /// No mistake: two principals serve the control plane at once.
     Principals,
-    /// The seed decides, except for pauses and a second principal.
+    /// The seed decides, except for pauses and a second principal. Most runs that draw no mistake get a long outage.
     Any,
 }
 

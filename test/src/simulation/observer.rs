@@ -16,6 +16,7 @@ use super::journal::short;
 use super::mistakes::Mistake;
 use super::operations::Excuse;
 use super::promises::projects::denies_all_sources;
+use super::promises::waiting_syncs;
 use super::world::{Place, World};
 
 /// Delay after a failed request. The CRD of a kind may be missing.
@@ -111,6 +112,10 @@ fn applied(
         } else {
             ledger.ended_early.insert((agent, id.to_owned()));
         }
+        waiting_syncs::on_removed(world, &mut ledger, &object, id);
+    }
+    if place == Place::Control {
+        waiting_syncs::on_shown(world, &object);
     }
     if place == Place::Control && kind == Kind::Application && object.is_deleting() {
         ledger.history.deleting(&object);
@@ -121,6 +126,9 @@ fn applied(
         world
             .journal
             .note("checker", format_args!("excuses {id} on {key} of agent {agent}: the agent failed it"));
+        if waiting_syncs::is_refused_as_late(&object) {
+            waiting_syncs::on_refused_as_late(world, &mut ledger, agent, &object, id);
+        }
     }
     if let Some(source) = object.source_uid().filter(|_| is_copy(world, place, kind, &object)) {
         let copy = (place, source.0.clone());
@@ -150,12 +158,13 @@ fn applied(
 }
 
 /// The operation that the agent has failed itself. A deleted AppProject allows no syncs, and neither does a spec that the API server
-/// has refused twice.
+/// has refused twice. A late sync must not undo a newer one.
 pub(super) fn denied_operation(application: &Object) -> Option<&str> {
     let last = application.at(&["status", "operationState"])?;
     let message = last["message"].as_str()?;
     let is_denied =
-        ["allows no sources", "does not accept the present spec"].iter().any(|it| message.contains(it));
+        ["allows no sources", "does not accept the present spec"].iter().any(|it| message.contains(it))
+            || waiting_syncs::is_refused_as_late(application);
     last["operation"]["sync"]["revision"].as_str().filter(|_| is_denied)
 }
 

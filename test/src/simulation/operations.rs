@@ -1,4 +1,4 @@
-//! The syncs that users request. Each must start exactly once, unless it has an [`Excuse`].
+//! The syncs that users request. Each must start exactly once, unless it has an [`Excuse`] or has failed in an outage.
 
 use std::sync::Arc;
 
@@ -16,6 +16,11 @@ pub(crate) struct Operation {
     pub(crate) name: String,
     /// UID of the Application's original.
     pub(crate) uid: String,
+    pub(crate) requested: Instant,
+    /// When the control plane first showed the operation as queued.
+    pub(crate) queued: Option<Instant>,
+    /// When the control plane showed the operation as failed. It is set only if an outage justifies that.
+    pub(crate) failed: Option<Instant>,
     /// When the control plane stopped showing the operation, after its cluster had started it.
     finished: Option<Instant>,
     excuses: Vec<Excuse>,
@@ -83,14 +88,32 @@ impl Operations {
         &self.requested
     }
 
+    pub(crate) fn get(&self, id: &str) -> Option<&Operation> {
+        self.requested.iter().find(|operation| operation.id == id)
+    }
+
+    pub(crate) fn get_mut(&mut self, id: &str) -> Option<&mut Operation> {
+        self.requested.iter_mut().find(|operation| operation.id == id)
+    }
+
     /// Records that a user requested the operation `id` on the Application `name`, whose original has this `uid`.
     pub(crate) fn request(&mut self, id: String, agent: usize, name: String, uid: String) {
-        self.requested.push(Operation { id, agent, name, uid, finished: None, excuses: Vec::new() });
+        self.requested.push(Operation {
+            id,
+            agent,
+            name,
+            uid,
+            requested: Instant::now(),
+            queued: None,
+            failed: None,
+            finished: None,
+            excuses: Vec::new(),
+        });
     }
 
     /// Records that the control plane no longer shows an operation that has started.
     pub(crate) fn finish(&mut self, id: &str) {
-        if let Some(operation) = self.requested.iter_mut().find(|operation| operation.id == id) {
+        if let Some(operation) = self.get_mut(id) {
             operation.finished = Some(Instant::now());
         }
     }

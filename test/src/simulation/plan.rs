@@ -13,6 +13,7 @@ use tiphys_sync::protocol::ownership::MismatchPolicy;
 use tiphys_sync::session::features::{Feature, Features};
 
 use super::mistakes::{self, Mistake, Mistakes, Planned};
+use super::outage::{self, Outage};
 use super::world::Place;
 
 /// Modes of the agents in a run.
@@ -95,6 +96,7 @@ pub(crate) struct Plan {
     /// controllers.
     pub(crate) argo_cd_deletions: bool,
     pub(crate) mistakes: Vec<Planned>,
+    pub(crate) outage: Option<Outage>,
     pub(crate) deletion_limit: Option<usize>,
     /// Number of principals that serve the control plane at once.
     pub(crate) principals: usize,
@@ -149,9 +151,11 @@ impl Plan {
             resync_interval: Duration::from_secs(10),
             argo_cd_deletions: false,
             mistakes: Vec::new(),
+            outage: None,
             deletion_limit: None,
             principals: if mistakes == Mistakes::Principals { 2 } else { 1 },
         };
+        let may_have_outage = mistakes == Mistakes::Any;
         // Mistakes have their own generator, so the other draws of a seed do not depend on them.
         let mut rng = plan.rng("mistakes");
         let mistakes = match mistakes {
@@ -171,7 +175,15 @@ impl Plan {
         if plan.makes(|mistake| matches!(mistake, Mistake::MassDeletion)) {
             plan.deletion_limit.get_or_insert_with(|| rng.usize(1..6));
         }
+        if may_have_outage && plan.mistakes.is_empty() {
+            outage::add_to(&mut plan);
+        }
         plan
+    }
+
+    /// The principal's `--queue-syncs-for`.
+    pub(crate) fn queue_syncs_for(&self) -> Duration {
+        self.outage.map_or(Duration::ZERO, |outage| outage.queue_syncs_for)
     }
 
     /// True if an API server loses its current state.
@@ -228,6 +240,9 @@ impl fmt::Display for Plan {
         }
         for planned in &self.mistakes {
             write!(f, ", {planned}")?;
+        }
+        if let Some(outage) = &self.outage {
+            write!(f, ", {outage}")?;
         }
         Ok(())
     }

@@ -6,10 +6,10 @@ mod autonomous;
 pub(super) mod holds;
 mod managed;
 pub(super) mod projects;
+pub(super) mod waiting_syncs;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use tiphys_admin::held_deletion::HeldDeletion;
 use tiphys_core::model::object::ObjectExt as _;
@@ -22,6 +22,7 @@ use super::deletion::CASCADE;
 use super::journal::short;
 use super::mistakes::Mistake;
 use super::observer::denied_operation;
+use super::reachability::SAMPLE_INTERVAL;
 use super::world::{Declared, NAMESPACE, Place, Principal, World};
 
 /// Maximum length of an outbox. The few resource names of the users and their requests need less.
@@ -202,7 +203,7 @@ fn status_is_argocds(world: &World, index: usize, cluster: &View, found: &mut Ve
     }
 }
 
-/// Each operation must start exactly once, unless it is excused or its Application is gone.
+/// Each operation must start exactly once, unless it is excused, has failed in an outage, or its Application is gone.
 fn operations(world: &World, control: &View, found: &mut Vec<String>) {
     let ledger = world.ledger.lock();
     for operation in world.operations.lock().all() {
@@ -212,13 +213,14 @@ fn operations(world: &World, control: &View, found: &mut Vec<String>) {
         let there = control.get(Kind::Application, agent.name.as_str(), &operation.name);
         let lives = there.is_some_and(|object| object.origin_uid().0 == operation.uid);
         let is_denied = ledger.denied.contains(&(operation.agent, operation.id.clone()));
-        if lives && !operation.may_be_lost() && !is_denied && started == 0 {
+        let may_be_lost = operation.may_be_lost() || operation.failed.is_some();
+        if lives && !may_be_lost && !is_denied && started == 0 {
             found.push(format!("{} on {} was never started", operation.id, operation.name));
         }
         // The others take the principal for argocd-agent's, and hide their operations from it.
         if agent.compares()
             && started > 0
-            && !operation.may_be_lost()
+            && !may_be_lost
             && ledger.ended_early.contains(&(operation.agent, operation.id.clone()))
         {
             found
@@ -230,10 +232,11 @@ fn operations(world: &World, control: &View, found: &mut Vec<String>) {
     }
 }
 
-/// Checks the length of all outboxes during the whole run.
+/// Checks the length of all outboxes and the reports of stalls during the whole run, and records the outages of clusters.
 pub(crate) async fn keep_watch(world: Arc<World>) {
     loop {
-        sleep(Duration::from_millis(500)).await;
+        sleep(SAMPLE_INTERVAL).await;
+        waiting_syncs::sample_clusters(&world);
         let mut waiting = Vec::new();
         for (plan, slot) in world.plan.agents.iter().zip(&world.agents) {
             if let Some(handle) = slot.lock().as_ref().and_then(|it| it.handle.clone()) {
@@ -244,6 +247,9 @@ pub(crate) async fn keep_watch(world: Arc<World>) {
             let running = principal.running.lock().clone();
             for agent in running.map(|principal| principal.agents()).unwrap_or_default() {
                 waiting.push((format!("the principal for {}", agent.name), agent.outbox));
+                if agent.stall.is_some() {
+                    waiting_syncs::on_stall_reported(&world, agent.name.as_str());
+                }
             }
         }
         for (who, count) in waiting {

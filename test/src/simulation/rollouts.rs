@@ -117,6 +117,7 @@ pub(super) async fn live(plan: Plan, crds: Definitions) -> anyhow::Result<Outcom
         violations,
         has_lost_workload: false,
         skipped_mistakes: Vec::new(),
+        effects: BTreeSet::new(),
         events: trace.len(),
         trace,
         hash,

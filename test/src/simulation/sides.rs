@@ -14,6 +14,8 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::api;
+use super::outage::OutageKind;
+use super::reachability::{CONTROLLER_TIMEOUT, GRACE_PERIOD};
 use super::site::Site;
 use super::wire::SimulatedLink;
 use super::world::{AgentSettings, Incarnation, NAMESPACE, World};
@@ -127,7 +129,8 @@ fn principal_options(world: &World) -> tiphys_principal::SyncSettings {
         label_selector: settings.label_selector.clone(),
         resync_interval: Some(world.plan.resync_interval),
         // The simulated principals do not tell each other when a session ends.
-        disconnect_grace_period: (world.plan.principals == 1).then_some(Duration::from_secs(5)),
+        disconnect_grace_period: (world.plan.principals == 1).then_some(GRACE_PERIOD),
+        queue_syncs_for: world.plan.queue_syncs_for(),
         deletion_limit: world.plan.deletion_limit,
         ..tiphys_principal::SyncSettings::default()
     }
@@ -154,7 +157,11 @@ pub(crate) fn crash_principal(world: &Arc<World>, rng: &mut Rng) {
     });
 }
 
-fn start_agent(world: &Arc<World>, index: usize) {
+/// Starts an agent, unless its cluster has no power.
+pub(crate) fn start_agent(world: &Arc<World>, index: usize) {
+    if world.outage_of(index) == Some(OutageKind::Power) {
+        return;
+    }
     let (Some(site), Some(slot)) = (world.clusters.get(index), world.agents.get(index)) else { return };
     let Some(settings) = world.settings.lock().agents.get(index).cloned() else { return };
     *slot.lock() = run_agent(world, index, settings, site, "");
@@ -178,6 +185,8 @@ pub(crate) fn run_agent(
         settings.destination_based_mapping && settings.mode == Mode::Managed;
     config.sync.policy.mismatch = plan.mismatch;
     config.sync.resync_interval = Some(world.plan.resync_interval);
+    let has_stall = world.plan.outage.is_some_and(|outage| outage.kind == OutageKind::Controller);
+    config.controller_timeout = has_stall.then_some(CONTROLLER_TIMEOUT);
     let link = SimulatedLink {
         wire: Arc::clone(wire),
         certificate: settings.certificate,
@@ -219,6 +228,12 @@ pub(crate) fn crash_agent(world: &Arc<World>, index: usize, rng: &mut Rng) {
         sleep(downtime).await;
         start_agent(&world, index);
     });
+}
+
+/// Stops an agent without cleanup, and does not restart it.
+pub(crate) fn switch_off_agent(world: &World, index: usize) {
+    let Some(old) = world.agents.get(index).and_then(|slot| slot.lock().take()) else { return };
+    kill_agent(world, index, &old, "");
 }
 
 /// Stops a process that [`run_agent`] started. Connections of the other processes with the same certificate break, too.

@@ -17,6 +17,7 @@ use super::deletion::Way;
 use super::journal::short;
 use super::operations::Excuse;
 use super::operators::FOREIGN;
+use super::outage::OutageKind;
 use super::plan::random_delay;
 use super::world::{NAMESPACE, Place, World};
 
@@ -60,6 +61,7 @@ impl Person {
             }
             match self.place {
                 Place::Control => self.act_at_control().await,
+                Place::Cluster(index) if self.world.outage_of(index) == Some(OutageKind::Power) => {}
                 Place::Cluster(index) => self.act_at_cluster(index).await,
             }
         }

@@ -3,7 +3,7 @@
 //!
 //! As with TCP, messages keep their order, and a break loses only the last ones.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use futures::StreamExt as _;
 use parking_lot::Mutex;
 use tiphys_agent::connection::{Error, Link, OpenStream};
 use tiphys_core::model::cluster_claims::ClusterClaims;
-use tiphys_core::model::{AgentName, Mode};
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{AgentName, Event, Mode, Payload};
 use tiphys_core::process::clock;
 use tiphys_core::security::token::Subject;
 use tiphys_principal::ControlPlane;
@@ -25,6 +26,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::journal::Journal;
+use super::reachability::Reachability;
 
 /// Messages in flight per direction, in addition to the buffers at both ends.
 const HELD: usize = 64;
@@ -40,7 +42,12 @@ pub(crate) struct Wire {
     features: Option<Features>,
     rng: Mutex<Rng>,
     calm: Mutex<bool>,
+    /// While this is true, no connection can be opened.
+    is_cut: Mutex<bool>,
     lines: Mutex<Vec<Line>>,
+    /// For each sync that has reached the agent, when the principal sent the first message that brought it there.
+    delivered_syncs: Mutex<BTreeMap<String, Instant>>,
+    pub(crate) reachability: Mutex<Reachability>,
     journal: Arc<Journal>,
 }
 
@@ -50,7 +57,17 @@ struct Line {
     number: u64,
     /// Index of the principal.
     principal: usize,
+    /// The agent has connected under its own name, and not with the certificate of another.
+    has_own_name: bool,
     state: Arc<Condition>,
+}
+
+/// A message on its way.
+struct Packet {
+    message: WireEvent,
+    sent: Instant,
+    /// When it arrives, unless the connection is stuck or breaks.
+    due: Instant,
 }
 
 /// State of a connection. A watch channel of tokio would wake its receivers in random order.
@@ -95,7 +112,10 @@ impl Wire {
             features,
             rng: Mutex::new(rng),
             calm: Mutex::new(false),
+            is_cut: Mutex::new(false),
             lines: Mutex::default(),
+            delivered_syncs: Mutex::default(),
+            reachability: Mutex::new(Reachability::new()),
             journal,
         }
     }
@@ -109,6 +129,33 @@ impl Wire {
         // Both directions of an open connection hold a reference.
         lines.retain(|line| Arc::strong_count(&line.state) > 1);
         lines.clone()
+    }
+
+    /// True if the newest connection is under the agent's own name, and delivers messages in both directions.
+    pub(crate) fn is_working(&self) -> bool {
+        // The list and each direction that has not ended hold a reference.
+        self.lines.lock().last().is_some_and(|line| {
+            line.has_own_name && matches!(line.state.get(), State::Open) && Arc::strong_count(&line.state) > 2
+        })
+    }
+
+    /// Returns when the principal sent the first message with this sync that has reached the agent.
+    pub(crate) fn first_sent(&self, sync: &str) -> Option<Instant> {
+        self.delivered_syncs.lock().get(sync).copied()
+    }
+
+    /// Breaks all connections, and allows no new ones until [`Self::mend`].
+    pub(crate) fn cut(&self) {
+        *self.is_cut.lock() = true;
+        self.snap();
+    }
+
+    pub(crate) fn mend(&self) {
+        *self.is_cut.lock() = false;
+    }
+
+    fn is_cut(&self) -> bool {
+        *self.is_cut.lock()
     }
 
     /// Breaks all connections. Each end notices after its own delay.
@@ -141,6 +188,7 @@ impl Wire {
     }
 
     pub(crate) fn principal_gone(&self, principal: usize) {
+        self.reachability.lock().principal_crashed();
         for line in self.open_lines().into_iter().filter(|line| line.principal == principal) {
             let agent = self.draw(|rng| Duration::from_millis(rng.u64(0..2_000)));
             line.state.set(State::Broken(Ends { agent, principal: Duration::ZERO, tail: false }));
@@ -208,7 +256,7 @@ impl Link for SimulatedLink {
     async fn open(&self, mode: Mode, offer: Features, claims: ClusterClaims) -> Result<OpenStream, Error> {
         let wire = &self.wire;
         sleep(wire.latency()).await;
-        if !wire.is_calm() && wire.draw(|rng| rng.u8(0..12)) == 0 {
+        if wire.is_cut() || (!wire.is_calm() && wire.draw(|rng| rng.u8(0..12)) == 0) {
             return Err(Error::TimedOut);
         }
         if self.dead.is_cancelled() {
@@ -226,7 +274,8 @@ impl Link for SimulatedLink {
         let (index, principal) = running.swap_remove(chosen);
         let number = wire.draw(|rng| rng.u64(..) % 10_000);
         let state = Condition { state: Mutex::new(State::Open), changed: Notify::new() };
-        let line = Line { number, principal: index, state: Arc::new(state) };
+        let has_own_name = self.certificate == wire.agent;
+        let line = Line { number, principal: index, has_own_name, state: Arc::new(state) };
         let (outgoing, from_agent) = mpsc::channel(32);
         let (to_principal, mut at_principal) = mpsc::channel(4);
         let (to_agent, mut at_agent) = mpsc::channel(4);
@@ -244,10 +293,16 @@ impl Link for SimulatedLink {
         if self.dead.is_cancelled() {
             return std::future::pending().await;
         }
+        if wire.is_cut() {
+            return Err(Error::TimedOut);
+        }
         let from_principal =
             principal.connect(&subject, offered.clone(), claims, incoming).map_err(|mismatch| {
                 Error::Refused(Box::new(Status::failed_precondition(mismatch.to_string())))
             })?;
+        if has_own_name {
+            wire.reachability.lock().connected();
+        }
         // The other principals learn of the session late.
         let session = claims.and_then(|claims| claims.session);
         let session = session.unwrap_or_else(|| clock::now().as_millisecond().unsigned_abs());
@@ -304,7 +359,7 @@ struct Way {
 
 impl Way {
     async fn carry(self, mut from: mpsc::Receiver<WireEvent>, to: mpsc::Sender<Result<WireEvent, Status>>) {
-        let mut queue: VecDeque<(Instant, WireEvent)> = VecDeque::new();
+        let mut queue: VecDeque<Packet> = VecDeque::new();
         let mut newest = Instant::now();
         let ends = loop {
             let changed = self.line.state.changed.notified();
@@ -313,7 +368,7 @@ impl Way {
                 State::Stuck => false,
                 State::Broken(ends) => break Some(ends),
             };
-            let due = queue.front().map(|(due, _)| *due);
+            let due = queue.front().map(|packet| packet.due);
             let arrived = due.is_some_and(|due| due <= Instant::now());
             tokio::select! {
                 biased;
@@ -321,16 +376,16 @@ impl Way {
                 // The receiver closed its stream. Ending here tells the sender.
                 () = to.closed() => return,
                 permit = to.reserve(), if moving && arrived => {
-                    if let (Ok(permit), Some((_, message))) = (permit, queue.pop_front()) {
-                        self.note(&message);
-                        permit.send(Ok(message));
+                    if let (Ok(permit), Some(packet)) = (permit, queue.pop_front()) {
+                        self.note(&packet);
+                        permit.send(Ok(packet.message));
                     }
                 }
                 () = wait(due), if moving && due.is_some() && !arrived => {}
                 message = from.recv(), if queue.len() < HELD => match message {
                     Some(message) => {
                         newest = newest.max(Instant::now() + self.wire.latency());
-                        queue.push_back((newest, message));
+                        queue.push_back(Packet { message, sent: Instant::now(), due: newest });
                         if !self.wire.is_calm() && self.wire.draw(|rng| rng.u16(..)) < 150 {
                             self.wire.snap_line(&self.line);
                         }
@@ -345,9 +400,9 @@ impl Way {
         let hears = async {
             sleep(receiver).await;
             if ends.tail {
-                for (_, message) in queue {
-                    self.note(&message);
-                    if to.send(Ok(message)).await.is_err() {
+                for packet in queue {
+                    self.note(&packet);
+                    if to.send(Ok(packet.message)).await.is_err() {
                         return;
                     }
                 }
@@ -372,25 +427,23 @@ impl Way {
     }
 
     /// Delivers the remaining messages after the sender has closed its stream.
-    async fn finish(
-        &self,
-        queue: VecDeque<(Instant, WireEvent)>,
-        to: mpsc::Sender<Result<WireEvent, Status>>,
-    ) {
-        for (due, message) in queue {
-            sleep_until(due).await;
-            self.note(&message);
-            if to.send(Ok(message)).await.is_err() {
+    async fn finish(&self, queue: VecDeque<Packet>, to: mpsc::Sender<Result<WireEvent, Status>>) {
+        for packet in queue {
+            sleep_until(packet.due).await;
+            self.note(&packet);
+            if to.send(Ok(packet.message)).await.is_err() {
                 return;
             }
         }
     }
 
-    fn note(&self, message: &WireEvent) {
+    /// Records a message that arrives.
+    fn note(&self, packet: &Packet) {
         let arrow = if self.up { "▲" } else { "▼" };
         let agent = self.wire.agent.as_str();
-        match codec::decode(message.clone()) {
+        match codec::decode(packet.message.clone()) {
             Ok(event) => {
+                self.tell_checker(&event, packet.sent);
                 let id = event.id.0.split('_').map(super::journal::short).collect::<Vec<_>>().join("_");
                 let name = event.subject.as_deref().unwrap_or_default();
                 self.wire
@@ -398,6 +451,21 @@ impl Way {
                     .note(agent, format_args!("{arrow} {} {} {name} {id}", event.target, event.kind));
             }
             Err(_) => self.wire.journal.note(agent, format_args!("{arrow} malformed")),
+        }
+    }
+
+    fn tell_checker(&self, event: &Event, sent: Instant) {
+        if self.up {
+            self.wire.reachability.lock().answered();
+            return;
+        }
+        if !event.is_ack() {
+            self.wire.reachability.lock().asked(sent);
+        }
+        if let Payload::Object(object) = &event.payload
+            && let Some(sync) = object.at(&["operation", "sync", "revision"]).and_then(|id| id.as_str())
+        {
+            self.wire.delivered_syncs.lock().entry(sync.to_owned()).or_insert(sent);
         }
     }
 }

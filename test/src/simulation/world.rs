@@ -22,6 +22,7 @@ use super::journal::Journal;
 use super::losses::Losses;
 use super::mistakes::MistakeKind;
 use super::operations::{Excuse, Operations};
+use super::outage::{Effect, OutageKind};
 use super::plan::Plan;
 use super::site::Site;
 use super::wire::{Running, Wire};
@@ -88,6 +89,8 @@ pub(crate) struct Ledger {
     pub(crate) denied: BTreeSet<(usize, String)>,
     /// Operations that the control plane stopped showing before Argo CD had started them, by cluster.
     pub(crate) ended_early: BTreeSet<(usize, String)>,
+    /// When Argo CD last began a sync that no user had requested, by cluster and UID of the Application there.
+    pub(crate) own_syncs: BTreeMap<(usize, String), Instant>,
     /// The last status written by Argo CD, by cluster and UID.
     pub(crate) status: BTreeMap<(usize, String), Value>,
     /// UIDs of all copies, by place and UID of the source.
@@ -106,6 +109,7 @@ pub(crate) struct Ledger {
     pub(crate) finished: BTreeSet<(Place, ResourceKey, String)>,
     /// Planned mistakes that were not made, because the run never reached the state that they need.
     pub(crate) skipped_mistakes: Vec<MistakeKind>,
+    pub(crate) effects: BTreeSet<Effect>,
     pub(crate) violations: Vec<String>,
     /// True if one of the violations is about a workload that should not have been removed.
     pub(crate) has_lost_workload: bool,
@@ -263,6 +267,8 @@ pub(crate) struct World {
     pub(crate) operations: Mutex<Operations>,
     /// True during the acting phase, while users and faults are active.
     pub(crate) acting: Mutex<bool>,
+    /// True during the long outage of the plan.
+    pub(crate) is_in_outage: Mutex<bool>,
 }
 
 impl World {
@@ -304,6 +310,7 @@ impl World {
             wires,
             ledger: Mutex::default(),
             acting: Mutex::new(true),
+            is_in_outage: Mutex::new(false),
         })
     }
 
@@ -370,6 +377,12 @@ impl World {
         let process = self.agents[agent].lock();
         let handle = process.as_ref().and_then(|process| process.handle.as_ref());
         handle.is_some_and(tiphys_agent::Handle::is_connected)
+    }
+
+    /// Returns the kind of the long outage that the agent's cluster has at this moment, if it has one.
+    pub(crate) fn outage_of(&self, agent: usize) -> Option<OutageKind> {
+        let outage = self.plan.outage?;
+        (outage.agent == agent && *self.is_in_outage.lock()).then_some(outage.kind)
     }
 
     pub(crate) fn is_acting(&self) -> bool {

@@ -4,13 +4,16 @@
 //! scenario of its own, as in `symptoms/races.rs`.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use clap::ValueEnum as _;
-use tiphys_test::simulation::{MistakeKind, Mistakes, Outcome, Selection, Simulation};
+use tiphys_test::simulation::{
+    Effect, MistakeKind, Mistakes, Outage, OutageKind, Outcome, Selection, Simulation,
+};
 
-/// The seeds in which the tests look for runs with certain mistakes. They always take the first ones that fit.
+/// The seeds in which the tests look for runs with certain mistakes or outages. They always take the first ones that fit.
 const SEEDS_WITH_MISTAKES: Range<u64> = 2_000_000..2_005_000;
-/// Number of runs that are tried for one kind of mistake. A run skips a mistake if it never reaches the state for it.
+/// Number of runs that are tried for one kind of mistake or outage. A run may never reach the state that it needs.
 const TRIES: usize = 5;
 /// Number of runs that combine several mistakes.
 const COMBINED_RUNS: usize = 16;
@@ -57,6 +60,31 @@ fn hold_with_mistake(simulation: &Simulation, kind: MistakeKind) {
         }
     }
     panic!("no run makes the mistake {kind:?}");
+}
+
+/// The seeds that plan an outage of this kind for which `is_wanted` is true.
+fn seeds_with_outage(kind: OutageKind, is_wanted: fn(Outage) -> bool) -> impl Iterator<Item = u64> {
+    SEEDS_WITH_MISTAKES.filter(move |seed| {
+        let outage = Simulation::planned_outage(*seed, Selection::Any, Mistakes::of_seed(*seed));
+        outage.is_some_and(|outage| outage.kind == kind && is_wanted(outage))
+    })
+}
+
+/// Runs the first seed with such an outage that really has all these effects.
+fn hold_with_outage(kind: OutageKind, is_wanted: fn(Outage) -> bool, effects: &[Effect]) {
+    let simulation = Simulation::new().unwrap();
+    for seed in seeds_with_outage(kind, is_wanted).take(TRIES) {
+        let outcome = hold(&simulation, seed, Selection::Any, Mistakes::of_seed(seed));
+        if effects.iter().all(|effect| outcome.effects.contains(effect)) {
+            return;
+        }
+    }
+    panic!("no run with the outage {kind:?} has the effects {effects:?}");
+}
+
+/// True if the outage is the only fault, and a sync is still queued when the agent is back.
+fn ends_within_queue_limit(outage: Outage) -> bool {
+    outage.is_only_fault && outage.queue_syncs_for > outage.lasts + Duration::from_secs(60)
 }
 
 #[test]
@@ -112,6 +140,42 @@ fn combined_mistakes_delete_no_workloads() {
 }
 
 #[test]
+fn link_outage_among_other_faults_fails_syncs() {
+    let is_wanted = |outage: Outage| !outage.is_only_fault && outage.queue_syncs_for.is_zero();
+    hold_with_outage(OutageKind::Link, is_wanted, &[Effect::SyncFailed]);
+}
+
+#[test]
+fn sync_queued_in_link_outage_undoes_no_newer_one() {
+    hold_with_outage(
+        OutageKind::Link,
+        ends_within_queue_limit,
+        &[Effect::UnknownInTime, Effect::LateSyncRefused],
+    );
+}
+
+#[test]
+fn sync_queued_in_power_outage_starts_afterwards() {
+    hold_with_outage(
+        OutageKind::Power,
+        ends_within_queue_limit,
+        &[Effect::UnknownInTime, Effect::QueuedSyncStarted],
+    );
+}
+
+#[test]
+fn sync_queued_in_stall_fails_at_its_limit() {
+    let is_wanted = |outage: Outage| {
+        let limit = outage.queue_syncs_for;
+        outage.is_only_fault
+            && limit > Duration::from_secs(60)
+            && limit + Duration::from_secs(30) < outage.lasts
+    };
+    let effects = [Effect::UnknownInTime, Effect::StallReported, Effect::QueuedSyncExpired];
+    hold_with_outage(OutageKind::Controller, is_wanted, &effects);
+}
+
+#[test]
 fn later_waves_get_only_proven_commits() {
     let simulation = Simulation::new().unwrap();
     for seed in 0..3 {
@@ -132,5 +196,17 @@ fn same_seed_gives_same_run() {
         let fork = first.trace.iter().zip(&second.trace).find(|(one, other)| one != other);
         assert_eq!(fork, None, "{mistakes:?}: the second run took another way");
         assert_eq!(first.hash, second.hash);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn same_seed_gives_same_outage() {
+    let simulation = Simulation::new().unwrap();
+    for kind in [OutageKind::Link, OutageKind::Power, OutageKind::Controller] {
+        let seed = seeds_with_outage(kind, |outage| !outage.is_only_fault).next().unwrap();
+        let [first, second] =
+            [(); 2].map(|()| hold(&simulation, seed, Selection::Any, Mistakes::of_seed(seed)));
+        assert_eq!(first.hash, second.hash, "seed {seed}: the second run took another way");
     }
 }
