@@ -5,6 +5,7 @@
 
 mod tally;
 
+use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -37,6 +38,9 @@ pub(crate) struct Options {
     /// Run only seeds that combine several mistakes.
     #[arg(long, conflicts_with_all = ["mistakes", "rollouts"])]
     combined: bool,
+    /// Run only seeds with a long outage or a stalled controller.
+    #[arg(long, conflicts_with_all = ["mistakes", "combined", "rollouts"])]
+    outages: bool,
     /// Simulate a gated rollout with commits, restores and deletions instead.
     #[arg(long, conflicts_with_all = ["mode", "mistakes"])]
     rollouts: bool,
@@ -71,6 +75,10 @@ impl Options {
             return Vec::new();
         }
         Simulation::planned_mistakes(seed, self.mode, self.mistakes_of(seed))
+    }
+
+    fn has_outage(&self, seed: u64) -> bool {
+        Simulation::planned_outage(seed, self.mode, self.mistakes_of(seed)).is_some()
     }
 
     fn run(&self, simulation: &Simulation, seed: u64) -> anyhow::Result<Outcome> {
@@ -119,6 +127,7 @@ async fn run_all(options: &Options) -> anyhow::Result<()> {
     let jobs = options.jobs.or_else(|| std::thread::available_parallelism().ok());
     let seeds = (options.first..)
         .filter(|seed| !options.combined || options.drawn_mistakes(*seed).len() > 1)
+        .filter(|seed| !options.outages || options.has_outage(*seed))
         .take(options.seeds);
     let mut reports = stream::iter(seeds)
         .map(|seed| run_in_child(&binary, options, seed))
@@ -149,6 +158,7 @@ async fn run_in_child(binary: &Path, options: &Options, seed: u64) -> Report {
             failure: Some(Failure::Aborted),
             details: vec![format!("{error:#}")],
             skipped_mistakes: Vec::new(),
+            effects: BTreeSet::new(),
             settled: Duration::ZERO,
         },
     }
@@ -199,6 +209,7 @@ fn run_here(options: &Options, seed: u64) -> anyhow::Result<Report> {
         failure,
         details,
         skipped_mistakes: outcome.skipped_mistakes,
+        effects: outcome.effects,
         settled: outcome.settled,
     })
 }

@@ -1,12 +1,12 @@
 //! The results of single seeds, and their summary.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
 use clap::ValueEnum as _;
 use serde::{Deserialize, Serialize};
-use tiphys_test::simulation::MistakeKind;
+use tiphys_test::simulation::{Effect, MistakeKind};
 
 /// The result of one seed.
 #[derive(Debug, Deserialize, Serialize)]
@@ -18,6 +18,7 @@ pub(super) struct Report {
     pub(super) details: Vec<String>,
     /// Mistakes that were drawn but not made, because the run never reached the state that they need.
     pub(super) skipped_mistakes: Vec<MistakeKind>,
+    pub(super) effects: BTreeSet<Effect>,
     /// Virtual time from the end of the faults until both sides agreed.
     pub(super) settled: Duration,
 }
@@ -53,6 +54,8 @@ pub(super) struct Tally {
     kinds: BTreeMap<MistakeKind, Count>,
     /// Counts the runs with each number of mistakes.
     combinations: BTreeMap<usize, Count>,
+    /// Counts the runs with each consequence of an outage.
+    effects: BTreeMap<Effect, usize>,
     slowest_agreement: Duration,
 }
 
@@ -70,6 +73,9 @@ impl Tally {
         self.slowest_agreement = self.slowest_agreement.max(report.settled);
         if let Some(failure) = report.failure {
             self.failed_seeds.entry(failure).or_default().push(report.seed);
+        }
+        for effect in &report.effects {
+            *self.effects.entry(*effect).or_default() += 1;
         }
         self.combinations.entry(drawn.len()).or_default().drawn += 1;
         for kind in drawn {
@@ -131,6 +137,9 @@ impl fmt::Display for Tally {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if !self.kinds.is_empty() {
             self.write_mistakes(f)?;
+        }
+        for (effect, runs) in &self.effects {
+            writeln!(f, "runs with {effect:?}: {runs}")?;
         }
         writeln!(
             f,
