@@ -67,7 +67,8 @@ impl SyncTopic {
         let has_crossed = AtomicBool::new(false);
         // This runs again for each attempt to write, because another request may arrive meanwhile.
         let decide_attempt = |existing: Option<&Object>| {
-            let is_older = self.sync.requests.may_be_older(&self.agent, key, event, existing);
+            let is_older = self.sync.requests.may_be_older(&self.agent, key, event, existing)
+                || existing.is_some_and(|existing| self.sync.outages.is_ending_sync(existing));
             was_older.store(is_older, Ordering::Relaxed);
             has_crossed.store(is_older && status::has_open_request(existing, incoming), Ordering::Relaxed);
 

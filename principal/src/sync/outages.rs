@@ -23,7 +23,7 @@ use tiphys_core::process::clock;
 use tiphys_core::process::work_queue::{Progress, WorkQueue};
 use tiphys_kube::informer::Change;
 use tiphys_kube::write_result::WriteResult;
-use tiphys_sync::protocol::operations::{self, waiting};
+use tiphys_sync::protocol::operations::{self, Requested, waiting};
 use tiphys_sync::protocol::ownership::Decision;
 use tiphys_sync::protocol::resync::digest::{self, Scope};
 use tokio::time::{Instant, sleep};
@@ -67,12 +67,28 @@ pub(crate) struct Outages {
     detector: Mutex<Detector>,
     /// When the mark ended, for each Application that may be a step of a progressive sync. Entries stay for [`RECOVERY_TIME`].
     recovered: Mutex<BTreeMap<ResourceKey, Instant>>,
+    /// The syncs that this process has decided to fail, until the watch shows that. They are not sent even if their agent
+    /// returns meanwhile, because users may see the failure already.
+    failing: Mutex<BTreeMap<ResourceKey, FailingSync>>,
     /// The time limit of each queued sync. An entry stays until that time, even if its sync has ended.
     limits: Mutex<BTreeMap<ResourceKey, Timestamp>>,
     /// The Applications with a requested refresh or sync, which are updated at once because a user waits.
     urgent: WorkQueue<ResourceKey, ()>,
     /// The other Applications to update, one at a time at the [`PACE`].
     paced: WorkQueue<ResourceKey, ()>,
+}
+
+#[derive(Debug)]
+struct FailingSync {
+    id: String,
+    why: String,
+}
+
+impl FailingSync {
+    fn waits_on(&self, application: &Object) -> bool {
+        operations::requested(application) == Requested::WithId(&self.id)
+            && waiting::unstarted(application).is_some()
+    }
 }
 
 /// The last check of all Applications of an unreachable cluster.
@@ -139,6 +155,7 @@ impl Outages {
             queue_syncs_for: settings.queue_syncs_for,
             detector: Mutex::default(),
             recovered: Mutex::default(),
+            failing: Mutex::default(),
             limits: Mutex::default(),
             urgent: WorkQueue::default(),
             paced: WorkQueue::default(),
@@ -184,7 +201,21 @@ impl Outages {
     /// Returns true if the sync that is requested on an Application must not be sent to its agent, which is connected.
     pub(super) fn is_obsolete(&self, application: &Object) -> bool {
         let has_just_recovered = self.recovered.lock().contains_key(&application.key(Kind::Application));
-        rules::is_obsolete(application, has_just_recovered, clock::now())
+        rules::is_caused_by_outage(application, has_just_recovered) || self.is_ending_sync(application)
+    }
+
+    /// Returns true if this component is about to end the sync that is requested on an Application. A status from the cluster
+    /// must leave that request in place, or it would vanish without a failure.
+    pub(super) fn is_ending_sync(&self, application: &Object) -> bool {
+        operations::is_requested(application)
+            && (self.decided_failure(application).is_some() || rules::needs_ending(application, clock::now()))
+    }
+
+    /// Returns the reason if this process has decided to fail the sync that is requested on an Application.
+    fn decided_failure(&self, application: &Object) -> Option<String> {
+        let failing = self.failing.lock();
+        let sync = failing.get(&application.key(Kind::Application))?;
+        sync.waits_on(application).then(|| sync.why.clone())
     }
 
     fn grace(&self, agent: &AgentName) -> Grace {
@@ -208,9 +239,15 @@ impl Outages {
                 self.queue_applications_of(&due);
             }
             self.queue_expired_syncs();
-            self.recovered.lock().retain(|_, at| at.elapsed() < RECOVERY_TIME);
+            self.forget_finished();
             sleep(INTERVAL).await;
         }
+    }
+
+    fn forget_finished(&self) {
+        let store = self.inventory.application_store();
+        self.failing.lock().retain(|key, sync| store.get(key).is_some_and(|stored| sync.waits_on(&stored)));
+        self.recovered.lock().retain(|_, at| at.elapsed() < RECOVERY_TIME);
     }
 
     fn queue_expired_syncs(&self) {
@@ -305,13 +342,21 @@ impl Outages {
         }
 
         let cause = cause_for_syncs.as_deref();
-        match rules::answer(existing, cause, self.queue_limit(agent), time) {
+        let answer = match self.decided_failure(existing) {
+            Some(why) => Answer::Fail(why),
+            None => rules::answer(existing, cause, self.queue_limit(agent), time),
+        };
+        match answer {
             Answer::Nothing => {}
             Answer::Queue { since, until } => next = queued(next, since, until, cause.unwrap_or_default()),
             Answer::Terminate => {
                 waiting::end(&mut next, &OperationPhase::Failed, "Operation terminated", time);
             }
             Answer::Fail(why) => {
+                if let Requested::WithId(id) = operations::requested(existing) {
+                    let sync = FailingSync { id: id.to_owned(), why: why.clone() };
+                    self.failing.lock().insert(existing.key(Kind::Application), sync);
+                }
                 waiting::end(&mut next, &OperationPhase::Error, &why, time);
                 return (next, Some(why));
             }
@@ -401,7 +446,7 @@ impl Outages {
         let Some(agent) = self.inventory.agent_running(&application) else { return Progress::Done };
         // The copy from an autonomous agent cannot be written until the reconciler has reverted other edits.
         let may_need_answer = (has_refresh(&application) && self.grace(&agent).is_limited())
-            || rules::needs_ending(&application, clock::now());
+            || self.is_ending_sync(&application);
         if may_need_answer { Progress::Early } else { Progress::Done }
     }
 
@@ -420,8 +465,8 @@ fn reported_cause(agent: &Agent) -> Option<Cause> {
     agent.cluster_problem().map(Cause::ApiServer).or_else(|| agent.stall().map(Cause::Stalled))
 }
 
-/// Returns an Application whose sync is shown as queued. The sync gets its ID here if it has none, as happens if the agent has
-/// not connected since this process started.
+/// Returns an Application whose sync is shown as queued. The sync gets its ID here if it has none, as happens if it was
+/// requested while no principal ran.
 fn queued(application: Object, since: Timestamp, until: Timestamp, cause: &str) -> Object {
     let mut next = match operations::assign_id(&application, None, &waiting::dated(&random_uuid(), since)) {
         Decision::Replace(named) => *named,

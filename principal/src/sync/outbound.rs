@@ -66,6 +66,7 @@ impl Component for Outbound {
             }
             self.send_credentials_for(change);
             self.remember_in_cluster(change);
+            self.date_request_for_absent_agent(change);
         }
         if !is_mirror {
             self.original_changed(kind, change);

@@ -113,7 +113,7 @@ impl SyncTopic {
         let present = || self.sync.inventory.application_store().get(key);
         match item {
             Item::Operation(_) => {
-                let Some(present) = present() else { return false };
+                let Some(present) = present() else { return true };
                 if operations::requested(&present) != operations::requested(queued) {
                     return true;
                 }

@@ -188,16 +188,16 @@ fn time_limit(sync: Operation<'_>, of_cluster: Duration) -> Result<Duration, opt
     }
 }
 
-/// Returns true if the sync that is requested on an Application must not be sent to its cluster, although that is reachable: it
-/// has only been requested because of an outage, or its time in the queue is over.
+/// Returns true if the sync that is requested on an Application has only been requested because of an outage, and so must
+/// not be sent to its cluster.
 ///
 /// `has_just_recovered` tells that the mark has ended moments ago, so that the ApplicationSet controller may have decided on it.
-pub(super) fn is_obsolete(application: &Object, has_just_recovered: bool, now: Timestamp) -> bool {
+pub(super) fn is_caused_by_outage(application: &Object, has_just_recovered: bool) -> bool {
     let view = Application::of(application);
     let is_needless = has_just_recovered
         && view.operation().is_some_and(Operation::is_progressive_sync)
         && view.sync_status() == Some(SyncStatus::Synced);
-    is_needless || is_sync_caused_by_mark(application) || needs_ending(application, now)
+    is_needless || is_sync_caused_by_mark(application)
 }
 
 /// Returns true if an Application shows a queued sync that a user has ended, or whose time is over.

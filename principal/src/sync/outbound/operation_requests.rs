@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tiphys_core::model::argocd::Application;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Mode, Object};
+use tiphys_kube::informer::Change;
 use tiphys_sync::protocol::operations::{self, Requested, waiting};
 use tiphys_sync::session::features::Feature;
 use tiphys_sync::session::pump::Outgoing;
@@ -43,6 +44,20 @@ impl Outbound {
         }
         if let Some(old) = old.filter(|old| operations::is_termination(old, new)) {
             terminate(agent, old, new);
+        }
+    }
+
+    /// Gives an ID to a new request for an agent that has not connected since this process started. The ID has the time of the
+    /// request, which only this moment tells.
+    pub(super) fn date_request_for_absent_agent(&self, change: &Change) {
+        if let Change::Applied { old: Some(old), new } = change
+            && operations::needs_id(Some(old), new)
+            && !is_sync_caused_by_mark(new)
+            && let Some(agent) = self.inventory.agent_running(new)
+            && self.inventory.agents().get(&agent).is_none()
+            && self.destinations.registry.is_known(&agent)
+        {
+            self.operation_ids.assign(Some(old), new);
         }
     }
 

@@ -178,7 +178,7 @@ fn queued_sync_expires_or_is_terminated() {
     waiting::show_queued(&mut queued, at(1000), at(44_200), "it is off");
     // Each replica describes the outage in its own words, and must not write them over those of another.
     assert_eq!(answer(&queued, Some("it is off since noon"), NIGHT, at(44_199)), Answer::Nothing);
-    assert!(!is_obsolete(&queued, false, at(44_199)) && is_obsolete(&queued, false, at(44_200)));
+    assert!(!needs_ending(&queued, at(44_199)) && needs_ending(&queued, at(44_200)));
     assert!(matches!(answer(&queued, None, NIGHT, at(44_200)), Answer::Fail(_)));
 
     let mut terminated = queued.clone();
@@ -191,7 +191,7 @@ fn queued_sync_expires_or_is_terminated() {
 }
 
 #[test]
-fn only_sync_of_set_after_mark_is_obsolete() {
+fn only_sync_of_set_after_mark_is_caused_by_it() {
     let marked = || mark(&step(), UNREACHABLE, "off", at(0));
     let mut out_of_sync = step();
     out_of_sync.edit_status(|status| status["sync"]["status"] = json!("OutOfSync"));
@@ -202,6 +202,6 @@ fn only_sync_of_set_after_mark_is_obsolete() {
         ("no outage", with_sync(step(), by_set()), false, false),
         ("by a user", with_sync(marked(), by_user()), true, false),
     ] {
-        assert_eq!(is_obsolete(&application, has_just_recovered, at(1000)), expected, "{case}");
+        assert_eq!(is_caused_by_outage(&application, has_just_recovered), expected, "{case}");
     }
 }
