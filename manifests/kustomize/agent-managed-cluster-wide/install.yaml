@@ -305,6 +305,10 @@ rules:
     resources: [configmaps]
     resourceNames: [tiphys-control-state]
     verbs: [get, update]
+  # Tells a starting application controller from a stalled one, and finds the cause of a stall.
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [list]
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create, patch]
@@ -549,6 +553,12 @@ spec:
             - name: ARGOCD_AGENT_ADOPTION_POLICY
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.adoption-policy, optional: true}
+            - name: TIPHYS_AGENT_PRESERVED_ANNOTATIONS
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: agent.preserved-annotations, optional: true}
+            - name: TIPHYS_AGENT_PRESERVED_LABELS
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: agent.preserved-labels, optional: true}
             - name: ARGOCD_AGENT_BUFFER_INFORMER_EVENT_INTERVAL
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.buffer-informer-event-interval, optional: true}
@@ -558,6 +568,9 @@ spec:
             - name: ARGOCD_AGENT_LABEL_SELECTOR
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.label-selector, optional: true}
+            - name: TIPHYS_AGENT_CONTROLLER_TIMEOUT
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: agent.controller-timeout, optional: true}
             - name: ARGOCD_AGENT_NAMESPACE
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.namespace, optional: true}

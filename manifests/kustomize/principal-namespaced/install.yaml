@@ -661,6 +661,9 @@ spec:
             - name: TIPHYS_PRINCIPAL_DISCONNECT_GRACE_PERIOD
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.disconnect-grace-period, optional: true}
+            - name: TIPHYS_PRINCIPAL_QUEUE_SYNCS_FOR
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: principal.queue-syncs-for, optional: true}
             - name: TIPHYS_PRINCIPAL_SYNC_CONTROLLER_SETTINGS
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.sync-controller-settings, optional: true}

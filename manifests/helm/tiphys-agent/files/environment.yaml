@@ -98,6 +98,12 @@
 - name: ARGOCD_AGENT_ADOPTION_POLICY
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: agent.adoption-policy, optional: true}
+- name: TIPHYS_AGENT_PRESERVED_ANNOTATIONS
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: agent.preserved-annotations, optional: true}
+- name: TIPHYS_AGENT_PRESERVED_LABELS
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: agent.preserved-labels, optional: true}
 - name: ARGOCD_AGENT_BUFFER_INFORMER_EVENT_INTERVAL
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: agent.buffer-informer-event-interval, optional: true}
@@ -107,6 +113,9 @@
 - name: ARGOCD_AGENT_LABEL_SELECTOR
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: agent.label-selector, optional: true}
+- name: TIPHYS_AGENT_CONTROLLER_TIMEOUT
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: agent.controller-timeout, optional: true}
 - name: ARGOCD_AGENT_NAMESPACE
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: agent.namespace, optional: true}
