@@ -286,7 +286,10 @@ pub fn ownership(bytes: &[u8]) {
             Decision::Replace(named) => *named,
             _ => return,
         };
-        assert!(matches!(operations::requested(&named), operations::Requested::WithId(_)));
+        assert!(matches!(
+            operations::requested(&named),
+            operations::Requested::WithId(_) | operations::Requested::Nothing
+        ));
         assert_eq!(operations::assign_id(&named, None, "another"), Decision::Nothing);
     }
 }

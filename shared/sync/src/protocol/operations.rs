@@ -149,9 +149,14 @@ fn is_of_cluster(id: &str) -> bool {
 
 /// Decides to add an ID, made from `unique` and the operation's digests, to a requested operation, so that repeated messages
 /// start it only once. An operation that has a valid ID keeps it, unless that equals `used`, the ID that it already carried
-/// when the user requested it.
+/// when the user requested it. The remnant of an operation that has ended is removed instead.
 pub fn assign_id(application: &Object, used: Option<&str>, unique: &str) -> Decision {
     match operation_of(application).filter(|operation| operation.is_object()) {
+        Some(operation) if is_remnant(operation) => {
+            let mut next = application.clone();
+            next.set_field(OPERATION, None);
+            Decision::Replace(Box::new(next))
+        }
         Some(operation) if valid_id(application, operation).is_none_or(|id| Some(id) == used) => {
             let prefix = if id_of(operation).is_some_and(is_of_cluster) { ADOPTED_PREFIX } else { "" };
             let mut next = application.clone();
@@ -160,6 +165,14 @@ pub fn assign_id(application: &Object, used: Option<&str>, unique: &str) -> Deci
         }
         _ => Decision::Nothing,
     }
+}
+
+/// Returns true if an operation has nothing but its `info`, so that Argo CD would fail it as invalid.
+///
+/// The ApplicationSet controller patches `info` alone when it finds an ID in the operation that it has requested. If that
+/// operation ends just before the patch, only this list is left.
+fn is_remnant(operation: &Value) -> bool {
+    operation.as_object().is_some_and(|fields| fields.len() == 1 && fields.contains_key("info"))
 }
 
 /// Derives an ID for an operation from a peer that sends none. The ID stays the same as long as the Application has the

@@ -55,6 +55,14 @@ fn operation_keeps_its_id_without_annotations() {
 }
 
 #[test]
+fn remnant_of_ended_operation_is_removed() {
+    let mut patched = asked();
+    patched
+        .set_field("operation", Some(json!({"info": [{"name": "Reason", "value": "a progressive sync"}]})));
+    assert_eq!(requested(&replaced(assign_id(&patched, None, "one"))), Requested::Nothing);
+}
+
+#[test]
 fn operation_id_of_earlier_release_is_known() {
     let mut application = asked();
     let request = format!("old.{}", content_digest(&application.data["operation"]));
