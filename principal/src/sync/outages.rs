@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use tiphys_core::model::argocd::{OperationPhase, annotation, label};
+use tiphys_core::model::argocd::{OperationPhase, annotation, field, label};
 use tiphys_core::model::event::random_uuid;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Kind, Object, ResourceKey};
@@ -349,6 +349,7 @@ impl Outages {
         match answer {
             Answer::Nothing => {}
             Answer::Queue { since, until } => next = queued(next, since, until, cause.unwrap_or_default()),
+            Answer::Remove => next.set_field(field::OPERATION, None),
             Answer::Terminate => {
                 waiting::end(&mut next, &OperationPhase::Failed, "Operation terminated", time);
             }

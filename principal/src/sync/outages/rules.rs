@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use tiphys_core::model::Object;
 use tiphys_core::model::argocd::{
     Application, HistoryEntry, Operation, OperationPhase, SyncStatus, annotation, label,
@@ -21,6 +21,9 @@ const REFRESH_GRACE: Duration = Duration::from_secs(5);
 /// The shorter grace period of a step of a progressive sync, whose old status would let later steps deploy. An agent that moves
 /// to another principal, or has renewed its certificate, is back within this time.
 const STEP_GRACE: Duration = Duration::from_secs(3);
+/// For this long after the failure of a progressive sync, repeated requests are removed. The ApplicationSet controller repeats
+/// its request once. That of Argo CD 3.4 never stops if the template has automated sync, so its request is left in the end.
+const REPEAT_TIME: SignedDuration = SignedDuration::from_secs(30);
 /// The message of a sync that fails because it may not be queued begins with this text.
 const NOT_CONFIRMED: &str = "the cluster has not confirmed this sync";
 
@@ -122,6 +125,8 @@ pub(super) enum Answer {
     Queue { since: Timestamp, until: Timestamp },
     /// The sync fails with this message.
     Fail(String),
+    /// The request repeats one that has just failed, and is removed without a further failure.
+    Remove,
     /// A user has terminated or removed a queued sync.
     Terminate,
 }
@@ -146,12 +151,10 @@ pub(super) fn answer(
         return if now < until { Answer::Nothing } else { expired(until) };
     }
     let (Some(sync), Some(cause)) = (waiting::unstarted(application), outage) else { return Answer::Nothing };
-    // Argo CD 3.4 repeats the request of a progressive sync at once if the template has automated sync. It has its answer.
     if sync.is_progressive_sync()
-        && view.last_operation().is_some_and(Operation::is_progressive_sync)
-        && view.operation_message().starts_with(NOT_CONFIRMED)
+        && let Some(failed_at) = failure_of_progressive_sync(application)
     {
-        return Answer::Nothing;
+        return if now.duration_since(failed_at) < REPEAT_TIME { Answer::Remove } else { Answer::Nothing };
     }
 
     let key = label::QUEUE_SYNCS_FOR;
@@ -166,6 +169,14 @@ pub(super) fn answer(
             if now < until { Answer::Queue { since, until } } else { expired(until) }
         }
     }
+}
+
+/// Returns when the principal has failed the last operation, if that was a step of a progressive sync.
+fn failure_of_progressive_sync(application: &Object) -> Option<Timestamp> {
+    let view = Application::of(application);
+    let has_failed =
+        view.last_operation()?.is_progressive_sync() && view.operation_message().starts_with(NOT_CONFIRMED);
+    if has_failed { view.operation_finished_at()?.parse().ok() } else { None }
 }
 
 fn expired(until: Timestamp) -> Answer {

@@ -134,10 +134,11 @@ fn repeated_progressive_sync_fails_only_once() {
     let mut failed = with_sync(step(), by_set());
     let Answer::Fail(why) = answer_to(&failed) else { panic!("it does not fail") };
     waiting::end(&mut failed, &OperationPhase::Error, &why, at(1060));
-    for (operation, is_answered) in [(by_set(), false), (by_user(), true)] {
-        failed.set_field("operation", Some(operation));
-        assert_eq!(answer_to(&failed) != Answer::Nothing, is_answered);
-    }
+    failed.set_field("operation", Some(by_set()));
+    assert_eq!(answer_to(&failed), Answer::Remove);
+    assert_eq!(answer(&failed, Some("it is off"), Duration::ZERO, at(1090)), Answer::Nothing);
+    failed.set_field("operation", Some(by_user()));
+    assert!(matches!(answer_to(&failed), Answer::Fail(_)));
 }
 
 #[test]
