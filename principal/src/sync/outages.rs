@@ -65,7 +65,8 @@ pub(crate) struct Outages {
     /// How long a sync may be queued for a cluster without a label for this.
     queue_syncs_for: Duration,
     detector: Mutex<Detector>,
-    /// When the mark ended, for each Application that may be a step of a progressive sync. Entries stay for [`RECOVERY_TIME`].
+    /// When the mark ended, for each Application that may be a step of a progressive sync. Entries stay for [`RECOVERY_TIME`],
+    /// or until a sync is sent.
     recovered: Mutex<BTreeMap<ResourceKey, Instant>>,
     /// The syncs that this process has decided to fail, until the watch shows that. They are not sent even if their agent
     /// returns meanwhile, because users may see the failure already.
@@ -198,10 +199,16 @@ impl Outages {
         }
     }
 
-    /// Returns true if the sync that is requested on an Application must not be sent to its agent, which is connected.
-    pub(super) fn is_obsolete(&self, application: &Object) -> bool {
-        let has_just_recovered = self.recovered.lock().contains_key(&application.key(Kind::Application));
-        rules::is_caused_by_outage(application, has_just_recovered) || self.is_ending_sync(application)
+    /// Decides whether the sync that is requested on an Application is sent to its agent, which is connected.
+    pub(super) fn admit_sync(&self, application: &Object) -> bool {
+        let key = application.key(Kind::Application);
+        let has_just_recovered = self.recovered.lock().contains_key(&key);
+        if rules::is_caused_by_outage(application, has_just_recovered) || self.is_ending_sync(application) {
+            return false;
+        }
+        // The ApplicationSet controller has a real reason to sync now, and may need further syncs to notice the first.
+        self.recovered.lock().remove(&key);
+        true
     }
 
     /// Returns true if this component is about to end the sync that is requested on an Application. A status from the cluster

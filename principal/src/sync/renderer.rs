@@ -30,7 +30,7 @@ impl Renderer for SyncTopic {
         if !self.agent.knows(kind) {
             return None;
         }
-        if self.is_too_late(key, item, object) {
+        if self.drop_if_too_late(key, item, object) {
             return None;
         }
         let hold = self.hold(key, item, object)?;
@@ -107,9 +107,9 @@ impl Renderer for SyncTopic {
 }
 
 impl SyncTopic {
-    /// Returns true if an item would start or terminate an operation that users do not mean any more. `queued` is the
-    /// Application as it was when the item entered the outbox, which may be days ago.
-    fn is_too_late(&self, key: &ResourceKey, item: &Item<Outgoing>, queued: &Object) -> bool {
+    /// Gives up an item that would start or terminate an operation which users do not mean any more, and returns true then.
+    /// `queued` is the Application as it was when the item entered the outbox, which may be days ago.
+    fn drop_if_too_late(&self, key: &ResourceKey, item: &Item<Outgoing>, queued: &Object) -> bool {
         let present = || self.sync.inventory.application_store().get(key);
         match item {
             Item::Operation(_) => {
@@ -117,7 +117,7 @@ impl SyncTopic {
                 if operations::requested(&present) != operations::requested(queued) {
                     return true;
                 }
-                let is_obsolete = self.sync.outages.is_obsolete(&present);
+                let is_obsolete = !self.sync.outages.admit_sync(&present);
                 if is_obsolete {
                     // The cluster's next status takes the request off the Application.
                     self.sync.requests.crossed(&self.agent, key);
