@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
+use tiphys_core::model::argocd::time_text;
 use tokio::time::Instant;
 
 use super::activity::Request;
@@ -133,7 +134,7 @@ impl Detector {
             return;
         }
         waiting.next_evidence = now + CAUSE_INTERVAL;
-        let since = waiting.noticed.strftime("%Y-%m-%dT%H:%M:%SZ");
+        let since = time_text(waiting.noticed);
         let symptom = format!("{} has waited since {since}", waiting.request);
         self.stall = Some(match evidence.cause() {
             Some(cause) => format!("{symptom}; {cause}"),

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use tiphys_core::model::AgentName;
+use tiphys_core::model::argocd::time_text;
 use tokio::time::Instant;
 
 /// The longest backoff of an agent. After a start or an outage of this principal, agents get this time to connect again.
@@ -46,10 +47,11 @@ impl Outage {
 
     /// Returns the message for the condition of the agent's Applications.
     pub(super) fn describe(&self, agent: &AgentName) -> String {
-        let time = |time: &Timestamp| time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
-        let noticed = time(&self.noticed);
+        let noticed = time_text(self.noticed);
         match &self.cause {
-            Cause::Disconnected(Some(ended)) => format!("agent {agent} disconnected at {}", time(ended)),
+            Cause::Disconnected(Some(ended)) => {
+                format!("agent {agent} disconnected at {}", time_text(*ended))
+            }
             Cause::Disconnected(None) => format!("agent {agent} disconnected before {noticed}"),
             Cause::ApiServer(problem) => format!("agent {agent} lost its API server at {noticed}: {problem}"),
             Cause::Stalled(why) => format!("the application controller of agent {agent} is stalled: {why}"),
@@ -177,7 +179,9 @@ mod tests {
 
     #[test]
     fn disconnect_is_known_before_the_next_look() {
-        let (mut detector, now, agent) = (Detector::default(), Instant::now(), AgentName::new("a").unwrap());
+        let mut detector = Detector::default();
+        let now = Instant::now();
+        let agent = AgentName::new("a").unwrap();
         let outage = |detector: &Detector, cause| detector.outage(&agent, cause, now, Timestamp::UNIX_EPOCH);
         assert!(outage(&detector, ended(0)).is_none(), "it has never looked");
         detector.look([], now, Timestamp::UNIX_EPOCH);
