@@ -8,7 +8,7 @@ use serde_json::Value;
 use std::fmt;
 use std::sync::Arc;
 
-/// Parsed and validated custom resource definitions for [`Options::crds`]. Clones share them.
+/// Parsed and validated CRDs for [`Options::crds`]. Clones share them.
 ///
 /// ```
 /// use tiphys_apiserver::{ApiServer, Definitions, Options};
