@@ -23,6 +23,7 @@ use tiphys_core::process::clock;
 use tiphys_core::process::work_queue::{Progress, WorkQueue};
 use tiphys_kube::informer::Change;
 use tiphys_kube::write_result::WriteResult;
+use tiphys_sync::protocol::annotations::has_refresh;
 use tiphys_sync::protocol::operations::{self, Requested, waiting};
 use tiphys_sync::protocol::ownership::Decision;
 use tiphys_sync::protocol::resync::digest::{self, Scope};
@@ -31,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::detector::{Cause, Detector, Outage};
 use self::mark::Mark;
-use self::rules::{Answer, Grace, has_refresh};
+use self::rules::{Answer, Grace};
 use super::inbound::status::{STALLED, UNREACHABLE, replace_if_changed};
 use super::requests::can_be_asked;
 use super::settings::SyncSettings;

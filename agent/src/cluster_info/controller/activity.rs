@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use tiphys_core::model::argocd::{Application, OperationPhase, annotation};
+use tiphys_core::model::argocd::{Application, OperationPhase};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object, ResourceKey};
+use tiphys_sync::protocol::annotations::has_refresh;
 
 /// Work that a running controller takes up within moments, with the name of its Application.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -106,10 +107,6 @@ fn has_been_seen(application: Application<'_>) -> bool {
     application.sync_status().is_some_and(|status| !status.as_str().is_empty())
 }
 
-fn has_refresh(object: &Object) -> bool {
-    object.annotation(annotation::REFRESH).is_some()
-}
-
 fn has_unstarted_operation(application: Application<'_>) -> bool {
     application.has_operation() && application.operation_phase().is_none_or(|phase| phase.has_ended())
 }
@@ -122,6 +119,8 @@ fn is_set_anew<T: PartialEq>(before: Option<T>, after: Option<T>) -> bool {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
+
+    use tiphys_core::model::argocd::annotation;
 
     use super::*;
 

@@ -12,10 +12,11 @@
 use std::collections::BTreeMap;
 
 use jiff::{SignedDuration, Timestamp};
-use tiphys_core::model::argocd::{Application, OperationPhase, SyncStatus, annotation};
+use tiphys_core::model::argocd::{Application, OperationPhase, SyncStatus};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object, ResourceKey};
 use tiphys_sync::pause::{is_blocked, is_syncing};
+use tiphys_sync::protocol::annotations::has_refresh;
 
 /// How long the Applications are watched after the change. The comparisons that began before it have ended by then: this is
 /// twice the default of the controller's timeout for the repo-server.
@@ -93,7 +94,7 @@ impl ProjectWatch {
                 Late::Waiting => is_waiting(application, is_project_closed, began),
                 Late::Syncing => is_syncing(application, false),
             };
-            if !is_late || application.annotation(annotation::REFRESH).is_some() {
+            if !is_late || has_refresh(application) {
                 continue;
             }
             let key = application.key(Kind::Application);
@@ -137,6 +138,8 @@ fn is_waiting(application: &Object, is_project_closed: bool, changed_at: Timesta
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
+
+    use tiphys_core::model::argocd::annotation;
 
     use super::*;
 

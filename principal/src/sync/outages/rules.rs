@@ -4,11 +4,9 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use tiphys_core::model::Object;
-use tiphys_core::model::argocd::{
-    Application, HistoryEntry, Operation, OperationPhase, SyncStatus, annotation, label,
-};
-use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::argocd::{Application, HistoryEntry, Operation, OperationPhase, SyncStatus, label};
 use tiphys_core::process::options;
+use tiphys_sync::protocol::annotations::has_refresh;
 use tiphys_sync::protocol::operations::waiting;
 use tokio::time::Instant;
 
@@ -99,11 +97,6 @@ impl Grace {
             Cause::Silent => false,
         }
     }
-}
-
-/// Returns true if an Application has the annotation that requests a refresh.
-pub(super) fn has_refresh(application: &Object) -> bool {
-    application.annotation(annotation::REFRESH).is_some()
 }
 
 /// Returns true if a progressive sync has deployed the Application before, and no operation is under way. During an operation

@@ -95,6 +95,11 @@ pub fn requests(application: &Object) -> BTreeMap<&str, &str> {
     with_role(application, AnnotationRole::Request).map(|(key, value)| (&**key, &**value)).collect()
 }
 
+/// Returns true if an Application has the annotation that requests a refresh.
+pub fn has_refresh(application: &Object) -> bool {
+    application.annotation(annotation::REFRESH).is_some()
+}
+
 /// Returns true if `new` has a request annotation that `old` lacks, or has with another value.
 pub fn has_new_request(old: Option<&Object>, new: &Object) -> bool {
     requests(new).into_iter().any(|(key, value)| old.and_then(|old| old.annotation(key)) != Some(value))

@@ -1,4 +1,6 @@
 use serde_json::{Value, json};
+use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::object::ObjectExt as _;
 use tiphys_sync::protocol::operations;
 use tiphys_sync::protocol::ownership::Decision;
 
