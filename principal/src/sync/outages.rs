@@ -7,6 +7,7 @@
 mod detector;
 mod mark;
 mod rules;
+mod syncs;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +25,7 @@ use tiphys_core::process::work_queue::{Progress, WorkQueue};
 use tiphys_kube::informer::Change;
 use tiphys_kube::write_result::WriteResult;
 use tiphys_sync::protocol::annotations::has_refresh;
-use tiphys_sync::protocol::operations::{self, Requested, waiting};
+use tiphys_sync::protocol::operations::{self, waiting};
 use tiphys_sync::protocol::ownership::Decision;
 use tiphys_sync::protocol::resync::digest::{self, Scope};
 use tokio::time::{Instant, sleep};
@@ -33,6 +34,7 @@ use tokio_util::sync::CancellationToken;
 use self::detector::{Cause, Detector, Outage};
 use self::mark::Mark;
 use self::rules::{Answer, Grace};
+use self::syncs::Syncs;
 use super::inbound::status::{STALLED, UNREACHABLE, replace_if_changed};
 use super::requests::can_be_asked;
 use super::settings::SyncSettings;
@@ -50,8 +52,6 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 const PACE: Duration = Duration::from_millis(20);
 /// How many Applications for which a user waits are written at the same time.
 const WORKERS: usize = 8;
-/// For this long after the end of a mark, the ApplicationSet controller may still act on it.
-const RECOVERY_TIME: Duration = Duration::from_secs(30);
 
 /// The component that marks the Applications of unreachable clusters with the status `Unknown` and a condition, answers users'
 /// requests for them, and has those marks replaced when the cluster is back. A cluster is also unreachable if its agent is
@@ -66,31 +66,11 @@ pub(crate) struct Outages {
     /// How long a sync may be queued for a cluster without a label for this.
     queue_syncs_for: Duration,
     detector: Mutex<Detector>,
-    /// When the mark ended, for each Application that may be a step of a progressive sync. Entries stay for [`RECOVERY_TIME`],
-    /// or until a sync is sent.
-    recovered: Mutex<BTreeMap<ResourceKey, Instant>>,
-    /// The syncs that this process has decided to fail, until the watch shows that. They are not sent even if their agent
-    /// returns meanwhile, because users may see the failure already.
-    failing: Mutex<BTreeMap<ResourceKey, FailingSync>>,
-    /// The time limit of each queued sync. An entry stays until that time, even if its sync has ended.
-    limits: Mutex<BTreeMap<ResourceKey, Timestamp>>,
+    syncs: Mutex<Syncs>,
     /// The Applications with a requested refresh or sync, which are updated at once because a user waits.
     urgent: WorkQueue<ResourceKey, ()>,
     /// The other Applications to update, one at a time at the [`PACE`].
     paced: WorkQueue<ResourceKey, ()>,
-}
-
-#[derive(Debug)]
-struct FailingSync {
-    id: String,
-    why: String,
-}
-
-impl FailingSync {
-    fn waits_on(&self, application: &Object) -> bool {
-        operations::requested(application) == Requested::WithId(&self.id)
-            && waiting::unstarted(application).is_some()
-    }
 }
 
 /// The last check of all Applications of an unreachable cluster.
@@ -116,9 +96,7 @@ impl Component for Outages {
                 .is_some_and(|agent| self.outage(&agent, Instant::now()).is_some())
         };
         let had_operation = old.as_ref().is_some_and(|old| operations::is_requested(old));
-        if let Some(until) = waiting::queued_until(new) {
-            self.limits.lock().insert(key(), until);
-        }
+        self.syncs.lock().note_limit(new);
         if has_refresh(new) {
             self.urgent.enqueue_now(key(), ());
         } else if (had_operation || operations::is_requested(new)) && waiting::is_queued(new) {
@@ -156,9 +134,7 @@ impl Outages {
             grace_period: settings.disconnect_grace_period,
             queue_syncs_for: settings.queue_syncs_for,
             detector: Mutex::default(),
-            recovered: Mutex::default(),
-            failing: Mutex::default(),
-            limits: Mutex::default(),
+            syncs: Mutex::default(),
             urgent: WorkQueue::default(),
             paced: WorkQueue::default(),
         }
@@ -196,34 +172,19 @@ impl Outages {
         if owes_refresh {
             mark.keep_until_refreshed(incoming.to_mut(), shown);
         } else if mark::may_gate_a_rollout(shown) {
-            self.recovered.lock().insert(key, Instant::now());
+            self.syncs.lock().note_recovery(key, Instant::now());
         }
     }
 
     /// Decides whether the sync that is requested on an Application is sent to its agent, which is connected.
     pub(super) fn admit_sync(&self, application: &Object) -> bool {
-        let key = application.key(Kind::Application);
-        let has_just_recovered = self.recovered.lock().contains_key(&key);
-        if rules::is_caused_by_outage(application, has_just_recovered) || self.is_ending_sync(application) {
-            return false;
-        }
-        // The ApplicationSet controller has a real reason to sync now, and may need further syncs to notice the first.
-        self.recovered.lock().remove(&key);
-        true
+        self.syncs.lock().admit(application, clock::now())
     }
 
     /// Returns true if this component is about to end the sync that is requested on an Application. A status from the cluster
     /// must leave that request in place, or it would vanish without a failure.
     pub(super) fn is_ending_sync(&self, application: &Object) -> bool {
-        operations::is_requested(application)
-            && (self.decided_failure(application).is_some() || rules::needs_ending(application, clock::now()))
-    }
-
-    /// Returns the reason if this process has decided to fail the sync that is requested on an Application.
-    fn decided_failure(&self, application: &Object) -> Option<String> {
-        let failing = self.failing.lock();
-        let sync = failing.get(&application.key(Kind::Application))?;
-        sync.waits_on(application).then(|| sync.why.clone())
+        self.syncs.lock().is_ending(application, clock::now())
     }
 
     fn grace(&self, agent: &AgentName) -> Grace {
@@ -246,24 +207,18 @@ impl Outages {
                 let due = self.find_due_agents(&mut swept);
                 self.queue_applications_of(&due);
             }
-            self.queue_expired_syncs();
-            self.forget_finished();
+            self.check_syncs();
             sleep(INTERVAL).await;
         }
     }
 
-    fn forget_finished(&self) {
-        let store = self.inventory.application_store();
-        self.failing.lock().retain(|key, sync| store.get(key).is_some_and(|stored| sync.waits_on(&stored)));
-        self.recovered.lock().retain(|_, at| at.elapsed() < RECOVERY_TIME);
-    }
-
-    fn queue_expired_syncs(&self) {
-        let now = clock::now();
-        let mut limits = self.limits.lock();
-        for (key, _) in limits.extract_if(.., |_, until| *until <= now) {
+    /// Queues the Applications whose queued sync has reached its time limit, and forgets what has ended.
+    fn check_syncs(&self) {
+        let mut syncs = self.syncs.lock();
+        for key in syncs.take_expired(clock::now()) {
             self.urgent.enqueue(key, ());
         }
+        syncs.forget_finished(|key| self.inventory.application_store().get(key), Instant::now());
     }
 
     /// Updates the detector, and returns the agents whose Applications have to be marked, or whose marks have to end.
@@ -350,7 +305,8 @@ impl Outages {
         }
 
         let cause = cause_for_syncs.as_deref();
-        let answer = match self.decided_failure(existing) {
+        let decided_failure = self.syncs.lock().failure(existing);
+        let answer = match decided_failure {
             Some(why) => Answer::Fail(why),
             None => rules::answer(existing, cause, self.queue_limit(agent), time),
         };
@@ -362,10 +318,7 @@ impl Outages {
                 waiting::end(&mut next, &OperationPhase::Failed, "Operation terminated", time);
             }
             Answer::Fail(why) => {
-                if let Requested::WithId(id) = operations::requested(existing) {
-                    let sync = FailingSync { id: id.to_owned(), why: why.clone() };
-                    self.failing.lock().insert(existing.key(Kind::Application), sync);
-                }
+                self.syncs.lock().note_failure(existing, &why);
                 waiting::end(&mut next, &OperationPhase::Error, &why, time);
                 return (next, Some(why));
             }
