@@ -15,7 +15,7 @@ mod session;
 pub(crate) mod token_key;
 
 use std::any::{Any, TypeId};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -265,6 +265,8 @@ pub(crate) struct Agents {
     pub(crate) event_recorder: AgentEventRecorder,
     blocklist: Blocklist,
     routing_changes: watch::Sender<u64>,
+    /// The agents whose session or health has changed since [`Self::take_changed`] was last called.
+    changed: Mutex<BTreeSet<AgentName>>,
     principals: OtherPrincipals,
     moves: Moves,
     /// The agents that have shut down, and wait at this principal for the end of the shutdown.
@@ -316,6 +318,16 @@ impl Agents {
 
     pub(crate) fn notify_routing_change(&self) {
         self.routing_changes.send_modify(|count| *count = count.wrapping_add(1));
+    }
+
+    /// Notes that an agent's session has begun or ended, at any principal, or that its cluster's health has changed.
+    pub(crate) fn note_change(&self, agent: &AgentName) {
+        self.changed.lock().insert(agent.clone());
+    }
+
+    /// Returns the agents of [`Self::note_change`] and forgets them. Only the detection of outages calls this.
+    pub(crate) fn take_changed(&self) -> BTreeSet<AgentName> {
+        std::mem::take(&mut *self.changed.lock())
     }
 
     pub(crate) fn of_mode(&self, mode: Mode) -> impl Iterator<Item = Arc<Agent>> {

@@ -112,6 +112,9 @@ impl ClusterInfoTopic {
         let health =
             Health { problem: problem.as_deref().map(shortened), stalled: stalled.as_deref().map(shortened) };
         let former = self.health.replace(health.clone());
+        if former != health {
+            self.agents.note_change(&self.agent);
+        }
         if former.problem.is_none()
             && let Some(problem) = health.problem
         {

@@ -283,6 +283,7 @@ impl Agents {
     /// session is ignored if the agent has one with at least the same number here or with a third principal. Otherwise it
     /// cancels the agent's older session.
     fn set_remote(&self, report: &SessionReport, principal: &Arc<str>, requester: &Requester) {
+        self.note_change(&report.agent);
         let known = self.get(&report.agent);
         let Some(number) = report.number else {
             if known.is_some_and(|agent| agent.end_remote(principal)) {
@@ -358,7 +359,9 @@ impl Agents {
     pub(crate) fn forget_remote(&self, principal: &Arc<str>) {
         self.principals.remove(principal);
         for agent in self.all() {
-            agent.end_remote(principal);
+            if agent.end_remote(principal) {
+                self.note_change(&agent.name);
+            }
             agent.end_remote_tunnel(principal);
         }
         self.notify_routing_change();

@@ -388,6 +388,7 @@ impl Agents {
         }
         drop(session);
 
+        self.note_change(name);
         self.notify_routing_change();
         SessionHandle { agent, cancel, since: now, is_first, health, generation }
     }

@@ -320,6 +320,7 @@ fn finish_session(
     }
     let newest = session.end(clock::now());
     report_end(registry, &agent.name, end, newest);
+    registry.agents().note_change(&agent.name);
     registry.agents().notify_routing_change();
     tracing::info!(agent = %agent.name, %since, reason = %end, replaced = !newest, "agent's stream ended");
     newest

@@ -7,14 +7,16 @@
 mod detector;
 mod mark;
 mod rules;
+mod schedule;
 mod syncs;
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use kube::api::ObjectMeta;
 use parking_lot::Mutex;
 use tiphys_core::model::argocd::{OperationPhase, annotation, field, label};
 use tiphys_core::model::event::random_uuid;
@@ -31,9 +33,10 @@ use tiphys_sync::protocol::resync::digest::{self, Scope};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use self::detector::{Cause, Detector, Outage};
+use self::detector::{Cause, Detector, Look, Outage};
 use self::mark::Mark;
 use self::rules::{Answer, Grace};
+use self::schedule::{Due, RECENT, Schedule, Stage};
 use self::syncs::Syncs;
 use super::inbound::status::{STALLED, UNREACHABLE, replace_if_changed};
 use super::requests::can_be_asked;
@@ -44,10 +47,8 @@ use crate::registry::AgentRegistry;
 use crate::sync::inventory::Inventory;
 use crate::sync::resync_messages::request_state;
 
-/// How often the agents are checked for outages. It is also the first delay before a failed write is repeated, which doubles.
+/// How often the watched agents are checked for outages. It is also the first delay before a failed write is repeated, which doubles.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The Applications of an unreachable cluster are checked again this often, because a late status can replace a mark.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 /// The delay after each write that no user waits for, so that an outage of the whole fleet causes at most 50 a second.
 const PACE: Duration = Duration::from_millis(20);
 /// How many Applications for which a user waits are written at the same time.
@@ -66,6 +67,7 @@ pub(crate) struct Outages {
     /// How long a sync may be queued for a cluster without a label for this.
     queue_syncs_for: Duration,
     detector: Mutex<Detector>,
+    schedule: Mutex<Schedule>,
     syncs: Mutex<Syncs>,
     /// The Applications with a requested refresh or sync, which are updated at once because a user waits.
     urgent: WorkQueue<ResourceKey, ()>,
@@ -73,28 +75,22 @@ pub(crate) struct Outages {
     paced: WorkQueue<ResourceKey, ()>,
 }
 
-/// The last check of all Applications of an unreachable cluster.
-struct Sweep {
-    at: Instant,
-    /// The result of [`Grace::deadlines_passed`] at that time.
-    deadlines_passed: usize,
-}
-
 #[tonic::async_trait]
 impl Component for Outages {
-    /// Queues an Application that has a requested refresh or a queued sync. While its cluster is unreachable, also queues one
-    /// that has a requested sync or a new spec.
+    /// Queues an Application that has a requested refresh or a queued sync. While its cluster is unreachable, any
+    /// other change queues it, too. Its agent is watched, because the change may show that it is silent.
     fn on_resource(&self, change: &ResourceChange<'_>) {
         let ResourceChange { kind: Kind::Application, change: Change::Applied { old, new }, .. } = change
         else {
             return;
         };
         let key = || new.key(Kind::Application);
-        let is_unreachable = || {
-            self.inventory
-                .agent_running(new)
-                .is_some_and(|agent| self.outage(&agent, Instant::now()).is_some())
-        };
+        let agent = self.inventory.agent_running(new);
+        if let Some(agent) = &agent {
+            self.watch_agent(agent);
+        }
+        let is_unreachable =
+            || agent.as_ref().is_some_and(|agent| self.outage(agent, Instant::now()).is_some());
         let had_operation = old.as_ref().is_some_and(|old| operations::is_requested(old));
         self.syncs.lock().note_limit(new);
         if has_refresh(new) {
@@ -105,9 +101,14 @@ impl Component for Outages {
             // The ApplicationSet controller repeats its request until a sync has begun in a later second, so this one is
             // answered after a delay.
             self.urgent.enqueue_failed(key(), ());
-        } else if old.as_ref().is_none_or(|old| old.field("spec") != new.field("spec")) && is_unreachable() {
+        } else if is_unreachable() {
             self.paced.enqueue(key(), ());
         }
+    }
+
+    /// Watches an agent whose cluster Secret has changed, because its grace period may be another one.
+    fn on_cluster_secret(&self, agent: &AgentName, _name: &str, _metadata: Option<&ObjectMeta>) {
+        self.watch_agent(agent);
     }
 
     /// Marks Applications, and ends their marks, until cancelled.
@@ -134,6 +135,7 @@ impl Outages {
             grace_period: settings.disconnect_grace_period,
             queue_syncs_for: settings.queue_syncs_for,
             detector: Mutex::default(),
+            schedule: Mutex::default(),
             syncs: Mutex::default(),
             urgent: WorkQueue::default(),
             paced: WorkQueue::default(),
@@ -187,6 +189,10 @@ impl Outages {
         self.syncs.lock().is_ending(application, clock::now())
     }
 
+    fn watch_agent(&self, agent: &AgentName) {
+        self.schedule.lock().watch(agent.clone(), Instant::now());
+    }
+
     fn grace(&self, agent: &AgentName) -> Grace {
         let own = self.inventory.mapping().clusters.duration_label(agent, label::DISCONNECT_GRACE_PERIOD);
         Grace::new(self.grace_period, own, self.registry.is_within_grace_period(agent, clock::now()))
@@ -200,11 +206,10 @@ impl Outages {
 
     /// Queues the Applications of clusters whose grace period is over, and of those that are back. Never returns.
     async fn watch_agents(&self) {
-        let mut swept = BTreeMap::new();
         loop {
             // While this principal has lost its own API server, it cannot judge the clusters.
             if self.inventory.application_store().is_current() {
-                let due = self.find_due_agents(&mut swept);
+                let due = self.find_due_agents();
                 self.queue_applications_of(&due);
             }
             self.check_syncs();
@@ -222,32 +227,48 @@ impl Outages {
     }
 
     /// Updates the detector, and returns the agents whose Applications have to be marked, or whose marks have to end.
-    ///
-    /// `swept` tells when each unreachable agent was last returned. That happens again at the end of each of its grace periods,
-    /// and otherwise once in a [`SWEEP_INTERVAL`].
-    fn find_due_agents(&self, swept: &mut BTreeMap<AgentName, Sweep>) -> BTreeSet<AgentName> {
+    fn find_due_agents(&self) -> BTreeSet<AgentName> {
         let now = Instant::now();
-        let mut causes = Vec::new();
-        for agent in self.registry.listed().into_keys() {
-            if let Some(cause) = self.cause(&agent) {
-                causes.push((agent, cause));
-            }
+        let mut checks = Vec::new();
+        for agent in self.agents_to_check(now) {
+            let cause = if self.registry.is_listed(&agent) { self.cause(&agent) } else { None };
+            checks.push((agent, cause));
         }
+        let Look { outages, returned } = self.detector.lock().look(checks, now, clock::now());
 
-        let mut detector = self.detector.lock();
-        let mut due = BTreeSet::from_iter(detector.look(causes, now, clock::now()));
-        swept.retain(|agent, sweep| now - sweep.at < SWEEP_INTERVAL && !due.contains(agent));
-        if !self.inventory.agents().sees_all_principals() {
-            return due;
+        for agent in &returned {
+            self.schedule.lock().end_outage(agent);
         }
-        for (agent, outage) in detector.all() {
-            let deadlines_passed = self.grace(agent).deadlines_passed(outage, now);
-            if deadlines_passed > swept.get(agent).map_or(0, |sweep| sweep.deadlines_passed) {
-                swept.insert(agent.clone(), Sweep { at: now, deadlines_passed });
-                due.insert(agent.clone());
+        let mut due = BTreeSet::from_iter(returned);
+        let can_judge = self.inventory.agents().sees_all_principals();
+        for (agent, outage) in outages {
+            let deadlines_passed =
+                if can_judge { self.grace(&agent).deadlines_passed(&outage, now) } else { 0 };
+            let stage = Stage { deadlines_passed, is_recent: !outage.has_lasted(RECENT, now) };
+            if self.schedule.lock().advance(&agent, stage, now) {
+                due.insert(agent);
             }
         }
         due
+    }
+
+    /// Returns the watched agents or, in a round, all that are listed or have an outage.
+    fn agents_to_check(&self, now: Instant) -> BTreeSet<AgentName> {
+        for agent in self.inventory.agents().take_changed() {
+            self.watch_agent(&agent);
+        }
+        if self.detector.lock().is_blind(now) {
+            self.schedule.lock().start_over();
+        }
+        let due = self.schedule.lock().take_due(now);
+        match due {
+            Due::Watched(agents) => BTreeSet::from_iter(agents),
+            Due::All => {
+                let mut agents: BTreeSet<_> = self.registry.listed().into_keys().collect();
+                agents.extend(self.detector.lock().agents().cloned());
+                agents
+            }
+        }
     }
 
     fn queue_applications_of(&self, agents: &BTreeSet<AgentName>) {

@@ -60,7 +60,15 @@ impl Outage {
     }
 }
 
-/// The outages of all unreachable clusters, as of the last check of the agents.
+/// What a check of some agents has found.
+#[derive(Debug, Default)]
+pub(super) struct Look {
+    pub(super) outages: Vec<(AgentName, Outage)>,
+    /// The agents whose outage has ended since their last check.
+    pub(super) returned: Vec<AgentName>,
+}
+
+/// The outages of all unreachable clusters, as of the last check of each agent.
 #[derive(Debug, Default)]
 pub(super) struct Detector {
     outages: BTreeMap<AgentName, Outage>,
@@ -70,15 +78,15 @@ pub(super) struct Detector {
 }
 
 impl Detector {
-    /// Updates the outages from the `causes` of all unreachable clusters, and returns the agents that are back.
+    /// Updates the outages of the checked agents. Each has the cause for which its cluster is unreachable, or `None`.
     ///
     /// Call it each second while this principal can tell which are unreachable. `time` is `now` on the wall clock.
     pub(super) fn look(
         &mut self,
-        causes: impl IntoIterator<Item = (AgentName, Cause)>,
+        checks: impl IntoIterator<Item = (AgentName, Option<Cause>)>,
         now: Instant,
         time: Timestamp,
-    ) -> Vec<AgentName> {
+    ) -> Look {
         // After its own start or outage, the principal counts all outages anew.
         let was_blind = self.is_blind(now);
         if was_blind {
@@ -89,9 +97,16 @@ impl Detector {
         }
         self.last_look = Some(now);
 
-        let mut former = std::mem::take(&mut self.outages);
-        for (agent, cause) in causes {
-            let outage = match former.remove(&agent) {
+        let mut look = Look::default();
+        for (agent, cause) in checks {
+            let former = self.outages.remove(&agent);
+            let Some(cause) = cause else {
+                if former.is_some() {
+                    look.returned.push(agent);
+                }
+                continue;
+            };
+            let outage = match former {
                 Some(known) if had_session_between(&known.cause, &cause) => {
                     Outage::beginning(cause, now, time)
                 }
@@ -105,13 +120,14 @@ impl Detector {
                     Outage { cause, noticed: time, counts_from }
                 }
             };
-            self.outages.insert(agent, outage);
+            self.outages.insert(agent.clone(), outage.clone());
+            look.outages.push((agent, outage));
         }
-        former.into_keys().collect()
+        look
     }
 
     /// Returns true if the last check of the agents is too old to rely on.
-    fn is_blind(&self, now: Instant) -> bool {
+    pub(super) fn is_blind(&self, now: Instant) -> bool {
         self.last_look.is_none_or(|last| now - last > MAX_GAP)
     }
 
@@ -134,8 +150,9 @@ impl Detector {
         }
     }
 
-    pub(super) fn all(&self) -> impl Iterator<Item = (&AgentName, &Outage)> {
-        self.outages.iter()
+    /// Returns the agents that have an outage.
+    pub(super) fn agents(&self) -> impl Iterator<Item = &AgentName> {
+        self.outages.keys()
     }
 }
 
@@ -156,7 +173,7 @@ mod tests {
             (Detector::default(), Instant::now(), AgentName::new("a").unwrap());
         seconds.into_iter().find(|second| {
             let now = start + Duration::from_secs(*second);
-            detector.look(cause(*second).map(|it| (agent.clone(), it)), now, Timestamp::UNIX_EPOCH);
+            detector.look([(agent.clone(), cause(*second))], now, Timestamp::UNIX_EPOCH);
             let outage =
                 cause(*second).and_then(|it| detector.outage(&agent, it, now, Timestamp::UNIX_EPOCH));
             outage.is_some_and(|outage| outage.has_lasted(GRACE, now))
@@ -187,6 +204,16 @@ mod tests {
         detector.look([], now, Timestamp::UNIX_EPOCH);
         assert!(outage(&detector, ended(0)).unwrap().has_lasted(Duration::ZERO, now));
         assert!(outage(&detector, Cause::Disconnected(None)).is_none());
+    }
+
+    #[test]
+    fn outage_lasts_while_its_agent_is_not_checked() {
+        let mut detector = Detector::default();
+        let agent = AgentName::new("a").unwrap();
+        let mut look = |checks: Vec<_>| detector.look(checks, Instant::now(), Timestamp::UNIX_EPOCH);
+        assert_eq!(look(vec![(agent.clone(), Some(ended(0)))]).outages.len(), 1);
+        assert!(look(Vec::new()).returned.is_empty());
+        assert_eq!(look(vec![(agent.clone(), None)]).returned, [agent]);
     }
 
     #[test]
