@@ -13,7 +13,6 @@ use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Event, Kind, Mode, Object, ResourceKey};
 use tiphys_core::process::work_queue::WorkQueue;
 use tiphys_sync::protocol::annotations;
-use tiphys_sync::protocol::operations::{self, Requested};
 use tiphys_sync::protocol::outbox::{Acked, Item, Key};
 use tiphys_sync::session::features::Feature;
 use tiphys_sync::session::pump::Outgoing;
@@ -88,11 +87,7 @@ impl Requests {
             .get_mut(key)
             .is_some_and(|delivery| std::mem::take(&mut delivery.is_crossed));
         if is_crossed && let Some(application) = self.inventory.application_store().get(key) {
-            // The watch does not report this process's own write that ends the mark of an outage. A sync that got no ID
-            // because of the mark needs one then.
-            if operations::requested(&application) == Requested::WithoutId {
-                self.outbound.send_operation(agent, None, &application);
-            }
+            self.outbound.ensure_operation_id(&application);
             if can_be_asked(agent) {
                 request_state(&self.inventory, agent, key.kind, &application);
             } else if !annotations::requests(&application).is_empty() {

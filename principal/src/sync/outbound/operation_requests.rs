@@ -47,6 +47,17 @@ impl Outbound {
         }
     }
 
+    /// Gives an ID to a request that still has none, so that it is sent. A request that was held back by the mark of an outage
+    /// needs this, because the watch does not report this process's own write that ends the mark.
+    pub(crate) fn ensure_operation_id(&self, application: &Object) {
+        if operations::requested(application) == Requested::WithoutId
+            && !application.is_deleting()
+            && !is_sync_caused_by_mark(application)
+        {
+            self.operation_ids.assign(None, application);
+        }
+    }
+
     /// Gives an ID to a new request for an agent that has not connected since this process started. The ID has the time of the
     /// request, which only this moment tells.
     pub(super) fn date_request_for_absent_agent(&self, change: &Change) {
