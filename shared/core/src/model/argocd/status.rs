@@ -13,8 +13,8 @@ use super::spec::Destination;
 use super::states::{HealthStatus, SyncStatus};
 use super::view::{list, object, text, time, view};
 use super::{field, is_application};
-use crate::model::Object;
 use crate::model::packed_json::PackedJson;
+use crate::model::{Object, go_json};
 
 /// Reads a compressed status. Each part is parsed at its first use, and freed with this value.
 ///
@@ -74,9 +74,48 @@ impl<'a> Status<'a> {
         time(&self.parse(field::RECONCILED_AT))
     }
 
+    /// Returns the same as [`OperationState::finished_at`], but does not parse the results of the operation, which are large.
+    pub fn operation_finished_at(&self) -> Option<Timestamp> {
+        let state = self.fields().get(field::OPERATION_STATE)?;
+        let state: BTreeMap<String, &RawValue> = serde_json::from_str(state.get()).ok()?;
+        let finished_at: Value = serde_json::from_str(state.get("finishedAt")?.get()).ok()?;
+        time(&finished_at)
+    }
+
+    /// Returns all fields as one text, except for the times that Argo CD renews even if a comparison finds nothing.
+    ///
+    /// These are `reconciledAt` and the times of conditions. Of several conditions with the same type, such as those about shared
+    /// or excluded resources, Argo CD recognises only the first, and gives all others the time of each comparison.
+    pub fn text_without_times(&self) -> String {
+        let mut text = String::new();
+        for (name, value) in self.fields() {
+            match name.as_str() {
+                field::RECONCILED_AT => {}
+                field::CONDITIONS => {
+                    text.extend([name.as_str(), ":", self.conditions_without_times().as_str(), ","]);
+                }
+                _ => text.extend([name.as_str(), ":", value.get(), ","]),
+            }
+        }
+        text
+    }
+
+    fn conditions_without_times(&self) -> String {
+        let mut conditions = self.parse(field::CONDITIONS);
+        for condition in conditions.as_array_mut().into_iter().flatten() {
+            if let Value::Object(fields) = condition {
+                fields.remove("lastTransitionTime");
+            }
+        }
+        go_json::to_string(&conditions)
+    }
+
+    fn fields(&self) -> &BTreeMap<String, Box<RawValue>> {
+        self.fields.get_or_init(|| self.packed.map(PackedJson::fields).unwrap_or_default())
+    }
+
     fn parse(&self, name: &str) -> Value {
-        let fields = self.fields.get_or_init(|| self.packed.map(PackedJson::fields).unwrap_or_default());
-        let Some(text) = fields.get(name) else { return Value::Null };
+        let Some(text) = self.fields().get(name) else { return Value::Null };
         serde_json::from_str(text.get()).unwrap_or_default()
     }
 }
