@@ -26,6 +26,7 @@ use tiphys_core::model::cluster_claims::ClusterClaims;
 use tiphys_kube::event_recorder::EventRecorder;
 use tiphys_kube::informer::{Stores, WatchOptions};
 use tiphys_sync::backend::Backend;
+use tiphys_sync::protocol::quiet::Filter;
 use tiphys_sync::protocol::resync::digest::Scope;
 use tiphys_sync::reconciler::{NamespaceCreation, Reconciler, Rules};
 
@@ -98,6 +99,7 @@ impl Synchronisation {
             reconciler.clone(),
             argocd_settings.subscribe(),
             settings.buffer_interval,
+            settings.unchanged_status_interval.map(Filter::new),
         ));
         let absent = Arc::new(AbsentObjects::new(outbound.clone()));
         let resync = Arc::new(Resync::new(outbound.clone(), absent.clone()));

@@ -16,6 +16,7 @@ mod outages;
 mod outbound;
 mod project_finalizer;
 mod projection;
+mod quiet_statuses;
 mod removals;
 mod renderer;
 mod requests;
@@ -40,6 +41,7 @@ use self::inventory::Inventory;
 use self::mirrors::Mirrors;
 use self::outages::Outages;
 use self::outbound::Outbound;
+use self::quiet_statuses::QuietStatuses;
 use self::removals::Removals;
 use self::requests::Requests;
 use self::resync::Resync;
@@ -57,6 +59,7 @@ struct Synchronizer {
     mirrors: Arc<Mirrors>,
     requests: Arc<Requests>,
     outages: Arc<Outages>,
+    quiet: Arc<QuietStatuses>,
     resync: Resync,
     shared_branches: SharedBranches,
     /// The UID that identifies this control plane in events about Applications.

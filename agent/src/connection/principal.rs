@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use tiphys_core::model::argocd::label;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Event, EventKind, Kind, Mode, Object, Payload, Target};
+use tiphys_sync::protocol::quiet::StatusForm;
 use tiphys_sync::session::features::{Feature, Features};
 use tiphys_sync::session::pump::{Outgoing, SharedOutbox};
 
@@ -102,6 +103,12 @@ impl Principal {
         let features = self.features.lock().clone().unwrap_or_default();
         let is_sent = |kind: &Kind| kind.mode_at(self.mode) == Mode::Managed && features.knows(*kind);
         Kind::ALL.into_iter().filter(is_sent).collect()
+    }
+
+    /// Returns the form in which the principal of the current or the last session compares statuses. Before the first session it
+    /// is the quiet one, because a principal that wants every status gets the missed ones from its resync.
+    pub(crate) fn status_form(&self) -> StatusForm {
+        self.features.lock().as_ref().map_or(StatusForm::Quiet, Features::status_form)
     }
 
     pub(crate) fn knows_peer_features(&self) -> bool {

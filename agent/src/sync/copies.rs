@@ -119,7 +119,12 @@ impl Copies {
                     reconciler.mark(key, Cause::Changed);
                 }
                 let is_application_copy = kind == Kind::Application && new.source_uid().is_some();
-                if is_application_copy && !is_listed && has_reportable_change(old.as_deref(), new) {
+                let is_held_back = || old.as_ref().is_some_and(|old| self.outbound.holds_back(old, new));
+                if is_application_copy
+                    && !is_listed
+                    && has_reportable_change(old.as_deref(), new)
+                    && !is_held_back()
+                {
                     self.outbound.put_debounced(kind, new, is_new);
                 }
             }

@@ -7,6 +7,7 @@ use tiphys_core::model::Mode;
 use tiphys_core::process::options::{self, NamePattern, Problem, Problems, non_zero};
 use tiphys_sync::protocol::ownership::{AdoptionPolicy, MismatchPolicy, Policy};
 use tiphys_sync::protocol::preserved::{PreservedKeys, is_reserved};
+use tiphys_sync::protocol::quiet;
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Applications")]
@@ -45,6 +46,10 @@ pub(crate) struct ApplicationOptions {
     #[arg(long, env = "ARGOCD_AGENT_BUFFER_INFORMER_EVENT_INTERVAL", value_name = "DURATION")]
     #[arg(default_value = "0s", value_parser = options::duration)]
     buffer_informer_event_interval: Duration,
+    /// While Argo CD's comparisons of an application find nothing, send its status once in this interval; 0 sends each
+    #[arg(long, env = "TIPHYS_AGENT_UNCHANGED_STATUS_INTERVAL", value_name = "DURATION")]
+    #[arg(default_value = "6h", value_parser = options::duration)]
+    unchanged_status_interval: Duration,
     /// Resync with the principal at this interval, to repair drift; 0 resyncs only on connect
     #[arg(long, env = "TIPHYS_AGENT_RESYNC_INTERVAL", value_name = "DURATION")]
     #[arg(default_value = "60s", value_parser = options::duration)]
@@ -87,6 +92,9 @@ pub struct SyncSettings {
     pub on_recreate: Option<serde_json::Value>,
     /// If set, the agent watches only resources that match this label selector. Fleet-wide keys and settings are exempt.
     pub label_selector: Option<String>,
+    /// The interval in which the agent sends one status of an Application that has only new times. With `None`, and to a
+    /// principal without the feature `QuietStatuses`, it sends all of them.
+    pub unchanged_status_interval: Option<Duration>,
     /// The mean time between two resyncs that the agent starts with a Tiphys principal. With `None`, and with an argocd-agent
     /// principal, it has no periodic ones, but still resyncs when it connects.
     pub resync_interval: Option<Duration>,
@@ -106,6 +114,7 @@ impl Default for SyncSettings {
             preserved: PreservedKeys::default(),
             on_recreate: None,
             label_selector: None,
+            unchanged_status_interval: Some(quiet::DEFAULT_INTERVAL),
             resync_interval: Some(Duration::from_secs(60)),
             buffer_interval: None,
         }
@@ -144,6 +153,7 @@ impl ApplicationOptions {
                 preserved,
                 on_recreate: resyncs.then(|| serde_json::json!({"sync": {}})),
                 label_selector: self.label_selector.clone(),
+                unchanged_status_interval: non_zero(self.unchanged_status_interval),
                 resync_interval: non_zero(self.resync_interval),
                 buffer_interval: non_zero(self.buffer_informer_event_interval),
             })

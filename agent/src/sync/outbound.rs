@@ -14,6 +14,7 @@ use tiphys_kube::informer::Change;
 use tiphys_sync::protocol::annotations;
 use tiphys_sync::protocol::mirror::Desired;
 use tiphys_sync::protocol::outbox::{Acked, Item, Key};
+use tiphys_sync::protocol::quiet::{Filter, StatusForm};
 use tiphys_sync::protocol::resync::cache::DigestCache;
 use tiphys_sync::protocol::resync::digest::{self, Digest, Scope};
 use tiphys_sync::reconciler::Reconciler;
@@ -35,7 +36,9 @@ pub(super) struct Outbound {
     pub(super) principal: Arc<Principal>,
     pub(super) reconciler: Arc<Reconciler>,
     pub(super) metrics: Metrics,
-    pub(super) digests: DigestCache,
+    digests: DigestCache,
+    /// Holds back the statuses that have only new times. Without it, all are sent.
+    quiet: Option<Filter>,
     /// The settings of this cluster's Argo CD, or `None` until they have been read.
     pub(super) settings: watch::Receiver<Option<ArgoCdSettings>>,
     children: Mutex<BrokenChildren>,
@@ -77,6 +80,9 @@ impl Component for Outbound {
         if let Some(last) = change.with_void_versions() {
             self.digests.remove(&last.key(kind));
         }
+        if kind == Kind::Application {
+            self.update_filter(change, is_listed);
+        }
         if mode == Mode::Autonomous {
             self.original_changed(kind, change, is_listed);
         } else if kind == Kind::Application {
@@ -93,6 +99,7 @@ impl Outbound {
         reconciler: Arc<Reconciler>,
         settings: watch::Receiver<Option<ArgoCdSettings>>,
         interval: Option<Duration>,
+        quiet: Option<Filter>,
     ) -> Self {
         let debouncer = interval.map(|interval| Mutex::new(Debouncer::new(interval)));
         Self {
@@ -100,6 +107,7 @@ impl Outbound {
             reconciler,
             metrics,
             digests: DigestCache::default(),
+            quiet,
             settings,
             children: Mutex::default(),
             debouncer,
@@ -109,6 +117,31 @@ impl Outbound {
 
     pub(super) fn settings(&self) -> ArgoCdSettings {
         self.settings.borrow().clone().unwrap_or_default()
+    }
+
+    /// Tells the filter of the Applications in the first list (`is_listed`), and of deleted ones.
+    fn update_filter(&self, change: &Change, is_listed: bool) {
+        let Some(quiet) = &self.quiet else { return };
+        let key = || change.object().key(Kind::Application);
+        match change {
+            Change::Applied { new, .. } if is_listed => quiet.assume_compared(&key(), new),
+            Change::Applied { .. } => {}
+            Change::Deleted(_) => quiet.forget(&key()),
+        }
+    }
+
+    /// Returns true if only the times in an Application's status have changed, and the control plane does not need them. Call it
+    /// once for each change.
+    pub(super) fn holds_back(&self, old: &Object, new: &Object) -> bool {
+        let Some(quiet) = &self.quiet else { return false };
+        self.principal.status_form() == StatusForm::Quiet
+            && is_same_but_for_status(old, new)
+            && quiet.holds_back(&new.key(Kind::Application), old, new)
+    }
+
+    /// Returns the digest of a resource on this cluster, in the form that the principal compares.
+    pub(super) fn digest(&self, kind: Kind, scope: Scope, object: &Object) -> Digest {
+        self.digests.digest_of(self.principal.status_form(), kind, scope, object)
     }
 
     /// Queues an original of an autonomous cluster if the control plane would see a difference. A change from the first list
@@ -164,22 +197,25 @@ impl Outbound {
     /// condition, each resync would find a difference.
     pub(super) fn status_digest(&self, copy: &Object, condition: Option<&Value>) -> Digest {
         let Some(condition) = condition else {
-            return self.digests.digest_of(Kind::Application, Scope::Status, copy);
+            return self.digest(Kind::Application, Scope::Status, copy);
         };
         let mut reported = copy.clone();
         argocd::add_condition(&mut reported, condition.clone());
-        digest::digest(Kind::Application, Scope::Status, &reported)
+        digest::digest_in(self.principal.status_form(), Kind::Application, Scope::Status, &reported)
     }
 
-    /// Returns true if two states of an original differ in anything that the control plane shows.
+    /// Returns true if two states of an original differ in anything that the control plane needs.
     fn differs(&self, kind: Kind, old: &Object, new: &Object) -> bool {
+        if kind == Kind::Application && self.holds_back(old, new) {
+            return false;
+        }
         old.uid() != new.uid()
+            || old.status != new.status
             // Equal versions mean that the API server was restored. The cache of digests cannot tell such states apart.
             || old.resource_version() == new.resource_version()
             || Application::of(old).has_operation() != Application::of(new).has_operation()
             || annotations::requests(old) != annotations::requests(new)
-            || self.digests.digest_of(kind, Scope::Whole, old)
-                != self.digests.digest_of(kind, Scope::Whole, new)
+            || self.digest(kind, Scope::Whole, old) != self.digest(kind, Scope::Whole, new)
     }
 
     /// Queues a resource like [`Self::put`], but delays the update of an Application that was sent a moment ago. A new one
@@ -420,13 +456,17 @@ fn why_copy_is_missing(wanted: &Object, existing: Option<&Object>, is_paused: bo
     }
 }
 
+/// Returns true if two states of a resource are equal in everything that is sent to the control plane, apart from the status.
+fn is_same_but_for_status(old: &Object, new: &Object) -> bool {
+    old.data == new.data
+        && old.metadata.labels == new.metadata.labels
+        && old.metadata.annotations == new.metadata.annotations
+        && old.metadata.finalizers == new.metadata.finalizers
+        && old.is_deleting() == new.is_deleting()
+}
+
 /// Returns true if a copy has changed in a field that the control plane shows. Without an `old` state, that is so if the copy has
-/// a status or an operation.
-///
-/// This is one of three places that decide whether a status differs. It does so for a managed agent, [`Outbound::differs`] for an
-/// autonomous one, and `digest_with` in `shared/sync/src/protocol/resync/digest.rs` for the resync, which sends a status again
-/// if its digest differs. Even a change of only `reconciledAt` matters, because rollouts wait for it
-/// (`shared/rollouts/src/status.rs`).
+/// a status or an operation. [`Outbound::holds_back`] tells whether such a change can be left out.
 pub(super) fn has_reportable_change(old: Option<&Object>, new: &Object) -> bool {
     let Some(old) = old else { return new.status.is_some() || Application::of(new).has_operation() };
     old.status != new.status
@@ -445,6 +485,25 @@ mod tests {
         let annotations = json!({annotation::SOURCE_UID: uid});
         let metadata = json!({"name": "shop", "annotations": annotations, "deletionTimestamp": deleted_at});
         serde_json::from_value(json!({"metadata": metadata})).unwrap()
+    }
+
+    #[test]
+    fn change_beside_the_status_is_noticed() {
+        let old = copy_of("one", None);
+        let edits: [fn(&mut Object); 5] = [
+            |new| new.set_field("spec", Some(json!({"project": "other"}))),
+            |new| new.metadata.labels = Some([("team".to_owned(), "blue".to_owned())].into()),
+            |new| new.metadata.finalizers = Some(vec!["example.com/backup".to_owned()]),
+            |new| *new = copy_of("other", None),
+            |new| *new = copy_of("one", Some("2026-01-01T00:00:00Z")),
+        ];
+        for edit in edits {
+            let mut new = old.clone();
+            new.set_field("status", Some(json!({"reconciledAt": "2026-01-01T00:00:00Z"})));
+            assert!(is_same_but_for_status(&old, &new));
+            edit(&mut new);
+            assert!(!is_same_but_for_status(&old, &new), "{new:?}");
+        }
     }
 
     #[test]

@@ -95,7 +95,7 @@ impl Resync {
         let leaf = |(kind, object): (Kind, Arc<Object>)| Leaf {
             name: self.leaf_name(&object.key(kind)),
             uid: SourceUid(object.uid().to_owned()),
-            digest: self.outbound.digests.digest_of(kind, Scope::Whole, &object),
+            digest: self.outbound.digest(kind, Scope::Whole, &object),
         };
         self.originals().into_iter().map(leaf).collect()
     }

@@ -200,8 +200,12 @@ pub async fn bind(mut config: Config) -> Result<Bound, Error> {
 }
 
 /// Returns the features to offer to agents. A feature that needs a port of its own is offered only if its server runs.
-fn features(servers: &[BoundServer], catalog: bool) -> Features {
-    let mut features = Features::offered(catalog);
+/// A principal that wants every status does not let agents hold any back.
+fn features(servers: &[BoundServer], config: &ControlPlaneConfig) -> Features {
+    let mut features = Features::offered(config.catalog);
+    if config.sync.unchanged_status_interval.is_none() {
+        features = features.without(Feature::QuietStatuses);
+    }
     for feature in [Feature::Tunnel, Feature::Pings, Feature::Runner] {
         let is_served = servers.iter().any(|server| server.port.feature == Some(feature));
         if !is_served {
@@ -260,7 +264,7 @@ impl Bound {
         let namespace = config.control_plane.namespace.clone();
         let client = config.control_plane.client.clone();
         let registry = config.control_plane.registry.clone();
-        let catalog = config.control_plane.catalog;
+        let features = features(&self.servers, &config.control_plane);
         let started = ControlPlane::start_with(
             config.control_plane,
             Arc::clone(&agents),
@@ -281,7 +285,7 @@ impl Bound {
             issuer: config.issuer,
             certificates: self.certificates,
             shared_options,
-            features: features(&self.servers, catalog),
+            features,
             metrics: Arc::clone(&control_plane.metrics),
             readiness,
             operator_api: operator_api.clone(),

@@ -41,6 +41,10 @@ pub(super) struct KubernetesOptions {
         value_delimiter = ','
     )]
     namespace_create_labels: Vec<String>,
+    /// While Argo CD's comparisons find nothing, write a status from an older agent once in this interval; 0 writes each, of all agents
+    #[arg(long, env = "TIPHYS_PRINCIPAL_UNCHANGED_STATUS_INTERVAL", value_name = "DURATION")]
+    #[arg(default_value = "6h", value_parser = options::duration)]
+    unchanged_status_interval: Duration,
     /// Resync with each agent at this interval, to repair drift; 0 resyncs only on connect
     #[arg(long, env = "TIPHYS_PRINCIPAL_RESYNC_INTERVAL", value_name = "DURATION")]
     #[arg(default_value = "60s", value_parser = options::duration)]
@@ -143,6 +147,7 @@ impl KubernetesOptions {
                 ignore_destinations: self.ignore_destinations,
                 namespace_creation: creation?,
                 label_selector: self.label_selector.clone(),
+                unchanged_status_interval: non_zero(self.unchanged_status_interval),
                 resync_interval: non_zero(self.resync_interval),
                 disconnect_grace_period: non_zero(self.disconnect_grace_period),
                 queue_syncs_for: self.queue_syncs_for,

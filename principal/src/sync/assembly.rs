@@ -16,6 +16,7 @@ use super::mirrors::Mirrors;
 use super::outages::Outages;
 use super::outbound::Outbound;
 use super::project_finalizer::ProjectFinalizer;
+use super::quiet_statuses::QuietStatuses;
 use super::removals::Removals;
 use super::requests::Requests;
 use super::resync::Resync;
@@ -54,6 +55,7 @@ impl Synchronization {
             metrics.clone(),
         ));
         let foreign_writes = Arc::new(ForeignWrites::new(inventory.clone()));
+        let quiet = Arc::new(QuietStatuses::new(inventory.clone(), settings.unchanged_status_interval));
         let mirrors = Arc::new(Mirrors::new(outbound.clone(), foreign_writes.clone()));
         let requests = Arc::new(Requests::new(outbound.clone()));
         let outages = Arc::new(Outages::new(inventory.clone(), registry.clone(), settings));
@@ -64,7 +66,8 @@ impl Synchronization {
             mirrors: mirrors.clone(),
             requests: requests.clone(),
             outages: outages.clone(),
-            resync: Resync::new(outbound.clone()),
+            quiet: quiet.clone(),
+            resync: Resync::new(outbound.clone(), quiet.clone()),
             shared_branches: SharedBranches::new(inventory.clone(), registry.clone()),
             principal_uid: principal_uid.clone(),
             resync_interval: settings.resync_interval,
@@ -79,6 +82,7 @@ impl Synchronization {
             outbound.clone(),
             mirrors,
             Arc::new(DuplicateController::new(client.clone(), inventory.clone())),
+            quiet,
             foreign_writes,
             requests,
             outages,

@@ -18,6 +18,7 @@ use tiphys_kube::informer::{Store, Stores};
 use tiphys_sync::backend::Backend;
 use tiphys_sync::protocol::ownership::{AdoptionPolicy, MismatchPolicy, Policy};
 use tiphys_sync::protocol::preserved::PreservedKeys;
+use tiphys_sync::protocol::quiet::StatusForm;
 use tiphys_sync::protocol::resync::cache::DigestCache;
 use tiphys_sync::protocol::resync::digest::{self, Digest, Scope};
 use tiphys_sync::protocol::resync::tree::{Leaf, LeafName};
@@ -146,9 +147,9 @@ impl Inventory {
         *self.tracking.write() = tracking;
     }
 
-    /// Returns the digest of an original's status.
-    pub(super) fn status_digest(&self, kind: Kind, original: &Object) -> Digest {
-        self.digests.digest_of(kind, Scope::Status, original)
+    /// Returns the digest of an original Application's status in this form.
+    pub(super) fn status_digest(&self, form: StatusForm, original: &Object) -> Digest {
+        self.digests.digest_of(form, Kind::Application, Scope::Status, original)
     }
 
     /// Drops the cached digests of a resource, so that they are computed again.

@@ -7,6 +7,7 @@ use tiphys_core::model::argocd::{
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Kind, Object, ResourceKey};
 use tiphys_kube::kinds::api_resource;
+use tiphys_sync::protocol::quiet::StatusForm;
 use tiphys_sync::protocol::resync::digest::{self, Scope};
 use tiphys_sync::protocol::resync::tree::LeafName;
 use tiphys_sync::protocol::{annotations, backup};
@@ -109,12 +110,14 @@ impl MirrorLocation<'_> {
         if shown.len() > MAX_NAME_LENGTH { Err(Error::TooLong) } else { Ok(shown) }
     }
 
-    /// Builds the control plane's copy of a resource that the agent has reported, with a checksum annotation.
+    /// Builds the control plane's copy of a resource that the agent has reported, with a checksum annotation. That records
+    /// the original's digest in the `form` that the agent compares.
     pub(crate) fn build_copy(
         &self,
         kind: Kind,
         incoming: &Object,
         cluster: &NamesOnBothSides,
+        form: StatusForm,
     ) -> Result<Object, Error> {
         let key = self.key(kind, incoming.name())?;
         if incoming.uid().is_empty() {
@@ -150,7 +153,7 @@ impl MirrorLocation<'_> {
             | Kind::Settings => return Err(Error::Kind(kind)),
         }
 
-        let original_digest = digest::digest(kind, Scope::Whole, incoming);
+        let original_digest = digest::digest_in(form, kind, Scope::Whole, incoming);
         digest::write_checksums(kind, Scope::Whole, &mut shown, original_digest);
         Ok(shown)
     }

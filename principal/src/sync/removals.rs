@@ -16,6 +16,7 @@ use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Kind, Mode, Object, ResourceKey, SourceUid};
 use tiphys_core::process::clock;
 use tiphys_kube::informer::Change;
+use tiphys_sync::protocol::quiet::StatusForm;
 use tiphys_sync::protocol::resync::digest::{self, Scope};
 use tiphys_sync::protocol::resync::tree::Leaf;
 use tokio::sync::Notify;
@@ -327,10 +328,10 @@ impl Removals {
     }
 
     /// Remembers the status that the agent reports for a held copy, so that comparisons count it as correct.
-    pub(crate) fn set_status(&self, agent: &AgentName, key: &ResourceKey, copy: &Object) {
+    pub(crate) fn set_status(&self, agent: &AgentName, key: &ResourceKey, form: StatusForm, copy: &Object) {
         let held = &mut self.state.lock().rules.held;
         if !held.is_empty() {
-            let status = digest::digest(Kind::Application, Scope::Status, copy);
+            let status = digest::digest_in(form, Kind::Application, Scope::Status, copy);
             held.set_status(&(agent.clone(), key.clone()), status);
         }
     }

@@ -21,6 +21,7 @@ use crate::agents::Agent;
 use crate::sync::SyncState;
 use crate::sync::inventory::Inventory;
 use crate::sync::mirror_location::MirrorLocation;
+use crate::sync::quiet_statuses::QuietStatuses;
 use crate::sync::removals::Removals;
 use crate::sync::resync_messages::{request_update, send_document, send_report, send_request};
 
@@ -30,14 +31,16 @@ pub(crate) struct Resync {
     inventory: Arc<Inventory>,
     removals: Arc<Removals>,
     outbound: Arc<Outbound>,
+    quiet: Arc<QuietStatuses>,
 }
 
 impl Resync {
-    pub(crate) fn new(outbound: Arc<Outbound>) -> Self {
+    pub(crate) fn new(outbound: Arc<Outbound>, quiet: Arc<QuietStatuses>) -> Self {
         Self {
             inventory: Arc::clone(&outbound.inventory),
             removals: Arc::clone(&outbound.removals),
             outbound,
+            quiet,
         }
     }
 
@@ -98,11 +101,13 @@ impl Resync {
 
     /// Builds the tree of the statuses that the control plane has of a managed agent's Applications.
     fn status_tree(&self, agent: &Agent) -> Tree {
+        let form = agent.features().status_form();
         let originals = self.inventory.originals_for(&agent.name);
         let mut leaves = self.removals.held_leaves(&agent.name, Scope::Status);
         for (kind, original) in originals {
             if kind == Kind::Application {
-                let digest = self.inventory.status_digest(kind, &original);
+                let stored = self.inventory.status_digest(form, &original);
+                let digest = self.quiet.as_reported(&original.key(kind), stored);
                 leaves.push(self.inventory.leaf(kind, &original, digest));
             }
         }
@@ -132,6 +137,7 @@ impl Resync {
                 let Some(mut leaf) = mirror.leaf(key, |object| location.name(object, key.kind)) else {
                     continue;
                 };
+                leaf.digest = self.quiet.as_reported(key, leaf.digest);
                 let has_request = key.kind == Kind::Application && with_requests.contains(&key.name);
                 if !up_to_date.contains(key) || held.contains(key) || has_request {
                     leaf.digest = Digest::default();

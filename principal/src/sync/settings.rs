@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tiphys_core::process::options::NamePattern;
+use tiphys_sync::protocol::quiet;
 use tiphys_sync::reconciler::NamespaceCreation;
 
 /// Which resources are exchanged with agents, and how.
@@ -23,6 +24,9 @@ pub struct SyncSettings {
     /// A label selector that limits which resources the principal watches, or `None` for all. If an original stops matching, its
     /// copies are held, not deleted.
     pub label_selector: Option<String>,
+    /// The interval in which the principal writes one status of an Application that has only new times, if its agent sends them
+    /// all. With `None`, it writes each, and has all agents send them.
+    pub unchanged_status_interval: Option<Duration>,
     /// The mean time between two resyncs with a Tiphys agent, or `None` if there is one only when the agent connects. The
     /// principal starts no periodic ones with argocd-agent.
     pub resync_interval: Option<Duration>,
@@ -53,6 +57,7 @@ impl Default for SyncSettings {
             ignore_destinations: false,
             namespace_creation: None,
             label_selector: None,
+            unchanged_status_interval: Some(quiet::DEFAULT_INTERVAL),
             resync_interval: Some(Duration::from_secs(60)),
             disconnect_grace_period: Some(Duration::from_secs(60)),
             queue_syncs_for: Duration::ZERO,

@@ -14,6 +14,7 @@ pub mod operations;
 pub mod outbox;
 pub mod ownership;
 pub mod preserved;
+pub mod quiet;
 pub mod refused;
 pub mod resync;
 pub mod rollout_mark;

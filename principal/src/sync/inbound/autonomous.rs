@@ -65,8 +65,11 @@ impl SyncTopic {
             Ok(_) | Err(_) => Cow::Borrowed(incoming),
         };
         let incoming = &*with_conditions;
-        let copy = match location.build_copy(kind, incoming, &self.sync.inventory.cluster_names(&self.agent))
-        {
+        let cluster = self.sync.inventory.cluster_names(&self.agent);
+        let copy = match location.build_copy(kind, incoming, &cluster, self.features.status_form()) {
+            Ok(copy) if kind == Kind::Application => {
+                Arc::new(self.sync.quiet.filter_copy(&self.features, incoming, copy))
+            }
             Ok(copy) => Arc::new(copy),
             Err(error) => return Outcome::Refused(error.to_string()),
         };

@@ -69,7 +69,7 @@ impl SyncTopic {
         // The copy may be a held one, which has no original to write to.
         let held_key =
             self.sync.inventory.key_of(&self.agent, Kind::Application, incoming.namespace(), incoming.name());
-        self.sync.removals.set_status(&self.agent.name, &held_key, incoming);
+        self.sync.removals.set_status(&self.agent.name, &held_key, self.features.status_form(), incoming);
         let key = match self.application_key(incoming) {
             Ok(key) => key,
             Err(outcome) => return outcome,
@@ -77,7 +77,8 @@ impl SyncTopic {
 
         let original = self.sync.inventory.application_store().get(&key);
         let is_ours = incoming.annotation(annotation::PRINCIPAL_UID) == Some(&self.sync.principal_uid);
-        let incoming = &*self.with_conditions(&key, event, incoming);
+        let incoming = self.with_conditions(&key, event, incoming);
+        let incoming = &*self.sync.quiet.filter_status(&self.features, &key, incoming);
         let take = |existing: Option<&Object>, may_be_older| {
             // This runs for each attempt to write, because the condition may be added meanwhile.
             let incoming = keep_condition(self.sync.inventory.mapping(), existing, incoming);

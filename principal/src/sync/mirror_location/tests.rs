@@ -43,8 +43,9 @@ fn application() -> Object {
 #[test]
 fn application_is_shown_in_agents_namespace() {
     let agent = agent();
-    let shown =
-        place(&agent).build_copy(Kind::Application, &application(), &cluster("edge-cluster")).unwrap();
+    let shown = place(&agent)
+        .build_copy(Kind::Application, &application(), &cluster("edge-cluster"), StatusForm::Exact)
+        .unwrap();
     assert_eq!((shown.namespace(), shown.name()), ("edge", "shop"));
     assert_eq!(shown.at(&["spec", "project"]), Some(&json!("edge-default")));
     assert_eq!(
@@ -68,7 +69,8 @@ fn application_without_project_gets_agents_default() {
     for project in [json!(""), Value::Null] {
         let mut original = application();
         original.data["spec"]["project"] = project;
-        let mut copy = place(&agent).build_copy(Kind::Application, &original, &cluster).unwrap();
+        let mut copy =
+            place(&agent).build_copy(Kind::Application, &original, &cluster, StatusForm::Exact).unwrap();
         assert_eq!(copy.at(&["spec", "project"]), Some(&json!("edge-default")));
         assert!(place(&agent).is_current(Kind::Application, &copy, &cluster));
 
@@ -84,7 +86,7 @@ fn application_on_other_cluster_names_it() {
         let mut original = application();
         original.data["spec"]["destination"] = destination;
         original.edit_status(|status| status["sync"] = json!({"comparedTo": {"destination": compared}}));
-        place(&agent).build_copy(Kind::Application, &original, &cluster).unwrap()
+        place(&agent).build_copy(Kind::Application, &original, &cluster, StatusForm::Exact).unwrap()
     };
     for (destination, name) in [
         (json!({"server": "https://kubernetes.default.svc/"}), "edge"),
@@ -110,7 +112,8 @@ fn application_on_other_cluster_names_it() {
 #[test]
 fn project_is_outdated_when_its_cluster_is_renamed() {
     let (agent, cluster) = (agent(), cluster("edge"));
-    let copy = place(&agent).build_copy(Kind::AppProject, &application(), &cluster).unwrap();
+    let copy =
+        place(&agent).build_copy(Kind::AppProject, &application(), &cluster, StatusForm::Exact).unwrap();
     assert!(place(&agent).is_current(Kind::AppProject, &copy, &cluster));
     let mut renamed = cluster;
     renamed.there.other_servers.push("https://edge.example.com".to_owned());
@@ -123,10 +126,10 @@ fn copy_lacks_the_label_by_which_argocd_tracks() {
     let before = place(&agent);
     let after = MirrorLocation { tracking_label: Some("team".to_owned()), ..place(&agent) };
     for kind in [Kind::Application, Kind::AppProject] {
-        let labelled = before.build_copy(kind, &application(), &cluster).unwrap();
+        let labelled = before.build_copy(kind, &application(), &cluster, StatusForm::Exact).unwrap();
         assert_eq!(labelled.label("team"), Some("blue"));
         assert!(!after.is_current(kind, &labelled, &cluster), "the agent has to send it again");
-        let copy = after.build_copy(kind, &application(), &cluster).unwrap();
+        let copy = after.build_copy(kind, &application(), &cluster, StatusForm::Exact).unwrap();
         assert_eq!(copy.label("team"), None);
     }
 }
@@ -138,7 +141,9 @@ fn annotations_of_managed_copies_are_removed() {
     for mark in [annotation::PRINCIPAL_UID, annotation::AGENT, annotation::NAMESPACE_REMAPPED] {
         copy.annotate(mark, "x");
     }
-    let shown = place(&agent).build_copy(Kind::Application, &copy, &cluster("edge-cluster")).unwrap();
+    let shown = place(&agent)
+        .build_copy(Kind::Application, &copy, &cluster("edge-cluster"), StatusForm::Exact)
+        .unwrap();
     assert!(crate::routing::mapping::is_copy_of_agents(&shown));
     assert_eq!(shown.annotation(annotation::AGENT), None);
     assert_eq!(shown.annotation(annotation::NAMESPACE_REMAPPED), None);
@@ -160,7 +165,9 @@ fn project_is_shown_with_agent_prefix_and_policies() {
             ]}],
         },
     }));
-    let shown = place(&agent).build_copy(Kind::AppProject, &project, &cluster("edge-cluster")).unwrap();
+    let shown = place(&agent)
+        .build_copy(Kind::AppProject, &project, &cluster("edge-cluster"), StatusForm::Exact)
+        .unwrap();
     assert_eq!((shown.namespace(), shown.name()), ("argocd", "edge-sample"));
     assert_eq!(shown.at(&["spec", "sourceNamespaces"]), Some(&json!(["edge"])));
     assert_eq!(
@@ -181,7 +188,8 @@ fn project_is_shown_with_agent_prefix_and_policies() {
 fn project_of_agent_with_same_prefix_is_not_matched() {
     let (edge, edge_two) = (agent(), AgentName::new("edge-two").unwrap());
     let project = object(json!({"metadata": {"name": "p", "uid": "u"}, "spec": {}}));
-    let shown = place(&edge_two).build_copy(Kind::AppProject, &project, &cluster("c")).unwrap();
+    let shown =
+        place(&edge_two).build_copy(Kind::AppProject, &project, &cluster("c"), StatusForm::Exact).unwrap();
     assert_eq!(shown.name(), "edge-two-p");
     assert_eq!(place(&edge).name(&shown, Kind::AppProject), None);
 }
@@ -190,7 +198,8 @@ fn project_of_agent_with_same_prefix_is_not_matched() {
 fn project_with_edited_source_namespaces_keeps_its_agent() {
     let agent = agent();
     let project = object(json!({"metadata": {"name": "p", "uid": "u"}, "spec": {}}));
-    let mut copy = place(&agent).build_copy(Kind::AppProject, &project, &cluster("c")).unwrap();
+    let mut copy =
+        place(&agent).build_copy(Kind::AppProject, &project, &cluster("c"), StatusForm::Exact).unwrap();
     for edited in [json!([]), json!(["*"]), json!(["edge", "other"])] {
         copy.data["spec"]["sourceNamespaces"] = edited.clone();
         assert_eq!(place(&agent).name(&copy, Kind::AppProject).unwrap().name, "p", "{edited}");
@@ -201,13 +210,38 @@ fn project_with_edited_source_namespaces_keeps_its_agent() {
 fn too_long_project_name_is_refused() {
     let agent = agent();
     let long = object(json!({"metadata": {"name": "a".repeat(250), "uid": "u"}, "spec": {}}));
-    assert_eq!(place(&agent).build_copy(Kind::AppProject, &long, &cluster("c")), Err(Error::TooLong));
-    let anonymous = object(json!({"metadata": {"name": "a"}, "spec": {}}));
-    assert_eq!(place(&agent).build_copy(Kind::Application, &anonymous, &cluster("c")), Err(Error::NoUid));
     assert_eq!(
-        place(&agent).build_copy(Kind::Repository, &long, &cluster("c")),
+        place(&agent).build_copy(Kind::AppProject, &long, &cluster("c"), StatusForm::Exact),
+        Err(Error::TooLong)
+    );
+    let anonymous = object(json!({"metadata": {"name": "a"}, "spec": {}}));
+    assert_eq!(
+        place(&agent).build_copy(Kind::Application, &anonymous, &cluster("c"), StatusForm::Exact),
+        Err(Error::NoUid)
+    );
+    assert_eq!(
+        place(&agent).build_copy(Kind::Repository, &long, &cluster("c"), StatusForm::Exact),
         Err(Error::Kind(Kind::Repository))
     );
+}
+
+#[test]
+fn quiet_copy_has_a_checksum_that_covers_its_times() {
+    let agent = agent();
+    let compared_at = |time: &str| {
+        let mut original = application();
+        original.set_field("status", Some(json!({"reconciledAt": time})));
+        original
+    };
+    let first = compared_at("2026-01-01T00:00:00Z");
+    let second = compared_at("2026-01-01T00:03:00Z");
+    let mut copy =
+        place(&agent).build_copy(Kind::Application, &first, &cluster("c"), StatusForm::Quiet).unwrap();
+    let of_second = digest::digest_in(StatusForm::Quiet, Kind::Application, Scope::Whole, &second);
+    assert_eq!(digest::original_digest(Kind::Application, Scope::Whole, &copy), Some(of_second));
+
+    copy.status = second.status;
+    assert_eq!(digest::original_digest(Kind::Application, Scope::Whole, &copy), None);
 }
 
 proptest! {
@@ -220,13 +254,13 @@ proptest! {
             "metadata": {"name": name, "namespace": namespace, "uid": "u"},
             "spec": {"project": project, "destination": {"name": destination, "server": destination}},
         }));
-        let shown = place(&agent).build_copy(Kind::Application, &incoming, &cluster("edge")).unwrap();
+        let shown = place(&agent).build_copy(Kind::Application, &incoming, &cluster("edge"), StatusForm::Exact).unwrap();
         prop_assert_eq!(shown.namespace(), "edge");
         prop_assert!(shown.at(&["spec", "project"]).unwrap().as_str().unwrap().starts_with("edge-"));
         let named = shown.at(&["spec", "destination"]).unwrap()["name"].as_str().unwrap().to_owned();
         prop_assert!(named == "edge" || named.starts_with("edge/"), "{}", named);
         prop_assert_eq!(place(&agent).name(&shown, Kind::Application).unwrap().name, incoming.name());
-        let shown = place(&agent).build_copy(Kind::AppProject, &incoming, &cluster("edge")).unwrap();
+        let shown = place(&agent).build_copy(Kind::AppProject, &incoming, &cluster("edge"), StatusForm::Exact).unwrap();
         prop_assert_eq!(shown.namespace(), "argocd");
         prop_assert!(shown.name().starts_with("edge-"));
     }

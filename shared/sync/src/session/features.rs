@@ -8,6 +8,8 @@ use std::collections::BTreeSet;
 use strum::{EnumString, IntoStaticStr, VariantArray};
 use tiphys_core::model::Kind;
 
+use crate::protocol::quiet::StatusForm;
+
 /// Metadata key that offers and confirms features, as a comma-separated list.
 pub const METADATA_KEY: &str = "tiphys-features";
 /// Key in the response metadata with the principal's namespace. An agent that reuses its token does not log in, and so learns
@@ -25,6 +27,9 @@ pub enum Feature {
     Refusals,
     /// Both sides regularly compare their resources by hash tree.
     Resync,
+    /// The agent holds back statuses that have only new times, and resyncs ignore those times. The principal writes every status
+    /// that such an agent sends.
+    QuietStatuses,
     /// The agent opens a tunnel through which its cluster's API is reached.
     Tunnel,
     /// Before it deletes a copy, the agent gives it the cascade finalizers that the original had when it was deleted.
@@ -122,6 +127,11 @@ impl Features {
         }
     }
 
+    /// Returns the form in which a resync with a peer that has these features compares statuses.
+    pub fn status_form(&self) -> StatusForm {
+        if self.has(Feature::QuietStatuses) { StatusForm::Quiet } else { StatusForm::Exact }
+    }
+
     pub fn to_metadata(&self) -> String {
         self.0.iter().map(<&str>::from).collect::<Vec<_>>().join(",")
     }
@@ -133,7 +143,7 @@ mod tests {
 
     #[test]
     fn released_names_are_kept_and_others_ignored() {
-        let released = "refusals,resync,tunnel,endings,impersonation,control,no-control,pings,operation-names,\
+        let released = "refusals,resync,quiet-statuses,tunnel,endings,impersonation,control,no-control,pings,operation-names,\
                         excluding-projects,closed-projects,pause-witness,cluster-health,runner,keys,exports,\
                         git-trust,settings,cluster-facts,own-windows,uses,manifests";
         assert_eq!(Features::parse(&format!("time-travel, {released}")).to_metadata(), released);

@@ -34,7 +34,9 @@ pub fn requested_at(application: &Object) -> Option<Timestamp> {
 }
 
 /// Returns the earliest time at which a sync can have been requested, for one whose arrival the principal has not seen. That
-/// is the last comparison that the control plane knows, because its statuses stand still while no principal runs.
+/// is the last comparison that the control plane knows, because its statuses stand still while no principal runs. It can be hours too
+/// early, because few comparisons that find nothing are written. The one after each operation is, so the operations that the
+/// control plane knows still count as older than the sync.
 pub fn earliest_request(application: &Object, now: Timestamp) -> Timestamp {
     Application::of(application).status().reconciled_at().map_or(now, |compared| compared.min(now))
 }

@@ -10,11 +10,19 @@ use tiphys_core::model::{Kind, Object, ResourceKey};
 
 use super::digest::{self, Digest, Scope};
 use super::tree::Tree;
+use crate::protocol::quiet::StatusForm;
 
 /// Remembers the digest of each resource, for as long as its resource version stays the same.
 #[derive(Debug, Default)]
 pub struct DigestCache {
-    digests: Mutex<HashMap<(ResourceKey, Scope), (String, Digest)>>,
+    digests: Mutex<HashMap<(ResourceKey, Scope), CachedDigest>>,
+}
+
+#[derive(Debug)]
+struct CachedDigest {
+    resource_version: String,
+    form: StatusForm,
+    digest: Digest,
 }
 
 impl DigestCache {
@@ -27,20 +35,33 @@ impl DigestCache {
         object: &Object,
         project: impl FnOnce(&Object) -> Digest,
     ) -> Digest {
-        let key = (object.key(kind), scope);
-        let version = object.resource_version();
-        if let Some((known, digest)) = self.digests.lock().get(&key)
-            && known == version
-        {
-            return *digest;
-        }
-        let digest = project(object);
-        self.digests.lock().insert(key, (version.to_owned(), digest));
-        digest
+        self.cached(StatusForm::Exact, kind, scope, object, project)
     }
 
-    pub fn digest_of(&self, kind: Kind, scope: Scope, object: &Object) -> Digest {
-        self.digest(kind, scope, object, |object| digest::digest(kind, scope, object))
+    /// Returns the digest of the object as it is, with its status in this `form`.
+    pub fn digest_of(&self, form: StatusForm, kind: Kind, scope: Scope, object: &Object) -> Digest {
+        self.cached(form, kind, scope, object, |object| digest::digest_in(form, kind, scope, object))
+    }
+
+    fn cached(
+        &self,
+        form: StatusForm,
+        kind: Kind,
+        scope: Scope,
+        object: &Object,
+        compute: impl FnOnce(&Object) -> Digest,
+    ) -> Digest {
+        let key = (object.key(kind), scope);
+        let version = object.resource_version();
+        if let Some(known) = self.digests.lock().get(&key)
+            && known.resource_version == version
+            && known.form == form
+        {
+            return known.digest;
+        }
+        let digest = compute(object);
+        self.digests.lock().insert(key, CachedDigest { resource_version: version.to_owned(), form, digest });
+        digest
     }
 
     /// Forgets the resource's digests of all scopes. Call this when the object is gone, or its resource versions may repeat.
@@ -85,6 +106,16 @@ impl TreeCache {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn digest_in_another_form_is_computed_again() {
+        let application =
+            serde_json::json!({"metadata": {}, "status": {"reconciledAt": "2026-01-01T00:00:00Z"}});
+        let application: Object = serde_json::from_value(application).unwrap();
+        let cache = DigestCache::default();
+        let digest = |form| cache.digest_of(form, Kind::Application, Scope::Status, &application);
+        assert_ne!(digest(StatusForm::Exact), digest(StatusForm::Quiet));
+    }
 
     #[test]
     fn frequent_requests_build_few_trees() {

@@ -13,10 +13,10 @@ use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 use tiphys_core::model::argocd::{Application, annotation};
 use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::packed_json::PackedJson;
 use tiphys_core::model::{Kind, Object, go_json};
 
 use crate::earlier_releases::{self, PROJECT_CHECKSUM_SALT};
+use crate::protocol::quiet::StatusForm;
 use crate::protocol::{annotations, finalizers};
 
 /// Value of the checksum annotation on a copy that is deleted because its owner requested it.
@@ -94,9 +94,14 @@ impl<'de> Deserialize<'de> for Digest {
 /// Returns the digest of those parts of an object that `scope` compares. All objects that are being deleted have the same
 /// digest, except in [`Scope::Status`].
 pub fn digest(kind: Kind, scope: Scope, object: &Object) -> Digest {
+    digest_in(StatusForm::Exact, kind, scope, object)
+}
+
+/// Like [`digest`], but with the status in the `form` that both peers have agreed on.
+pub fn digest_in(form: StatusForm, kind: Kind, scope: Scope, object: &Object) -> Digest {
     let compared =
         if scope == Scope::Spec { ComparedFinalizers::Cascade } else { ComparedFinalizers::AllButHooks };
-    digest_with(kind, scope, object, compared)
+    digest_with(form, kind, scope, object, compared)
 }
 
 /// Which finalizers a digest covers: only Argo CD's cascade finalizers, or all except those of its deletion hooks.
@@ -110,7 +115,13 @@ enum ComparedFinalizers {
 
 /// Writes the compared parts of an object into one text, and hashes that. Peers and stored annotations depend on the exact
 /// text.
-fn digest_with(kind: Kind, scope: Scope, object: &Object, compared: ComparedFinalizers) -> Digest {
+fn digest_with(
+    form: StatusForm,
+    kind: Kind,
+    scope: Scope,
+    object: &Object,
+    compared: ComparedFinalizers,
+) -> Digest {
     if object.is_deleting() && scope != Scope::Status {
         return Digest::of(&[b"deleting"]);
     }
@@ -132,7 +143,7 @@ fn digest_with(kind: Kind, scope: Scope, object: &Object, compared: ComparedFina
     }
     if scope != Scope::Spec {
         write_text("status", &mut text);
-        text.push_str(&object.status.as_ref().map_or_else(|| "null".to_owned(), PackedJson::text));
+        text.push_str(&form.text(object));
     }
     if scope == Scope::Status {
         // Requests count, because one side may still show a request that the other has completed.
@@ -149,7 +160,8 @@ pub fn write_checksums(kind: Kind, scope: Scope, copy: &mut Object, owner: Diges
     copy.annotate(annotation::CHECKSUMS, format!("{owner}.{own}"));
 }
 
-/// Returns the digest of a copy itself, as its checksum annotation records it.
+/// Returns the digest of a copy itself, as its checksum annotation records it. The status counts in its exact form, by which
+/// principals of every release tell whether the copy was edited.
 fn own_digest(kind: Kind, scope: Scope, copy: &Object) -> Digest {
     let own = digest(kind, scope, copy);
     match (kind, scope) {
@@ -186,7 +198,7 @@ pub fn original_digest(kind: Kind, scope: Scope, copy: &Object) -> Option<Digest
 
 /// Returns the digest as earlier releases computed it, which copied the finalizers of all operators.
 pub fn digest_with_all_finalizers(kind: Kind, copy: &Object) -> Digest {
-    digest_with(kind, Scope::Spec, copy, ComparedFinalizers::AllButHooks)
+    digest_with(StatusForm::Exact, kind, Scope::Spec, copy, ComparedFinalizers::AllButHooks)
 }
 
 /// Returns true if the copy was written by an earlier release that copied the finalizers of all operators, and has not

@@ -1,0 +1,118 @@
+//! Saves the writes of statuses that have only new times, for agents that send them all: argocd-agent, and earlier releases of
+//! Tiphys. Other agents hold such statuses back themselves, by the same [`Filter`].
+
+use std::borrow::Cow;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Object, ResourceKey};
+use tiphys_kube::informer::Change;
+use tiphys_sync::protocol::quiet::{Filter, StatusForm};
+use tiphys_sync::protocol::resync::digest::{self, Digest, Scope};
+use tiphys_sync::session::features::{Feature, Features};
+
+use crate::component::{Component, ResourceChange};
+use crate::sync::inventory::Inventory;
+
+/// The component that replaces a needless status by the stored one, so that handling its event finds nothing to write.
+#[derive(Debug)]
+pub(crate) struct QuietStatuses {
+    inventory: Arc<Inventory>,
+    /// With `None`, every status is written.
+    filter: Option<Filter>,
+    /// The Applications whose last status was not written, if their agent resyncs by hash trees.
+    skipped: Mutex<HashMap<ResourceKey, Skipped>>,
+}
+
+/// The exact digests of an Application whose last status was not written. Its agent compares the times, too, and would send the
+/// status again at each resync if the control plane's tree had the stored digest.
+#[derive(Debug)]
+struct Skipped {
+    stored: Digest,
+    reported: Digest,
+}
+
+impl Component for QuietStatuses {
+    fn on_resource(&self, change: &ResourceChange<'_>) {
+        if let ResourceChange { kind: Kind::Application, change: Change::Deleted(last), .. } = change
+            && let Some(filter) = &self.filter
+        {
+            let key = last.key(Kind::Application);
+            filter.forget(&key);
+            self.skipped.lock().remove(&key);
+        }
+    }
+}
+
+impl QuietStatuses {
+    /// Creates the component, which lets one status of each Application pass in every `interval`, or all of them with `None`.
+    pub(crate) fn new(inventory: Arc<Inventory>, interval: Option<Duration>) -> Self {
+        Self { inventory, filter: interval.map(Filter::new), skipped: Mutex::default() }
+    }
+
+    /// Returns a managed agent's copy of the original at `key`. It has the original's status if its own need not be written.
+    pub(super) fn filter_status<'a>(
+        &self,
+        features: &Features,
+        key: &ResourceKey,
+        mut incoming: Cow<'a, Object>,
+    ) -> Cow<'a, Object> {
+        let Some(original) = self.stored_if_sufficient(features, key, &incoming) else { return incoming };
+        if features.has(Feature::Resync) {
+            let stored = self.inventory.status_digest(StatusForm::Exact, &original);
+            let reported = digest::digest(Kind::Application, Scope::Status, &incoming);
+            self.skipped.lock().insert(key.clone(), Skipped { stored, reported });
+        }
+        incoming.to_mut().status.clone_from(&original.status);
+        incoming
+    }
+
+    /// Returns the desired state for `copy`, which was built from an autonomous agent's `original`. It has the status and the
+    /// checksums of the stored copy if that differs only in times that need not be written.
+    pub(super) fn filter_copy(&self, features: &Features, original: &Object, copy: Object) -> Object {
+        let key = copy.key(Kind::Application);
+        let Some(shown) = self.stored_if_sufficient(features, &key, &copy) else { return copy };
+        let mut kept = copy.clone();
+        kept.status.clone_from(&shown.status);
+        kept.annotate(annotation::CHECKSUMS, shown.annotation(annotation::CHECKSUMS).unwrap_or_default());
+        // The stored checksums are valid only if nothing but the status has changed.
+        let Some(stored) = digest::original_digest(Kind::Application, Scope::Whole, &kept) else {
+            return copy;
+        };
+        if features.has(Feature::Resync) {
+            let reported = digest::digest(Kind::Application, Scope::Whole, original);
+            self.skipped.lock().insert(key, Skipped { stored, reported });
+        }
+        kept
+    }
+
+    /// Returns the digest that a resource has in the hash tree. That is the `stored` one, unless a later status was not written.
+    pub(super) fn as_reported(&self, key: &ResourceKey, stored: Digest) -> Digest {
+        match self.skipped.lock().get(key) {
+            Some(skipped) if skipped.stored == stored => skipped.reported,
+            Some(_) | None => stored,
+        }
+    }
+
+    /// Returns the stored Application if its status can stay in the place of that of `incoming`. In any case, it forgets that an
+    /// earlier status was not written.
+    fn stored_if_sufficient(
+        &self,
+        features: &Features,
+        key: &ResourceKey,
+        incoming: &Object,
+    ) -> Option<Arc<Object>> {
+        let filter = self.filter.as_ref()?;
+        self.skipped.lock().remove(key);
+        if features.has(Feature::QuietStatuses) {
+            return None;
+        }
+        let stored = self.inventory.application_store().get(key)?;
+        filter.assume_compared(key, incoming);
+        filter.holds_back(key, &stored, incoming).then_some(stored)
+    }
+}
