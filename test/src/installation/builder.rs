@@ -37,6 +37,8 @@ pub struct Builder {
     pub issuer: Issuer,
     /// The key that `issuer` has at first.
     pub token_key: Secret,
+    /// `--unchanged-status-interval` of both sides.
+    pub unchanged_status_interval: Option<Duration>,
     /// Interval of comparisons on both sides. `None`: only when an agent connects.
     pub resync_interval: Option<Duration>,
 }
@@ -57,6 +59,7 @@ impl Builder {
             ca: Arc::new(ca),
             issuer: Issuer::from_pem(&token_key)?,
             token_key,
+            unchanged_status_interval: SyncSettings::default().unchanged_status_interval,
             resync_interval: SyncSettings::default().resync_interval,
         })
     }
@@ -74,6 +77,7 @@ impl Builder {
         let mut control_plane = ControlPlaneConfig::new(client, &self.namespace);
         control_plane.sync.allowed_namespaces = vec![NamePattern::new("*")?];
         control_plane.sync.deletion_limit = None;
+        control_plane.sync.unchanged_status_interval = self.unchanged_status_interval;
         control_plane.sync.resync_interval = self.resync_interval;
         let auth = AuthRule::parse("mtls:CN=([^,]+)")?;
         let mut config = tiphys_principal::Config::new(control_plane, auth, self.issuer.clone());
@@ -95,6 +99,7 @@ impl Builder {
 
     pub fn agent_config(&self, mode: Mode, client: Client) -> tiphys_agent::Config {
         let mut config = tiphys_agent::Config::new(mode, client, &self.namespace);
+        config.sync.unchanged_status_interval = self.unchanged_status_interval;
         config.sync.resync_interval = self.resync_interval;
         config
     }

@@ -25,6 +25,7 @@ mod mistakes;
 mod operations;
 mod outages;
 mod proxy;
+mod quiet_statuses;
 mod raw;
 mod redis_proxy;
 mod redis_server;
