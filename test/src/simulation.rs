@@ -12,6 +12,7 @@
 mod api;
 mod argocd;
 mod belongings;
+pub(crate) mod comparisons;
 mod contents;
 pub(crate) mod deletion;
 mod faults;

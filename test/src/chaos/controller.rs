@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use futures::StreamExt as _;
+use jiff::Timestamp;
 use kube::api::PostParams;
 use kube::runtime::{WatchStreamExt as _, watcher};
 use serde_json::{Value, json};
-use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::argocd::{annotation, time_text};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object};
 use tokio_util::sync::CancellationToken;
@@ -17,6 +18,9 @@ use tokio_util::sync::CancellationToken;
 use super::ledger::Ledger;
 use crate::installation::realm::Realm;
 use crate::simulation::deletion;
+
+/// The time of the controller's first look, in seconds since 1970. It is after the creation of any Application.
+const FIRST_LOOK: i64 = 4_000_000_000;
 
 /// Runs the controller of a realm's cluster until cancelled.
 ///
@@ -56,7 +60,11 @@ pub async fn run(
             ledger.deploy(&realm.agent, &application);
             application
         };
-        let (next, done) = step(&application, rng.bool(), looks);
+        let (mut next, done) = step(&application, rng.bool(), looks);
+        // The watch reports such a write, too, so a few comparisons that find nothing follow some changes.
+        if next == application && !application.is_deleting() && rng.bool() {
+            next.edit_status(|status| status["reconciledAt"] = json!(time_of(looks)));
+        }
         if next == application {
             continue;
         }
@@ -111,6 +119,7 @@ fn step(application: &Object, quick: bool, looks: u64) -> (Object, Done) {
             }),
         );
         if phase == "Succeeded" {
+            status["operationState"]["finishedAt"] = json!(time_of(looks));
             next.set_field("operation", None);
             done.finished = Some(content);
         }
@@ -133,6 +142,11 @@ fn step(application: &Object, quick: bool, looks: u64) -> (Object, Done) {
         next.set_field("status", Some(status));
     }
     (next, done)
+}
+
+/// Returns the time of a look. Each takes a second, so that all have different times in a status.
+fn time_of(look: u64) -> String {
+    time_text(Timestamp::from_second(FIRST_LOOK.saturating_add_unsigned(look)).unwrap_or_default())
 }
 
 fn put(status: &mut Value, field: &str, value: Value) {

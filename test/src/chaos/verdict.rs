@@ -12,6 +12,7 @@ use tiphys_core::model::{Kind, Mode, Object};
 use super::ledger::{Content, Ledger, Operation, Owned, Place};
 use super::users::{LABEL, NOTE};
 use crate::installation::realm::{KINDS, Realm};
+use crate::simulation::comparisons::promised_status;
 
 /// Descriptions of all violations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -153,7 +154,7 @@ fn differences(
     let life = value(held.source_uid().as_ref().map(|life| life.0.as_str()));
     same("life of the copy", life.as_ref(), value(owned.life.as_deref()).as_ref());
     if kind == Kind::Application {
-        same("status of the copy", held.field("status"), there.field("status"));
+        same("status of the copy", promised_status(held).as_ref(), promised_status(there).as_ref());
         same("spec of the copy", Some(&comparable(realm, held)), Some(&comparable(realm, there)));
     }
     if held.is_deleting() {

@@ -36,6 +36,7 @@ async fn control(world: Arc<World>, index: usize) {
     let Some(site) = world.clusters.get(index) else { return };
     let mut rng = world.plan.rng(&format!("controller {index}"));
     let mut commits = world.plan.rng(&format!("commits for controller {index}"));
+    let mut polls = world.plan.rng(&format!("polls of controller {index}"));
     let api = site.api(Kind::Application, NAMESPACE);
     let name = world.name_of(Place::Cluster(index));
     let mut idle_at = None;
@@ -82,6 +83,9 @@ async fn control(world: Arc<World>, index: usize) {
                 world.ledger.lock().workloads.deploy(&name, &application);
                 if outage == Some(OutageKind::Link) {
                     sometimes_sync_a_commit(&mut next, &mut commits);
+                }
+                if world.is_acting() {
+                    sometimes_find_nothing(&mut next, &mut polls, world.now());
                 }
                 look(&mut next, &mut rng, world.is_acting(), world.now())
             };
@@ -180,6 +184,13 @@ fn sometimes_sync_a_commit(application: &mut Object, rng: &mut Rng) {
         let revision = format!("{OWN_SYNC}{}", rng.u32(..));
         let operation = json!({"initiatedBy": {"automated": true}, "sync": {"revision": revision}});
         application.set_field("operation", Some(operation));
+    }
+}
+
+/// Now and then compares an Application again and finds nothing, which changes only the time in its status.
+fn sometimes_find_nothing(application: &mut Object, rng: &mut Rng, now: Timestamp) {
+    if application.at(&["status", "reconciledAt"]).is_some() && rng.u8(0..3) == 0 {
+        set_status(application, "reconciledAt", json!(now.to_string()));
     }
 }
 

@@ -171,6 +171,14 @@ impl Plan {
                 agent.features = Some(Features::offered(false));
             }
         }
+        // Some agents are of a release that sends every status, and compares its times.
+        let mut releases = plan.rng("releases");
+        for agent in &mut plan.agents {
+            if releases.u8(0..4) == 0 {
+                agent.features =
+                    agent.features.take().map(|features| features.without(Feature::QuietStatuses));
+            }
+        }
         plan.mistakes = mistakes::draw(&mut rng, mistakes, &plan.agents, plan.acting);
         if plan.makes(|mistake| matches!(mistake, Mistake::MassDeletion)) {
             plan.deletion_limit.get_or_insert_with(|| rng.usize(1..6));

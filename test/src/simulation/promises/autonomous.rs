@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object};
 
+use super::super::comparisons::promised_status;
 use super::super::plan::AgentPlan;
 use super::super::world::NAMESPACE;
 use super::projects::{self, LOCAL_NAME, LOCAL_SERVER};
@@ -39,7 +40,7 @@ pub(super) fn differences(agent: &AgentPlan, control: &View, cluster: &View, fou
         }
         same("the spec", key, Some(&spec(original, key.kind, agent)), shown.field("spec"), found);
         if key.kind == Kind::Application {
-            same("the status", key, status(original, agent), shown.field("status").cloned(), found);
+            same("the status", key, status(original, agent), promised_status(shown), found);
             for (side, object) in [("control plane", shown), ("cluster", original)] {
                 if object.field("operation").is_some() {
                     found.push(format!("{key}: an operation is still shown at the {side}"));
@@ -88,7 +89,7 @@ fn spec(original: &Object, kind: Kind, agent: &AgentPlan) -> Value {
 }
 
 fn status(original: &Object, agent: &AgentPlan) -> Option<Value> {
-    let mut status = original.field("status").cloned()?;
+    let mut status = promised_status(original)?;
     for child in status["resources"].as_array_mut().into_iter().flatten() {
         child["namespace"] = json!(agent.name.as_str());
     }

@@ -5,6 +5,7 @@ use tiphys_admin::held_deletion::HeldDeletion;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object, ResourceKey};
 
+use super::super::comparisons::promised_status;
 use super::super::plan::AgentPlan;
 use super::super::world::NAMESPACE;
 use super::projects::{self, LOCAL_SERVER, is_for_agent};
@@ -55,7 +56,7 @@ pub(super) fn differences(
         let field = key.kind.content_field();
         same("the content", key, Some(&expected(original, key.kind, agent)), copy.field(field), found);
         if key.kind == Kind::Application {
-            same("the status", key, copy.field("status"), original.field("status"), found);
+            same("the status", key, promised_status(copy), promised_status(original), found);
             requests(key, original, copy, found);
         }
     }
