@@ -27,7 +27,7 @@ use tower::util::option_layer;
 
 pub use self::access::check_access;
 use self::api_server::ApiServer;
-use self::busy::WhileBusy;
+use self::busy::{WhileBusy, with_delay_in_status};
 use self::connector::NoAnswer;
 use self::kubeconfig::EnvironmentProxy;
 pub use self::plugin::PluginToken;
@@ -151,7 +151,7 @@ pub fn client_of_principal(config: &Config) -> Result<Client, Error> {
 /// Makes a client for a long-running process. It counts its requests in `metrics`, and does not retry them: each
 /// caller has its own rules for that.
 pub fn process_client(access: &Access, config: &Config, metrics: &RequestMetrics) -> Result<Client, Error> {
-    let server = renewing(config, Some(access))?;
+    let server = with_delay_in_status(renewing(config, Some(access))?);
     let counting = metrics.layer(&config.cluster_url);
     Ok(build(server, config, None, Some(counting)))
 }

@@ -73,6 +73,12 @@ impl Error {
         !matches!(self, Self::Incomplete { .. }) && self.status().is_none_or(is_unavailable)
     }
 
+    /// Returns how long the API server has asked its client to wait, which is zero if it has not.
+    pub fn retry_after(&self) -> Duration {
+        let details = self.status().and_then(|status| status.details.as_ref());
+        Duration::from_secs(details.map_or(0, |details| details.retry_after_seconds.into()))
+    }
+
     /// Returns true for the status 400, which a strict write gets if the CRD lacks one of its fields.
     pub fn is_bad_request(&self) -> bool {
         self.status().is_some_and(|status| status.code == StatusCode::BAD_REQUEST)
@@ -347,6 +353,16 @@ mod tests {
         let key = ResourceKey::new(Kind::Application, "argocd", "a");
         let error = Error::Incomplete { key: key.to_string(), fields: "source.tagPrefix".to_owned() };
         assert!(error.is_transient() && !error.is_unavailable());
+    }
+
+    #[test]
+    fn retry_after_is_read_from_the_status() {
+        let delay = |status: &str| {
+            let status: Status = serde_json::from_str(status).unwrap();
+            Error::new("update", &"a", kube::Error::Api(status.boxed())).retry_after()
+        };
+        assert_eq!(delay(r#"{"code": 429, "details": {"retryAfterSeconds": 8}}"#), Duration::from_secs(8));
+        assert_eq!(delay(r#"{"code": 503}"#), Duration::ZERO);
     }
 
     #[test]
