@@ -4,6 +4,7 @@ pub mod annotations;
 pub mod backup;
 pub mod checksum;
 pub mod closed_project;
+pub mod deferral;
 pub mod finalizers;
 pub mod inbox;
 pub mod key_removal;

@@ -110,6 +110,28 @@ impl<'a> Status<'a> {
         go_json::to_string(&conditions)
     }
 
+    /// Returns true if two statuses differ at most in the revisions and the time of their comparisons. A commit that changes
+    /// none of an Application's manifests has that effect.
+    pub fn is_same_but_for_revision(&self, other: &Self) -> bool {
+        self.fields_besides_comparison().eq(other.fields_besides_comparison())
+            && self.conditions_without_times() == other.conditions_without_times()
+            && self.comparison_without_revisions() == other.comparison_without_revisions()
+    }
+
+    fn fields_besides_comparison(&self) -> impl Iterator<Item = (&str, &str)> {
+        let fields = self.fields().iter().map(|(name, text)| (name.as_str(), text.get()));
+        fields.filter(|(name, _)| !matches!(*name, field::SYNC | field::RECONCILED_AT | field::CONDITIONS))
+    }
+
+    fn comparison_without_revisions(&self) -> Value {
+        let mut comparison = self.parse(field::SYNC);
+        if let Value::Object(fields) = &mut comparison {
+            fields.remove("revision");
+            fields.remove("revisions");
+        }
+        comparison
+    }
+
     fn fields(&self) -> &BTreeMap<String, Box<RawValue>> {
         self.fields.get_or_init(|| self.packed.map(PackedJson::fields).unwrap_or_default())
     }
