@@ -125,6 +125,7 @@ for file in "${sources[@]}"; do
     shared/core/src/model* | shared/sync/src/protocol* | shared/sync/src/pause* | shared/runs/* | shared/rollouts/*) inner+=("$file") ;;
     principal/src/sync/removals/rules* | principal/src/sync/deletions/verdict* | principal/src/sync/deletions/schedule*) inner+=("$file") ;;
     principal/src/sync/outages/rules* | principal/src/sync/outages/mark*) inner+=("$file") ;;
+    principal/src/sync/backlog/*) inner+=("$file") ;;
     agent/src/pause/machine* | agent/src/sync/late_applications/*) inner+=("$file") ;;
     agent/src/cluster_info/controller/activity* | agent/src/cluster_info/controller/detector*) inner+=("$file") ;;
   esac

@@ -92,6 +92,8 @@ metrics_table! {
         resync_repaired: IntCounterVec = "tiphys_principal_resync_repaired_total" [AGENT],
         /// Seconds that handling an event took
         processing_time: HistogramVec = "principal_event_processing_time" ["status", AGENT, KIND],
+        /// Number of statuses that only name a new revision or time, and wait until the API server has room for them
+        deferred_statuses: IntGauge = "tiphys_principal_deferred_statuses",
         /// Number of copies whose deletion is held back, by reason
         held_deletions: IntGaugeVec = "tiphys_principal_held_deletions" [AGENT, "reason"],
         /// Number of GPG keys sent to agents, which verify commits with them
@@ -123,6 +125,10 @@ impl Metrics {
 
     pub(crate) fn set_gpg_keys(&self, number: usize) {
         self.gpg_keys.set(i64::try_from(number).unwrap_or(i64::MAX));
+    }
+
+    pub(crate) fn set_deferred_statuses(&self, number: usize) {
+        self.deferred_statuses.set(i64::try_from(number).unwrap_or(i64::MAX));
     }
 
     /// Records how long handling an agent's event took. The `status` `failure` also counts as an error.

@@ -2,6 +2,7 @@
 
 pub(crate) mod admission;
 pub(crate) mod assembly;
+mod backlog;
 pub(crate) mod deletions;
 mod destinations;
 mod duplicate_controller;
@@ -37,6 +38,7 @@ use tiphys_sync::protocol::resync::cache::TreeCache;
 use tiphys_sync::session::features::Features;
 use tiphys_sync::session::topic::Topic;
 
+use self::backlog::Backlog;
 use self::inventory::Inventory;
 use self::mirrors::Mirrors;
 use self::outages::Outages;
@@ -57,6 +59,7 @@ struct Synchronizer {
     removals: Arc<Removals>,
     outbound: Arc<Outbound>,
     mirrors: Arc<Mirrors>,
+    backlog: Arc<Backlog>,
     requests: Arc<Requests>,
     outages: Arc<Outages>,
     quiet: Arc<QuietStatuses>,

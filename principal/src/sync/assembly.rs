@@ -7,6 +7,7 @@ use tiphys_kube::informer::Informer;
 
 use super::Synchronizer;
 use super::admission::Admission;
+use super::backlog::Backlog;
 use super::deletions::Deletions;
 use super::destinations::Destinations;
 use super::duplicate_controller::DuplicateController;
@@ -57,6 +58,7 @@ impl Synchronization {
         let foreign_writes = Arc::new(ForeignWrites::new(inventory.clone()));
         let quiet = Arc::new(QuietStatuses::new(inventory.clone(), settings.unchanged_status_interval));
         let mirrors = Arc::new(Mirrors::new(outbound.clone(), foreign_writes.clone()));
+        let backlog = Arc::new(Backlog::new(inventory.clone(), metrics.clone()));
         let requests = Arc::new(Requests::new(outbound.clone()));
         let outages = Arc::new(Outages::new(inventory.clone(), registry.clone(), settings));
         let synchronizer = Synchronizer {
@@ -64,10 +66,11 @@ impl Synchronization {
             removals: removals.clone(),
             outbound: outbound.clone(),
             mirrors: mirrors.clone(),
+            backlog: backlog.clone(),
             requests: requests.clone(),
             outages: outages.clone(),
             quiet: quiet.clone(),
-            resync: Resync::new(outbound.clone(), quiet.clone()),
+            resync: Resync::new(outbound.clone(), quiet.clone(), backlog.clone()),
             shared_branches: SharedBranches::new(inventory.clone(), registry.clone()),
             principal_uid: principal_uid.clone(),
             resync_interval: settings.resync_interval,
@@ -81,6 +84,7 @@ impl Synchronization {
             destinations,
             outbound.clone(),
             mirrors,
+            backlog,
             Arc::new(DuplicateController::new(client.clone(), inventory.clone())),
             quiet,
             foreign_writes,

@@ -10,6 +10,7 @@ use tiphys_core::model::{AgentName, Kind, Mode, Object, ResourceKey};
 use tiphys_kube::informer::Change;
 use tiphys_kube::write_result::WriteResult;
 use tiphys_sync::protocol::annotations::{self, AnnotationRole};
+use tiphys_sync::protocol::deferral;
 use tiphys_sync::protocol::mirror::{Deletion, Desired};
 use tiphys_sync::protocol::ownership::{self, Decision};
 use tiphys_sync::protocol::resync::digest::{self, Scope};
@@ -116,7 +117,11 @@ impl Mirrors {
             self.assume_mirror(kind, new);
         }
         let key = new.key(kind);
-        if self.inventory.reconciler().decide(&key, Some(new)) != Decision::Nothing {
+        let decision = self.inventory.reconciler().decide(&key, Some(new));
+        if deferral::changes_only_revision(new, &decision) {
+            // The copy lacks a deferred status, which is not an edit by a user.
+            self.inventory.reconciler().mark(key, Cause::Unwritten);
+        } else if decision != Decision::Nothing {
             self.inventory.reconciler().mark(key, Cause::Changed);
         }
 

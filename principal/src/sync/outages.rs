@@ -27,6 +27,7 @@ use tiphys_core::process::work_queue::{Progress, WorkQueue};
 use tiphys_kube::informer::Change;
 use tiphys_kube::write_result::WriteResult;
 use tiphys_sync::protocol::annotations::has_refresh;
+use tiphys_sync::protocol::deferral;
 use tiphys_sync::protocol::operations::{self, waiting};
 use tiphys_sync::protocol::ownership::Decision;
 use tiphys_sync::protocol::resync::digest::{self, Scope};
@@ -350,8 +351,9 @@ impl Outages {
     /// Returns the write that gives an Application the `next` status, which is the principal's own and not the cluster's.
     fn write_own_status(&self, key: &ResourceKey, existing: &Object, mut next: Object) -> Decision {
         if self.inventory.is_mirror(key.kind, existing) && next.status != existing.status {
-            // If a user has edited the copy, the reconciler has to revert that first.
-            if self.inventory.reconciler().decide(key, Some(existing)) != Decision::Nothing {
+            // If a user has edited the copy, the reconciler has to revert that first. A deferred status is no such edit.
+            let decision = self.inventory.reconciler().decide(key, Some(existing));
+            if decision != Decision::Nothing && !deferral::changes_only_revision(existing, &decision) {
                 return Decision::Nothing;
             }
             // With valid checksums, no principal reverts the status. They are not the cluster's, so a resync ends it.

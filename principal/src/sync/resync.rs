@@ -16,6 +16,7 @@ use tiphys_sync::protocol::resync::tree::{Leaf, LeafName, Prefix, Tree};
 use tiphys_sync::protocol::{annotations, checksum};
 use tiphys_sync::session::features::{Feature, Features};
 
+use super::backlog::Backlog;
 use super::outbound::{Outbound, SendAs};
 use crate::agents::Agent;
 use crate::sync::SyncState;
@@ -32,15 +33,17 @@ pub(crate) struct Resync {
     removals: Arc<Removals>,
     outbound: Arc<Outbound>,
     quiet: Arc<QuietStatuses>,
+    backlog: Arc<Backlog>,
 }
 
 impl Resync {
-    pub(crate) fn new(outbound: Arc<Outbound>, quiet: Arc<QuietStatuses>) -> Self {
+    pub(crate) fn new(outbound: Arc<Outbound>, quiet: Arc<QuietStatuses>, backlog: Arc<Backlog>) -> Self {
         Self {
             inventory: Arc::clone(&outbound.inventory),
             removals: Arc::clone(&outbound.removals),
             outbound,
             quiet,
+            backlog,
         }
     }
 
@@ -106,6 +109,7 @@ impl Resync {
         let mut leaves = self.removals.held_leaves(&agent.name, Scope::Status);
         for (kind, original) in originals {
             if kind == Kind::Application {
+                let original = self.backlog.with_deferred_status(original);
                 let stored = self.inventory.status_digest(form, &original);
                 let digest = self.quiet.as_reported(&original.key(kind), stored);
                 leaves.push(self.inventory.leaf(kind, &original, digest));

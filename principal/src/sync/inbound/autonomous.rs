@@ -88,7 +88,9 @@ impl SyncTopic {
 
         self.sync.removals.release_copy(&self.agent.name, &key);
         let accept = |mirror: &mut Mirror| mirror.accept(key.clone(), Desired::Present(copy));
-        match reconciler.accept(&key, accept, |existing| reconciler.decide(&key, existing)).await {
+        let gate = self.sync.backlog.gate(&self.agent, &key);
+        let decide = |existing: Option<&Object>| gate.pass(existing, reconciler.decide(&key, existing));
+        match reconciler.accept(&key, accept, decide).await {
             Ok(_) => {}
             Err(error) if error.is_unavailable() => return Outcome::Retry(error.to_string()),
             // The agent may send a newer state at once. This one is tried again in the background.

@@ -79,10 +79,11 @@ impl SyncTopic {
         let is_ours = incoming.annotation(annotation::PRINCIPAL_UID) == Some(&self.sync.principal_uid);
         let incoming = self.with_conditions(&key, event, incoming);
         let incoming = &*self.sync.quiet.filter_status(&self.features, &key, incoming);
+        let gate = self.sync.backlog.gate(&self.agent, &key);
         let take = |existing: Option<&Object>, may_be_older| {
             // This runs for each attempt to write, because the condition may be added meanwhile.
             let incoming = keep_condition(self.sync.inventory.mapping(), existing, incoming);
-            status::take_status(existing, &incoming, may_be_older)
+            gate.pass(existing, status::take_status(existing, &incoming, may_be_older))
         };
         let outcome = self.with_requests(&key, event, incoming, take).await;
 
