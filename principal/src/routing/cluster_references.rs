@@ -7,7 +7,7 @@
 use serde_json::{Map, Value, json};
 use tiphys_core::model::AgentName;
 use tiphys_core::model::argocd::{Destination, IN_CLUSTER, IN_CLUSTER_SERVER, SyncWindow};
-use tiphys_core::process::options::{NamePattern, glob_matches};
+use tiphys_core::process::options::{glob_matches, name_matches};
 
 /// The pattern that allows no cluster and denies every one. Argo CD refuses the shorter `!*`.
 const NO_CLUSTER: &str = "!?*";
@@ -134,7 +134,7 @@ impl ClusterNames {
         // The pattern may name the resource proxy by another host than the cluster Secret does.
         let Some(agent) = &self.agent else { return false };
         let Some(agent_pattern) = agent_in_url(pattern) else { return false };
-        NamePattern::new(&agent_pattern).is_ok_and(|agent_pattern| agent_pattern.matches(agent.as_str()))
+        name_matches(&agent_pattern, agent.as_str())
     }
 
     fn match_server(&self, pattern: &str) -> Match {

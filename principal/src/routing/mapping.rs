@@ -8,7 +8,7 @@ use tiphys_core::model::argocd::{self, Application, ProjectSpec, annotation, lab
 use tiphys_core::model::catalog::EXPORTED_TO;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Kind, Object};
-use tiphys_core::process::options::NamePattern;
+use tiphys_core::process::options::{NamePattern, name_matches};
 use tiphys_kube::informer::Change;
 use tiphys_sync::protocol::key_removal;
 
@@ -109,7 +109,7 @@ impl Mapping {
             Rule::HasKeys => key_removal::has_keys(object),
             Rule::Reader => object
                 .annotation(EXPORTED_TO)
-                .is_none_or(|globs| globs.split(',').any(|glob| matches(glob, agent.as_str()))),
+                .is_none_or(|globs| globs.split(',').any(|glob| name_matches(glob, agent.as_str()))),
             Rule::Served => self.serves(kind, object.namespace()),
             Rule::NamesAgent => {
                 matches!(self.destination(object), Destination::Agent(named) if named == *agent)
@@ -429,9 +429,10 @@ pub(super) fn secret_text(secret: &Object, key: &str) -> Option<String> {
     String::from_utf8(bytes).ok().filter(|name| !name.is_empty())
 }
 
-/// Returns true if one of the patterns in an AppProject's `sourceNamespaces` matches this namespace.
+/// Returns true if one of the patterns in an AppProject's `sourceNamespaces` matches this namespace. An invalid pattern
+/// matches nothing, so that a typing error does not send a project to every agent.
 pub(crate) fn permits_namespace(project: &Object, namespace: &str) -> bool {
-    ProjectSpec::of(project).source_namespaces().any(|pattern| matches(pattern, namespace))
+    ProjectSpec::of(project).source_namespaces().any(|pattern| name_matches(pattern, namespace))
 }
 
 /// Returns the field `spec.destination` of an Application, or `None` if it has none.
@@ -448,12 +449,6 @@ pub(crate) fn name_or_server(destination: argocd::Destination<'_>) -> &str {
 /// Returns the name or URL by which an Application's destination names its cluster.
 pub(crate) fn cluster_text_of(application: &Object) -> &str {
     name_or_server(Application::of(application).spec().destination())
-}
-
-/// Returns true if a pattern matches a name. An invalid pattern matches nothing, so that a typing error does not send a
-/// project to every agent.
-fn matches(pattern: &str, name: &str) -> bool {
-    NamePattern::new(pattern).is_ok_and(|pattern| pattern.matches(name))
 }
 
 /// Returns an AppProject's source namespace if it has exactly one. In a copy from an autonomous agent, that is the agent.

@@ -29,7 +29,7 @@ pub use load::{
     without_credentials,
 };
 pub use logging::{LogFormat, LogLevels, Logging};
-pub use pattern::{NamePattern, check_namespace_name, glob_matches, url_glob};
+pub use pattern::{NamePattern, check_namespace_name, glob_matches, name_matches, url_glob};
 pub use selector::{check_label_selector, check_selection};
 pub use tls::{KeyPair, Roots, check_private_key, read_text, tls_policy};
 pub use traces::{TraceCollector, trace_collector};

@@ -1,51 +1,55 @@
 //! Name patterns, in the notations that Argo CD uses for namespaces.
 
-use std::fmt;
-use std::iter::Peekable;
-use std::str::Chars;
+mod glob;
 
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 use regex::Regex;
 
+use self::glob::Wildcards;
 use super::Problem;
 use super::value::{self, InvalidValue};
 use crate::model::agent::is_dns_label;
 
 /// The glob that matches everything.
 const ANY: &str = "*";
+/// The most entries of [`COMPILED`]. It is emptied when it is full.
+const MAX_COMPILED: usize = 1024;
+
+/// The regular expressions that [`name_matches`] has compiled, by their text. The value is `None` for an invalid one.
+static COMPILED: Mutex<BTreeMap<String, Option<Arc<Regex>>>> = Mutex::new(BTreeMap::new());
 
 /// A name, a glob (`*`, `?`, `[a-z]`, `[!a-z]`, `{a,b}`), or a regular expression between slashes. A name or glob must match
 /// a whole text, but a regular expression matches any part of it unless it is anchored.
 #[derive(Debug, Clone)]
 pub struct NamePattern {
     text: String,
-    /// The compiled pattern. A plain name needs none, and neither does `*`, the most common pattern in AppProjects.
+    /// The compiled regular expression, or `None` for a name or a glob.
     regex: Option<Regex>,
 }
 
 impl NamePattern {
-    /// Parses a name, a glob, or a regular expression between slashes, and compiles it if it needs that.
+    /// Parses a name, a glob, or a regular expression between slashes.
     pub fn new(text: &str) -> Result<Self, InvalidValue> {
-        let regex = if let Some(inner) = text.strip_prefix('/').and_then(|rest| rest.strip_suffix('/')) {
-            Some(value::regex(inner)?)
-        } else if text == ANY {
-            None
-        } else if has_glob(text) {
-            let invalid = || {
-                InvalidValue::new(
-                    format!("{text:?} is not a glob"),
-                    "close every [ and {; * is any text, ? one character, [a-z] a range",
-                )
-            };
-            Some(glob_to_regex(text, Wildcards::MatchSlashes).ok_or_else(invalid)?)
-        } else if is_name(text) {
-            None
-        } else {
+        if let Some(expression) = between_slashes(text) {
+            return Ok(Self { text: text.to_owned(), regex: Some(value::regex(expression)?) });
+        }
+        if !glob::is_valid(text) {
+            return Err(InvalidValue::new(
+                format!("{text:?} is not a glob"),
+                "close every [ and {; * is any text, ? one character, [a-z] a range",
+            ));
+        }
+        if !is_name_or_glob(text) {
             return Err(InvalidValue::new(
                 format!("{text:?} is neither a name nor a pattern"),
                 "write a name (a-z, 0-9, -), a glob such as team-*, or /regular expression/",
             ));
-        };
-        Ok(Self { text: text.to_owned(), regex })
+        }
+        Ok(Self { text: text.to_owned(), regex: None })
     }
 
     /// Parses a pattern for the keys of annotations and labels. Unlike a name, a plain key may have upper case, underscores
@@ -60,9 +64,32 @@ impl NamePattern {
     pub fn matches(&self, name: &str) -> bool {
         match &self.regex {
             Some(regex) => regex.is_match(name),
-            None => self.text == name || self.text == ANY,
+            None => glob_matches(&self.text, name),
         }
     }
+}
+
+/// Returns true if `pattern` is a valid [`NamePattern`] that matches `name`. This is for patterns in Kubernetes objects, which
+/// are read anew for each comparison: a regular expression is compiled only the first time.
+pub fn name_matches(pattern: &str, name: &str) -> bool {
+    match between_slashes(pattern) {
+        Some(expression) => compiled(expression).is_some_and(|regex| regex.is_match(name)),
+        None => glob_matches(pattern, name) && is_name_or_glob(pattern),
+    }
+}
+
+/// Returns a regular expression from [`COMPILED`], and compiles it if it is missing there. Returns `None` if it is invalid.
+fn compiled(expression: &str) -> Option<Arc<Regex>> {
+    let mut known = COMPILED.lock();
+    if let Some(regex) = known.get(expression) {
+        return regex.clone();
+    }
+    if known.len() >= MAX_COMPILED {
+        known.clear();
+    }
+    let regex = Regex::new(expression).ok().map(Arc::new);
+    known.insert(expression.to_owned(), regex.clone());
+    regex
 }
 
 /// Returns true if all of `text` matches a glob, by the rules of Argo CD, in which `*` also matches slashes. An invalid
@@ -74,18 +101,28 @@ pub fn glob_matches(pattern: &str, text: &str) -> bool {
     if !has_glob(pattern) {
         return pattern == text;
     }
-    glob_to_regex(pattern, Wildcards::MatchSlashes).is_some_and(|regex| regex.is_match(text))
+    glob::matches(pattern, text, Wildcards::MatchSlashes)
 }
 
-/// Compiles a glob of an AppProject's `sourceRepos` into a function that tests URLs. In these globs `*` does not match a
-/// slash, unless it is the whole pattern, and `**` does.
+/// Turns a glob of an AppProject's `sourceRepos` into a function that tests URLs. In these globs `*` does not match a
+/// slash, unless it is the whole pattern, and `**` does. An invalid glob matches only its own text.
 pub fn url_glob(pattern: String) -> impl Fn(&str) -> bool {
-    let needs_regex = pattern != ANY && has_glob(&pattern);
-    let regex = if needs_regex { glob_to_regex(&pattern, Wildcards::StopAtSlashes) } else { None };
-    move |url| match &regex {
-        Some(regex) => regex.is_match(url),
-        None => pattern == ANY || pattern == url,
+    let is_glob = pattern != ANY && has_glob(&pattern) && glob::is_valid(&pattern);
+    move |url| {
+        if is_glob {
+            glob::matches(&pattern, url, Wildcards::StopAtSlashes)
+        } else {
+            pattern == ANY || pattern == url
+        }
     }
+}
+
+fn between_slashes(text: &str) -> Option<&str> {
+    text.strip_prefix('/')?.strip_suffix('/')
+}
+
+fn is_name_or_glob(text: &str) -> bool {
+    has_glob(text) || is_name(text)
 }
 
 fn has_glob(text: &str) -> bool {
@@ -124,71 +161,6 @@ fn is_name(text: &str) -> bool {
         && !text.ends_with('-')
 }
 
-/// Whether `*` and `?` in a glob can match a slash. `**` always can.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Wildcards {
-    MatchSlashes,
-    StopAtSlashes,
-}
-
-/// Converts a glob to a regular expression that must match a whole text. Returns `None` if the glob is invalid, for
-/// example because a bracket is not closed.
-fn glob_to_regex(text: &str, wildcards: Wildcards) -> Option<Regex> {
-    let stops_at_slash = wildcards == Wildcards::StopAtSlashes;
-    let mut pattern = String::from("^(?s:");
-    let mut chars = text.chars().peekable();
-    let mut braces = 0usize;
-    while let Some(c) = chars.next() {
-        match c {
-            // The guard consumes the second star of `**`, which then takes the arm for any text below.
-            '*' if stops_at_slash && chars.next_if_eq(&'*').is_none() => pattern.push_str("[^/]*"),
-            '?' if stops_at_slash => pattern.push_str("[^/]"),
-            '*' => pattern.push_str(".*"),
-            '?' => pattern.push('.'),
-            '{' => {
-                braces += 1;
-                pattern.push_str("(?:");
-            }
-            '}' if braces > 0 => {
-                braces -= 1;
-                pattern.push(')');
-            }
-            ',' if braces > 0 => pattern.push('|'),
-            '[' => pattern.push_str(&character_class(&mut chars)?),
-            '\\' => pattern.push_str(&literal(chars.next()?)),
-            other => pattern.push_str(&literal(other)),
-        }
-    }
-    pattern.push_str(")$");
-    if braces == 0 { Regex::new(&pattern).ok() } else { None }
-}
-
-/// Converts a class such as `[a-z]` or `[!0-9]` to that of a regular expression. `chars` begins after the opening bracket,
-/// and is consumed up to the closing one. Returns `None` if that is missing.
-fn character_class(chars: &mut Peekable<Chars<'_>>) -> Option<String> {
-    let mut class = String::from("[");
-    if chars.next_if(|c| matches!(c, '!' | '^')).is_some() {
-        class.push('^');
-    }
-    let mut is_first = true;
-    loop {
-        match chars.next()? {
-            // As the first member, a closing bracket stands for itself.
-            ']' if !is_first => break,
-            '-' => class.push('-'),
-            other => class.push_str(&literal(other)),
-        }
-        is_first = false;
-    }
-    class.push(']');
-    Some(class)
-}
-
-/// Returns the regular expression that matches exactly this character.
-fn literal(c: char) -> String {
-    regex::escape(c.encode_utf8(&mut [0; 4]))
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -213,10 +185,20 @@ mod tests {
             let parsed = NamePattern::new(pattern).unwrap();
             assert!(parsed.matches(yes), "{pattern} against {yes}");
             assert!(pattern == "*" || !parsed.matches(no), "{pattern} against {no}");
+            assert!(name_matches(pattern, yes), "{pattern} against {yes}");
+            assert_eq!(name_matches(pattern, no), parsed.matches(no), "{pattern} against {no}");
         }
         for bad in ["", "[a", "{a", "/(/", "A", "a b", "-a", "a\\"] {
             assert!(NamePattern::new(bad).is_err(), "{bad:?} was accepted");
+            assert!(!name_matches(bad, bad), "{bad:?} matches itself");
         }
+    }
+
+    #[test]
+    fn regular_expression_is_compiled_once() {
+        let first = compiled("^team-[0-9]+$").unwrap();
+        assert!(name_matches("/^team-[0-9]+$/", "team-12"));
+        assert!(Arc::ptr_eq(&first, &compiled("^team-[0-9]+$").unwrap()));
     }
 
     proptest! {
