@@ -4,6 +4,7 @@
 //! list, and delivered as [`Change::Deleted`].
 
 mod list_watch;
+mod objects;
 mod stores;
 
 use std::collections::{BTreeMap, HashSet};
@@ -25,6 +26,7 @@ use self::list_watch::WatchStatus;
 pub use self::list_watch::{
     COUNTED_VERSIONS, ListWatch, WATCH_SECONDS, current_resource_version, is_restored, number,
 };
+use self::objects::Objects;
 pub use self::stores::{Stores, WatchOptions};
 use super::client::CHECK_CREDENTIALS;
 use super::event_recorder::{self, EventRecorder, Regarding};
@@ -115,8 +117,7 @@ impl fmt::Debug for Observer {
 
 #[derive(Debug)]
 struct Content<K> {
-    /// The cached objects. They are sorted by key, so that each namespace is one range.
-    objects: BTreeMap<ResourceKey<K>, Arc<Object>>,
+    objects: Objects<K>,
     /// The objects whose current state cannot be parsed, with the reason. `objects` keeps their last readable state, if any.
     unreadable: BTreeMap<ResourceKey<K>, Unreadable>,
     /// The resource for whose creation or update `on_change` is running, with its former state, which is `None` if it is new.
@@ -135,7 +136,7 @@ struct Content<K> {
 impl<K> Default for Content<K> {
     fn default() -> Self {
         Self {
-            objects: BTreeMap::new(),
+            objects: Objects::default(),
             unreadable: BTreeMap::new(),
             reporting: None,
             watched: 0,
@@ -174,18 +175,32 @@ impl<K: Watched> Store<K> {
 
     /// Returns all cached objects, sorted by namespace and name.
     pub fn all(&self) -> Vec<Arc<Object>> {
-        self.content.read().objects.values().cloned().collect()
+        self.content.read().objects.all()
     }
 
     /// Returns the cached objects of one namespace, sorted by name.
     pub fn in_namespace(&self, namespace: &str) -> Vec<Arc<Object>> {
-        let first = ResourceKey::new(self.kind, namespace, "");
-        let content = self.content.read();
-        let from_there = content.objects.range(first..);
-        from_there
-            .take_while(|(key, _)| key.namespace == namespace)
-            .map(|(_, object)| Arc::clone(object))
-            .collect()
+        self.with_prefix(&ResourceKey::new(self.kind, namespace, ""))
+    }
+
+    /// Returns the cached objects whose keys [start with](ResourceKey::starts_with) `prefix`, sorted by name.
+    pub fn with_prefix(&self, prefix: &ResourceKey<K>) -> Vec<Arc<Object>> {
+        self.content.read().objects.with_prefix(prefix)
+    }
+
+    /// Keeps an index of the objects by the text that `text_of` returns. A store has only one index, so this replaces another.
+    pub fn index_by(&self, text_of: fn(&Object) -> &str) {
+        self.content.write().objects.index_by(text_of);
+    }
+
+    /// Returns the objects that [`Self::index_by`] has filed under one of `texts`, sorted by namespace and name.
+    pub fn indexed(&self, texts: &[&str]) -> Vec<Arc<Object>> {
+        self.content.read().objects.indexed(texts)
+    }
+
+    /// Returns a number that grows with each change of the cached objects, also with the writes of this process.
+    pub fn revision(&self) -> u64 {
+        self.content.read().objects.revision()
     }
 
     /// Returns true if the API server has the object with this UID, or a copy of it, but its current state cannot be parsed.
@@ -575,7 +590,7 @@ impl<K: Watched> Informer<K> {
             let mut content = self.store.content.write();
             content.unreadable.retain(|key, _| listed.contains(key));
             // This removes no new object of this process: writes are not added to the cache while a list is read.
-            content.objects.extract_if(.., |key, _| !listed.contains(key)).map(|(_, object)| object).collect()
+            content.objects.remove_matching(|key| !listed.contains(key))
         };
         for last in gone {
             on_change(Change::Deleted(last));

@@ -466,6 +466,14 @@ impl<K> ResourceKey<K> {
     }
 }
 
+impl<K: PartialEq> ResourceKey<K> {
+    /// Returns true if this key has the kind and the namespace of `prefix`, and its name begins with that of `prefix`. In a
+    /// sorted map, such keys are one range that begins at `prefix`.
+    pub fn starts_with(&self, prefix: &Self) -> bool {
+        self.kind == prefix.kind && self.namespace == prefix.namespace && self.name.starts_with(&prefix.name)
+    }
+}
+
 impl<K: fmt::Display> fmt::Display for ResourceKey<K> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}/{}", self.kind, self.namespace, self.name)
