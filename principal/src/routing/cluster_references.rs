@@ -102,6 +102,11 @@ impl ClusterNames {
         names.chain(self.servers().map(|server| ("server", server)))
     }
 
+    /// Returns the [`trimmed_cluster_text`](super::mapping::trimmed_cluster_text) of each destination that names the cluster.
+    pub(crate) fn trimmed_texts(&self) -> Vec<&str> {
+        self.as_destination_fields().map(|(_, text)| text.trim_end_matches('/')).collect()
+    }
+
     /// Returns the name that is written into AppProjects.
     pub fn name(&self) -> &str {
         self.names.first().map(String::as_str).unwrap_or_default()

@@ -192,11 +192,7 @@ impl Mapping {
 
     /// Returns the text that stands for an Application's cluster in [`Self::used_urls`].
     fn url_group<'a>(&self, application: &'a Object) -> &'a str {
-        if self.by_destination {
-            cluster_text_of(application).trim_end_matches('/')
-        } else {
-            application.namespace()
-        }
+        if self.by_destination { trimmed_cluster_text(application) } else { application.namespace() }
     }
 
     /// Returns the names in those cluster Secrets of the agent that an AppProject does not deny, or `None` if it denies all.
@@ -451,6 +447,11 @@ pub(crate) fn cluster_text_of(application: &Object) -> &str {
     name_or_server(Application::of(application).spec().destination())
 }
 
+/// Returns [`cluster_text_of`] without slashes at its end, which Argo CD ignores in URLs.
+pub(crate) fn trimmed_cluster_text(application: &Object) -> &str {
+    cluster_text_of(application).trim_end_matches('/')
+}
+
 /// Returns an AppProject's source namespace if it has exactly one. In a copy from an autonomous agent, that is the agent.
 pub(crate) fn agent_of_project(project: &Object) -> Option<&str> {
     match ProjectSpec::of(project).json()["sourceNamespaces"].as_array()?.as_slice() {
@@ -648,6 +649,26 @@ mod tests {
         let nowhere = Destination::Nowhere(why.to_owned());
         assert_eq!([destination(true, false), destination(false, false)], [nowhere.clone(), nowhere]);
         assert_eq!(destination(false, true), Destination::Agent(AgentName::new("edge-1").unwrap()));
+    }
+
+    #[test]
+    fn destinations_of_a_cluster_are_among_its_indexed_texts() {
+        let data = [("name", "Site One"), ("server", "https://one/")]
+            .map(|(key, text)| (key.to_owned(), ByteString(text.into())));
+        let mut secret = Secret { data: Some(data.into()), ..Default::default() };
+        secret.metadata.name = Some("one".into());
+        secret.metadata.labels = Some([(label::AGENT_NAME.to_owned(), "edge".to_owned())].into());
+        let clusters = Clusters::from_secrets([&secret]);
+        let edge = AgentName::new("edge").unwrap();
+        let names = clusters.names(&edge);
+        for (field, text) in
+            [("name", "Site One"), ("name", "edge"), ("server", "https://one"), ("server", "https://one//")]
+        {
+            let destination = json!({ field: text });
+            assert_eq!(clusters.resolve(&destination), Destination::Agent(edge.clone()));
+            let application = serde_json::from_value(json!({"spec": {"destination": destination}})).unwrap();
+            assert!(names.trimmed_texts().contains(&trimmed_cluster_text(&application)), "{text}");
+        }
     }
 
     #[test]

@@ -282,7 +282,7 @@ impl Destinations {
         let clusters = &self.inventory.mapping().clusters;
         let present = clusters.names(agent);
         let is_used = |former: &ClusterNames| {
-            let applications = self.inventory.application_store().all();
+            let applications = self.inventory.applications_naming(former);
             let mut destinations = applications.iter().filter_map(|application| named(application));
             destinations
                 .any(|destination| former.is_meant_by(destination) && !present.is_meant_by(destination))

@@ -30,9 +30,10 @@ use tiphys_sync::session::features::Feature;
 use super::{SyncState, projection};
 use crate::agents::{Agent, Agents};
 use crate::routing::applications::AgentApplications;
+use crate::routing::cluster_references::ClusterNames;
 use crate::routing::global_projects::GlobalProjects;
 use crate::routing::holds::{Hold, Holds};
-use crate::routing::mapping::{Mapping, Rule, project_of_repository};
+use crate::routing::mapping::{Mapping, Rule, project_of_repository, trimmed_cluster_text};
 use crate::routing::pauses::PauseWindows;
 
 /// How long the reconciler waits before it restores a missing copy. Within this time, a principal learns whether the
@@ -89,6 +90,7 @@ impl Inventory {
             on_recreate: None,
             missing_delay: MISSING_DELAY,
         };
+        stores.applications().index_by(trimmed_cluster_text);
         Self {
             mapping,
             reconciler: Reconciler::new(stores.clone(), Backend::new(client), rules),
@@ -198,17 +200,28 @@ impl Inventory {
 
     /// Returns the originals of one kind that a managed agent must have copies of.
     pub(crate) fn originals_of_kind(&self, kind: Kind, agent: &AgentName) -> Vec<Arc<Object>> {
-        let store = self.stores.of(kind);
-        let mut originals = if kind == Kind::Application && !self.mapping.by_destination {
-            store.in_namespace(agent.as_str())
-        } else {
-            store.all()
-        };
+        let mut originals =
+            if kind == Kind::Application { self.candidates_for(agent) } else { self.stores.of(kind).all() };
         for object in &mut originals {
             *object = self.as_restricted(kind, object);
         }
         originals.retain(|object| self.belongs_to(kind, object, agent));
         originals
+    }
+
+    /// Returns the Applications that may lead to the agent by their namespace or their destination, without reading those of
+    /// the other agents. The mapping decides which of them do.
+    fn candidates_for(&self, agent: &AgentName) -> Vec<Arc<Object>> {
+        if self.mapping.by_destination {
+            self.applications_naming(&self.mapping.clusters.names(agent))
+        } else {
+            self.stores.applications().in_namespace(agent.as_str())
+        }
+    }
+
+    /// Returns the Applications in all namespaces whose destination has one of the names or URLs of `cluster`.
+    pub(crate) fn applications_naming(&self, cluster: &ClusterNames) -> Vec<Arc<Object>> {
+        self.stores.applications().indexed(&cluster.trimmed_texts())
     }
 
     /// Returns the control plane's key for a resource that the agent calls by this namespace and name. `namespace` counts only

@@ -96,9 +96,7 @@ impl Inventory {
 
     /// Returns true if an Application of the agent uses the project, even one that is not synchronised at the moment.
     pub(crate) fn is_needed(&self, project: &str, agent: &AgentName) -> bool {
-        let store = self.stores.applications();
-        let all = if self.mapping.by_destination { store.all() } else { store.in_namespace(agent.as_str()) };
-        all.iter().any(|application| {
+        self.candidates_for(agent).iter().any(|application| {
             project_of(application) == project
                 && self.mapping.rule_allows(Rule::NamesAgent, Kind::Application, application, agent, None)
         })
