@@ -83,6 +83,15 @@ impl MirrorLocation<'_> {
         }
     }
 
+    /// Returns the prefixes of the keys of this agent's copies: one for AppProjects, and one for Applications. The AppProjects
+    /// of users and of other agents can start with them too, so [`Self::name`] decides.
+    pub(crate) fn prefixes(&self) -> [ResourceKey; 2] {
+        [
+            ResourceKey::new(Kind::AppProject, self.namespace, format!("{}-", self.agent)),
+            ResourceKey::new(Kind::Application, self.agent.as_str(), ""),
+        ]
+    }
+
     /// Returns the name that the original of a copy has on the agent's cluster, or `None` if it is not this agent's copy.
     pub(crate) fn name(&self, shown: &Object, kind: Kind) -> Option<LeafName> {
         let name = match kind {

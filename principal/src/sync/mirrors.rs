@@ -258,10 +258,15 @@ impl Mirrors {
     pub(crate) fn assume_mirrors(&self, agent: &Agent) {
         // The states in the mirror may be from before the agent was connected to another principal.
         let location = self.inventory.mirror_location(&agent.name);
-        self.inventory.reconciler().mirror.lock().remove_matching(|key, wanted| match wanted {
-            Desired::Present(object) => location.name(object, key.kind).is_some(),
-            Desired::Absent(_) => false,
-        });
+        for prefix in location.prefixes() {
+            self.inventory.reconciler().mirror.lock().remove_with_prefix(
+                &prefix,
+                |key, wanted| match wanted {
+                    Desired::Present(object) => location.name(object, key.kind).is_some(),
+                    Desired::Absent(_) => false,
+                },
+            );
+        }
         for (kind, object) in self.inventory.copies_from(&agent.name) {
             self.assume_mirror(kind, &object);
             if kind == Kind::Application {
@@ -274,10 +279,15 @@ impl Mirrors {
     /// the agent's first session with this process.
     pub(crate) fn remove_mirrors(&self, agent: &Agent) {
         let location = self.inventory.mirror_location(&agent.name);
-        self.inventory.reconciler().mirror.lock().remove_matching(|key, wanted| match wanted {
-            Desired::Present(object) => location.name(object, key.kind).is_some(),
-            Desired::Absent(_) => key.kind == Kind::Application && key.namespace == agent.name.as_str(),
-        });
+        for prefix in location.prefixes() {
+            self.inventory.reconciler().mirror.lock().remove_with_prefix(
+                &prefix,
+                |key, wanted| match wanted {
+                    Desired::Present(object) => location.name(object, key.kind).is_some(),
+                    Desired::Absent(_) => key.kind == Kind::Application,
+                },
+            );
+        }
         for (kind, object) in self.inventory.copies_from(&agent.name) {
             if is_copy_of_agents(&object) {
                 self.remove_shown_copy(kind, &object);

@@ -136,8 +136,8 @@ impl Resync {
 
         let mirror = self.inventory.reconciler().mirror.lock();
         let mut leaves = Vec::new();
-        for kind in Kind::ALL.into_iter().filter(|kind| kind.is_published()) {
-            for (key, _) in mirror.in_namespace(kind, self.inventory.namespace_of_copies(kind, &agent.name)) {
+        for prefix in location.prefixes() {
+            for key in &mirror.keys_with_prefix(&prefix) {
                 let Some(mut leaf) = mirror.leaf(key, |object| location.name(object, key.kind)) else {
                     continue;
                 };

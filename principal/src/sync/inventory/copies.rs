@@ -55,16 +55,13 @@ impl Inventory {
         self.agents.get(&name).is_some() || is_copy_of_agents(object)
     }
 
-    pub(crate) fn namespace_of_copies<'a>(&'a self, kind: Kind, agent: &'a AgentName) -> &'a str {
-        if kind.info().is_in_all_namespaces { agent.as_str() } else { &self.mapping.namespace }
-    }
-
     /// Returns the control plane's copies of an autonomous agent's resources.
     pub(crate) fn copies_from(&self, agent: &AgentName) -> Vec<(Kind, Arc<Object>)> {
         let location = self.mirror_location(agent);
         let mut copies = Vec::new();
-        for kind in Kind::ALL.into_iter().filter(|kind| kind.is_published()) {
-            for object in self.stores.of(kind).in_namespace(self.namespace_of_copies(kind, agent)) {
+        for prefix in location.prefixes() {
+            let kind = prefix.kind;
+            for object in self.stores.of(kind).with_prefix(&prefix) {
                 if object.source_uid().is_some() && location.name(&object, kind).is_some() {
                     copies.push((kind, object));
                 }

@@ -41,6 +41,16 @@ fn application() -> Object {
 }
 
 #[test]
+fn key_of_each_copy_starts_with_a_prefix() {
+    let agent = agent();
+    let location = place(&agent);
+    for kind in Kind::ALL.into_iter().filter(|kind| kind.is_published()) {
+        let key = location.key(kind, "shop").unwrap();
+        assert!(location.prefixes().iter().any(|prefix| key.starts_with(prefix)), "{key}");
+    }
+}
+
+#[test]
 fn application_is_shown_in_agents_namespace() {
     let agent = agent();
     let shown = place(&agent)

@@ -59,7 +59,7 @@ impl<K: Watched> Objects<K> {
     }
 
     pub(super) fn with_prefix(&self, prefix: &ResourceKey<K>) -> Vec<Arc<Object>> {
-        let found = self.by_key.range(prefix..).take_while(|(key, _)| key.starts_with(prefix));
+        let found = self.by_key.range(prefix.clone()..).take_while(|(key, _)| key.starts_with(prefix));
         found.map(|(_, object)| Arc::clone(object)).collect()
     }
 

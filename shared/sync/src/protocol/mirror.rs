@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 use tiphys_core::model::argocd::annotation;
 use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Object, ResourceKey, SourceUid};
+use tiphys_core::model::{Object, ResourceKey, SourceUid};
 
 use super::refused;
 use super::resync::digest::{self, Digest, Scope};
@@ -373,6 +373,19 @@ impl Mirror {
         self.desired.retain(|key, entry| !is_theirs(key, &entry.wanted));
     }
 
+    /// Like [`Self::remove_matching`], but looks only at the keys that start with `prefix`.
+    pub fn remove_with_prefix(
+        &mut self,
+        prefix: &ResourceKey,
+        is_theirs: impl Fn(&ResourceKey, &Desired) -> bool,
+    ) {
+        for key in self.keys_with_prefix(prefix) {
+            if self.get(&key).is_some_and(|wanted| is_theirs(&key, wanted)) {
+                self.desired.remove(&key);
+            }
+        }
+    }
+
     /// Call when the copy of the original with this UID is gone. Returns true if the deletion was wanted, and the mirror then
     /// forgets the resource. Returns false if the owner has not asked for it.
     pub fn confirm_deletion(&mut self, key: &ResourceKey, uid: &SourceUid) -> bool {
@@ -387,16 +400,10 @@ impl Mirror {
         self.desired.iter().map(|(key, entry)| (key, &entry.wanted))
     }
 
-    pub fn in_namespace(
-        &self,
-        kind: Kind,
-        namespace: &str,
-    ) -> impl Iterator<Item = (&ResourceKey, &Desired)> {
-        let first = ResourceKey::new(kind, namespace, "");
-        let there = self.desired.range(first..);
-        there
-            .take_while(move |(key, _)| key.kind == kind && key.namespace == namespace)
-            .map(|(key, entry)| (key, &entry.wanted))
+    /// Returns the keys with a desired state that [start with](ResourceKey::starts_with) `prefix`.
+    pub fn keys_with_prefix(&self, prefix: &ResourceKey) -> Vec<ResourceKey> {
+        let keys = self.desired.range(prefix.clone()..).map(|(key, _)| key);
+        keys.take_while(|key| key.starts_with(prefix)).cloned().collect()
     }
 
     pub fn has_tombstone(&self, uid: &SourceUid) -> bool {
@@ -424,6 +431,7 @@ fn owners_digest(copy: &Object) -> Digest {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use tiphys_core::model::Kind;
 
     use super::*;
 
@@ -438,6 +446,17 @@ mod tests {
     fn copy(life: &str) -> Arc<Object> {
         let value = json!({"metadata": {"name": "a", "namespace": "n", "annotations": {annotation::SOURCE_UID: life}}});
         Arc::new(serde_json::from_value(value).unwrap())
+    }
+
+    #[test]
+    fn removal_with_prefix_leaves_other_keys() {
+        let named = |name: &str| ResourceKey::new(Kind::AppProject, "n", name);
+        let mut mirror = Mirror::default();
+        for name in ["east-a", "edge-a", "edge-b", "edges-a"] {
+            mirror.accept(named(name), Desired::Present(copy(name)));
+        }
+        mirror.remove_with_prefix(&named("edge-"), |key, _| key.name.ends_with('a'));
+        assert_eq!(mirror.keys_with_prefix(&named("")), ["east-a", "edge-b", "edges-a"].map(named));
     }
 
     #[test]
