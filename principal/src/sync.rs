@@ -40,6 +40,7 @@ use tiphys_sync::session::topic::Topic;
 
 use self::backlog::Backlog;
 use self::inventory::Inventory;
+use self::inventory::leaves::KeptLeaves;
 use self::mirrors::Mirrors;
 use self::outages::Outages;
 use self::outbound::Outbound;
@@ -101,6 +102,8 @@ struct SyncTopic {
 pub(crate) struct SyncState {
     /// The hash trees of the agent's resources, for the resync in progress.
     trees: TreeCache,
+    /// The leaves of the agent's AppProjects, repositories and settings, from an earlier resync.
+    kept_leaves: KeptLeaves,
     /// Whether a managed argocd-agent has acknowledged the request to resync, so that it need not be asked again.
     resync_acknowledged: AtomicBool,
     /// How many comparisons (resyncs) of its copies the agent has begun with this process. Copies that the first one delivers

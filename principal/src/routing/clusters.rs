@@ -54,6 +54,8 @@ struct ClusterTable {
     namespaces: BTreeMap<AgentName, String>,
     /// The former names of each agent's cluster: see [`ClusterNames::former`].
     former: BTreeMap<AgentName, Vec<ClusterNames>>,
+    /// See [`Clusters::revision`].
+    revision: u64,
     changed: Arc<Notify>,
 }
 
@@ -115,6 +117,14 @@ impl ClusterTable {
         let first = SecretKey { agent: Some(agent.clone()), secret: String::new() };
         let own = self.clusters.range(first..).take_while(move |(key, _)| key.agent.as_ref() == Some(agent));
         own.map(|(_, cluster)| &**cluster)
+    }
+
+    /// Returns the agent's clusters, one for each Secret. The oldest comes first, so that adding a Secret does not
+    /// rename the cluster.
+    fn oldest_first(&self, agent: &AgentName) -> Vec<&Cluster> {
+        let mut own: Vec<&Cluster> = self.of_agent(agent).collect();
+        own.sort_by(|one, other| one.created.cmp(&other.created));
+        own
     }
 }
 
@@ -276,7 +286,17 @@ impl Clusters {
     }
 
     pub(crate) fn set_former_names(&self, agent: &AgentName, former: Vec<ClusterNames>) {
-        self.0.write().former.insert(agent.clone(), former);
+        let mut known = self.0.write();
+        if known.former.get(agent).map(Vec::as_slice).unwrap_or_default() != former.as_slice() {
+            known.former.insert(agent.clone(), former);
+            known.revision += 1;
+        }
+    }
+
+    /// Returns a number that grows when the Secrets are first read, and when a cluster changes in more than its labels or gets
+    /// other former names.
+    pub(crate) fn revision(&self) -> u64 {
+        self.0.read().revision
     }
 
     /// Returns true if the agent has reported, since this process started, that it runs in this namespace of its cluster.
@@ -302,7 +322,8 @@ impl Clusters {
     /// Returns the names in each cluster Secret of the agent separately, because for Argo CD each is a cluster of its own.
     /// Each entry also has the agent's name. Without a Secret, there is one entry with only that.
     pub(crate) fn names_by_secret(&self, agent: &AgentName) -> Vec<ClusterNames> {
-        let former = self.0.read().former.get(agent).cloned().unwrap_or_default();
+        let known = self.0.read();
+        let former = known.former.get(agent).cloned().unwrap_or_default();
         let names = |name: Option<String>, server, project: Option<String>| {
             let own = (name.as_deref() != Some(agent.as_str())).then(|| agent.to_string());
             ClusterNames {
@@ -314,20 +335,24 @@ impl Clusters {
                 ..ClusterNames::default()
             }
         };
-        let secrets = self.secrets_of(agent);
+        let secrets = known.oldest_first(agent);
         if secrets.is_empty() {
             return vec![names(None, None, None)];
         }
-        secrets.into_iter().map(|cluster| names(cluster.name, cluster.server, cluster.project)).collect()
+        secrets
+            .into_iter()
+            .map(|cluster| names(cluster.name.clone(), cluster.server.clone(), cluster.project.clone()))
+            .collect()
     }
 
     /// Returns the labels of the agent's cluster Secrets. The oldest Secret decides about a label that several have. The label
     /// with the agent's name is always there, even without a Secret.
     pub(crate) fn labels(&self, agent: &AgentName) -> BTreeMap<String, String> {
-        let secrets = self.secrets_of(agent).into_iter().rev();
+        let known = self.0.read();
+        let secrets = known.oldest_first(agent).into_iter().rev();
         // `--agent` selects by the name, also agents without a cluster Secret.
         let name = (label::AGENT_NAME.to_owned(), agent.to_string());
-        secrets.flat_map(|cluster| cluster.labels).chain([name]).collect()
+        secrets.flat_map(|cluster| cluster.labels.clone()).chain([name]).collect()
     }
 
     /// Returns the duration in a label of the agent's oldest cluster Secret that has this label. Returns `None` if none has
@@ -345,14 +370,6 @@ impl Clusters {
         let own = [label::AGENT_NAME, label::SECRET_TYPE, label::SELF_REGISTERED, label::RENEW];
         labels.retain(|key, _| !own.contains(&key.as_str()));
         labels
-    }
-
-    /// Returns the agent's clusters, one for each Secret. The oldest comes first, so that adding a Secret does not
-    /// rename the cluster.
-    fn secrets_of(&self, agent: &AgentName) -> Vec<Cluster> {
-        let mut own: Vec<Cluster> = self.0.read().of_agent(agent).cloned().collect();
-        own.sort_by(|one, other| one.created.cmp(&other.created));
-        own
     }
 
     /// Waits until a cluster Secret may have changed since the last call, even if only in its labels. Only one task may
@@ -376,6 +393,7 @@ impl Clusters {
                 _ => false,
             };
             if !has_same_names {
+                known.revision += 1;
                 changed.extend(old.iter().chain(new).filter_map(|secret| secret.key.agent.clone()));
             }
             if let Some(old) = old {
@@ -385,7 +403,10 @@ impl Clusters {
                 known.insert(new.clone());
             }
         }
-        known.is_unread = false;
+        if known.is_unread {
+            known.is_unread = false;
+            known.revision += 1;
+        }
         known.changed.notify_one();
         changed
     }
@@ -518,6 +539,22 @@ mod tests {
         assert_eq!(clusters.user_labels(&edge), labels.into());
         assert!(change(&clusters, Some(&old), None).contains(&edge));
         assert_eq!(clusters.names(&edge).names, ["a-new", "edge"]);
+    }
+
+    #[test]
+    fn revision_grows_with_names_but_not_with_labels() {
+        let edge = AgentName::new("edge").unwrap();
+        let clusters = Clusters::from_secrets([&secret("https://a", "eu")]);
+        change(&clusters, Some(&secret("https://a", "eu")), Some(&secret("https://a", "us")));
+        clusters.set_former_names(&edge, Vec::new());
+        assert_eq!(clusters.revision(), 0);
+
+        let former = clusters.names_by_secret(&edge);
+        change(&clusters, Some(&secret("https://a", "us")), Some(&secret("https://b", "us")));
+        assert_eq!(clusters.revision(), 1);
+        clusters.set_former_names(&edge, former.clone());
+        clusters.set_former_names(&edge, former);
+        assert_eq!(clusters.revision(), 2);
     }
 
     #[test]

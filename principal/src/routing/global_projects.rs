@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -55,6 +56,8 @@ pub(crate) struct GlobalProjects {
     setting: RwLock<Option<Arc<Setting>>>,
     /// Deleted global projects that are still in force, by name.
     deleted: Mutex<BTreeMap<String, Arc<Object>>>,
+    /// Grows after each change of the other fields.
+    revision: AtomicU64,
 }
 
 /// The parsed setting `globalProjects`, in its order.
@@ -223,16 +226,30 @@ impl GlobalProjects {
     /// Keeps a deleted global project in force, until it is created again or [`Self::end_all_deleted`] is called.
     pub(crate) fn keep_deleted(&self, name: &str, last: Arc<Object>) {
         self.deleted.lock().insert(name.to_owned(), last);
+        self.count_change();
     }
 
     /// Ends the deleted global project with this name, and returns it if it was still in force.
     pub(crate) fn end_deleted(&self, name: &str) -> Option<Arc<Object>> {
-        self.deleted.lock().remove(name)
+        let ended = self.deleted.lock().remove(name);
+        self.count_change();
+        ended
     }
 
     /// Ends all deleted global projects, and returns them by name.
     pub(crate) fn end_all_deleted(&self) -> BTreeMap<String, Arc<Object>> {
-        std::mem::take(&mut *self.deleted.lock())
+        let ended = std::mem::take(&mut *self.deleted.lock());
+        self.count_change();
+        ended
+    }
+
+    /// Returns a number that grows whenever the setting or the deleted global projects may have changed.
+    pub(crate) fn revision(&self) -> u64 {
+        self.revision.load(Ordering::Acquire)
+    }
+
+    fn count_change(&self) {
+        self.revision.fetch_add(1, Ordering::Release);
     }
 
     pub(crate) fn setting(&self) -> Arc<Setting> {
@@ -324,6 +341,7 @@ impl GlobalProjects {
     fn replace(&self, next: Setting, on_change: impl Fn(&Setting, &Setting)) {
         let next = Arc::new(next);
         let former = self.setting.write().replace(Arc::clone(&next)).unwrap_or_default();
+        self.count_change();
         on_change(&former, &next);
     }
 }

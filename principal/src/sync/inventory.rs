@@ -1,9 +1,10 @@
 //! The control plane's resources: which are originals, which agent must have them, and in which form. It changes nothing.
 //!
 //! The resources of an agent are always computed from the stores. Changes, new connections and comparisons use the same
-//! functions for that.
+//! functions for that. Comparisons reuse a part of the result while its inputs stay the same: see [`leaves`].
 
 pub(crate) mod copies;
+pub(crate) mod leaves;
 pub(crate) mod projects;
 
 use std::sync::Arc;

@@ -93,27 +93,20 @@ impl Resync {
         // Held copies count as correct. They come first, so that an original with the same name replaces them.
         let mut leaves = self.removals.held_leaves(&agent.name, Scope::Spec);
         leaves.retain(|leaf| agent.gets(leaf.name.kind));
-        for kind in Kind::ALL.into_iter().filter(|kind| agent.gets(*kind)) {
-            for original in self.inventory.originals_of_kind(kind, &agent.name) {
-                let digest = self.inventory.spec_digest(agent, kind, &original);
-                leaves.push(self.inventory.leaf(kind, &original, digest));
-            }
-        }
+        leaves.extend(self.inventory.spec_leaves(agent));
         leaves.into_iter().collect()
     }
 
     /// Builds the tree of the statuses that the control plane has of a managed agent's Applications.
     fn status_tree(&self, agent: &Agent) -> Tree {
         let form = agent.features().status_form();
-        let originals = self.inventory.originals_for(&agent.name);
+        let originals = self.inventory.originals_of_kind(Kind::Application, &agent.name);
         let mut leaves = self.removals.held_leaves(&agent.name, Scope::Status);
-        for (kind, original) in originals {
-            if kind == Kind::Application {
-                let original = self.backlog.with_deferred_status(original);
-                let stored = self.inventory.status_digest(form, &original);
-                let digest = self.quiet.as_reported(&original.key(kind), stored);
-                leaves.push(self.inventory.leaf(kind, &original, digest));
-            }
+        for original in originals {
+            let original = self.backlog.with_deferred_status(original);
+            let stored = self.inventory.status_digest(form, &original);
+            let digest = self.quiet.as_reported(&original.key(Kind::Application), stored);
+            leaves.push(self.inventory.leaf(Kind::Application, &original, digest));
         }
         leaves.into_iter().collect()
     }

@@ -44,6 +44,19 @@ fn merged(setting: &str, labels: Value) -> Value {
 }
 
 #[test]
+fn revision_grows_with_each_change_of_global_projects() {
+    let global_projects = GlobalProjects::default();
+    global_projects.replace(Setting::default(), |_, _| {});
+    assert_eq!(global_projects.revision(), 1);
+    global_projects.keep_deleted("freeze", project("freeze", json!({}), json!({})));
+    assert_eq!(global_projects.revision(), 2);
+    global_projects.end_deleted("freeze");
+    assert_eq!(global_projects.revision(), 3);
+    global_projects.end_all_deleted();
+    assert_eq!(global_projects.revision(), 4);
+}
+
+#[test]
 fn selected_project_gets_global_restrictions() {
     let setting = "
 - projectName: freeze

@@ -94,6 +94,21 @@ impl Inventory {
             || agent.state::<SyncState>().gone_in_cluster.lock().values().any(|name| name == project)
     }
 
+    /// Returns the names of all AppProjects for which [`Self::is_called_in_cluster`] is true.
+    pub(super) fn projects_called_in_cluster(&self, agent: &Agent) -> BTreeSet<String> {
+        if self.mapping.by_destination {
+            return BTreeSet::new();
+        }
+        let mut projects: BTreeSet<String> =
+            agent.state::<SyncState>().gone_in_cluster.lock().values().cloned().collect();
+        for application in self.stores.applications().in_namespace(agent.name.as_str()) {
+            if !projects.contains(project_of(&application)) && names_in_cluster(&application) {
+                projects.insert(project_of(&application).to_owned());
+            }
+        }
+        projects
+    }
+
     /// Returns true if an Application of the agent uses the project, even one that is not synchronised at the moment.
     pub(crate) fn is_needed(&self, project: &str, agent: &AgentName) -> bool {
         self.candidates_for(agent).iter().any(|application| {
