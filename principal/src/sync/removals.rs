@@ -191,10 +191,12 @@ impl Removals {
     /// cluster that has become known, and then the projects and repositories that were held for it are affected too.
     pub(crate) fn ask_about_excluded(&self, agent: &AgentName) {
         self.change(|state| {
-            let excluded = state.rules.held.matching(|(name, _), held| {
-                name == agent
-                    && matches!(held.reason, Reason::NotSelected | Reason::NotServed | Reason::InUse)
-            });
+            let mut excluded = Vec::new();
+            for (copy, held) in state.rules.held.of_agent(agent) {
+                if matches!(held.reason, Reason::NotSelected | Reason::NotServed | Reason::InUse) {
+                    excluded.push((copy.clone(), held.clone()));
+                }
+            }
             state.rules.ask_about(excluded);
         });
     }
@@ -306,8 +308,8 @@ impl Removals {
 
     /// Returns the keys of an agent's held copies.
     pub(crate) fn held_keys(&self, agent: &AgentName) -> BTreeSet<ResourceKey> {
-        let held = self.state.lock().rules.held.matching(|(name, _), _| name == agent);
-        held.into_iter().map(|((_, key), _)| key).collect()
+        let state = self.state.lock();
+        state.rules.held.of_agent(agent).map(|((_, key), _)| key.clone()).collect()
     }
 
     /// Returns the agents that have a held copy of this original.
@@ -318,8 +320,8 @@ impl Removals {
 
     /// Returns the UIDs of the originals of an agent's held copies.
     pub(super) fn held_originals(&self, agent: &AgentName) -> BTreeSet<SourceUid> {
-        let held = self.state.lock().rules.held.matching(|(name, _), _| name == agent);
-        held.into_iter().map(|(_, held)| held.uid).collect()
+        let state = self.state.lock();
+        state.rules.held.of_agent(agent).map(|(_, held)| held.uid.clone()).collect()
     }
 
     /// Returns the held copies of an agent as it reported them, for this scope of a comparison.

@@ -146,6 +146,12 @@ impl HeldCopies {
         meant.map(|(copy, held)| (copy.clone(), held.clone())).collect()
     }
 
+    /// Returns the held copies of one agent, without reading those of the others.
+    pub(crate) fn of_agent(&self, agent: &AgentName) -> impl Iterator<Item = (&CopyId, &HeldCopy)> {
+        let first = (agent.clone(), ResourceKey::new(Kind::ALL[0], "", ""));
+        self.copies.range(first..).take_while(move |((name, _), _)| name == agent)
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.copies.is_empty()
     }
@@ -158,13 +164,11 @@ impl HeldCopies {
 
     /// Returns the held copies of an agent as it reported them, for this scope of a comparison.
     pub(crate) fn leaves(&self, agent: &AgentName, scope: Scope) -> Vec<Leaf> {
-        let first = (agent.clone(), ResourceKey::new(Kind::ALL[0], "", ""));
-        let of_agent = self.copies.range(first..).take_while(|((name, _), _)| name == agent);
         let leaf = |held: &HeldCopy| match scope {
             Scope::Status => Some(Leaf { digest: held.status?, ..held.leaf.clone()? }),
             Scope::Spec | Scope::Whole => held.leaf.clone(),
         };
-        of_agent.filter_map(|(_, held)| leaf(held)).collect()
+        self.of_agent(agent).filter_map(|(_, held)| leaf(held)).collect()
     }
 
     /// Returns the new list of held deletions, and the numbers of those for which this principal is responsible.

@@ -54,6 +54,17 @@ fn copy_held_again_keeps_its_past_for_the_same_original() {
 }
 
 #[test]
+fn copies_of_an_agent_leave_out_those_of_others() {
+    let mut held = one_held("east", 1, TooMany, None);
+    for (agent, original) in [("edge", 2), ("edge", 3), ("edge-2", 4)] {
+        held.add(removal(agent, original).copy, uid(original), None, TooMany, second(0));
+    }
+    let agent = edge();
+    let uids: Vec<SourceUid> = held.of_agent(&agent).map(|(_, copy)| copy.uid.clone()).collect();
+    assert_eq!(uids, [uid(2), uid(3)]);
+}
+
+#[test]
 fn copy_joins_only_the_hold_on_its_own_original() {
     let mut rules = rules(Some(0));
     rules.delete(removal("edge", 1), second(0));
