@@ -223,6 +223,10 @@ impl PauseController {
     /// Returns the fleet's pauses for an agent: those in the log, and those that only the agent remembers. `witnessed`
     /// are the pauses that the agent says it follows.
     fn standing(&self, log: &Log, agent: &AgentName, witnessed: &[Record], now: Timestamp) -> FleetPauses {
+        // The log is applied to every agent at an interval, and most of the time no pause exists.
+        if log.relevant.is_empty() && witnessed.is_empty() {
+            return FleetPauses::default();
+        }
         let labels = self.clusters.labels(agent);
         let unlogged = pause::unlogged(witnessed, &log.records, agent.as_str(), &labels, now);
         if witnessed.is_empty() || self.clusters.has(agent) {
