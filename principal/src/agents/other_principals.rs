@@ -71,6 +71,11 @@ impl Agents {
         self.own_address.get_or_init(|| address);
     }
 
+    /// Returns the number of other principals that this one is connected to.
+    pub(crate) fn connected_principals(&self) -> usize {
+        self.principals.len()
+    }
+
     pub(crate) fn set_running_principals(&self, others: usize) {
         self.principals.running.store(others, Ordering::Relaxed);
     }

@@ -10,6 +10,8 @@ use tokio::time::Instant;
 use crate::agents::Agents;
 
 const INTERVAL: Duration = Duration::from_secs(1);
+/// How often the agents are counted while none has to move. Counting reads every agent of the fleet.
+const BALANCED_INTERVAL: Duration = Duration::from_secs(30);
 /// No agents are moved until the number of principals has been the same for this long. During a rolling update, they
 /// would only have to move again.
 const QUIET: Duration = Duration::from_secs(60);
@@ -19,7 +21,7 @@ const SHARE: usize = 100;
 /// small fleets are left alone.
 const TOLERATED: usize = 2;
 
-/// Checks every second whether this principal has too many agents, and ends a few of their sessions if so. Their next
+/// Checks whether this principal has too many agents, and ends a few of their sessions every second while it has. Their next
 /// connection is refused, so that they reach another principal. Nothing moves while the number of principals has changed
 /// recently. Never returns.
 pub(super) async fn run(agents: &Agents, moved_total: &IntCounter) {
@@ -30,14 +32,15 @@ pub(super) async fn run(agents: &Agents, moved_total: &IntCounter) {
     let mut moved = BTreeSet::new();
     let mut others_when_moved = 0;
     let mut is_moving = false;
+    let mut next_count = Instant::now();
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let load = agents.load();
-        if load.others != others {
-            others = load.others;
+        let connected = agents.connected_principals();
+        if connected != others {
+            others = connected;
             others_since = Instant::now();
         }
-        if others_since.elapsed() < QUIET {
+        if others_since.elapsed() < QUIET || Instant::now() < next_count {
             continue;
         }
         if others_when_moved != others {
@@ -45,9 +48,11 @@ pub(super) async fn run(agents: &Agents, moved_total: &IntCounter) {
             moved.clear();
         }
 
+        let load = agents.load();
         let surplus = surplus(load.own, load.all, load.others + 1, is_moving);
         is_moving = surplus > 0;
         if !is_moving {
+            next_count = Instant::now() + BALANCED_INTERVAL;
             continue;
         }
         let number = surplus.min(load.own.div_ceil(SHARE));
@@ -93,6 +98,29 @@ mod tests {
     #[test]
     fn surplus_is_moved_down_to_average() {
         assert_eq!((surplus(360, 1000, 3, true), surplus(334, 1000, 3, true)), (26, 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn balanced_principal_counts_its_agents_rarely() {
+        let agents = Agents::default();
+        let moved = IntCounter::new("moved", "moved").unwrap();
+        let root = CancellationToken::new();
+        agents.add_principal("10.1.0.4:8005".into(), None);
+        let script = async {
+            tokio::time::sleep(QUIET + INTERVAL * 5).await;
+            for number in 0..200 {
+                let name = AgentName::new(format!("a{number}")).unwrap();
+                agents.connect(&name, Mode::Managed, None, &root, Timestamp::UNIX_EPOCH);
+            }
+            tokio::time::sleep(BALANCED_INTERVAL / 2).await;
+            assert_eq!(moved.get(), 0);
+            tokio::time::sleep(BALANCED_INTERVAL / 2).await;
+            assert!(moved.get() > 0);
+        };
+        tokio::select! {
+            () = run(&agents, &moved) => {}
+            () = script => {}
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -38,6 +38,29 @@ const REPORT_DELAY: Duration = Duration::from_millis(50);
 const BUSY_AGENTS: u32 = 64;
 /// How often the agents are compared without a notification, to find changes such as their progress in carrying out a pause.
 const STATE_INTERVAL: Duration = Duration::from_secs(1);
+/// [`REPORT_DELAY`] and [`STATE_INTERVAL`] suit a principal with about this many sessions.
+const SESSIONS_PER_STEP: usize = 1000;
+/// The largest factor by which those times grow with more sessions.
+const MAX_STEPS: u32 = 10;
+
+/// The times between two comparisons of the agents for another principal.
+#[derive(Debug, PartialEq, Eq)]
+struct Pace {
+    /// The time in which changes gather.
+    delay: Duration,
+    /// The longest wait for a notification after `delay`.
+    interval: Duration,
+}
+
+impl Pace {
+    /// Returns the pace after a comparison of this many sessions. More sessions are compared less often, which bounds the CPU
+    /// time. After a change the interval stays short, because others may follow, as while the agents carry out a pause.
+    fn after(sessions: usize, has_changed: bool) -> Self {
+        let steps = u32::try_from(sessions / SESSIONS_PER_STEP).unwrap_or(MAX_STEPS).clamp(1, MAX_STEPS);
+        let interval = if has_changed { STATE_INTERVAL } else { STATE_INTERVAL * steps };
+        Self { delay: REPORT_DELAY * steps, interval }
+    }
+}
 
 /// Accepts connections from other principals, and serves each in a task of its own. Never returns.
 pub(super) async fn serve(listener: TcpListener, tls: ServerTls, principal: &Arc<Principal>) {
@@ -141,16 +164,17 @@ impl PeerServer {
                 changes.borrow_and_update();
                 let present = AgentReports::of(&agents, &*pauses);
                 let lines = present.lines_since(&sent, with_dormant);
+                let pace = Pace::after(present.sessions.len(), !lines.is_empty());
                 sent = present;
                 if !lines.is_empty() && sender.send(Bytes::from(lines)).await.is_err() {
                     return;
                 }
-                tokio::time::sleep(REPORT_DELAY).await;
+                tokio::time::sleep(pace.delay).await;
                 tokio::select! {
                     biased;
                     () = sender.closed() => return,
                     changed = changes.changed() => if changed.is_err() { return },
-                    () = tokio::time::sleep(STATE_INTERVAL) => {}
+                    () = tokio::time::sleep(pace.interval) => {}
                 }
             }
         };
@@ -213,4 +237,26 @@ fn changed_lines<T: Clone + PartialEq>(
 
 fn refuse(code: StatusCode, message: impl Into<String>) -> Refusal {
     Refusal::new(code, "other_principal", message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pace_slows_with_thousands_of_sessions() {
+        for (sessions, has_changed, delay_millis, interval_seconds) in [
+            (0, false, 50, 1),
+            (1_999, false, 50, 1),
+            (5_000, false, 250, 5),
+            (5_000, true, 250, 1),
+            (20_000, false, 500, 10),
+        ] {
+            let expected = Pace {
+                delay: Duration::from_millis(delay_millis),
+                interval: Duration::from_secs(interval_seconds),
+            };
+            assert_eq!(Pace::after(sessions, has_changed), expected, "{sessions} {has_changed}");
+        }
+    }
 }
