@@ -29,6 +29,7 @@ use parking_lot::Mutex;
 use tiphys_core::model::{AgentName, Kind, ResourceKey};
 use tiphys_core::process::clock;
 use tiphys_kube::compare_and_swap;
+use tiphys_kube::informer::Change;
 use tiphys_kube::reflector::ReadStatus;
 use tiphys_rollouts::command::{Command, Refusal};
 use tiphys_rollouts::record::{At, State};
@@ -114,8 +115,19 @@ impl Component for Rollouts {
     }
 
     fn on_resource(&self, change: &ResourceChange<'_>) {
-        if change.kind == Kind::Application {
-            self.holds.on_application();
+        if change.kind != Kind::Application || !self.holds.is_in_use() {
+            return;
+        }
+        // The change may have taken the Application out of a rollout, so its former state counts too.
+        let former = match change.change {
+            Change::Applied { old, .. } => old.as_ref(),
+            Change::Deleted(_) => None,
+        };
+        for application in former.into_iter().chain([change.change.object()]) {
+            let agent = self.applications.mapping.owner_of_original(application);
+            if self.holds.concerns(agent.as_ref(), application) {
+                self.holds.on_application();
+            }
         }
     }
 }

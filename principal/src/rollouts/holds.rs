@@ -140,6 +140,13 @@ impl Holds for HoldState {
         self.unconfirmed.run(concurrency, Duration::ZERO, cancel, work).await;
     }
 
+    fn concerns(&self, agent: Option<&AgentName>, original: &Object) -> bool {
+        let records = &self.stored.read().records;
+        let entries = agent.and_then(|agent| records.entries.get(agent));
+        let has_entry = entries.is_some_and(|entries| entries.contains_key(&key_of(original)));
+        has_entry || records.selecting(original, None).is_some()
+    }
+
     fn on_application(&self) {
         if self.is_in_use() {
             self.changed.notify_one();
@@ -165,5 +172,27 @@ impl Holds for HoldState {
             .filter(|entry| entry.is_held() && entry.gone.is_none())
             .flat_map(|entry| [&entry.accepted, entry.pinned()]);
         specs.flat_map(Spec::repositories).map(str::to_owned).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use jiff::Timestamp;
+    use serde_json::json;
+    use tiphys_rollouts::policy::Rollout;
+
+    use super::*;
+
+    #[test]
+    fn unselected_application_concerns_no_rollout() {
+        let holds = HoldState::default();
+        let spec = json!({"applications": {"matchLabels": {"app": "shop"}}, "waves": [{"name": "all"}]});
+        let rollout = Rollout::new("shop", Timestamp::UNIX_EPOCH, &spec);
+        holds.stored.write().records.rollouts.insert("shop".to_owned(), Arc::new(rollout));
+        for (label, expected) in [("blog", false), ("shop", true)] {
+            let application = json!({"metadata": {"name": "web", "labels": {"app": label}}});
+            let application: Object = serde_json::from_value(application).unwrap();
+            assert_eq!(holds.concerns(None, &application), expected, "{label}");
+        }
     }
 }

@@ -33,8 +33,11 @@ pub(crate) trait Holds: Debug + Send + Sync {
     /// time, until `cancel`.
     async fn resolve_unconfirmed(&self, concurrency: usize, cancel: CancellationToken, resolve: Resolve<'_>);
 
-    /// Wakes the rollouts. Call it after each change of an Application, including a status that this principal has
-    /// written, which no watch reports.
+    /// Returns true if a rollout selects this original, or has an entry for it at `agent`, the agent that it belongs to.
+    fn concerns(&self, agent: Option<&AgentName>, original: &Object) -> bool;
+
+    /// Wakes the rollouts, which then read all Applications. Call it after each change of one that [`Self::concerns`] them,
+    /// including a status that this principal has written, which no watch reports.
     fn on_application(&self);
 
     /// Notes a copy that has a newer rollout version than its entry, so that the rollout can record the spec that the

@@ -87,13 +87,16 @@ impl SyncTopic {
         };
         let outcome = self.with_requests(&key, event, incoming, take).await;
 
-        if let Some(original) = original
+        if let Some(original) = &original
             && is_ours
             && !original.is_deleting()
         {
-            self.sync.inventory.holds().on_status(&self.agent.name, &original, incoming);
+            self.sync.inventory.holds().on_status(&self.agent.name, original, incoming);
         }
-        self.sync.inventory.holds().on_application();
+        let holds = self.sync.inventory.holds();
+        if original.is_some_and(|original| holds.concerns(Some(&self.agent.name), &original)) {
+            holds.on_application();
+        }
         if let Outcome::Refused(reason) = &outcome {
             let message = format!("the status from agent {} cannot be stored: {reason}", self.agent.name);
             self.reconcile(&key, |existing| status::set_failure(existing, &message, clock::now())).await;
