@@ -292,7 +292,8 @@ pub struct Grpc {
     pub version: String,
     /// The role and capabilities that the agent announces for its cluster.
     pub profile: Profile,
-    pub compression: bool,
+    /// Whether the large messages of the event stream are compressed. With `None`, they are if the principal is Tiphys.
+    pub compression: Option<bool>,
     /// The largest message that the event stream sends or accepts, in bytes.
     pub max_message_size: usize,
     /// Tells which site serves this agent, if the control plane has a standby.
@@ -428,7 +429,7 @@ impl Grpc {
             namespace: namespace.into(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             profile: Profile::default(),
-            compression: false,
+            compression: None,
             max_message_size: MAX_MESSAGE_SIZE as usize,
             sites: Sites::default(),
             last_login: LastLogin::default(),
@@ -528,13 +529,12 @@ impl Grpc {
         // Over WebSocket each call has its own connection, so a ping would say nothing about the stream.
         let ping =
             (!self.dial.websocket).then(|| pings(&channel, principal_kind, Arc::clone(&self.awaits_answer)));
+        let is_compressed = self.compression.unwrap_or(matches!(principal_kind, PrincipalKind::Tiphys));
+        let channel = if is_compressed { channel.compressing() } else { channel };
         let mut client = EventStreamClient::new(channel)
             .max_decoding_message_size(limit)
             .max_encoding_message_size(limit)
             .accept_compressed(CompressionEncoding::Gzip);
-        if self.compression {
-            client = client.send_compressed(CompressionEncoding::Gzip);
-        }
 
         let (outgoing, messages) = mpsc::channel(OUTGOING);
         let mut request = streaming_request(messages, &login.token)?;

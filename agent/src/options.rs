@@ -102,7 +102,8 @@ pub struct Settings {
     pub announced_version: String,
     /// The role and capabilities that the agent announces for its cluster.
     pub profile: Profile,
-    pub compression: bool,
+    /// Whether the large messages of the event stream are compressed. With `None`, they are if the principal is Tiphys.
+    pub compression: Option<bool>,
     /// The largest message that the event stream sends or accepts, in bytes. Other gRPC calls have limits of their own.
     pub max_message_size: usize,
     pub metrics: Option<ListenAddress>,

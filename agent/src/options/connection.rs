@@ -45,9 +45,9 @@ pub(super) struct ConnectionOptions {
     /// Version to announce to the principal; an argocd-agent principal accepts only agents of its own version
     #[arg(long, env = "TIPHYS_AGENT_ANNOUNCE_VERSION", value_name = "VERSION", default_value = env!("CARGO_PKG_VERSION"))]
     pub(super) announce_version: String,
-    /// Compress sent messages with gzip
-    #[arg(long, env = "ARGOCD_AGENT_ENABLE_COMPRESSION", action = ArgAction::Set, default_value = "false")]
-    pub(super) enable_compression: bool,
+    /// Compress large messages with gzip; by default on with a Tiphys principal, and off with argocd-agent's
+    #[arg(long, env = "ARGOCD_AGENT_ENABLE_COMPRESSION", action = ArgAction::Set)]
+    pub(super) enable_compression: Option<bool>,
     /// Largest gRPC message to send or accept, in bytes
     #[arg(
         long,

@@ -215,6 +215,15 @@ fn websocket_and_keepalive_are_off_by_default() {
 }
 
 #[test]
+fn compression_is_undecided_unless_it_is_set() {
+    let compression = |extra: &[&str]| settings(&[&GOOD[..], extra].concat(), &[]).unwrap().compression;
+    assert_eq!(compression(&[]), None);
+    assert_eq!(compression(&["--enable-compression"]), Some(true));
+    assert_eq!(compression(&["--enable-compression=false"]), Some(false));
+    assert_eq!(settings(&GOOD, &[("ARGOCD_AGENT_ENABLE_COMPRESSION", "")]).unwrap().compression, None);
+}
+
+#[test]
 fn invalid_https_proxy_is_refused_without_secret() {
     let server = HostPort::new("principal.example.com", 443).unwrap();
     let through = |url: &'static str| {

@@ -10,10 +10,13 @@ use tiphys_core::security::passwords::Passwords;
 use tiphys_core::security::spire::TokenVerifier;
 use tiphys_core::security::tls::ServerTls;
 use tiphys_net::transport::websocket::{CallOptions, WebSocketServer};
-use tiphys_net::transport::{self, HandshakeFailure, KEEPALIVE, Limits, OnFailure, bus, serve_grpc};
+use tiphys_net::transport::{
+    self, CompressingServer, HandshakeFailure, KEEPALIVE, Limits, OnFailure, bus, serve_grpc,
+};
 use tiphys_proto::auth::authentication_server::AuthenticationServer;
 use tiphys_proto::event_stream::event_stream_server::EventStreamServer;
 use tiphys_proto::version::version_server::VersionServer;
+use tiphys_sync::session::features;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -198,6 +201,8 @@ fn services(
         .max_decoding_message_size(limit)
         .max_encoding_message_size(limit)
         .accept_compressed(CompressionEncoding::Gzip);
+    // Only Tiphys agents name their features.
+    let events = CompressingServer::new(events, features::METADATA_KEY);
 
     let mut routes = Routes::builder();
     routes.add_service(VersionServer::new(version)).add_service(control).add_service(events);

@@ -6,6 +6,7 @@
 mod attempts;
 pub mod bus;
 mod channel;
+mod compression;
 mod connect;
 mod connection;
 mod detect_http;
@@ -21,6 +22,7 @@ pub mod websocket;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use self::channel::Channel;
+pub use self::compression::CompressingServer;
 pub use self::connection::{Connection, Peer};
 pub use self::dial::{DialOptions, dial, lazy, open_stream};
 pub use self::error::Error;

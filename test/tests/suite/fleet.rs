@@ -68,6 +68,8 @@ pub(crate) struct Fleet {
     pub(crate) has_peers: bool,
     /// `None` connects directly over HTTP/2.
     pub(crate) reach: Option<Reach>,
+    /// `--enable-compression` of the agents.
+    pub(crate) compression: Option<bool>,
     /// Access to the API of the agents' clusters.
     pub(crate) served: Served,
     /// How agents take part in pauses, if it is not the default.
@@ -207,6 +209,7 @@ impl Fleet {
             connections: tiphys_principal::Connections::default(),
             has_peers: false,
             reach: None,
+            compression: None,
             served: Served::default(),
             taking_part: BTreeMap::new(),
             adoption: AdoptionPolicy::Always,

@@ -1,5 +1,6 @@
 //! Connections between agents and principal over WebSocket and through proxies.
 
+pub(crate) mod link;
 mod pings;
 mod proxies;
 mod relay;

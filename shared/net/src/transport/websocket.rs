@@ -14,7 +14,7 @@
 
 mod body;
 mod client;
-mod frame;
+pub(super) mod frame;
 mod server;
 mod socket;
 

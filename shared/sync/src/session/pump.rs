@@ -60,8 +60,8 @@ pub enum End {
 /// Describes why a stream broke. Uses the innermost error, because the layers around it only repeat that in longer words.
 fn why(status: &tonic::Status) -> String {
     let message = status.message();
-    // The peer sent a message that is longer than this side accepts.
-    if status.code() == tonic::Code::OutOfRange {
+    // The peer sent a message that is longer than this side accepts, before or after its decompression.
+    if status.code() == tonic::Code::OutOfRange || message.starts_with("Error decompressing: size limit") {
         return format!("{message}; --grpc-max-message-size can allow more");
     }
     let status: &dyn std::error::Error = status;

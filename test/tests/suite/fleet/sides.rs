@@ -211,6 +211,7 @@ impl Fleet {
         });
         let mut link = self.link(dial);
         link.max_message_size = self.max_message_size;
+        link.compression = self.compression;
         let agent = Agent::start(config, link, process.stop.clone());
         RunningAgent { process, handle: agent.handle, figures: agent.figures }
     }

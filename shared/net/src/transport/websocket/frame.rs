@@ -4,11 +4,11 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 /// The size in bytes of a frame's header: one byte of flags, and four with the payload's length.
-pub(super) const HEADER_LEN: usize = 5;
+pub(in crate::transport) const HEADER_LEN: usize = 5;
 /// The flag of a frame that contains metadata instead of a gRPC message.
 const METADATA: u8 = 0x80;
 /// The flag of a frame with a compressed payload.
-const COMPRESSED: u8 = 0x01;
+pub(in crate::transport) const COMPRESSED: u8 = 0x01;
 /// The empty metadata frame with which a client marks the end of its request.
 pub(super) const END: Bytes = Bytes::from_static(&[METADATA, 0, 0, 0, 0]);
 /// The most header lines that one metadata frame may have.
@@ -27,7 +27,7 @@ pub(super) enum Frame {
 
 /// The reason why a frame is invalid. The other side sent the frame, except for `TooLarge`, where this side tried to send it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Malformed {
+pub(in crate::transport) enum Malformed {
     #[error("a message of {0} bytes is too short")]
     Short(usize),
     #[error("a message announces {said} bytes, but has {has}")]
@@ -117,18 +117,18 @@ pub(super) fn headers(lines: &[u8]) -> Result<HeaderMap, Malformed> {
 
 /// Splits a body into gRPC messages. The pieces of a body may begin and end anywhere.
 #[derive(Debug, Default)]
-pub(super) struct MessageSplitter {
+pub(in crate::transport) struct MessageSplitter {
     buffer: BytesMut,
 }
 
 impl MessageSplitter {
-    pub(super) fn push(&mut self, piece: &Bytes) {
+    pub(in crate::transport) fn push(&mut self, piece: &Bytes) {
         self.buffer.extend_from_slice(piece);
     }
 
     /// Returns the next message, or `None` if it is not complete yet. Fails as soon as a header announces a message that,
     /// with the header, has more than `largest` bytes.
-    pub(super) fn next(&mut self, largest: usize) -> Result<Option<Bytes>, Malformed> {
+    pub(in crate::transport) fn next(&mut self, largest: usize) -> Result<Option<Bytes>, Malformed> {
         let Some(Header { payload_length: length, .. }) = Header::parse(&self.buffer) else {
             return Ok(None);
         };

@@ -151,4 +151,6 @@ fn broken_stream_gives_short_reason() {
     assert_eq!(end.to_string(), "broken: the principal drains");
     let end = End::Broken(Box::new(tonic::Status::out_of_range("message too large")));
     assert_eq!(end.to_string(), "broken: message too large; --grpc-max-message-size can allow more");
+    let end = End::Broken(Box::new(tonic::Status::resource_exhausted("Error decompressing: size limit")));
+    assert!(end.to_string().ends_with("--grpc-max-message-size can allow more"), "{end}");
 }
