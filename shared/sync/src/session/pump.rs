@@ -4,6 +4,7 @@
 //! replaces it. Running handlers are then dropped without an acknowledgement, and the peer sends their events again.
 
 mod outgoing;
+mod watchdog;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(super) use self::outgoing::age;
 pub use self::outgoing::{Outgoing, SharedOutbox};
+use self::watchdog::Watchdog;
 use super::codec::{self, Malformed};
 use super::topic::{Lane, Outcome, Topic, Topics};
 use super::urgent::SendError;
@@ -33,9 +35,6 @@ const LIMITS: Limits = Limits { waiting: 1024, quick: 16, running: 160 };
 /// the features still arrive. A principal of argocd-agent sends its response metadata only with its first event, which may be
 /// late.
 const FEATURES_TIMEOUT: Duration = Duration::from_secs(2);
-/// The stream is ended if nothing has been received for this long and an acknowledgement is due. This applies only to peers with
-/// the feature `Resync`, whose regular comparisons keep messages flowing, unless `--resync-interval` is 0 or longer than this.
-const PEER_TIMEOUT: Duration = Duration::from_secs(100);
 /// Reading pauses while this many acknowledgements wait to be sent. Otherwise a peer that does not read them could use
 /// up the memory.
 const MAX_ACKS: usize = 1024;
@@ -194,17 +193,9 @@ pub async fn run(
         .iter()
         .map(|topic| ComparisonTimer { topic: Arc::clone(topic), due: Some(first) })
         .collect();
-    let mut last_received = Instant::now();
+    let mut watchdog = Watchdog::default();
 
     loop {
-        if has_feature(&features, Feature::Resync)
-            && received.has_room()
-            && last_received.elapsed() > PEER_TIMEOUT
-            && outbox.read(Outbox::next_due).is_some()
-        {
-            return End::Silent;
-        }
-
         // Start a handler for each event whose turn it is.
         while let Some((lane, (event, bytes))) = received.inbox.take(Instant::now().into_std()) {
             let topics = Arc::clone(&topics);
@@ -224,9 +215,16 @@ pub async fn run(
                 .or_else(|| next_in_turn(&topics, &outbox, max_message_size, &mut is_urgent_turn));
         }
 
-        // Wake up for the next comparison, the next message to send again, or the next lane that becomes slow.
+        // Only Tiphys peers are known to acknowledge heartbeats, and no answer is noticed while reading pauses.
+        let is_watched = has_feature(&features, Feature::Resync) && received.has_room();
+        if watchdog.check(&outbox, is_watched) {
+            return End::Silent;
+        }
+
+        // Wake up for the next comparison, the next message to send again, the next lane that becomes slow, or the watchdog.
         let resend = if next.is_none() { outbox.read(Outbox::next_due) } else { None };
         let due = resend.into_iter().chain(received.inbox.next_turn()).map(Instant::from_std);
+        let due = due.chain(watchdog.due());
         let timer = comparisons.iter().filter_map(|comparison| comparison.due).chain(due).min();
 
         tokio::select! {
@@ -237,7 +235,6 @@ pub async fn run(
             }
             message = incoming.next(), if received.has_room() => {
                 let Some(message) = message else { return End::Closed };
-                last_received = Instant::now();
                 *outbox.silent_since.lock() = None;
                 match message {
                     Ok(message) => received.on_message(message, &topics, &outbox, &features),

@@ -95,6 +95,52 @@ async fn heartbeats_keep_connection_and_go_peer_needs_none() {
     assert!(run_with(Features::default(), stream::pending()).await.is_none());
 }
 
+/// Asks a question after half an hour without any traffic.
+struct LateQuestion {
+    question: Question,
+    is_due: std::sync::atomic::AtomicBool,
+}
+
+impl Topic for LateQuestion {
+    fn targets(&self) -> &'static [Target] {
+        self.question.targets()
+    }
+
+    fn compare(&self, _peer: &Features) -> Option<Duration> {
+        if self.is_due.swap(true, std::sync::atomic::Ordering::Relaxed) {
+            self.question.on_open();
+            return None;
+        }
+        Some(Duration::from_mins(30))
+    }
+
+    fn handle(&self, event: Event) -> BoxFuture<'_, Outcome> {
+        self.question.handle(event)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn quiet_peer_that_answers_only_heartbeats_is_kept() {
+    let outbox = Arc::new(SharedOutbox::default());
+    let topic = LateQuestion { question: Question(Arc::clone(&outbox)), is_due: false.into() };
+    let topics: Vec<Arc<dyn Topic>> = vec![Arc::new(topic)];
+    let topics = Arc::new(Topics::new(Arc::new(NoMonitor), topics));
+    let (_known, features) = watch::channel(Some(Features::all()));
+
+    let (outgoing, mut said) = mpsc::channel::<WireEvent>(16);
+    let answers = stream::poll_fn(move |context| said.poll_recv(context)).filter_map(|message| {
+        let event = codec::decode(message).unwrap();
+        let answer = (event.target == Target::Heartbeat).then(|| codec::encode(&event.ack()).unwrap());
+        std::future::ready(answer)
+    });
+    let incoming = answers.map(Ok).boxed();
+    let pump =
+        run(topics, Arc::clone(&outbox), features, 1 << 20, incoming, outgoing, CancellationToken::new());
+    let end = tokio::time::timeout(Duration::from_secs(3600), pump).await.ok();
+    assert!(end.is_none(), "{end:?}");
+    assert!(outbox.acks() > 0);
+}
+
 fn creation(resource: &str, size: usize) -> Result<WireEvent, tonic::Status> {
     let object = serde_json::json!({"metadata": {"name": "a"}, "spec": "x".repeat(size)});
     let payload = Payload::Object(serde_json::from_value(object).unwrap());
