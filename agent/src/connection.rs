@@ -3,6 +3,7 @@
 
 mod authorized_channel;
 mod last_login;
+mod liveness;
 mod log_and_terminal;
 mod manifest_client;
 pub(crate) mod monitor;
@@ -46,6 +47,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 pub use self::last_login::LastLogin;
 use self::last_login::Login;
+pub use self::liveness::Liveness;
 pub use self::log_and_terminal::LogAndTerminalStreams;
 pub use self::manifest_client::ManifestClient;
 pub use self::pause_client::PauseClient;
@@ -78,8 +80,6 @@ const ATTEMPT_INTERVAL_AFTER_HANG: Duration = Duration::from_millis(500);
 /// The most overlapping attempts in one dial, if the last principal has stopped answering pings. If all fail, the agent dials
 /// again after its usual backoff.
 const ATTEMPTS_AFTER_HANG: usize = 10;
-/// The default keepalive interval of the connections for the tunnel, pauses and manifests, so that dead ones are replaced.
-const TUNNEL_KEEPALIVE: Duration = Duration::from_secs(30);
 /// The HTTP/2 flow-control window of the connection for manifests, in bytes; one response gets half of it. It is small, because
 /// on a slow link events wait behind the manifests in flight.
 const MANIFEST_WINDOW: u32 = 256 << 10;
@@ -294,6 +294,8 @@ pub struct Grpc {
     pub profile: Profile,
     /// Whether the large messages of the event stream are compressed. With `None`, they are if the principal is Tiphys.
     pub compression: Option<bool>,
+    /// Decides the keepalive of the connections for the tunnel, pauses and manifests, unless `dial` has one.
+    pub liveness: Liveness,
     /// The largest message that the event stream sends or accepts, in bytes.
     pub max_message_size: usize,
     /// Tells which site serves this agent, if the control plane has a standby.
@@ -325,7 +327,7 @@ impl Link for Grpc {
         dial.stream_window = Some(tunnel::LINK_WINDOW);
         dial.connection_window = Some(tunnel::LINK_WINDOW);
         dial.max_frame_size = Some(tunnel::LINK_FRAME);
-        dial.keepalive_interval = dial.keepalive_interval.or(Some(TUNNEL_KEEPALIVE));
+        dial.keepalive_interval.get_or_insert_with(|| self.liveness.keepalive_interval());
         let channel = transport::dial(&dial).await?;
         let with_ping = |io| {
             let ping = (!dial.websocket).then(|| pings(&channel, PrincipalKind::Tiphys, Arc::default()));
@@ -349,7 +351,7 @@ impl Link for Grpc {
 
     async fn pause_client(&self, mode: Mode) -> Result<PauseClient, Error> {
         self.at_serving_site(|mut dial| async move {
-            dial.keepalive_interval = dial.keepalive_interval.or(Some(TUNNEL_KEEPALIVE));
+            dial.keepalive_interval.get_or_insert_with(|| self.liveness.keepalive_interval());
             let channel = transport::dial(&dial).await?;
             let answer = self.authenticate(mode, channel.clone()).await?;
             PauseClient::new(channel, &answer.access_token)
@@ -361,7 +363,7 @@ impl Link for Grpc {
         let mut dial = self.dial_in_use();
         dial.stream_window = Some(MANIFEST_WINDOW / 2);
         dial.connection_window = Some(MANIFEST_WINDOW);
-        dial.keepalive_interval = dial.keepalive_interval.or(Some(TUNNEL_KEEPALIVE));
+        dial.keepalive_interval.get_or_insert_with(|| self.liveness.keepalive_interval());
         let channel = transport::dial(&dial).await?;
         let answer = self.authenticate(mode, channel.clone()).await?;
         ManifestClient::new(channel, &answer.access_token)
@@ -430,6 +432,7 @@ impl Grpc {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             profile: Profile::default(),
             compression: None,
+            liveness: Liveness::default(),
             max_message_size: MAX_MESSAGE_SIZE as usize,
             sites: Sites::default(),
             last_login: LastLogin::default(),

@@ -36,6 +36,7 @@ use crate::catalog::options::CatalogOptions;
 use crate::cluster_info::options::{ControllerOptions, StatisticsOptions};
 use crate::commands::RunnerAddress;
 use crate::commands::options::RunnerOptions;
+use crate::connection::Liveness;
 use crate::pause::PauseSettings;
 use crate::pause::options::PauseOptions;
 use crate::redis_proxy::options::RedisOptions;
@@ -94,8 +95,9 @@ pub struct Settings {
     pub bus: Option<Bus>,
     pub credentials: Credentials,
     pub mode: Mode,
+    pub liveness: Liveness,
     /// The interval of HTTP/2 or WebSocket keepalive pings. With `None`, an event stream over HTTP/2 gets none, while WebSockets
-    /// and the connections for the tunnel, pauses and manifests use their own defaults.
+    /// and the connections for the tunnel, pauses and manifests follow `liveness`.
     pub keepalive_interval: Option<Duration>,
     /// The interval of heartbeat events on the stream. With `None`, none are sent.
     pub heartbeat_interval: Option<Duration>,
@@ -180,6 +182,7 @@ impl Options {
         };
         let bus = problems
             .ok_or_record(self.bus.check(self.tls.insecure_plaintext, self.connection.enable_websocket));
+        let liveness = problems.ok_or_record(self.connection.liveness());
         let profile = problems.ok_or_record(self.connection.profile());
         let mode = connection.as_ref().map(|(_, mode)| *mode);
         let sync = problems.ok_or_record_all(self.applications.check(mode));
@@ -207,6 +210,7 @@ impl Options {
                 bus: bus?,
                 credentials: credentials?,
                 mode,
+                liveness: liveness?,
                 keepalive_interval: non_zero(self.connection.keep_alive_ping_interval),
                 heartbeat_interval: non_zero(self.connection.heartbeat_interval),
                 announced_version: self.connection.announce_version,

@@ -33,6 +33,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tiphys_core::model::cluster_claims::ClusterClaims;
 use tiphys_core::model::{ResourceKey, SourceUid};
 use tiphys_sync::protocol::resync::cache::TreeCache;
 use tiphys_sync::session::features::Features;
@@ -73,6 +74,10 @@ struct Synchronizer {
 }
 
 impl Component for Synchronizer {
+    fn on_connect(&self, session: &SessionHandle, claims: &ClusterClaims) {
+        *session.agent.state::<SyncState>().min_resync_interval.lock() = claims.min_resync_interval();
+    }
+
     fn topic(self: Arc<Self>, session: &SessionHandle) -> Option<Arc<dyn Topic>> {
         let agent = Arc::clone(&session.agent);
         agent.state::<SyncState>().declined_exports.lock().clear();
@@ -109,6 +114,8 @@ pub(crate) struct SyncState {
     /// How many comparisons (resyncs) of its copies the agent has begun with this process. Copies that the first one delivers
     /// do not count as repairs in the metrics, because that is how a new cluster gets its resources.
     comparisons: AtomicU64,
+    /// The shortest time between two periodic resyncs, as the agent has asked for it in its last session.
+    min_resync_interval: Mutex<Duration>,
     /// Names and URLs that an autonomous agent's cluster has in its own Argo CD, besides those of `in-cluster`.
     pub(crate) cluster_names: Mutex<ClusterNames>,
     /// The deleted Applications with the destination `in-cluster` whose copies the agent still has, each with the name of

@@ -28,7 +28,7 @@ use crate::component::{self, Component, Context};
 use crate::connection::monitor::SessionMonitor;
 use crate::connection::namespaces::Namespaces;
 use crate::connection::principal::{Principal, SOURCE};
-use crate::connection::{self, Link};
+use crate::connection::{self, Link, Liveness};
 use crate::metrics::SessionMetrics;
 use crate::options::SyncSettings;
 use crate::pause::{PauseSettings, PauseState, Shutdown, pages};
@@ -60,6 +60,8 @@ pub struct Config {
     pub repo_server: Option<repo_server::Port>,
     /// The interval of heartbeat events on the stream. With `None`, none are sent.
     pub heartbeat: Option<Duration>,
+    /// The intervals of pings, and the shortest one of resyncs.
+    pub liveness: Liveness,
     /// How this agent takes part in pauses and shutdowns of the fleet.
     pub pause: PauseSettings,
     /// The address of the runner for remote commands. With `None`, the agent accepts no commands.
@@ -96,6 +98,7 @@ impl Config {
             redis: None,
             repo_server: None,
             heartbeat: None,
+            liveness: Liveness::default(),
             pause: PauseSettings::default(),
             runner: None,
             catalog: false,
@@ -238,7 +241,7 @@ impl<L: Link> Agent<L> {
             config.sync.destination_based_mapping,
             config.sync.allowed_namespaces.clone(),
         );
-        let peer = Arc::new(Principal::new(config.mode, outbox, namespaces));
+        let peer = Arc::new(Principal::new(config.mode, outbox, namespaces, config.liveness));
         let serves_manifests = config.repo_server.is_some();
         let base = Base {
             repo_server: config.repo_server.take(),

@@ -28,12 +28,6 @@ use crate::connection::{Error, Link, OpenStream};
 use crate::metrics::SessionMetrics;
 use crate::pause::PauseSettings;
 
-/// The time between two gRPC pings of a principal without replicas; with replicas a shorter one applies, and over WebSocket none
-/// are sent. Together with the ping's timeout and a new connection, it replaces a lost connection within 15 seconds. It is no
-/// shorter, because each ping of each agent costs the principal CPU time.
-const PING_INTERVAL: Duration = Duration::from_secs(5);
-/// The time between two pings if the principal has replicas, so that another one can take over sooner.
-const PING_INTERVAL_WITH_REPLICAS: Duration = Duration::from_secs(3);
 /// The longest timeout of a connection's first ping. That timeout doubles each time that a new connection's first ping gets no
 /// answer, so that very slow links work in the end.
 const MAX_TIMEOUT: Duration = Duration::from_secs(60);
@@ -194,7 +188,9 @@ impl<L: Link> Session<L> {
         }
 
         let has_replicas = features.borrow().as_ref().is_some_and(|features| features.has(Feature::Pings));
-        let interval = if has_replicas { PING_INTERVAL_WITH_REPLICAS } else { PING_INTERVAL };
+        let liveness = self.principal.liveness();
+        let interval =
+            if has_replicas { liveness.ping_interval_with_replicas() } else { liveness.ping_interval() };
         let silence = wait_for_silence(opened.ping, interval, ping_timeout);
         // The stream counts as connected once the principal has accepted it, with its response or its first
         // acknowledgement.
@@ -256,9 +252,10 @@ impl<L: Link> Session<L> {
         let link = Arc::clone(&self.link);
         let hosts = self.parts.hosts.clone();
         let mode = self.principal.mode();
-        AbortOnDropHandle::new(tasks::spawn(
-            async move { keep_tunnel_open(&*link, mode, &hosts, features).await },
-        ))
+        let ping_interval = self.principal.liveness().tunnel_ping_interval();
+        AbortOnDropHandle::new(tasks::spawn(async move {
+            keep_tunnel_open(&*link, mode, &hosts, features, ping_interval).await
+        }))
     }
 
     /// Serves logs and terminals for an argocd-agent principal in a task of their own. Dropping the handle ends them.

@@ -1,7 +1,5 @@
 //! Turns checked options into a configuration: reads Secrets and files, and reloads certificates.
 
-use std::time::Duration;
-
 use prometheus::Registry;
 use tiphys_core::process::options::{KeyPair, Problem, Problems};
 use tiphys_core::process::spire::Trust;
@@ -24,8 +22,6 @@ use crate::options::{Roots, Settings, Transport};
 use crate::resource_proxy::policy_file;
 use crate::{ClusterCacheConfig, Config, ProxyConfig, RepoServerPort};
 
-/// The default keepalive interval over WebSocket, where the agent cannot ping the principal on the stream's connection.
-const WEBSOCKET_KEEPALIVE: Duration = Duration::from_secs(5);
 /// The keys of a Secret that may hold the CA's certificate.
 const CA: &[&str] = &["ca.crt", "tls.crt"];
 
@@ -77,7 +73,7 @@ pub async fn prepare(
         Some(access) => Some(redis::Config::prepare(access, &reader, cancel).await?),
         None => None,
     };
-    let interval = settings.cache_refresh_interval;
+    let interval = settings.cache_refresh_interval.max(settings.liveness.min_resync_interval());
     let cluster_cache = redis.clone().map(|redis| ClusterCacheConfig { redis, interval });
     let repo_server = match &settings.repo_server {
         Some(listen) => {
@@ -103,6 +99,7 @@ pub async fn prepare(
         redis,
         repo_server,
         heartbeat: settings.heartbeat_interval,
+        liveness: settings.liveness,
         pause: settings.pause,
         runner: settings.runner.clone(),
         catalog: settings.catalog,
@@ -159,13 +156,15 @@ fn link(settings: &Settings, client: &kube::Client, tls: Option<ClientTls>) -> G
     dial.proxy = settings.http_proxy.clone();
     dial.bus = settings.bus.clone();
     log_route(&dial);
-    // HTTP/2 needs no keepalive by default, because the agent's gRPC pings show whether the principal hangs.
-    let by_default = dial.websocket.then_some(WEBSOCKET_KEEPALIVE);
+    // HTTP/2 needs no keepalive by default, because the agent's gRPC pings show whether the principal hangs. Over WebSocket,
+    // those would not use the stream's connection.
+    let by_default = dial.websocket.then(|| settings.liveness.ping_interval());
     dial.keepalive_interval = settings.keepalive_interval.or(by_default);
     Grpc {
         version: settings.announced_version.clone(),
         profile: settings.profile.clone(),
         compression: settings.compression,
+        liveness: settings.liveness,
         max_message_size: settings.max_message_size,
         sites: Sites::stored(client.clone(), &settings.namespace),
         ..Grpc::new(dial, settings.credentials.clone(), &*settings.namespace)

@@ -23,10 +23,6 @@ use crate::connection::ping::{TIMEOUT, wait_for_silence};
 use crate::connection::{BACKOFF, Link, Ping, Tunnel};
 use crate::resource_proxy::Proxy;
 
-/// The time between two pings on the tunnel's connection, which are sent only if the principal has replicas, and not over
-/// WebSocket. A load balancer may have led the tunnel to another replica than the session, and that one may hang.
-const PING_INTERVAL: Duration = Duration::from_secs(10);
-
 /// The two features that answer the principal's requests in the tunnel: the resource proxy and the link to the runner. The host
 /// in a request's URL selects one.
 #[derive(Clone)]
@@ -73,12 +69,14 @@ impl Hosts {
 }
 
 /// Opens a tunnel if both sides have the resource proxy or both have remote commands, and reopens it with backoff when it breaks.
-/// `features` are the principal's. Dropping the future closes the tunnel with all its requests.
+/// `features` are the principal's. One with replicas is pinged at each `ping_interval`, except over WebSocket. Dropping the future
+/// closes the tunnel with all its requests.
 pub(crate) async fn keep_tunnel_open(
     link: &impl Link,
     mode: Mode,
     hosts: &Hosts,
     mut features: watch::Receiver<Option<Features>>,
+    ping_interval: Duration,
 ) -> Infallible {
     let is_used = |features: &Option<Features>| features.as_ref().is_some_and(|set| hosts.are_used_by(set));
     if features.wait_for(is_used).await.is_err() {
@@ -93,7 +91,7 @@ pub(crate) async fn keep_tunnel_open(
                 let opened = Instant::now();
                 // A single principal is watched by the session's pings.
                 let ping = if has_replicas { ping } else { None };
-                serve_tunnel(Box::new(io), ping, hosts).await;
+                serve_tunnel(Box::new(io), ping, ping_interval, hosts).await;
                 worked = opened.elapsed();
             }
             Err(error) => tracing::warn!(%error, "cannot open a tunnel to the principal"),
@@ -103,7 +101,12 @@ pub(crate) async fn keep_tunnel_open(
 }
 
 /// Answers the requests in an open tunnel, until it ends or its principal stops answering `ping`.
-async fn serve_tunnel(io: Box<tunnel::ByteStream>, ping: Option<Ping>, hosts: &Hosts) {
+async fn serve_tunnel(
+    io: Box<tunnel::ByteStream>,
+    ping: Option<Ping>,
+    ping_interval: Duration,
+    hosts: &Hosts,
+) {
     tracing::info!(api = hosts.cluster.is_some(), runner = hosts.runner.is_some(), "tunnel opened");
     // Upgraded connections run in their own tasks, which end with the tunnel.
     let scope = CancellationToken::new();
@@ -120,7 +123,7 @@ async fn serve_tunnel(io: Box<tunnel::ByteStream>, ping: Option<Ping>, hosts: &H
             Ok(()) => tracing::info!("tunnel ended"),
             Err(error) => tracing::warn!(%error, "tunnel broke"),
         },
-        _ = wait_for_silence(ping, PING_INTERVAL, TIMEOUT) => {
+        _ = wait_for_silence(ping, ping_interval, TIMEOUT) => {
             tracing::warn!("the tunnel's principal has fallen silent");
         }
     }

@@ -11,6 +11,7 @@ use tiphys_sync::protocol::quiet::StatusForm;
 use tiphys_sync::session::features::{Feature, Features};
 use tiphys_sync::session::pump::{Outgoing, SharedOutbox};
 
+use super::liveness::Liveness;
 use super::namespaces::{GivenName, Namespaces};
 
 /// The `source` of all events, as in argocd-agent. It is the same for every agent, because the principal identifies agents by their
@@ -23,6 +24,7 @@ pub(crate) struct Principal {
     mode: Mode,
     outbox: Arc<SharedOutbox>,
     namespaces: Namespaces,
+    liveness: Liveness,
     agent_name: GivenName,
     /// True from when the principal refuses this process because another replica of the agent is connected, until it takes over.
     is_replaced: AtomicBool,
@@ -31,11 +33,17 @@ pub(crate) struct Principal {
 }
 
 impl Principal {
-    pub(crate) fn new(mode: Mode, outbox: Arc<SharedOutbox>, namespaces: Namespaces) -> Self {
+    pub(crate) fn new(
+        mode: Mode,
+        outbox: Arc<SharedOutbox>,
+        namespaces: Namespaces,
+        liveness: Liveness,
+    ) -> Self {
         Self {
             mode,
             outbox,
             namespaces,
+            liveness,
             agent_name: GivenName::default(),
             is_replaced: AtomicBool::new(false),
             features: Mutex::default(),
@@ -54,6 +62,11 @@ impl Principal {
 
     pub(crate) fn namespaces(&self) -> &Namespaces {
         &self.namespaces
+    }
+
+    /// Returns the intervals of the periodic traffic with the principal.
+    pub(crate) fn liveness(&self) -> Liveness {
+        self.liveness
     }
 
     /// Returns the principal's name for this agent, or `None` before the first connection.

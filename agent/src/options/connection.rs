@@ -10,6 +10,8 @@ use tiphys_core::process::options::{self, HostPort, Problem, Problems};
 use tiphys_core::security::passwords::{self, Credentials};
 use tiphys_core::security::spire::{self, Method, Spire};
 
+use crate::connection::Liveness;
+
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Connection to the principal")]
 pub(super) struct ConnectionOptions {
@@ -34,7 +36,13 @@ pub(super) struct ConnectionOptions {
     /// Abilities of this cluster, such as gpu; shown and published like the role
     #[arg(long, env = "TIPHYS_AGENT_CAPABILITIES", value_name = "WORD", value_delimiter = ',')]
     capabilities: Vec<String>,
-    /// Send keepalive pings this often; 0 sends none over HTTP/2, and one every 5 seconds over WebSocket
+    /// Check this often that the principal answers, 1s to 10m; by default every 5 seconds, or 3 if it has replicas
+    ///
+    /// A longer interval saves traffic on a metered link, and delays the reconnect after a silent loss of the connection. If it
+    /// is set, resyncs and reports of cluster statistics are at least five such intervals apart.
+    #[arg(long, env = "TIPHYS_AGENT_LIVENESS_INTERVAL", value_name = "DURATION", value_parser = options::duration)]
+    liveness_interval: Option<Duration>,
+    /// Send keepalive pings this often; 0 sends none over HTTP/2, and one at each --liveness-interval over WebSocket
     #[arg(long, env = "ARGOCD_AGENT_KEEP_ALIVE_PING_INTERVAL", value_name = "DURATION")]
     #[arg(default_value = "0s", value_parser = options::duration)]
     pub(super) keep_alive_ping_interval: Duration,
@@ -84,6 +92,18 @@ impl ConnectionOptions {
         let mode = problems.ok_or_record(mode);
         problems.0.extend(options::check_message_size(self.grpc_max_message_size).err());
         problems.finish(|| Some((server?, mode?)))
+    }
+
+    /// Returns how often the agent checks its connections, if `--liveness-interval` is in the allowed range or not set.
+    pub(super) fn liveness(&self) -> Result<Liveness, Problem> {
+        let interval = self.liveness_interval;
+        if interval.is_none_or(|interval| Liveness::ALLOWED.contains(&interval)) {
+            return Ok(Liveness { interval });
+        }
+        Err(Problem::new(
+            "--liveness-interval must be between 1s and 10m",
+            "leave it out, or set 60s on a metered link; without these checks, the agent would not notice a lost connection",
+        ))
     }
 
     /// Returns the cluster's role and capabilities, if all of them are valid label values and there are not too many.

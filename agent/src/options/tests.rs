@@ -215,6 +215,16 @@ fn websocket_and_keepalive_are_off_by_default() {
 }
 
 #[test]
+fn liveness_interval_outside_its_range_is_refused() {
+    let given = |value: &str| settings(&GOOD, &[("TIPHYS_AGENT_LIVENESS_INTERVAL", value)]);
+    assert_eq!(given("").unwrap().liveness, Liveness::default());
+    assert_eq!(given("60s").unwrap().liveness.interval, Some(Duration::from_secs(60)));
+    for value in ["0", "11m"] {
+        assert_eq!(whats(given(value)), ["--liveness-interval must be between 1s and 10m"]);
+    }
+}
+
+#[test]
 fn compression_is_undecided_unless_it_is_set() {
     let compression = |extra: &[&str]| settings(&[&GOOD[..], extra].concat(), &[]).unwrap().compression;
     assert_eq!(compression(&[]), None);

@@ -137,6 +137,7 @@ impl ClusterDescriber {
         let has_global_restrictions =
             projects.iter().any(|project| project.annotation(annotation::GLOBAL_RESTRICTIONS).is_some());
         let elsewhere = if self.has_copies() { &[] } else { elsewhere };
+        let min_resync_seconds = principal.liveness().min_resync_interval().as_secs();
 
         let claims = ClusterClaims {
             destination_based_mapping: principal.namespaces().are_kept(),
@@ -159,6 +160,7 @@ impl ClusterDescriber {
             instance: Some(self.instance.clone()),
             is_replaced: principal.is_replaced(),
             session: Some(self.next_session()),
+            min_resync_seconds: (min_resync_seconds > 0).then_some(min_resync_seconds),
             ..ClusterClaims::default()
         };
         claims.with_newest_changes(&self.newest_changes.lock())

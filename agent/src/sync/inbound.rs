@@ -530,7 +530,11 @@ impl Topic for SyncTopic {
             return None;
         }
         self.resync.start_resync();
-        self.resync_interval.map(tiphys_core::process::backoff::jittered)
+        let mut interval = self.resync_interval?;
+        if peer.has(Feature::RareResyncs) {
+            interval = interval.max(self.outbound.principal.liveness().min_resync_interval());
+        }
+        Some(tiphys_core::process::backoff::jittered(interval))
     }
 
     fn renderer(&self) -> Option<&dyn Renderer> {

@@ -156,7 +156,11 @@ impl Topic for SyncTopic {
     fn compare(&self, peer: &Features) -> Option<Duration> {
         self.sync.requests.forget_deleted(&self.agent);
         let is_periodic = self.sync.resync.compare(&self.agent, peer);
-        if is_periodic { self.sync.resync_interval.map(backoff::jittered) } else { None }
+        if !is_periodic {
+            return None;
+        }
+        let shortest = *self.agent.state::<SyncState>().min_resync_interval.lock();
+        self.sync.resync_interval.map(|interval| backoff::jittered(interval.max(shortest)))
     }
 
     fn renderer(&self) -> Option<&dyn Renderer> {

@@ -70,6 +70,8 @@ pub(crate) struct Fleet {
     pub(crate) reach: Option<Reach>,
     /// `--enable-compression` of the agents.
     pub(crate) compression: Option<bool>,
+    /// `--liveness-interval` of the agents.
+    pub(crate) liveness: tiphys_agent::connection::Liveness,
     /// Access to the API of the agents' clusters.
     pub(crate) served: Served,
     /// How agents take part in pauses, if it is not the default.
@@ -210,6 +212,7 @@ impl Fleet {
             has_peers: false,
             reach: None,
             compression: None,
+            liveness: tiphys_agent::connection::Liveness::default(),
             served: Served::default(),
             taking_part: BTreeMap::new(),
             adoption: AdoptionPolicy::Always,

@@ -2,6 +2,7 @@
 //! for another agent, mode or control plane, before either side writes anything.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +17,8 @@ pub const SAMPLE_SIZE: usize = 12;
 const MAX_ID_LENGTH: usize = 63;
 /// The largest length of Argo CD's name or URL for a cluster. Such a name can be as long as an AWS ARN.
 const MAX_NAME_LENGTH: usize = 253;
+/// The longest time between two resyncs that an agent can ask for.
+const MAX_RESYNC_INTERVAL: Duration = Duration::from_hours(1);
 
 /// The facts that an agent states about its cluster when it connects. The lists are samples, and need not be complete.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,6 +80,10 @@ pub struct ClusterClaims {
     /// Like `newest_change`, for each kind other than Applications. The keys are those of [`Kind::as_str`].
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub newest_changes: BTreeMap<String, u64>,
+    /// The shortest time between two of the principal's periodic resyncs that the agent wants, in seconds. An agent on a metered
+    /// link sends it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub min_resync_seconds: Option<u64>,
     #[serde(skip_serializing_if = "Profile::is_empty")]
     pub profile: Profile,
 }
@@ -104,6 +111,11 @@ impl ClusterClaims {
             Kind::Application => self.newest_change,
             _ => self.newest_changes.get(kind.as_str()).copied(),
         }
+    }
+
+    /// Returns the shortest time between two of the principal's periodic resyncs, which is zero if the agent asks for none.
+    pub fn min_resync_interval(&self) -> Duration {
+        Duration::from_secs(self.min_resync_seconds.unwrap_or_default()).min(MAX_RESYNC_INTERVAL)
     }
 
     /// Parses claims from gRPC metadata, and drops invalid or excess entries. Returns `None` if the text cannot be read.
@@ -189,6 +201,14 @@ mod tests {
         assert_eq!(ClusterClaims::parse(&claims.to_metadata()), Some(claims));
         assert_eq!(ClusterClaims::parse(r#"{"future": 1}"#), Some(ClusterClaims::default()));
         assert_eq!(ClusterClaims::parse("no json"), None);
+    }
+
+    #[test]
+    fn resync_interval_is_limited_to_an_hour() {
+        let seconds = |text: &str| ClusterClaims::parse(text).unwrap().min_resync_interval().as_secs();
+        assert_eq!(seconds("{}"), 0);
+        assert_eq!(seconds(r#"{"minResyncSeconds": 300}"#), 300);
+        assert_eq!(seconds(r#"{"minResyncSeconds": 18446744073709551615}"#), 3600);
     }
 
     #[test]

@@ -45,6 +45,9 @@ pub enum Feature {
     /// The agent calls `Ping` more often, also on its tunnel, because another principal can take over. Offered by principals
     /// that are not alone.
     Pings,
+    /// Resyncs are no more frequent than the agent's claims allow. Other peers end a stream that was quiet for 100 seconds as soon
+    /// as they send an event.
+    RareResyncs,
     /// A message that terminates or withdraws an operation names it. Other agents terminate any that runs.
     OperationNames,
     /// An AppProject that excludes the agent's cluster never replaces one that the cluster has on its own.
@@ -143,8 +146,8 @@ mod tests {
 
     #[test]
     fn released_names_are_kept_and_others_ignored() {
-        let released = "refusals,resync,quiet-statuses,tunnel,endings,impersonation,control,no-control,pings,operation-names,\
-                        excluding-projects,closed-projects,pause-witness,cluster-health,runner,keys,exports,\
+        let released = "refusals,resync,quiet-statuses,tunnel,endings,impersonation,control,no-control,pings,rare-resyncs,\
+                        operation-names,excluding-projects,closed-projects,pause-witness,cluster-health,runner,keys,exports,\
                         git-trust,settings,cluster-facts,own-windows,uses,manifests";
         assert_eq!(Features::parse(&format!("time-travel, {released}")).to_metadata(), released);
         assert_eq!(Features::all().to_metadata(), released, "add the name of each new feature");

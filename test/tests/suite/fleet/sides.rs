@@ -195,6 +195,7 @@ impl Fleet {
         config.pause = self.taking_part.get(name).copied().unwrap_or_default();
         (config.catalog, config.import_limit) = (self.catalog, self.import_limit);
         config.cluster_cache = self.cluster_cache.clone();
+        config.liveness = self.liveness;
         config.controller_timeout = self.controller_timeout;
         config.runner = self.runners.get(name).cloned();
         config.repo_server = self.repo_server_ports.get(name).map(|address| {
@@ -212,6 +213,7 @@ impl Fleet {
         let mut link = self.link(dial);
         link.max_message_size = self.max_message_size;
         link.compression = self.compression;
+        link.liveness = self.liveness;
         let agent = Agent::start(config, link, process.stop.clone());
         RunningAgent { process, handle: agent.handle, figures: agent.figures }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use parking_lot::Mutex;
-use tiphys_agent::connection::{Error, Link, OpenStream, Ping};
+use tiphys_agent::connection::{Error, Link, Liveness, OpenStream, Ping};
 use tiphys_core::model::Mode;
 use tiphys_core::model::cluster_claims::ClusterClaims;
 use tiphys_net::transport;
@@ -62,13 +62,18 @@ impl Link for Path {
 
 /// The times between an agent's attempts to connect in ten minutes, and how many it has reported as stalled.
 async fn observe(fate: Fate) -> (Vec<Duration>, usize) {
+    observe_with(fate, Liveness::default()).await
+}
+
+async fn observe_with(fate: Fate, liveness: Liveness) -> (Vec<Duration>, usize) {
     let cluster = Cluster::embedded();
     create_namespace(&cluster.client(), "argocd").await;
     let attempts = Arc::default();
     let link = Path { fate, attempts: Arc::clone(&attempts) };
     let builder =
         Builder { resync_interval: Some(Duration::from_secs(2)), ..Builder::new("argocd").unwrap() };
-    let config = builder.agent_config(Mode::Managed, cluster.client());
+    let mut config = builder.agent_config(Mode::Managed, cluster.client());
+    config.liveness = liveness;
     let registry = config.registry.clone();
     let agent = Agent::start(config, link, CancellationToken::new());
     sleep(OBSERVED).await;
@@ -105,6 +110,15 @@ async fn forgotten_connection_is_replaced_within_13_seconds() {
         assert!(gaps.len() >= 8 && gaps.iter().all(|gap| in_time.contains(gap)), "{gaps:?}");
         assert_eq!(stalled, 0);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn liveness_interval_decides_when_a_loss_is_noticed() {
+    let liveness = Liveness { interval: Some(Duration::from_secs(60)) };
+    let (gaps, _) = observe_with(Fate::ForgottenAfter(Duration::from_secs(70)), liveness).await;
+    // The second call gets no answer within its seven seconds.
+    let in_time = Duration::from_secs(127)..Duration::from_secs(129);
+    assert!(gaps.len() >= 3 && gaps.iter().all(|gap| in_time.contains(gap)), "{gaps:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,11 +1,14 @@
 //! The traffic on an agent's link.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde_json::json;
+use tiphys_agent::connection::Liveness;
 use tiphys_core::model::Kind;
 use tiphys_net::transport::DialOptions;
 use tiphys_test::chaos::proxy::{Climate, Proxy};
+use tiphys_test::installation::figure;
 
 use crate::fleet::{Fleet, merge};
 
@@ -60,4 +63,28 @@ async fn websocket_is_compressed_by_default() {
     fleet.start_principal().await;
     let compressed = bytes_of_round_trip(&mut fleet, "compressed").await;
     assert!(compressed < TEXT_BYTES, "{compressed}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn liveness_interval_makes_resyncs_rare_on_both_sides() {
+    let mut fleet = Fleet::embedded(&["edge", "metered"]).await;
+    fleet.kill_agent("edge");
+    fleet.kill_agent("metered");
+    fleet.kill_principal();
+    fleet.resync_interval = Some(Duration::from_millis(50));
+    fleet.start_principal().await;
+    fleet.start_agent("edge");
+    fleet.liveness = Liveness { interval: Some(Duration::from_secs(60)) };
+    fleet.start_agent("metered");
+    fleet.until_quiet().await;
+
+    let by_principal = |agent: &str| {
+        figure(&fleet.figures, "tiphys_principal_resync_rounds_total", &[("agent_name", agent)]) as u64
+    };
+    let by_agent = |agent: &str| fleet.agent_figure(agent, "tiphys_agent_resync_rounds_total");
+    let before = by_principal("edge");
+    Fleet::until("twenty resyncs", async || (by_principal("edge") >= before + 20).then_some(())).await;
+    assert_eq!(by_principal("metered"), 1);
+    // An agent also resyncs after the first list of each optional kind.
+    assert!(by_agent("metered") < 10, "{}", by_agent("metered"));
 }
