@@ -42,6 +42,8 @@ pub async fn serve_grpc(mut incoming: Incoming, routes: Routes, stop: &Cancellat
         .timer(BatchTimer { start: Instant::now() })
         .keep_alive_interval(KEEPALIVE.interval)
         .keep_alive_timeout(KEEPALIVE.timeout)
+        // The date would be the largest part of the answer to each ping of an agent.
+        .auto_date_header(false)
         .initial_stream_window_size(LINK_WINDOW)
         .initial_connection_window_size(LINK_WINDOW)
         .max_frame_size(LINK_FRAME);

@@ -28,9 +28,9 @@ use super::error::is_hang_up;
 const ACCEPT_DELAY: Duration = Duration::from_millis(200);
 
 /// The TCP keepalive of accepted connections. Watches and terminals may be idle for hours, and then nothing else detects
-/// that the client has vanished.
+/// that the client has vanished. It begins later than the principal's pings, so an agent's connection does not pay for both.
 const KEEPALIVE: TcpKeepalive =
-    TcpKeepalive::new().with_time(Duration::from_secs(30)).with_interval(Duration::from_secs(15));
+    TcpKeepalive::new().with_time(Duration::from_secs(40)).with_interval(Duration::from_secs(15));
 /// How long a connection stays open after a failed TLS handshake, so that the peer can read the reason.
 const LINGER: Duration = Duration::from_secs(1);
 
@@ -428,5 +428,6 @@ mod tests {
         set_socket_options(&stream).unwrap();
         assert!(stream.nodelay().unwrap());
         assert!(SockRef::from(&stream).keepalive().unwrap());
+        assert!(SockRef::from(&stream).tcp_keepalive_time().unwrap() > crate::transport::KEEPALIVE.interval);
     }
 }

@@ -91,6 +91,14 @@ pub(super) async fn who_am_i(options: &DialOptions) -> Result<String, Error> {
 }
 
 #[tokio::test]
+async fn answers_have_no_date() {
+    let started = serve(None, Limits::default()).await;
+    let channel = dial(&options(started.port, None)).await.unwrap();
+    let answer = VersionClient::new(channel).version(VersionRequest {}).await.unwrap();
+    assert!(answer.metadata().get("date").is_none());
+}
+
+#[tokio::test]
 async fn client_certificate_reaches_server() {
     let ca = ca();
     let started = serve(Some(server_tls(&ca)), Limits::default()).await;
