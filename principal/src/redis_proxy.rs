@@ -17,6 +17,7 @@
 mod connection;
 pub(crate) mod options;
 pub(crate) mod other_principal;
+mod prefetch;
 pub(crate) mod remote;
 pub mod resp;
 mod route;
@@ -33,6 +34,7 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
+use self::prefetch::Readers;
 use self::subscriptions::Subscriptions;
 use self::trees::Trees;
 use crate::servers::{Port, Principal, Server};
@@ -56,6 +58,7 @@ struct ProxyState {
     principal: Arc<Principal>,
     subscriptions: Arc<Subscriptions>,
     trees: Arc<Trees>,
+    readers: Readers,
 }
 
 #[tonic::async_trait]
@@ -74,7 +77,8 @@ impl Server for RedisProxyConfig {
     async fn run(self: Box<Self>, listener: TcpListener, principal: Arc<Principal>) {
         let subscriptions = Arc::new(Subscriptions::new(self.redis.clone(), Arc::clone(&principal)));
         let trees = Arc::new(Trees::new(Arc::clone(&subscriptions)));
-        let shared = Arc::new(ProxyState { redis: self.redis, principal, subscriptions, trees });
+        let readers = Readers::default();
+        let shared = Arc::new(ProxyState { redis: self.redis, principal, subscriptions, trees, readers });
 
         let failures = shared.principal.metrics.redis_proxy_refused.clone();
         let count_failure = move |failure: &transport::HandshakeFailure| {
@@ -103,6 +107,7 @@ impl Server for RedisProxyConfig {
             () = shared.principal.stop.cancelled() => {}
             () = shared.subscriptions.run() => {}
             () = shared.trees.run() => {}
+            () = prefetch::run(&shared.principal, &shared.trees, &shared.readers) => {}
             () = accept => {}
         }
     }

@@ -372,7 +372,8 @@ impl ClientConnection<'_> {
         key: &str,
         client: &mut (impl AsyncWrite + Unpin),
     ) -> io::Result<()> {
-        let ProxyState { principal, trees, .. } = self.shared;
+        let ProxyState { principal, trees, readers, .. } = self.shared;
+        readers.record(key);
         let answer = trees.get(agent, key).await;
         self.activity.fetch_add(1, Ordering::Relaxed);
         match answer {

@@ -4,6 +4,9 @@
 //! Therefore readers share one request, and a tree is cached until its cluster reports a change. While a slow cluster
 //! sends the new tree, readers get the cached one, and are notified when the new one arrives.
 //!
+//! A tree that was [prefetched](super::prefetch) needs no subscription: for a moment, it counts as current for the version of the
+//! Application for which it was requested. The application controller writes a tree before the status that goes with it.
+//!
 //! While a cluster is offline, readers get a substitute for the tree, in which every health is `Unknown`. All other keys fail
 //! then: `argocd app diff` would take old or empty managed resources for proof that nothing differs.
 
@@ -32,6 +35,9 @@ use crate::agents::pending_requests::NoAnswer;
 /// For this time after a request for a new tree was sent, readers wait for it. Then they get the outdated one from the cache. If
 /// none is cached, they wait until the request ends, unless the agent is silent.
 const REFRESH_WAIT: Duration = Duration::from_millis(200);
+/// For this time after its request, a prefetched tree counts as current without a subscription. Pods can change while their
+/// Application does not, so it is short.
+const PREFETCH_LIFETIME: Duration = Duration::from_secs(5);
 /// Trees that were not read for this long are dropped, unless their cluster is offline.
 const IDLE: Duration = Duration::from_secs(600);
 /// Size limit of all cached trees together, in bytes. Beyond it, those that were read least recently are dropped.
@@ -64,23 +70,46 @@ struct CachedTree {
     /// The channel on which the cluster announces changes of the tree.
     channel: String,
     value: Option<Bytes>,
-    /// The latest message on `channel` at the time when `value` was requested. It is `None` if the agent was not subscribed
-    /// then, and such a tree never counts as current.
-    message: Option<MessageNumber>,
+    /// The circumstances in which `value` was requested.
+    origin: Origin,
     request: Option<TreeRequest>,
     last_read: Instant,
     /// True if a reader may have got an outdated tree, and must be notified when the new one arrives.
     must_notify: bool,
-    /// Keeps the agent subscribed to changes of the tree.
+    /// Keeps the agent subscribed to changes of the tree, from the first request that a reader has caused.
     follower: Option<Follower>,
+}
+
+/// The circumstances in which a tree was requested, which tell for how long it is current.
+#[derive(Clone, Debug, Default)]
+struct Origin {
+    /// The latest message on the tree's channel at that time, or `None` if the agent was not subscribed.
+    message: Option<MessageNumber>,
+    /// It is `None` if a reader has caused the request.
+    prefetch: Option<Prefetch>,
+}
+
+/// The change of an Application for which its tree was prefetched.
+#[derive(Clone, Debug)]
+struct Prefetch {
+    /// The Application's resource version.
+    version: String,
+    /// The end of [`PREFETCH_LIFETIME`].
+    until: Instant,
+}
+
+/// The reason for which a tree is looked up: Argo CD reads it, or is expected to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Read,
+    Prefetch,
 }
 
 /// A running request for a tree, which all readers of that tree share.
 #[derive(Clone)]
 struct TreeRequest {
     answer: Shared<BoxFuture<'static, Answer>>,
-    /// The latest message on the tree's channel at the time when the request was sent.
-    message: Option<MessageNumber>,
+    origin: Origin,
     /// Until this time, readers wait for the answer even if an older tree is cached.
     until: Instant,
 }
@@ -101,6 +130,17 @@ impl TreeKey<'_> {
     }
 }
 
+impl Origin {
+    /// Returns true if a tree of this origin is still current. `message` is the latest one on its channel, or `None` without a
+    /// subscription, and `version` is the Application's resource version.
+    fn is_current(&self, message: Option<MessageNumber>, version: &str, now: Instant) -> bool {
+        if message.is_some() {
+            return self.message == message;
+        }
+        self.prefetch.as_ref().is_some_and(|prefetch| prefetch.version == version && now < prefetch.until)
+    }
+}
+
 impl CachedTree {
     /// Returns false if the Application has moved to another agent, or has been replaced by another one of its name.
     fn belongs_to(&self, agent: &AgentName, tree: &TreeKey<'_>) -> bool {
@@ -111,12 +151,6 @@ impl CachedTree {
     fn is_of_earlier_session(&self, present: Option<&CancellationToken>) -> bool {
         self.session.as_ref().is_none_or(CancellationToken::is_cancelled)
             && present.is_some_and(|session| !session.is_cancelled())
-    }
-
-    /// Returns true if a tree is cached, the agent is subscribed to its changes, and `message`, the latest of them, is the
-    /// same as when the tree was requested.
-    fn is_current(&self, message: Option<MessageNumber>) -> bool {
-        self.value.is_some() && message.is_some() && self.message == message
     }
 
     fn size(&self) -> usize {
@@ -134,6 +168,7 @@ impl Trees {
     /// # Errors
     /// If the agent does not answer, or answers with an error. For other keys than trees, also if it is disconnected.
     pub(super) async fn get(self: &Arc<Self>, name: &AgentName, key: &str) -> Answer {
+        self.wait_for_outdated_prefetch(key).await;
         let tree = self.tree_key(key);
         let answer = match (self.connected(name), &tree) {
             (Some(agent), Some(tree)) => self.get_tree(&agent, tree).await,
@@ -149,6 +184,30 @@ impl Trees {
             return Ok(Some(substitute));
         }
         answer
+    }
+
+    /// Fetches the tree with this key into the cache, unless it is current. Returns when the request has ended.
+    pub(super) async fn prefetch(self: &Arc<Self>, agent: &Arc<Agent>, key: &str) {
+        self.wait_for_outdated_prefetch(key).await;
+        let Some(tree) = self.tree_key(key) else { return };
+        if let Lookup::Requested { request, .. } = self.look_up(agent, &tree, Purpose::Prefetch) {
+            // After a failure, a reader asks again and reports its own.
+            let _ = request.answer.await;
+        }
+    }
+
+    /// Waits for the end of a running prefetch if the Application has changed since it began, so that the caller does not get its
+    /// older tree. With a slow cluster it waits no longer than readers do.
+    async fn wait_for_outdated_prefetch(&self, key: &str) {
+        let running = self.entries.lock().get(key).and_then(|entry| entry.request.clone());
+        let Some(TreeRequest { answer, origin, until }) = running else { return };
+        let Some(prefetch) = origin.prefetch else { return };
+        let is_outdated =
+            self.tree_key(key).is_some_and(|tree| tree.application.resource_version() != prefetch.version);
+        if is_outdated {
+            // The caller looks the tree up afterwards, whatever the outcome.
+            let _ = tokio::time::timeout_at(until, answer).await;
+        }
     }
 
     fn connected(&self, name: &AgentName) -> Option<Arc<Agent>> {
@@ -179,7 +238,7 @@ impl Trees {
     /// reader gets the outdated one, and a notification later. If the request fails quickly, the reader gets the error, even if
     /// an outdated tree is cached.
     async fn get_tree(self: &Arc<Self>, agent: &Arc<Agent>, tree: &TreeKey<'_>) -> Answer {
-        match self.look_up(agent, tree) {
+        match self.look_up(agent, tree, Purpose::Read) {
             Lookup::Current(value) => Ok(value),
             Lookup::Requested { request, older: None } if !agent.is_silent() => request.answer.await,
             Lookup::Requested { request, older } => {
@@ -198,8 +257,10 @@ impl Trees {
 
     /// Returns the cached tree if it is current. Otherwise joins the running request for it, or starts one. A tree from an
     /// earlier session is dropped, because it can be days old.
-    fn look_up(self: &Arc<Self>, agent: &Arc<Agent>, tree: &TreeKey<'_>) -> Lookup {
+    fn look_up(self: &Arc<Self>, agent: &Arc<Agent>, tree: &TreeKey<'_>, purpose: Purpose) -> Lookup {
         let key = tree.key;
+        let version = tree.application.resource_version();
+        let now = Instant::now();
         let message = self.subscriptions.latest_message(&tree.channel);
         let session = agent.session_token();
         let mut entries = self.entries.lock();
@@ -214,23 +275,34 @@ impl Trees {
             application_uid: tree.application.uid().to_owned(),
             channel: tree.channel.clone(),
             value: None,
-            message: None,
+            origin: Origin::default(),
             request: None,
-            last_read: Instant::now(),
+            last_read: now,
             must_notify: false,
-            follower: self.subscriptions.follow(&tree.channel),
+            follower: None,
         });
-        entry.last_read = Instant::now();
-        if entry.is_current(message) {
+        if purpose == Purpose::Read {
+            entry.last_read = now;
+        }
+        if entry.value.is_some() && entry.origin.is_current(message, version, now) {
             return Lookup::Current(entry.value.clone());
         }
 
-        let request = match &entry.request {
-            Some(request) => request.clone(),
-            None => self.start_request(agent, key, message),
+        let request = match (entry.request.clone(), purpose) {
+            (Some(request), _) => request,
+            (None, Purpose::Read) => {
+                if entry.follower.is_none() {
+                    entry.follower = self.subscriptions.follow(&tree.channel);
+                }
+                self.start_request(agent, key, Origin { message, prefetch: None })
+            }
+            (None, Purpose::Prefetch) => {
+                let prefetch = Prefetch { version: version.to_owned(), until: now + PREFETCH_LIFETIME };
+                self.start_request(agent, key, Origin { message, prefetch: Some(prefetch) })
+            }
         };
         // If the tree has changed since the request was sent, the answer may lack that change.
-        if request.message != message {
+        if request.origin.message != message {
             entry.must_notify = true;
         }
         entry.request = Some(request.clone());
@@ -238,22 +310,18 @@ impl Trees {
     }
 
     /// Reads a tree in its own task, because the reader may give up before the tree arrives.
-    fn start_request(
-        self: &Arc<Self>,
-        agent: &Arc<Agent>,
-        key: &str,
-        message: Option<MessageNumber>,
-    ) -> TreeRequest {
+    fn start_request(self: &Arc<Self>, agent: &Arc<Agent>, key: &str, origin: Origin) -> TreeRequest {
         let trees = Arc::clone(self);
         let agent = Arc::clone(agent);
         let key = key.to_owned();
+        let stored_origin = origin.clone();
         let task = tasks::spawn(async move {
             let answer = trees.read(&agent, &key).await;
-            trees.store(&key, &answer, message);
+            trees.store(&key, &answer, stored_origin);
             answer
         });
         let answer = async { task.await.unwrap_or_else(|_| Err(Arc::new(NoAnswer::Ended.into()))) };
-        TreeRequest { answer: answer.boxed().shared(), message, until: Instant::now() + REFRESH_WAIT }
+        TreeRequest { answer: answer.boxed().shared(), origin, until: Instant::now() + REFRESH_WAIT }
     }
 
     async fn read(&self, agent: &Agent, key: &str) -> Answer {
@@ -264,9 +332,9 @@ impl Trees {
     }
 
     /// Caches the answer to a request for a tree, unless the request has failed. Readers that got an outdated tree are notified
-    /// if the new one differs, or if the cluster has reported yet another change. `message` was the latest one when the request
-    /// was sent. Other trees are dropped if the cache has become too large.
-    fn store(&self, key: &str, answer: &Answer, message: Option<MessageNumber>) {
+    /// if the new one differs, or if the cluster has reported yet another change. Other trees are dropped if the cache has become
+    /// too large.
+    fn store(&self, key: &str, answer: &Answer, origin: Origin) {
         let mut entries = self.entries.lock();
         let Some(entry) = entries.get_mut(key) else { return };
         entry.request = None;
@@ -276,7 +344,8 @@ impl Trees {
 
         let has_changed = entry.value != *value;
         entry.value.clone_from(value);
-        entry.message = message;
+        let message = origin.message;
+        entry.origin = origin;
         let must_notify = std::mem::take(&mut entry.must_notify);
         if must_notify && (has_changed || self.subscriptions.latest_message(&entry.channel) != message) {
             self.subscriptions.notify(&entry.channel);
@@ -316,5 +385,21 @@ fn evict_least_recently_read(entries: &mut HashMap<String, CachedTree>) {
         size -= oldest.size();
         let key = key.clone();
         entries.remove(&key);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prefetched_tree_is_current_briefly_and_for_one_version() {
+        let now = Instant::now();
+        let until = now + PREFETCH_LIFETIME;
+        let origin = Origin { message: None, prefetch: Some(Prefetch { version: "7".to_owned(), until }) };
+        assert!(origin.is_current(None, "7", now));
+        assert!(!origin.is_current(None, "8", now));
+        assert!(!origin.is_current(None, "7", until));
+        assert!(!Origin::default().is_current(None, "7", now));
     }
 }

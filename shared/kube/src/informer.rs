@@ -19,7 +19,7 @@ use parking_lot::RwLock;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::resource::{GROUP, Watched};
 use tiphys_core::model::{Kind, Object, ResourceKey, SourceUid};
-use tokio::sync::{Notify, SetOnce, watch};
+use tokio::sync::{Notify, SetOnce, broadcast, watch};
 use tokio_util::sync::CancellationToken;
 
 use self::list_watch::WatchStatus;
@@ -32,6 +32,9 @@ use super::client::CHECK_CREDENTIALS;
 use super::event_recorder::{self, EventRecorder, Regarding};
 use super::lists::Unreadable;
 use super::write_result::WriteResult;
+
+/// How many keys a receiver of [`Store::changed_keys`] may lag behind before it misses the oldest.
+const CHANGED_KEYS: usize = 1024;
 
 /// A change to one watched object.
 #[derive(Clone, Debug)]
@@ -78,6 +81,8 @@ pub struct Store<K = Kind> {
     first_list: Arc<SetOnce<FirstList>>,
     status: Arc<WatchStatus>,
     own_writes: Arc<OnceLock<Observer>>,
+    /// The channel of [`Self::changed_keys`], which is created at its first use.
+    changed_keys: Arc<OnceLock<broadcast::Sender<ResourceKey<K>>>>,
 }
 
 /// How the wait for an informer's first list has ended.
@@ -303,6 +308,7 @@ impl<K: Watched> Store<K> {
 
         let old = content.objects.insert(key, Arc::clone(written));
         drop(content);
+        self.announce(written);
         if let Some(Observer(observer)) = self.own_writes.get() {
             observer(&Change::Applied { old, new: Arc::clone(written) });
         }
@@ -312,6 +318,19 @@ impl<K: Watched> Store<K> {
     /// those. A store has only one observer: further calls are ignored.
     pub fn observe_own_writes(&self, observer: impl Fn(&Change) + Send + Sync + 'static) {
         self.own_writes.get_or_init(|| Observer(Box::new(observer)));
+    }
+
+    /// Returns a receiver of the keys of objects that are created or updated from now on, by this process or by others. A slow
+    /// receiver misses some, so it suits only work that may be left out.
+    pub fn changed_keys(&self) -> broadcast::Receiver<ResourceKey<K>> {
+        self.changed_keys.get_or_init(|| broadcast::Sender::new(CHANGED_KEYS)).subscribe()
+    }
+
+    fn announce(&self, object: &Object) {
+        if let Some(changed_keys) = self.changed_keys.get() {
+            // Sending fails only if no receiver is left.
+            let _ = changed_keys.send(object.key(self.kind));
+        }
     }
 
     /// Waits until the first list has been read, however long that keeps failing. It also returns if the informer ends
@@ -383,6 +402,7 @@ impl<K: Watched> Informer<K> {
             first_list: Arc::default(),
             status: Arc::default(),
             own_writes: Arc::default(),
+            changed_keys: Arc::default(),
         };
         let api = super::kinds::api(client, scope.kind, scope.namespace.as_deref());
         Self {
@@ -572,6 +592,7 @@ impl<K: Watched> Informer<K> {
             content.reporting = Some((key, old.clone()));
             old
         };
+        self.store.announce(&new);
 
         match old {
             // Another object took the name while no watch ran. The deletion of the old one is reported first.

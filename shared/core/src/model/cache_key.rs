@@ -53,6 +53,13 @@ impl<'a> CacheKey<'a> {
         Some(channel.in_namespace(self.namespace))
     }
 
+    /// Returns the key under which the Argo CD that uses this key keeps the resource tree of another Application, or its first
+    /// shard. `None` means Argo CD's own namespace.
+    pub fn tree_of(&self, namespace: Option<&str>, name: &str) -> String {
+        let version = self.suffix.rsplit('|').next().unwrap_or_default();
+        CacheKey { prefix: RESOURCES_TREE, namespace, name, suffix: version }.in_namespace(namespace)
+    }
+
     /// Returns the name by which Argo CD tracks the Application's resources: `NAME`, or `NAMESPACE_NAME`.
     pub fn instance_name(&self) -> String {
         match self.namespace {
@@ -126,6 +133,14 @@ mod tests {
             assert_eq!(channel(key).as_deref(), Some("app|managed-resources|edge_shop|1.8.3"), "{key}");
         }
         assert_eq!(channel("app|managed-resources|edge_shop|1.8.3.gz"), None);
+    }
+
+    #[test]
+    fn tree_of_another_application_has_the_same_version() {
+        let shard = CacheKey::parse("app|resources-tree|edge_shop|2|1.8.3.gz").unwrap();
+        assert_eq!(shard.tree_of(Some("far"), "cart"), "app|resources-tree|far_cart|1.8.3.gz");
+        let plain = CacheKey::parse("app|resources-tree|edge_shop|1.8.3").unwrap();
+        assert_eq!(plain.tree_of(None, "cart"), "app|resources-tree|cart|1.8.3");
     }
 
     proptest! {

@@ -61,6 +61,53 @@ async fn cached_tree_is_served_while_cluster_is_slow() {
     stage.until_kept(&mut connection, &tree("edge_shop"), b"two").await;
 }
 
+impl Stage {
+    /// Writes a tree and then a status on the cluster, as the application controller does. Both have the text `turn`. Returns when
+    /// the control plane has the status.
+    async fn compare(&self, name: &str, turn: &str) {
+        self.cluster.keep(&tree(name), turn.into());
+        let status = json!({"health": {"message": turn}, "resourceHealthSource": "appTree"});
+        merge(&self.fleet.at_cluster(Kind::Application, "edge"), name, json!({"status": status})).await;
+        let originals = self.fleet.at_control(Kind::Application, "edge");
+        Fleet::until_is(&originals, name, turn, |it| it.data["status"]["health"]["message"] == turn).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn trees_are_prefetched_only_while_others_are_read() {
+    let stage = Stage::managed().await;
+    stage.create("shop").await;
+    stage.create("cart").await;
+    stage.compare("cart", "unread").await;
+    stage.fleet.until_quiet().await;
+    assert_eq!(stage.cluster.reads(), 0);
+
+    stage.cluster.keep(&tree("shop"), b"shop".into());
+    let mut connection = stage.connection().await;
+    stage.until_kept(&mut connection, &tree("edge_shop"), b"shop").await;
+
+    // A slow machine may miss the seconds in which a prefetched tree counts, so each attempt has an Application of its own.
+    let mut attempts = 0;
+    Fleet::until("trees that were not requested by their reader", async || {
+        attempts += 1;
+        let name = format!("new-{attempts}");
+        stage.create(&name).await;
+        for turn in ["first", "second"] {
+            let _: String = connection.get(tree("edge_shop")).await.unwrap();
+            let before = stage.cluster.reads();
+            stage.compare(&name, turn).await;
+            let _: String = connection.get(tree("edge_shop")).await.unwrap();
+            Fleet::until("the prefetch", async || (stage.cluster.reads() > before).then_some(())).await;
+            let value: String = connection.get(tree(&format!("edge_{name}"))).await.unwrap();
+            if value != turn || stage.cluster.reads() != before + 1 {
+                return None;
+            }
+        }
+        Some(())
+    })
+    .await;
+}
+
 /// The key of a tree that is not compressed, at the control plane and on the cluster.
 const PLAIN: &str = "app|resources-tree|edge_shop|1.8.3";
 const PLAIN_ON_CLUSTER: &str = "app|resources-tree|shop|1.8.3";

@@ -69,6 +69,12 @@ impl<'a> Status<'a> {
         list(conditions).iter().map(Condition)
     }
 
+    /// Returns true if the health of the resources is only in the resource tree, as is the default since Argo CD 3.0. Argo CD's
+    /// server then reads that tree whenever it shows the Application.
+    pub fn has_health_in_tree(&self) -> bool {
+        self.parse("resourceHealthSource") == "appTree"
+    }
+
     /// Returns when Argo CD has last compared the Application with the newest revisions.
     pub fn reconciled_at(&self) -> Option<Timestamp> {
         time(&self.parse(field::RECONCILED_AT))
