@@ -17,6 +17,10 @@ use tokio_util::sync::CancellationToken;
 const CHUNK: usize = 4096;
 /// Chunks on their way in each direction.
 const IN_FLIGHT: usize = 64;
+/// The data in a TCP segment on a link with an MTU of 1,500 bytes.
+const SEGMENT: usize = 1448;
+/// The bytes of the IPv4 header and the TCP header with timestamps.
+const HEADERS: u64 = 52;
 
 /// Range of faults that a proxy may cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,6 +60,7 @@ struct Shared {
     orders: broadcast::Sender<Order>,
     faults: AtomicU64,
     bytes: AtomicU64,
+    segments: AtomicU64,
 }
 
 impl Proxy {
@@ -77,6 +82,7 @@ impl Proxy {
             orders: broadcast::channel(16).0,
             faults: AtomicU64::new(0),
             bytes: AtomicU64::new(0),
+            segments: AtomicU64::new(0),
         });
         let cancel = CancellationToken::new();
         tokio::spawn(serve(listener, Arc::clone(&shared), cancel.clone()));
@@ -122,6 +128,11 @@ impl Proxy {
     /// Bytes of all connections so far, in both directions.
     pub fn bytes(&self) -> u64 {
         self.shared.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Estimates [`Self::bytes`] with TCP/IP, as if each segment had an acknowledgement of its own.
+    pub fn bytes_with_headers(&self) -> u64 {
+        self.bytes() + 2 * HEADERS * self.shared.segments.load(Ordering::Relaxed)
     }
 
     pub fn faults(&self) -> u64 {
@@ -348,6 +359,7 @@ impl Connection<'_> {
             let read = buffer.len();
             let before = self.passed.fetch_add(read as u64, Ordering::Relaxed);
             self.shared.bytes.fetch_add(read as u64, Ordering::Relaxed);
+            self.shared.segments.fetch_add(read.div_ceil(SEGMENT) as u64, Ordering::Relaxed);
             let mut passes = read;
             if let Some(point) = self.fate.after.checked_sub(before).filter(|point| *point < read as u64)
                 && self.fate.what != What::Nothing

@@ -1,6 +1,8 @@
 //! Measures agents on slow links, after restarts of the principal, and beside refused Applications. The tests print
 //! durations; `docs/src/performance.md` has the commands.
 
+mod link;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -56,7 +56,7 @@ impl Stage {
         client(&self.fleet, "")
     }
 
-    async fn connection(&self) -> MultiplexedConnection {
+    pub(crate) async fn connection(&self) -> MultiplexedConnection {
         connect(&self.client()).await
     }
 
