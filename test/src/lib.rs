@@ -1,5 +1,6 @@
 //! Fleets for tests, the simulation, and the modules of the program `bench`.
 
+pub mod argocd;
 pub mod brokers;
 pub mod chaos;
 pub mod cluster;

@@ -11,6 +11,7 @@ use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
 use serde_json::Value;
 use tiphys_core::security::tls::ServerTls;
 use tiphys_net::http::server::HttpServer;
+use tiphys_test::argocd::git_config;
 use tiphys_test::installation::ANY_PORT;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpListener;
@@ -22,13 +23,9 @@ use super::place::output_of;
 /// Repositories are folders of the user who runs the tests.
 const CONFIG: &str = "[user]\n name = a\n email = a@example.com\n[safe]\n directory = *\n[protocol \"file\"]\n allow = always\n";
 
-/// File with git's settings for the journeys and for Argo CD.
-pub(crate) fn config(root: &Path) -> PathBuf {
-    root.join("gitconfig")
-}
-
+/// Writes git's settings for the journeys and for Argo CD.
 pub(crate) fn configure(root: &Path) -> std::io::Result<()> {
-    std::fs::write(config(root), CONFIG)
+    std::fs::write(git_config(root), CONFIG)
 }
 
 pub(crate) struct Git {
@@ -40,7 +37,7 @@ impl Git {
     pub(crate) async fn create(root: &Path, name: &str) -> anyhow::Result<Self> {
         // A journey may be walked in both stages.
         let git =
-            Self { folder: tempfile::TempDir::with_prefix_in(name, root)?.keep(), config: config(root) };
+            Self { folder: tempfile::TempDir::with_prefix_in(name, root)?.keep(), config: git_config(root) };
         git.run(&["init", "--quiet", "--initial-branch=main"]).await?;
         Ok(git)
     }

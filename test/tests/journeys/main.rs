@@ -4,7 +4,6 @@
 //!
 //! All journeys share the processes of Argo CD, which start once, so this program has no test harness.
 
-mod argocd;
 mod cases;
 mod documented;
 mod git;
@@ -21,7 +20,7 @@ use anyhow::{anyhow, ensure};
 use clap::Parser;
 use futures::future::try_join_all;
 use futures::{StreamExt as _, stream};
-use tiphys_test::program;
+use tiphys_test::{argocd, program};
 use tokio::time::{Instant, timeout};
 
 use self::journey::Journey;

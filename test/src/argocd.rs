@@ -3,42 +3,46 @@
 use std::fs::{File, create_dir_all};
 use std::path::{Path, PathBuf};
 
-use super::git;
-use tiphys_test::process::{Process, free_port};
+use crate::process::{Process, free_port};
 
-pub(crate) const REDIS_PASSWORD: &str = "of-the-journeys";
+pub const REDIS_PASSWORD: &str = "of-the-journeys";
+
+/// Returns the file with git's settings for the components in `root`. It need not exist.
+pub fn git_config(root: &Path) -> PathBuf {
+    root.join("gitconfig")
+}
 
 /// Starts components for one API server. The processes end when this is dropped.
-pub(crate) struct ArgoCd {
+pub struct ArgoCd {
     folder: PathBuf,
     kubeconfig: String,
     git_config: PathBuf,
     /// The namespaces that the application controller reads besides its own.
-    pub(crate) controller_namespaces: &'static str,
-    pub(crate) processes: Vec<Process>,
+    pub controller_namespaces: &'static str,
+    pub processes: Vec<Process>,
 }
 
 impl ArgoCd {
     /// Logs and data are kept in the folder `name` of `root`.
-    pub(crate) fn new(root: &Path, name: &str) -> anyhow::Result<Self> {
+    pub fn new(root: &Path, name: &str) -> anyhow::Result<Self> {
         let folder = root.join(name);
         create_dir_all(&folder)?;
         Ok(Self {
             folder,
             kubeconfig: String::new(),
-            git_config: git::config(root),
+            git_config: git_config(root),
             controller_namespaces: "*",
             processes: Vec::new(),
         })
     }
 
     /// Sets the API server of the components that start after this. Redis needs none.
-    pub(crate) fn connect_to(&mut self, kubeconfig: &Path) {
+    pub fn connect_to(&mut self, kubeconfig: &Path) {
         self.kubeconfig = kubeconfig.display().to_string();
     }
 
     /// Returns the address of a Redis with [`REDIS_PASSWORD`].
-    pub(crate) fn redis(&mut self) -> anyhow::Result<String> {
+    pub fn redis(&mut self) -> anyhow::Result<String> {
         let port = free_port()?.to_string();
         self.spawn(
             "redis-server",
@@ -49,7 +53,7 @@ impl ArgoCd {
     }
 
     /// Returns the address of a repo-server.
-    pub(crate) fn repo_server(&mut self, redis: &str) -> anyhow::Result<String> {
+    pub fn repo_server(&mut self, redis: &str) -> anyhow::Result<String> {
         let port = free_port()?;
         self.start(
             "argocd-repo-server",
@@ -66,7 +70,7 @@ impl ArgoCd {
     }
 
     /// Gives the repo-server the plugin `echo`, which makes a ConfigMap of its variables.
-    pub(crate) fn plugin(&mut self) -> anyhow::Result<()> {
+    pub fn plugin(&mut self) -> anyhow::Result<()> {
         let print = r#"printf '{"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "plugin"}, "data": {"a": "%s"}}' \
             "$(echo $ARGOCD_APP_NAME $ARGOCD_APP_REVISION $ARGOCD_ENV_A $ARGOCD_APP_PARAMETERS $KUBE_VERSION | tr -d '"')""#;
         let plugin = serde_json::json!({
@@ -78,12 +82,12 @@ impl ArgoCd {
     }
 
     /// The repo-server's directory of CAs.
-    pub(crate) fn certificates(&self) -> PathBuf {
+    pub fn certificates(&self) -> PathBuf {
         self.folder.join("argocd-repo-server/tls")
     }
 
     /// Returns the address of a commit-server.
-    pub(crate) fn commit_server(&mut self) -> anyhow::Result<String> {
+    pub fn commit_server(&mut self) -> anyhow::Result<String> {
         let (port, metrics) = (free_port()?, format!("--metrics-port={}", free_port()?));
         let line =
             ["--address=127.0.0.1", &format!("--port={port}"), "--metrics-address=127.0.0.1", &metrics];
@@ -91,13 +95,13 @@ impl ArgoCd {
         Ok(format!("127.0.0.1:{port}"))
     }
 
-    pub(crate) fn notifications_controller(&mut self) -> anyhow::Result<()> {
+    pub fn notifications_controller(&mut self) -> anyhow::Result<()> {
         let metrics = format!("--metrics-port={}", free_port()?);
         self.start("argocd-notifications", &["--namespace=argocd", "--application-namespaces=*", &metrics])
     }
 
     /// With a commit-server, it hydrates sources. Only agents have TLS at the port of the repo-server.
-    pub(crate) fn application_controller(
+    pub fn application_controller(
         &mut self,
         (repo_server, has_tls): (&str, bool),
         redis: &str,
@@ -118,7 +122,7 @@ impl ArgoCd {
         )
     }
 
-    pub(crate) fn applicationset_controller(&mut self, repo_server: &str) -> anyhow::Result<()> {
+    pub fn applicationset_controller(&mut self, repo_server: &str) -> anyhow::Result<()> {
         self.start(
             "argocd-applicationset-controller",
             &[
@@ -136,7 +140,7 @@ impl ArgoCd {
     }
 
     /// Returns the address of Argo CD's API, which needs no login.
-    pub(crate) fn server(&mut self, repo_server: &str, redis: &str) -> anyhow::Result<String> {
+    pub fn server(&mut self, repo_server: &str, redis: &str) -> anyhow::Result<String> {
         let port = free_port()?;
         self.start(
             "argocd-server",
