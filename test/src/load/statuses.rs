@@ -2,8 +2,6 @@
 //!
 //! Both are processes of the built program. This process plays the users and Argo CD.
 
-mod ordinary;
-
 use std::collections::HashMap;
 use std::fmt;
 use std::path::PathBuf;
@@ -26,7 +24,7 @@ use super::latency::{median, round};
 use super::pace::Pace;
 use super::principals::process::{Principal, page};
 use super::procfs::{self, Sample};
-use super::propagation;
+use super::{ordinary, propagation};
 use crate::cluster::Cluster;
 use crate::installation::realm::{ARGOCD, Realm};
 use crate::installation::{ControlPlane, ServedCluster, Servers, until};
@@ -81,6 +79,8 @@ pub struct Report {
     /// Highest resident memory, also after a restart.
     pub peak_mb: Both<f64>,
     pub cpu_ms_per_update: Both<f64>,
+    /// How fast the statuses that wait in the agent reach the control plane. It needs at least two of them.
+    pub statuses_per_s: Option<f64>,
 }
 
 /// The time from a write at the control plane until it is visible on the cluster, at 10 writes per second.
@@ -108,7 +108,11 @@ impl fmt::Display for Report {
         writeln!(f, "own memory when idle: {} MB", line(self.idle_own_mb))?;
         writeln!(f, "own memory for each Application: {} kB", line(self.own_kb_per_application))?;
         writeln!(f, "peak of resident memory: {} MB", line(self.peak_mb))?;
-        write!(f, "CPU time of a status update: {} ms", line(self.cpu_ms_per_update))
+        write!(f, "CPU time of a status update: {} ms", line(self.cpu_ms_per_update))?;
+        if let Some(rate) = self.statuses_per_s {
+            write!(f, "\nstatuses from one agent's backlog to the control plane: {rate:.0} per second")?;
+        }
+        Ok(())
     }
 }
 
@@ -133,7 +137,13 @@ pub async fn run(plan: &Plan, servers: Servers) -> anyhow::Result<Report> {
         Mode::Managed if is_real => measure_propagation(&control.cluster, &cluster).await?,
         Mode::Managed | Mode::Autonomous => None,
     };
-    let statuses = Statuses { plan, realm, written: Mutex::default(), seen: Mutex::default() };
+    let statuses = Statuses {
+        plan,
+        realm,
+        written: Mutex::default(),
+        seen: Mutex::default(),
+        arrivals: Mutex::default(),
+    };
     let measured = async {
         statuses.fill().await?;
         let full = pair.at_rest().await?;
@@ -146,10 +156,13 @@ pub async fn run(plan: &Plan, servers: Servers) -> anyhow::Result<Report> {
         let mut pair = Pair::start(plan, &control, &cluster).await?;
         statuses.write(1 + plan.updates, 1, BURST).await?;
         let restarted = pair.at_rest().await?;
+
+        eprintln!("sending a backlog of statuses");
+        let statuses_per_s = statuses.send_backlog(2 + plan.updates, &mut pair.principal).await?;
         pair.stop().await?;
-        anyhow::Ok((full, updated, restarted))
+        anyhow::Ok((full, updated, restarted, statuses_per_s))
     };
-    let (full, updated, restarted) = tokio::select! {
+    let (full, updated, restarted, statuses_per_s) = tokio::select! {
         failed = statuses.watch() => bail!("the watch at the control plane ended: {failed:?}"),
         measured = measured => measured?,
     };
@@ -166,6 +179,7 @@ pub async fn run(plan: &Plan, servers: Servers) -> anyhow::Result<Report> {
         cpu_ms_per_update: full.with(updated, |before, after| {
             after.cpu.saturating_sub(before.cpu).as_secs_f64() * 1000.0 / plan.updates as f64
         }),
+        statuses_per_s,
     };
     let room = report.peak_mb.with(LIMITS_KB, |peak, limit| megabytes(limit) - peak);
     ensure!(room.principal > 0.0 && room.agent > 0.0, "over the memory limit of a chart:\n{report}");
@@ -219,7 +233,9 @@ struct Pair {
 impl Pair {
     /// Waits until the agent is connected.
     async fn start(plan: &Plan, control: &ControlPlane, cluster: &ServedCluster) -> anyhow::Result<Self> {
-        let principal = Principal::start("principal", &plan.tiphys, control, &[]).await?;
+        // With a fixed port, the agent finds the principal again after that has restarted.
+        let port = format!("--listen-port={}", free_port()?);
+        let principal = Principal::start("principal", &plan.tiphys, control, &[port.as_str()]).await?;
         let health = free_port()?;
         let fixed = ["agent", "--server-address=127.0.0.1", "--creds=mtls:any", "--redis-addr=none"];
         let own = [
@@ -264,6 +280,8 @@ struct Statuses<'a> {
     written: Turns,
     /// At the control plane.
     seen: Turns,
+    /// When each new status was seen at the control plane.
+    arrivals: Mutex<Vec<Instant>>,
 }
 
 impl Statuses<'_> {
@@ -282,6 +300,24 @@ impl Statuses<'_> {
 
     /// Writes statuses for one Application after the other, and waits until the control plane has them.
     async fn write(&self, first_turn: usize, count: usize, pace: Pace) -> anyhow::Result<()> {
+        self.write_on_cluster(first_turn, count, pace).await?;
+        self.until_seen().await
+    }
+
+    /// Returns how many statuses the agent delivers per second. They are written while the principal is stopped, so that the
+    /// speed of the cluster's API server does not count.
+    async fn send_backlog(&self, first_turn: usize, principal: &mut Process) -> anyhow::Result<Option<f64>> {
+        principal.terminate().await?;
+        // An agent keeps only the newest status of an Application.
+        let count = self.plan.updates.min(self.plan.applications);
+        self.write_on_cluster(first_turn, count, BURST).await?;
+        self.arrivals.lock().clear();
+        principal.start()?;
+        self.until_seen().await?;
+        Ok(per_second(&self.arrivals.lock()))
+    }
+
+    async fn write_on_cluster(&self, first_turn: usize, count: usize, pace: Pace) -> anyhow::Result<()> {
         let api: Api<Object> = self.realm.at_cluster(Kind::Application);
         let write = async |number| {
             let (name, turn) = (self.name(number), first_turn + number);
@@ -297,7 +333,10 @@ impl Statuses<'_> {
             self.written.lock().insert(name, turn.to_string());
             Ok(())
         };
-        paced(count, pace, write).await?;
+        paced(count, pace, write).await
+    }
+
+    async fn until_seen(&self) -> anyhow::Result<()> {
         until("all statuses", async || *self.written.lock() == *self.seen.lock()).await
     }
 
@@ -308,12 +347,21 @@ impl Statuses<'_> {
                 && let Some(turn) =
                     Object::at(&application, &["status", "health", "message"]).and_then(|it| it.as_str())
             {
-                self.seen.lock().insert(application.name().to_owned(), turn.to_owned());
+                let former = self.seen.lock().insert(application.name().to_owned(), turn.to_owned());
+                if former.as_deref() != Some(turn) {
+                    self.arrivals.lock().push(Instant::now());
+                }
             }
             Ok(())
         };
         events.try_for_each(note).await
     }
+}
+
+/// Returns the rate of events between the first and the last of them, or `None` if no time lies between these.
+fn per_second(events: &[Instant]) -> Option<f64> {
+    let time = *events.last()? - *events.first()?;
+    (!time.is_zero()).then(|| round((events.len() - 1) as f64 / time.as_secs_f64()))
 }
 
 async fn paced(
@@ -327,4 +375,18 @@ async fn paced(
         act(number).await
     };
     stream::iter(0..count).map(when_due).buffer_unordered(pace.in_flight()).try_collect().await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rate_counts_the_gaps_between_events() {
+        let start = Instant::now();
+        let events = [0, 100, 500].map(|millis| start + Duration::from_millis(millis));
+        assert_eq!(per_second(&events), Some(4.0));
+        assert_eq!(per_second(&events[..1]), None);
+        assert_eq!(per_second(&[]), None);
+    }
 }

@@ -11,8 +11,8 @@ use tiphys_test::load::statuses::{Plan, run};
 use tiphys_test::program;
 
 /// Starts a principal and an agent, gives them Applications whose statuses list 30 resources, updates the statuses, and
-/// restarts both. Reports their memory and CPU time, and fails if one needs more memory than its chart allows, or too
-/// much for each Application.
+/// restarts both. Reports their memory and CPU time, and how many statuses the agent delivers per second. Fails if one needs
+/// more memory than its chart allows, or too much for each Application.
 #[derive(Args)]
 pub(crate) struct Options {
     /// The program tiphys; by default the one beside this program
@@ -27,7 +27,7 @@ pub(crate) struct Options {
     /// Number of Applications
     #[arg(long, default_value_t = 3500)]
     applications: usize,
-    /// Number of status updates whose CPU time is measured
+    /// Number of status updates whose CPU time is measured, and of those in the backlog
     #[arg(long, default_value_t = 1000)]
     updates: usize,
     /// Status updates per second

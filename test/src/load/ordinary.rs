@@ -26,8 +26,15 @@ fn destination() -> Value {
 
 /// Statuses of different turns differ in the message of the health.
 pub(super) fn status(turn: usize) -> Value {
+    let mut status = synced_status(1);
+    status["health"]["message"] = json!(turn.to_string());
+    status
+}
+
+/// Returns the status of a healthy Application. `seed` chooses the names of its resources.
+pub(super) fn synced_status(seed: u64) -> Value {
     let kinds = [("apps", "Deployment"), ("", "Service"), ("", "ConfigMap"), ("batch", "CronJob")];
-    let mut names = fastrand::Rng::with_seed(1);
+    let mut names = fastrand::Rng::with_seed(seed);
     let (mut resources, mut results) = (Vec::new(), Vec::new());
     for (group, kind) in kinds.into_iter().cycle().take(RESOURCES) {
         let name: String =
@@ -44,7 +51,7 @@ pub(super) fn status(turn: usize) -> Value {
     let time = "2026-01-01T12:00:00Z";
     let deployed = |id| json!({"id": id, "revision": REVISION, "deployStartedAt": time, "deployedAt": time, "source": source()});
     json!({
-        "health": {"status": "Healthy", "message": turn.to_string()},
+        "health": {"status": "Healthy"},
         "sync": {"status": "Synced", "revision": REVISION, "comparedTo": {"source": source(), "destination": destination()}},
         "resources": resources,
         "history": (0..6).map(deployed).collect::<Value>(),
