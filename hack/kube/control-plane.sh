@@ -25,8 +25,11 @@ await() { # COMMAND...
   done
 }
 
-# Starts a server, which ends with this shell.
-serve() { setpriv --pdeathsig KILL "$@" >"$1.log" 2>&1 </dev/null & }
+# Starts a server, which ends with this shell. `bench fleet` reads its process ID.
+serve() {
+  setpriv --pdeathsig KILL "$@" >"$1.log" 2>&1 </dev/null &
+  echo $! >"$1.pid"
+}
 
 # Below the range from which the kernel assigns ports, so no client takes it before the server does.
 free_port() {
@@ -51,9 +54,10 @@ contexts: [{name: cluster-$1, context: {cluster: cluster-$1, user: cluster-$1, n
 clusters: [{name: cluster-$1, cluster: {server: "https://127.0.0.1:$port", certificate-authority: $PWD/ca.crt}}]
 users: [{name: cluster-$1, user: {client-certificate: $PWD/admin.crt, client-key: $PWD/admin.key}}]
 YAML
-  # etcd wants a port even in the name of a socket.
+  # etcd wants a port even in the name of a socket. `bench fleet` can exceed the default quota of 2 GiB.
   serve etcd --data-dir etcd --unsafe-no-fsync --log-level warn --listen-client-urls unix://client:0 --advertise-client-urls unix://client:0 \
-    --listen-peer-urls unix://peer:0 --initial-advertise-peer-urls unix://peer:0 --initial-cluster default=unix://peer:0
+    --listen-peer-urls unix://peer:0 --initial-advertise-peer-urls unix://peer:0 --initial-cluster default=unix://peer:0 \
+    --quota-backend-bytes $((8 << 30))
   # Without controllers, no namespace has the service account that the admission plugin demands of pods.
   local reach=(--bind-address 127.0.0.1 --advertise-address 127.0.0.1 --endpoint-reconciler-type none --disable-admission-plugins ServiceAccount)
   [ -z "$gateway" ] || reach=(--advertise-address "$gateway")
