@@ -18,6 +18,7 @@ pub mod principals;
 pub mod procfs;
 pub mod propagation;
 pub mod proxy;
+pub mod real_fleet;
 pub mod rollout;
 pub mod runs;
 pub mod statuses;

@@ -181,7 +181,7 @@ where
 }
 
 /// Makes this number of requests, some at the same time.
-async fn each<F>(count: usize, request: impl FnMut(usize) -> F) -> anyhow::Result<()>
+pub(super) async fn each<F>(count: usize, request: impl FnMut(usize) -> F) -> anyhow::Result<()>
 where
     F: Future<Output = anyhow::Result<()>>,
 {

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 const RESOURCES: usize = 30;
-const REVISION: &str = "5f1c0e7a9b3d4c2e8f6a1b0d9c7e3f2a4b6d8e01";
+pub(super) const REVISION: &str = "5f1c0e7a9b3d4c2e8f6a1b0d9c7e3f2a4b6d8e01";
 
 pub(super) fn application(name: &str) -> Value {
     json!({

@@ -5,6 +5,7 @@ mod catalog;
 mod chaos;
 mod crds;
 mod failover;
+mod fleet;
 mod join;
 mod kafka;
 mod manifests;
@@ -40,6 +41,7 @@ enum Bench {
     #[command(alias = "definitions")]
     Crds(crds::Options),
     Failover(failover::Options),
+    Fleet(fleet::Options),
     Join(join::Options),
     Kafka(kafka::Options),
     Manifests(manifests::Options),
@@ -68,6 +70,7 @@ fn main() -> ExitCode {
         Bench::Chaos(options) => chaos::main(options),
         Bench::Crds(options) => crds::main(options),
         Bench::Failover(options) => failover::main(options),
+        Bench::Fleet(options) => fleet::main(options),
         Bench::Join(options) => join::main(options),
         Bench::Kafka(options) => kafka::main(options),
         Bench::Manifests(options) => manifests::main(options),
