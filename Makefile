@@ -5,7 +5,7 @@ SHELL := bash
 .NOTPARALLEL:
 .PHONY: help demo test test-slow web lint generate api-servers brokers argocd pods peers binaries images build bench
 .PHONY: compile ignored-tests small-benchmarks tidy format scripts deployment-files dependencies clippy rustdoc
-.PHONY: conformance manifest-check catalog-clients quick-start on-nodes first-cluster direct-clusters
+.PHONY: conformance manifest-check catalog-clients quick-start journeys small-fleet on-nodes first-cluster direct-clusters
 .PHONY: build-distributed docker-up run-distributed
 .PHONY: nightly simulate mutants chaos fuzz rules providers spire advisories
 
@@ -118,8 +118,14 @@ quick-start: build
 brokers: build ## Events and votes with a real Kafka, and agents through a real NATS
 	hack/brokers.sh $(cargo-test) --test real -- brokers:: --test-threads 4
 
-argocd: images build ## Journeys with Argo CD's components and its command; JOURNEYS selects some
+argocd: journeys $(if $(JOURNEYS),,small-fleet) ## Journeys with Argo CD's components and its command; JOURNEYS selects some
+
+journeys: images build
 	$(nodes) --clusters 4 --crds cli/src/daemon/embedded/crds -- $(cargo-test) --test journeys -- $(JOURNEYS)
+
+small-fleet: build
+	$(kube) --crds manifests/crds -- $(bin)/bench fleet --agents 5 --applications 50 --projects 3 \
+	  --phases rest,commit,restart --rest 1 --poll-interval 10 --poll-jitter 5 --timeout 120
 
 pods: on-nodes first-cluster direct-clusters ## The charts, the guides and kubectl with real pods
 
