@@ -1,10 +1,12 @@
 //! Applications of clusters that are disconnected.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::time::Duration;
 
+use futures::TryStreamExt as _;
 use kube::ResourceExt as _;
-use kube::api::{Api, PostParams};
+use kube::api::{Api, PostParams, WatchEvent, WatchParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
 use tiphys_core::model::Kind;
@@ -140,6 +142,30 @@ async fn assert_no_sync_arrives(
     request_sync(control, "next", None).await;
     let started = Fleet::until_is(cluster, APP, "a sync", |it| !it.data["operation"].is_null()).await;
     assert_eq!(started.data["operation"]["sync"]["revision"], "next");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn automated_sync_is_shown_in_place_of_last_state() {
+    let follow = async |is_autonomous| {
+        let (_fleet, control, cluster) = fleet(is_autonomous, Duration::from_secs(60)).await;
+        let last = json!({"phase": "Succeeded", "operation": {"sync": {}}});
+        merge(&cluster, APP, json!({"status": {"operationState": last}})).await;
+        let before = Fleet::until_is(&control, APP, "the last sync", |it| sync_state(it).is_object()).await;
+        let version = before.resource_version().unwrap();
+        let mut changes = pin!(control.watch(&WatchParams::default(), &version).await.unwrap());
+
+        let next = json!({"initiatedBy": {"automated": true}, "sync": {"revision": "b2"}});
+        merge(&cluster, APP, json!({"operation": next, "status": {"operationState": null}})).await;
+        let shown = loop {
+            if let WatchEvent::Modified(shown) = changes.try_next().await.unwrap().unwrap()
+                && sync_state(&shown).is_null()
+            {
+                break shown;
+            }
+        };
+        assert_eq!(shown.data["operation"]["sync"]["revision"], "b2", "`argocd app sync` would crash");
+    };
+    tokio::join!(follow(false), follow(true));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

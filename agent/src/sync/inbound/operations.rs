@@ -56,7 +56,12 @@ impl SyncTopic {
         let Some(operation) = Application::of(object).operation() else {
             let Some(request) = request else { return Outcome::Done };
             let withdraw = |existing: &Object| Ok(operations::withdraw_operation(existing, request));
-            return self.edit_application(&key, object, withdraw).await;
+            let outcome = self.edit_application(&key, object, withdraw).await;
+            // The watch does not report this write, and an earlier status may have made the control plane show the operation.
+            if outcome == Outcome::Done {
+                self.outbound.send_status(&key, None);
+            }
+            return outcome;
         };
         let start = |existing: &Object| {
             self.decide_start(&key, existing, object, operation.json(), request, principal_uid)

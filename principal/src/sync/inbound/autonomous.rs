@@ -3,12 +3,13 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::argocd::{Application, annotation};
 use tiphys_core::model::event::Payload;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::resource::Published;
 use tiphys_core::model::{Event, EventKind, Kind, Object, ResourceKey, SourceUid, Target};
 use tiphys_sync::protocol::mirror::{Desired, Mirror};
+use tiphys_sync::protocol::operations;
 use tiphys_sync::protocol::ownership::{self, AdoptionPolicy, Decision, Policy};
 use tiphys_sync::session::topic::Outcome;
 
@@ -89,7 +90,10 @@ impl SyncTopic {
         self.sync.removals.release_copy(&self.agent.name, &key);
         let accept = |mirror: &mut Mirror| mirror.accept(key.clone(), Desired::Present(copy));
         let gate = self.sync.backlog.gate(&self.agent, &key);
-        let decide = |existing: Option<&Object>| gate.pass(existing, reconciler.decide(&key, existing));
+        let decide = |existing: Option<&Object>| {
+            let decision = self.with_operation(&key, reconciler.decide(&key, existing), incoming);
+            gate.pass(existing, decision)
+        };
         match reconciler.accept(&key, accept, decide).await {
             Ok(_) => {}
             Err(error) if error.is_unavailable() => return Outcome::Retry(error.to_string()),
@@ -105,6 +109,19 @@ impl SyncTopic {
         } else {
             Outcome::Done
         }
+    }
+
+    /// Adds the cluster's operation to the update of a copy that has none. In a write of its own, it would come too late for
+    /// `argocd app sync`; see [`operations::copy_running_operation`].
+    fn with_operation(&self, key: &ResourceKey, mut decision: Decision, incoming: &Object) -> Decision {
+        if let Decision::Replace(next) = &mut decision
+            && Application::of(incoming).has_operation()
+            && !Application::of(next).has_operation()
+            && !self.agent.outbox.read(|outbox| outbox.is_withdrawing(key))
+        {
+            operations::copy_running_operation(next, incoming, true);
+        }
+        decision
     }
 
     /// Returns the original that users have created at the control plane under the key of a new copy, if there is one.

@@ -27,6 +27,8 @@ use crate::earlier_releases;
 const ID_ENTRY: &str = "tiphys.io/operation";
 /// Prefix of the ID of an operation that a cluster runs and that the control plane only displays.
 const SHOWN_PREFIX: &str = "shown";
+/// Prefix of such an ID until Argo CD has started the operation. It begins with [`SHOWN_PREFIX`].
+const STARTING_PREFIX: &str = "shown-starting";
 /// Prefix of the ID of an operation that had a shown ID before, and whose content has changed since. A user may have
 /// edited it. But a cluster can cause the same change, with a field that the API server prunes, so its content is not
 /// trusted as a user's request.
@@ -38,7 +40,7 @@ const ADOPTED_PREFIX: &str = "adopted.";
 pub enum Requested<'a> {
     /// The Application has no operation.
     Nothing,
-    /// The field shows an operation that the cluster runs already.
+    /// The field shows an operation that the cluster runs already, or is about to start.
     Running,
     /// A user has requested the operation, and the principal has not given it an ID yet.
     WithoutId,
@@ -58,8 +60,14 @@ pub fn requested(application: &Object) -> Requested<'_> {
         // Somebody has written the running operation again, as the ApplicationSet controller does, or an argocd-agent
         // principal that ran here before has sent it. Argo CD would not start it again either.
         None if is_running(application) && is_last(application, operation) => Requested::Running,
+        // The API server may have pruned a field of the cluster's operation, and no state tells that it is the same one.
+        None if !has_state(application) && is_starting(operation) => Requested::Running,
         None => Requested::WithoutId,
     }
+}
+
+fn is_starting(operation: &Value) -> bool {
+    id_of(operation).is_some_and(|id| id.starts_with(STARTING_PREFIX))
 }
 
 /// Returns the field `operation` as raw JSON, because operations are copied and compared as a whole.
@@ -186,6 +194,9 @@ pub fn derive_id(application: &Object) -> Option<String> {
 /// Copies the cluster's running operation into `application`, the object at the control plane, because users can only terminate
 /// an operation that they see. If none runs on the cluster, the field `operation` is removed.
 ///
+/// Argo CD removes the state of the last operation in the write that sets the next one. That one is shown at once, too, because
+/// `argocd app sync` crashes on an Application that has neither an operation nor its state.
+///
 /// A user's request in that field is kept instead while the cluster has an operation, or if `pending` says that the cluster may
 /// not have received the request yet.
 pub fn copy_running_operation(application: &mut Object, on_cluster: &Object, pending: bool) {
@@ -198,8 +209,12 @@ pub fn copy_running_operation(application: &mut Object, on_cluster: &Object, pen
     if keeps_request {
         return;
     }
-    let shown = operation.filter(|operation| operation.is_object() && is_running(on_cluster));
-    application.set_field(OPERATION, shown.map(|operation| with_id(operation, SHOWN_PREFIX)));
+    let shown = match operation.filter(|operation| operation.is_object()) {
+        Some(operation) if is_running(on_cluster) => Some(with_id(operation, SHOWN_PREFIX)),
+        Some(operation) if !has_state(on_cluster) => Some(with_id(operation, STARTING_PREFIX)),
+        Some(_) | None => None,
+    };
+    application.set_field(OPERATION, shown);
     earlier_releases::remove_annotated_operation_id(application);
 }
 

@@ -1,6 +1,8 @@
 use serde_json::json;
+use tiphys_core::model::Kind;
 
 use super::*;
+use crate::protocol::resync::digest::{Scope, digest as resync_digest};
 
 fn application(value: Value) -> Object {
     serde_json::from_value(value).unwrap()
@@ -121,7 +123,9 @@ fn running_operation_is_shown_but_not_requested() {
     automated.data["operation"]["initiatedBy"] = json!({"automated": true});
     let mut here = application(json!({"metadata": {"name": "a", "uid": "u1"}}));
     let before = here.clone();
-    copy_running_operation(&mut here, &automated, false);
+    let mut after_last = with_phase(&automated, "Succeeded");
+    after_last.set_field("operation", automated.field("operation").cloned());
+    copy_running_operation(&mut here, &after_last, false);
     assert_eq!(here, before, "the controller has not begun it");
     let running = with_phase(&automated, "Running");
     copy_running_operation(&mut here, &running, false);
@@ -130,6 +134,19 @@ fn running_operation_is_shown_but_not_requested() {
     // Also while another request is on its way to the agent.
     copy_running_operation(&mut here, &with_phase(&running, "Succeeded"), true);
     assert_eq!(here, before);
+}
+
+#[test]
+fn operation_without_state_is_shown_at_once() {
+    let mut here = application(json!({"metadata": {"name": "a", "uid": "u1"}}));
+    copy_running_operation(&mut here, &asked(), false);
+    assert_eq!(requested(&here), Requested::Running);
+    let digest_of = |application: &Object| resync_digest(Kind::Application, Scope::Status, application);
+    here.status = asked().status;
+    assert_eq!(digest_of(&here), digest_of(&asked()), "each resync would find a difference");
+
+    here.data["operation"]["sync"] = json!({"revision": "v1"});
+    assert_eq!(requested(&here), Requested::Running, "a pruned field would make it run twice");
 }
 
 #[test]
