@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use kube::api::ObjectMeta;
 use parking_lot::Mutex;
 use tiphys_core::model::event::random_uuid;
 use tiphys_core::model::object::ObjectExt as _;
@@ -14,6 +15,7 @@ use tiphys_core::model::{Kind, Object, ResourceKey};
 use tiphys_core::process::clock;
 use tiphys_core::process::work_queue::WorkQueue;
 use tiphys_kube::informer::version;
+use tiphys_sync::backend::Error;
 use tiphys_sync::protocol::operations::{self, waiting};
 use tiphys_sync::protocol::ownership::Decision;
 use tiphys_sync::reconciler::Reconciler;
@@ -40,7 +42,8 @@ pub(crate) struct OperationIds {
 struct Request {
     /// The ID that the operation has inherited from an earlier one.
     used: Option<String>,
-    requested_at: Timestamp,
+    /// When the watch reported the request, or `None` if this process has not seen it arrive.
+    requested_at: Option<Timestamp>,
 }
 
 impl OperationIds {
@@ -48,8 +51,7 @@ impl OperationIds {
     /// Application before the request; without it, the request may be from a time when no principal ran.
     pub(crate) fn assign(&self, old: Option<&Object>, new: &Object) {
         let used = operations::name(new).map(str::to_owned);
-        let now = clock::now();
-        let requested_at = if old.is_some() { now } else { waiting::earliest_request(new, now) };
+        let requested_at = old.is_some().then(clock::now);
         self.queue.enqueue(new.key(Kind::Application), Request { used, requested_at });
     }
 
@@ -77,14 +79,8 @@ impl OperationIds {
 
     /// Assigns IDs until cancelled.
     pub(crate) async fn run(&self, reconciler: &Reconciler, cancel: CancellationToken) {
-        let work = |key: ResourceKey, Request { used, requested_at }: Request| async move {
-            let unique = waiting::dated(&random_uuid(), requested_at);
-            let decide = |existing: Option<&Object>| match existing {
-                Some(application) => operations::assign_id(application, used.as_deref(), &unique),
-                None => Decision::Nothing,
-            };
-            // This leaves the store unchanged: the operation is sent when the watch reports it with its ID.
-            let written = reconciler.apply_unrecorded(&key, decide).await;
+        let work = |key: ResourceKey, request: Request| async move {
+            let written = write_id(reconciler, &key, &request).await;
             if let Err(error) = &written {
                 tracing::warn!(%key, %error, "cannot assign an ID to an operation; retrying");
             }
@@ -94,15 +90,64 @@ impl OperationIds {
     }
 }
 
+/// Gives an ID with the time of its request to the operation of the Application at `key`.
+async fn write_id(reconciler: &Reconciler, key: &ResourceKey, request: &Request) -> Result<(), Error> {
+    let requested_at = match request.requested_at {
+        Some(seen_at) => seen_at,
+        None => {
+            let metadata = reconciler.read_metadata(key).await?.unwrap_or_default();
+            latest_request(&metadata, clock::now())
+        }
+    };
+    let unique = waiting::dated(&random_uuid(), requested_at);
+    let decide = |existing: Option<&Object>| match existing {
+        Some(application) => operations::assign_id(application, request.used.as_deref(), &unique),
+        None => Decision::Nothing,
+    };
+    // This leaves the store unchanged: the operation is sent when the watch reports it with its ID.
+    reconciler.apply_unrecorded(key, decide).await?;
+    Ok(())
+}
+
+/// Returns the latest time at which an Application's operation can have been requested.
+///
+/// The API server records the last write of each field manager. That is the request itself, unless the requester has changed the
+/// Application again, as Argo CD's server does for a refresh. So a sync may count as younger than it is, but never as older, which
+/// would make it fail without a reason.
+fn latest_request(metadata: &ObjectMeta, now: Timestamp) -> Timestamp {
+    let managers = metadata.managed_fields.iter().flatten();
+    let requesters = managers
+        .filter(|entry| entry.fields_v1.as_ref().is_some_and(|fields| fields.0.get("f:operation").is_some()));
+    let last_write = requesters.filter_map(|entry| entry.time.as_ref()).map(|time| time.0).max();
+    last_write.map_or(now, |written| written.min(now))
+}
+
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+
+    #[test]
+    fn unseen_request_counts_from_write_of_its_manager() {
+        let at = |second: i64| Timestamp::from_second(second).unwrap();
+        let wrote = |field: &str, second: i64| json!({"fieldsV1": {field: {}}, "time": at(second)});
+        for (managers, expected) in [
+            (json!([wrote("f:status", 10), wrote("f:operation", 40), wrote("f:spec", 70)]), 40),
+            (json!([wrote("f:operation", 60), wrote("f:operation", 40)]), 60),
+            (json!([wrote("f:operation", 900)]), 100),
+            (json!([wrote("f:status", 10)]), 100),
+            (json!(null), 100),
+        ] {
+            let metadata: ObjectMeta = serde_json::from_value(json!({"managedFields": managers})).unwrap();
+            assert_eq!(latest_request(&metadata, at(100)), at(expected), "{managers}");
+        }
+    }
 
     #[test]
     fn own_removal_is_known_while_watch_lags() {
         let at = |version: &str| -> Object {
-            serde_json::from_value(serde_json::json!({"metadata": {"name": "a", "resourceVersion": version}}))
-                .unwrap()
+            serde_json::from_value(json!({"metadata": {"name": "a", "resourceVersion": version}})).unwrap()
         };
         let (ids, key) = (OperationIds::default(), at("1").key(Kind::Application));
         // The state in the store gives a conflict, before and after the write.

@@ -50,6 +50,7 @@ pub(crate) struct Outbound {
 #[tonic::async_trait]
 impl Component for Outbound {
     async fn run(&self, cancel: CancellationToken) {
+        self.date_requests_from_downtime();
         let global_projects = cancel.run_until_cancelled(self.end_deleted_global_projects());
         tokio::join!(self.operation_ids.run(self.inventory.reconciler(), cancel.clone()), global_projects);
     }

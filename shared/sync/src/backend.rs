@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use http::StatusCode;
 use k8s_openapi::api::core::v1::Namespace;
-use kube::api::{DeleteParams, PostParams, Preconditions, PropagationPolicy};
+use kube::api::{DeleteParams, ObjectMeta, PostParams, Preconditions, PropagationPolicy};
 use kube::core::{Request, Status, request};
 use kube::{Api, Client};
 use tiphys_core::model::object::ObjectExt as _;
@@ -156,6 +156,13 @@ impl Backend {
         let api = kinds::api(&self.client, key.kind, Some(&key.namespace));
         let found = api.get_opt(&key.name).await.map_err(|error| Error::new("read", key, error))?;
         Ok(found.map(Arc::new))
+    }
+
+    /// Reads the resource's metadata with its `managedFields`, which an [`Object`] lacks. Returns `None` if it does not exist.
+    pub async fn get_metadata(&self, key: &ResourceKey<impl Watched>) -> Result<Option<ObjectMeta>, Error> {
+        let api = kinds::api(&self.client, key.kind, Some(&key.namespace));
+        let found = api.get_metadata_opt(&key.name).await.map_err(|error| Error::new("read", key, error))?;
+        Ok(found.map(|found| found.metadata))
     }
 
     /// Creates the namespace of `key` with these labels. If it exists already, this succeeds and leaves its labels as they are.

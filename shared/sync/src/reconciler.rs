@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use kube::api::ObjectMeta;
 use parking_lot::Mutex;
 use serde_json::Value;
 use tiphys_core::model::argocd::{Application, annotation};
@@ -435,6 +436,11 @@ impl Reconciler {
     /// Reads the resource from the API server, because the store may be outdated or exclude it.
     pub async fn read(&self, key: &ResourceKey) -> Result<Option<Arc<Object>>, Error> {
         self.backend.get(key).await
+    }
+
+    /// Reads the resource's metadata from the API server, because the store has no `managedFields`.
+    pub async fn read_metadata(&self, key: &ResourceKey) -> Result<Option<ObjectMeta>, Error> {
+        self.backend.get_metadata(key).await
     }
 
     /// Returns true if `object`, which the watch has reported, is still the newest known state and was not written by this

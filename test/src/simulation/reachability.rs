@@ -106,12 +106,6 @@ impl Reachability {
     pub(crate) fn is_overdue(&self) -> bool {
         self.may_be_stalled() || self.last_overdue.is_some_and(|at| at.elapsed() <= OUTAGE_ECHO)
     }
-
-    /// True if the present principal had no session with the agent at `time`. It then takes a sync that was requested at that
-    /// time to be as old as the last comparison that it knows.
-    pub(crate) fn was_unknown_at(&self, time: Instant) -> bool {
-        self.first_session.is_none_or(|first| first >= time)
-    }
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
+use jiff::Timestamp;
 use kube::ResourceExt as _;
 use kube::api::{Api, PostParams, WatchEvent, WatchParams};
 use kube::core::DynamicObject;
@@ -128,6 +129,18 @@ async fn request_sync(control: &Api<DynamicObject>, revision: &str, limit: Optio
     let info = limit.map(|limit| json!([{"name": QUEUE_SYNCS_FOR, "value": limit}]));
     let operation = json!({"sync": {"revision": revision}, "info": info});
     merge(control, APP, json!({"operation": operation, "status": {"operationState": null}})).await;
+}
+
+fn minutes_ago(minutes: u64) -> Timestamp {
+    Timestamp::from_second(clock::now().as_second()).unwrap() - Duration::from_mins(minutes)
+}
+
+/// Records that the cluster itself has synced another revision.
+async fn sync_on_cluster(cluster: &Api<DynamicObject>, started_at: Timestamp) {
+    let state = json!({
+        "phase": "Succeeded", "startedAt": started_at, "operation": {"sync": {}}, "syncResult": {"revision": "own"},
+    });
+    merge(cluster, APP, json!({"status": {"operationState": state}})).await;
 }
 
 /// Starts the agent, and fails if any sync reaches the cluster before one that is requested after its return.
@@ -259,6 +272,23 @@ async fn queued_sync_never_undoes_newer_one() {
     let failed = Fleet::until_is(&control, APP, "the failure", has_sync_message("would undo the sync")).await;
     assert_eq!(sync_state(&failed)["phase"], "Error");
     assert!(cluster.get(APP).await.unwrap().data["operation"].is_null());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sync_requested_without_principal_follows_older_one() {
+    let (mut fleet, control, cluster) = fleet(false, Duration::from_secs(60)).await;
+    merge(&cluster, APP, json!({"status": {"reconciledAt": minutes_ago(60)}})).await;
+    Fleet::until_is(&control, APP, "the comparison", |it| it.data["status"]["reconciledAt"].is_string())
+        .await;
+    fleet.kill_principal();
+    fleet.kill_agent("edge");
+    sync_on_cluster(&cluster, minutes_ago(10)).await;
+    request_sync(&control, "later", None).await;
+
+    fleet.start_principal().await;
+    fleet.start_agent("edge");
+    Fleet::until_is(&cluster, APP, "the sync", |it| it.data["operation"]["sync"]["revision"] == "later")
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

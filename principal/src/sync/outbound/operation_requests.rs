@@ -59,17 +59,30 @@ impl Outbound {
     }
 
     /// Gives an ID to a new request for an agent that has not connected since this process started. The ID has the time of the
-    /// request, which only this moment tells.
+    /// request, which only this moment tells exactly.
     pub(super) fn date_request_for_absent_agent(&self, change: &Change) {
         if let Change::Applied { old: Some(old), new } = change
             && operations::needs_id(Some(old), new)
             && !is_sync_caused_by_mark(new)
-            && let Some(agent) = self.inventory.agent_running(new)
-            && self.inventory.agents().get(&agent).is_none()
-            && self.destinations.registry.is_known(&agent)
+            && self.is_for_absent_agent(new)
         {
             self.operation_ids.assign(Some(old), new);
         }
+    }
+
+    /// Gives IDs to the requests from before this process started. Their agents may connect much later, and by then further
+    /// writes may hide the time of a request.
+    pub(super) fn date_requests_from_downtime(&self) {
+        for application in self.inventory.application_store().all() {
+            if operations::is_requested(&application) && self.is_for_absent_agent(&application) {
+                self.ensure_operation_id(&application);
+            }
+        }
+    }
+
+    fn is_for_absent_agent(&self, application: &Object) -> bool {
+        let Some(agent) = self.inventory.agent_running(application) else { return false };
+        self.inventory.agents().get(&agent).is_none() && self.destinations.registry.is_known(&agent)
     }
 
     /// Passes on the termination or withdrawal of an operation whose Application leads to no agent any more, to the agents

@@ -12,8 +12,9 @@ use tokio::time::Instant;
 use super::super::outage::Effect;
 use super::super::world::{Ledger, World};
 
-/// The times in Applications have whole seconds, so a limit can be off by this much.
-const ROUNDING: Duration = Duration::from_secs(1);
+/// The times in Applications have whole seconds, and so has the start of a restored API server's clock. A limit can thus be off
+/// by this much.
+const ROUNDING: Duration = Duration::from_secs(2);
 /// A sync of the cluster has to stop a request only if it began this much later. The agent learns the request's age from a
 /// message, and takes it to be younger by the time for which that was stuck.
 const MAX_TRANSIT: Duration = Duration::from_secs(45);
@@ -59,9 +60,8 @@ pub(crate) fn on_removed(world: &World, ledger: &mut Ledger, application: &Objec
 
     let limit = world.plan.queue_syncs_for();
     let is_expired = operation.requested.elapsed() + ROUNDING >= limit;
-    let may_seem_older = cluster.was_unknown_at(operation.requested);
     let has_waited_for_cluster = cluster.is_overdue() || operation.queued.is_some();
-    let may_fail = has_waited_for_cluster && (is_expired || may_seem_older);
+    let may_fail = has_waited_for_cluster && is_expired;
     if !may_fail {
         world.journal.note("checker", format_args!("{id} has failed, but no outage excuses that"));
         return;
@@ -87,11 +87,8 @@ pub(crate) fn on_refused_as_late(
 ) {
     let operations = world.operations.lock();
     let Some(operation) = operations.get(id) else { return };
-    // The principal does not date a request either while its Application is ignored, which is one of the excuses.
-    let may_seem_older =
-        world.wires[agent].reachability.lock().was_unknown_at(operation.requested) || operation.may_be_lost();
     let own_sync = ledger.own_syncs.get(&(agent, application.uid().to_owned())).copied();
-    if own_sync.is_some_and(|began| began >= operation.requested || may_seem_older) {
+    if own_sync.is_some_and(|began| began >= operation.requested || operation.may_be_lost()) {
         ledger.effects.insert(Effect::LateSyncRefused);
     } else {
         ledger.violation(format!("{id} on {} was refused as late without a newer sync", operation.name));

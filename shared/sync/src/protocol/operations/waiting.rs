@@ -33,14 +33,6 @@ pub fn requested_at(application: &Object) -> Option<Timestamp> {
     Timestamp::from_second(seconds).ok()
 }
 
-/// Returns the earliest time at which a sync can have been requested, for one whose arrival the principal has not seen. That
-/// is the last comparison that the control plane knows, because its statuses stand still while no principal runs. It can be hours too
-/// early, because few comparisons that find nothing are written. The one after each operation is, so the operations that the
-/// control plane knows still count as older than the sync.
-pub fn earliest_request(application: &Object, now: Timestamp) -> Timestamp {
-    Application::of(application).status().reconciled_at().map_or(now, |compared| compared.min(now))
-}
-
 /// Returns the sync that a user has requested, unless the control plane knows that the cluster has started it.
 pub fn unstarted(application: &Object) -> Option<Operation<'_>> {
     let is_unstarted = match requested(application) {
@@ -170,14 +162,6 @@ mod tests {
         let asked = application(json!({"metadata": {"name": "a"}, "operation": {"sync": {}}}));
         let Decision::Replace(undated) = assign_id(&asked, None, "unique") else { panic!("it gets no ID") };
         assert_eq!((requested_at(&asked), requested_at(&undated)), (None, None));
-    }
-
-    #[test]
-    fn unseen_request_counts_from_last_comparison() {
-        for (compared, expected) in [(json!(at(40)), 40), (json!(at(900)), 100), (Value::Null, 100)] {
-            let compared = application(json!({"metadata": {}, "status": {"reconciledAt": compared}}));
-            assert_eq!(earliest_request(&compared, at(100)), at(expected));
-        }
     }
 
     #[test]
