@@ -14,6 +14,8 @@ use tiphys_core::model::Kind;
 use tiphys_core::model::argocd::annotation::REFRESH;
 use tiphys_core::model::argocd::label::{DISCONNECT_GRACE_PERIOD, QUEUE_SYNCS_FOR};
 use tiphys_core::process::clock;
+use tiphys_sync::protocol::operations::{assign_id, waiting};
+use tiphys_sync::protocol::ownership::Decision;
 
 use super::fleet::{Cluster, Fleet, application, merge};
 
@@ -260,14 +262,17 @@ async fn queued_sync_fails_at_its_limit() {
 async fn queued_sync_never_undoes_newer_one() {
     let (mut fleet, control, cluster) = fleet(false, Duration::from_secs(1)).await;
     fleet.kill_agent("edge");
-    request_sync(&control, "older", Some("12h")).await;
+    // The sync has its ID already, so that the test need not wait for it to age.
+    let info = json!([{"name": QUEUE_SYNCS_FOR, "value": "12h"}]);
+    let request = json!({"metadata": {}, "operation": {"sync": {"revision": "older"}, "info": info}});
+    let id = waiting::dated("unique", minutes_ago(10));
+    let Decision::Replace(named) = assign_id(&serde_json::from_value(request).unwrap(), None, &id) else {
+        panic!("the sync got no ID")
+    };
+    merge(&control, APP, json!({"operation": named.data["operation"]})).await;
     Fleet::until_is(&control, APP, "the queue", has_sync_message("Queued until")).await;
 
-    let later = clock::now() + Duration::from_secs(10);
-    let newer = json!({
-        "phase": "Succeeded", "startedAt": later, "operation": {"sync": {}}, "syncResult": {"revision": "newer"},
-    });
-    merge(&cluster, APP, json!({"status": {"operationState": newer}})).await;
+    sync_on_cluster(&cluster, minutes_ago(5)).await;
     fleet.start_agent("edge");
     let failed = Fleet::until_is(&control, APP, "the failure", has_sync_message("would undo the sync")).await;
     assert_eq!(sync_state(&failed)["phase"], "Error");

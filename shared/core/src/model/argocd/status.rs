@@ -211,6 +211,11 @@ impl<'a> HistoryEntry<'a> {
         self.0["id"].as_i64()
     }
 
+    /// Returns when the sync began, or when it ended if the entry does not say that.
+    pub fn started_at(self) -> Option<Timestamp> {
+        time(&self.0["deployStartedAt"]).or_else(|| self.deployed_at())
+    }
+
     pub fn deployed_at(self) -> Option<Timestamp> {
         time(&self.0["deployedAt"])
     }

@@ -8,7 +8,9 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::json;
 use tiphys_core::model::Object;
 use tiphys_core::model::argocd::field::{OPERATION, OPERATION_STATE, RECONCILED_AT};
-use tiphys_core::model::argocd::{self, Application, Operation, OperationPhase, OperationState, Sources};
+use tiphys_core::model::argocd::{
+    self, Application, Operation, OperationPhase, OperationState, Revisions, Sources, Status,
+};
 use tiphys_core::model::object::ObjectExt as _;
 
 use super::{Requested, ended_state, equal_ignoring_empty_fields, id_of, last_operation, requested};
@@ -17,6 +19,8 @@ use super::{Requested, ended_state, equal_ignoring_empty_fields, id_of, last_ope
 const TIME_PREFIX: &str = "at";
 /// The message in the operation state of a queued sync begins with this text, which tells it from one that Argo CD runs.
 const QUEUED: &str = "Queued until ";
+/// The message of a sync that the agent fails because it comes too late begins with this text.
+const SUPERSEDED: &str = "this sync was not started, because it would undo the sync that the cluster began";
 /// A sync on the cluster counts as newer than a request only if it began this much later. Times have whole seconds, and the
 /// agent and Argo CD may run on different nodes.
 const CLOCK_TOLERANCE: SignedDuration = SignedDuration::from_secs(2);
@@ -102,27 +106,56 @@ pub fn superseded(
     let started_at: Timestamp = last.started_at().parse().ok()?;
 
     let is_newer = started_at.duration_since(requested_at) >= CLOCK_TOLERANCE;
+    // A start in the future comes from a wrong clock, and says nothing about the order.
+    let is_past = started_at.duration_since(now) <= CLOCK_TOLERANCE;
     let is_clusters_own = id_of(last.operation().json()).is_none();
     let both_deploy = !last.operation().sync().is_dry_run() && !request.sync().is_dry_run();
-    if !is_newer || !is_clusters_own || !both_deploy || deploys_the_same(last, request) {
+    if !is_newer || !is_past || !is_clusters_own || !both_deploy {
         return None;
     }
-    Some(format!(
-        "this sync was not started: it has waited for {}s, and would undo the sync that the cluster began at {started_at}. Sync \
-         again if you still want it",
-        age.as_secs()
-    ))
+    if deploys_the_same(last, request)
+        || follows_automated_sync(&status, last, request)
+        || is_repetition(&status, last, requested_at)
+    {
+        return None;
+    }
+    Some(format!("{SUPERSEDED} after its request, at {started_at}. Sync again if you still want it"))
 }
 
-/// Returns true if `request` names the revisions that `last` has deployed, and no other sources.
+/// Returns true for the messages of [`superseded`].
+pub fn is_superseded_message(message: &str) -> bool {
+    message.starts_with(SUPERSEDED)
+}
+
+/// Returns true if `request` asks for the state that the `last` sync has deployed.
 fn deploys_the_same(last: OperationState<'_>, request: Operation<'_>) -> bool {
-    let Some(deployed) = last.sync_result() else { return false };
+    last.sync_result().is_some_and(|deployed| asks_for(request, deployed.revisions(), deployed.sources()))
+}
+
+/// Returns true if the `last` sync was automated, and `request` asks for the state of the last comparison, which automated sync
+/// would deploy next. A sync by hand may have left that state on purpose, as a rollback does.
+fn follows_automated_sync(status: &Status<'_>, last: OperationState<'_>, request: Operation<'_>) -> bool {
+    let comparison = status.sync();
+    let Some(compared) = comparison.compared_to() else { return false };
+    last.operation().is_automated() && asks_for(request, comparison.revisions(), compared.sources())
+}
+
+/// Returns true if the `last` sync has deployed the state that the cluster already had at `requested_at`, as a self-heal does.
+fn is_repetition(status: &Status<'_>, last: OperationState<'_>, requested_at: Timestamp) -> bool {
+    let before = status.history().rfind(|entry| entry.started_at().is_some_and(|at| at <= requested_at));
+    let (Some(before), Some(deployed)) = (before, last.sync_result()) else { return false };
+    before.revisions().iter().eq(deployed.revisions().iter())
+        && are_equal(before.sources(), deployed.sources())
+}
+
+/// Returns true if `request` names these revisions, and no other sources than these.
+fn asks_for(request: Operation<'_>, revisions: Revisions<'_>, sources: Sources<'_>) -> bool {
     let sync = request.sync();
     let names_revisions = sync.revisions().iter().len() > 0;
     let names_sources = sync.sources().iter().len() > 0;
     names_revisions
-        && sync.revisions().iter().eq(deployed.revisions().iter())
-        && (!names_sources || are_equal(sync.sources(), deployed.sources()))
+        && sync.revisions().iter().eq(revisions.iter())
+        && (!names_sources || are_equal(sync.sources(), sources))
 }
 
 fn are_equal(one: Sources<'_>, other: Sources<'_>) -> bool {
@@ -220,6 +253,8 @@ mod tests {
             ("just newer", &older, 1002, &own, true),
             ("within the tolerance", &older, 1001, &own, false),
             ("older", &older, 900, &own, false),
+            ("a clock that is slightly ahead", &older, 2002, &own, true),
+            ("in the future", &older, 2003, &own, false),
             ("from the control plane", &older, 1500, &from_control_plane, false),
             ("a dry run", &older, 1500, &json!({"sync": {"dryRun": true}}), false),
             ("for a dry run", &json!({"revision": "b2", "dryRun": true}), 1500, &own, false),
@@ -234,6 +269,36 @@ mod tests {
             let request = json!({"sync": request});
             let why = superseded(&on_cluster, Operation::new(&request), Duration::from_secs(1000), at(2000));
             assert_eq!(why.is_some(), is_superseded, "{case}");
+        }
+    }
+
+    #[test]
+    fn sync_that_undoes_nothing_is_not_superseded() {
+        let source = json!({"repoURL": "r", "path": "x"});
+        let entry = |revision: &str, second: i64| json!({"revision": revision, "source": source, "deployStartedAt": at(second), "deployedAt": at(second + 20)});
+        let other_source = json!({"revision": "c3", "source": {"path": "y"}, "deployedAt": at(900)});
+        // The request for b2 is from second 1,000. The cluster has synced c3 in second 1,500.
+        for (case, is_automated, compared, history, is_superseded) in [
+            ("a self-heal", true, "c3", json!([entry("a1", 100), entry("c3", 900)]), false),
+            ("a self-heal of a sync that was running", true, "c3", json!([entry("c3", 990)]), false),
+            ("a self-heal of a newer commit", true, "c3", json!([entry("a1", 900), entry("c3", 1200)]), true),
+            ("a rollback", false, "c3", json!([entry("c3", 100), entry("a1", 900)]), true),
+            ("a changed source", true, "c3", json!([other_source]), true),
+            ("no history", true, "c3", json!([]), true),
+            ("the compared revision", true, "b2", json!([]), false),
+            ("the compared revision after a sync by hand", false, "b2", json!([]), true),
+        ] {
+            let state = json!({
+                "operation": {"sync": {}, "initiatedBy": {"automated": is_automated}},
+                "startedAt": at(1500),
+                "syncResult": {"revision": "c3", "source": source},
+            });
+            let sync = json!({"revision": compared, "comparedTo": {"source": source}});
+            let status = json!({"operationState": state, "sync": sync, "history": history});
+            let on_cluster = application(json!({"metadata": {}, "status": status}));
+            let request = json!({"sync": {"revision": "b2", "source": source}});
+            let why = superseded(&on_cluster, Operation::new(&request), Duration::from_secs(1000), at(2000));
+            assert_eq!(why.is_some_and(|why| is_superseded_message(&why)), is_superseded, "{case}");
         }
     }
 }
