@@ -229,7 +229,11 @@ impl SyncTopic {
         let metrics = &self.sync.outbound.metrics;
         metrics.record_lag(&self.agent.name, lag);
         self.agent.set_lag(lag);
-        if let (Some(reason), Outgoing::Object(object)) = (refused, item.value()) {
+        let (Some(reason), Outgoing::Object(object)) = (refused, item.value()) else { return };
+        if matches!(item, Item::Operation(_)) && waiting::is_superseded_message(reason) {
+            // This is no fault of the cluster, so it must not raise the alert about refusals.
+            self.sync.inventory.agents().event_recorder.sync_not_delivered(object, reason);
+        } else {
             metrics.count_refused(&self.agent.name, item.label(), key.kind);
             self.report_refusal(key.kind, object, reason);
         }

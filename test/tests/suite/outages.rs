@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use jiff::Timestamp;
+use k8s_openapi::api::events::v1::Event;
 use kube::ResourceExt as _;
-use kube::api::{Api, PostParams, WatchEvent, WatchParams};
+use kube::api::{Api, ListParams, PostParams, WatchEvent, WatchParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
 use tiphys_core::model::Kind;
@@ -277,6 +278,13 @@ async fn queued_sync_never_undoes_newer_one() {
     let failed = Fleet::until_is(&control, APP, "the failure", has_sync_message("would undo the sync")).await;
     assert_eq!(sync_state(&failed)["phase"], "Error");
     assert!(cluster.get(APP).await.unwrap().data["operation"].is_null());
+
+    let events: Api<Event> = Api::namespaced(fleet.control.client(), &failed.namespace().unwrap());
+    Fleet::until("the Event", async || {
+        let listed = events.list(&ListParams::default()).await.unwrap();
+        listed.into_iter().find(|event| event.reason.as_deref() == Some("SyncNotDelivered"))
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -63,8 +63,13 @@ impl SyncTopic {
             }
             return outcome;
         };
-        let start = |existing: &Object| {
-            self.decide_start(&key, existing, object, operation.json(), request, principal_uid)
+        // The reconciler decides again after each conflict, so this keeps the reason of its last attempt.
+        let superseded = parking_lot::Mutex::new(None);
+        let start = |existing: &Object| -> Result<Decision, Blocker> {
+            let decision =
+                self.decide_start(&key, existing, object, operation.json(), request, principal_uid)?;
+            *superseded.lock() = reason_if_superseded(&decision);
+            Ok(decision)
         };
         let outcome = self.edit_application(&key, object, start).await;
         // The principal repeats a request if it missed the result.
@@ -73,7 +78,11 @@ impl SyncTopic {
         {
             self.report_finished_operation(&key, request);
         }
-        outcome
+        // An automated sync can replace the failure before any status has carried it to the control plane.
+        match superseded.into_inner() {
+            Some(why) if outcome == Outcome::Done => Outcome::Refused(why),
+            Some(_) | None => outcome,
+        }
     }
 
     /// Decides how the local Application `existing` takes the operation that the principal has requested on `incoming`.
@@ -291,6 +300,14 @@ fn fail_if_superseded(
     // `argocd app sync` returns only after the next comparison.
     let refresh = BTreeMap::from([(annotation::REFRESH, "normal")]);
     Some(annotations::add_requests(failed, None, &refresh))
+}
+
+/// Returns the message for users if a decision is one of [`fail_if_superseded`].
+fn reason_if_superseded(decision: &Decision) -> Option<String> {
+    let Decision::Replace(next) = decision else { return None };
+    let next = Application::of(next);
+    let message = next.operation_message();
+    (!next.has_operation() && waiting::is_superseded_message(message)).then(|| message.to_owned())
 }
 
 /// Gives `selected`, an entry in an operation's list of resources, the namespace of the Application of the same name among
