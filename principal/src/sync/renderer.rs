@@ -155,7 +155,7 @@ impl SyncTopic {
 
         let operation_id = match (item, operations::requested(original)) {
             (Item::Operation(_), Requested::WithId(request)) => Some(request),
-            (Item::Withdraw(_), _) => operations::name(original),
+            (Item::Withdraw(_), _) => operations::withdrawn_name(original),
             (Item::Terminate(_), _) => operations::terminated_name(original),
             _ => None,
         };

@@ -194,6 +194,16 @@ fn status_is_argocds(world: &World, index: usize, cluster: &View, found: &mut Ve
             let said = said.get_or_insert_with(|| serde_json::json!({}));
             said["operationState"] = object.at(&["status", "operationState"]).cloned().unwrap_or_default();
         }
+        // The agent removes the last state when it sets a sync, and no state follows if the sync fails and is withdrawn.
+        let has_failed_sync = world.operations.lock().all().iter().any(|operation| {
+            operation.agent == index && operation.name == key.name && operation.failed.is_some()
+        });
+        if has_failed_sync
+            && object.at(&["status", "operationState"]).is_none()
+            && let Some(serde_json::Value::Object(said)) = &mut said
+        {
+            said.remove("operationState");
+        }
         if said.as_ref() != object.field("status") {
             found.push(format!(
                 "{key} at cluster {index} has another status than Argo CD wrote: {:?} instead of {said:?}",

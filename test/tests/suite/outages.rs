@@ -201,6 +201,27 @@ async fn undeliverable_sync_fails_and_never_starts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failed_sync_that_waits_on_cluster_is_withdrawn() {
+    let outage = async |is_autonomous| {
+        let (mut fleet, control, cluster) = fleet(is_autonomous, Duration::from_secs(1)).await;
+        request_sync(&control, "unstarted", None).await;
+        Fleet::until_is(&cluster, APP, "the sync", |it| it.data["operation"].is_object()).await;
+        fleet.until_quiet().await;
+        fleet.kill_agent("edge");
+        Fleet::until_is(&control, APP, "the failure", has_sync_message("has not confirmed")).await;
+
+        fleet.kill_principal();
+        fleet.start_principal().await;
+        fleet.start_agent("edge");
+        Fleet::until_is(&cluster, APP, "the withdrawal", |it| it.data["operation"].is_null()).await;
+        let is_back =
+            |it: &DynamicObject| it.data["status"] == healthy("a1") && it.data["operation"].is_null();
+        Fleet::until_is(&control, APP, "the status", is_back).await;
+    };
+    tokio::join!(outage(false), outage(true));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sync_survives_short_break_despite_mark() {
     let (mut fleet, control, cluster) = fleet(false, Duration::from_secs(3600)).await;
     fleet.kill_agent("edge");

@@ -62,7 +62,10 @@ impl SyncTopic {
     async fn update_copy(&self, kind: Kind, event: &Event, incoming: &Object) -> Outcome {
         let location = self.sync.inventory.mirror_location(&self.agent.name);
         let with_conditions = match location.key(kind, incoming.name()) {
-            Ok(key) if kind == Kind::Application => self.with_conditions(&key, event, incoming),
+            Ok(key) if kind == Kind::Application => {
+                self.sync.outbound.withdraw_abandoned_sync(&self.agent, &key, incoming);
+                self.with_conditions(&key, event, incoming)
+            }
             Ok(_) | Err(_) => Cow::Borrowed(incoming),
         };
         let incoming = &*with_conditions;

@@ -75,6 +75,7 @@ impl SyncTopic {
             Err(outcome) => return outcome,
         };
 
+        self.sync.outbound.withdraw_abandoned_sync(&self.agent, &key, incoming);
         let original = self.sync.inventory.application_store().get(&key);
         let is_ours = incoming.annotation(annotation::PRINCIPAL_UID) == Some(&self.sync.principal_uid);
         let incoming = self.with_conditions(&key, event, incoming);

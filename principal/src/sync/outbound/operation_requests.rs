@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use tiphys_core::model::argocd::Application;
+use tiphys_core::model::argocd::{Application, field};
 use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Mode, Object};
+use tiphys_core::model::{Kind, Mode, Object, ResourceKey};
 use tiphys_kube::informer::Change;
 use tiphys_sync::protocol::operations::{self, Requested, waiting};
 use tiphys_sync::session::features::Feature;
@@ -12,7 +12,7 @@ use tiphys_sync::session::pump::Outgoing;
 
 use super::{Outbound, SendAs};
 use crate::agents::Agent;
-use crate::sync::inbound::status::is_sync_caused_by_mark;
+use crate::sync::inbound::status::{is_mark, is_sync_caused_by_mark};
 
 impl Outbound {
     /// Sends the agent the change of an Application's operation: a new request, its withdrawal, or its termination.
@@ -99,9 +99,28 @@ impl Outbound {
         }
     }
 
+    /// Withdraws a sync that has ended at the control plane during an outage, if the status `on_cluster` shows that it still waits
+    /// for the application controller. Call it before that status ends the mark of the outage.
+    ///
+    /// This needs no memory of the failure, so it also works after a restart, and at another principal. Without the mark, the
+    /// request may be missing because of a failover, which must not lose the sync.
+    pub(crate) fn withdraw_abandoned_sync(&self, agent: &Agent, key: &ResourceKey, on_cluster: &Object) {
+        let Some(shown) = self.inventory.application_store().get(key) else { return };
+        let Some(sync) = waiting::abandoned(&shown, on_cluster) else { return };
+        let is_marked = Application::of(&shown).conditions().any(is_mark);
+        if !is_marked || agent.is_elsewhere() || !agent.has(Feature::OperationNames) {
+            return;
+        }
+        let mut withdrawn = Object { status: None, ..Object::clone(&shown) };
+        withdrawn.set_field(field::OPERATION, Some(sync.json().clone()));
+        let withdrawn = Outgoing::Object(Arc::new(withdrawn));
+        agent.outbox.fill(|outbox| outbox.withdraw_earlier(key.clone(), withdrawn));
+    }
+
     /// Takes an operation that has left the Application out of the outbox. If a user has removed it, also asks the cluster
     /// to remove it, and likewise if it has failed because the cluster's application controller is stalled: that would run it
-    /// on its return. In the other cases, the cluster has finished the operation or never got it.
+    /// on its return. In the other cases, the cluster has finished the operation or never got it, or else
+    /// [`Self::withdraw_abandoned_sync`] finds it in the cluster's next status.
     fn withdraw_operation(&self, agent: &Agent, old: Option<&Arc<Object>>, new: &Object) {
         let Some(old) = old.filter(|old| Application::of(old).has_operation()) else { return };
         let key = new.key(Kind::Application);

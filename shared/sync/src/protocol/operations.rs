@@ -122,6 +122,12 @@ pub fn terminated_name(application: &Object) -> Option<&str> {
     running_names(application).next().or_else(|| name(application))
 }
 
+/// Returns the name of the operation that a withdrawal is about. One that comes from the cluster may have an ID that is not
+/// valid for its content, because a rollout or the agent has adapted that.
+pub fn withdrawn_name(application: &Object) -> Option<&str> {
+    name(application).or_else(|| operation_of(application).and_then(id_of))
+}
+
 /// Returns the names of the running operation: its ID, if it has one, and then the time at which it started.
 fn running_names(application: &Object) -> impl Iterator<Item = &str> {
     let names = if is_running(application) {

@@ -247,6 +247,21 @@ impl<T: Clone> Outbox<T> {
         self.requeue_or_remove(key);
     }
 
+    /// Tells the peer to remove an operation that it has from an earlier request. Unlike with [`Self::withdraw`], the start of the
+    /// present one stays, and follows the withdrawal.
+    pub fn withdraw_earlier(&mut self, key: ResourceKey, earlier: T) {
+        self.change(Key::Resource(key), |entry| {
+            // A start in flight is not repeated while a withdrawal is unsent, so it is queued again.
+            if !entry.has_ending()
+                && entry.operation.is_none()
+                && let Some(InFlight { item: Item::Operation(present), .. }) = &entry.in_flight
+            {
+                entry.operation = Some(present.clone());
+            }
+            entry.withdraw.get_or_insert(earlier);
+        });
+    }
+
     /// Returns true from the withdrawal of an operation until the peer has acknowledged it.
     pub fn is_withdrawing(&self, key: &ResourceKey) -> bool {
         self.entries.get(&Key::Resource(key.clone())).is_some_and(|entry| {

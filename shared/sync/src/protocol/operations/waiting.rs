@@ -13,7 +13,9 @@ use tiphys_core::model::argocd::{
 };
 use tiphys_core::model::object::ObjectExt as _;
 
-use super::{Requested, ended_state, equal_ignoring_empty_fields, id_of, last_operation, requested};
+use super::{
+    Requested, ended_state, equal_ignoring_empty_fields, id_of, is_running, last_operation, requested,
+};
 
 /// Prefix of the part of an ID that has the time of the request, in seconds since 1970.
 const TIME_PREFIX: &str = "at";
@@ -47,6 +49,17 @@ pub fn unstarted(application: &Object) -> Option<Operation<'_>> {
         }
     };
     if is_unstarted { Application::of(application).operation() } else { None }
+}
+
+/// Returns the sync from the control plane that waits for the controller on the cluster, if `application` at the control plane
+/// does not request it any more. A sync that has started is left to end.
+pub fn abandoned<'a>(application: &Object, on_cluster: &'a Object) -> Option<Operation<'a>> {
+    let sync = Application::of(on_cluster).operation()?;
+    let id = id_of(sync.json())?;
+    let is_abandoned = on_cluster.origin_uid() == application.origin_uid()
+        && !is_running(on_cluster)
+        && requested(application) != Requested::WithId(id);
+    is_abandoned.then_some(sync)
 }
 
 /// Returns true if an Application's operation state is not from Argo CD, but shows a queued sync.
@@ -168,7 +181,7 @@ fn are_equal(one: Sources<'_>, other: Sources<'_>) -> bool {
 mod tests {
     use serde_json::Value;
 
-    use super::super::{assign_id, has_taken, is_running, merge_status};
+    use super::super::{assign_id, has_taken, merge_status};
     use super::*;
     use crate::protocol::ownership::Decision;
 
@@ -227,6 +240,31 @@ mod tests {
         let mut started = queued.clone();
         started.edit_status(|status| status[OPERATION_STATE]["message"] = json!("waiting for a hook"));
         assert!(unstarted(&started).is_none() && is_running(&started));
+    }
+
+    #[test]
+    fn only_unstarted_sync_without_request_is_abandoned() {
+        let sent = requested_in_second(100);
+        let mut failed = sent.clone();
+        end(&mut failed, &OperationPhase::Error, "it is off", at(160));
+        let mut queued = sent.clone();
+        show_queued(&mut queued, at(100), at(3700), "it is off");
+        let mut started = sent.clone();
+        started.edit_status(|status| status[OPERATION_STATE] = json!({"phase": "Running"}));
+        let mut of_other_uid = sent.clone();
+        of_other_uid.metadata.uid = Some("other".to_owned());
+        let own = application(json!({"metadata": {"name": "a"}, "operation": {"sync": {}}}));
+        for (case, shown, on_cluster, expected) in [
+            ("failed", &failed, &sent, true),
+            ("followed by another request", &requested_in_second(200), &sent, true),
+            ("requested", &sent, &sent, false),
+            ("queued", &queued, &sent, false),
+            ("started", &failed, &started, false),
+            ("the cluster's own", &failed, &own, false),
+            ("of another Application", &failed, &of_other_uid, false),
+        ] {
+            assert_eq!(abandoned(shown, on_cluster).is_some(), expected, "{case}");
+        }
     }
 
     #[test]

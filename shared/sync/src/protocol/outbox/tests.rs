@@ -512,6 +512,22 @@ fn withdrawn_operation_is_not_sent_again() {
 }
 
 #[test]
+fn withdrawal_of_earlier_operation_keeps_present_one() {
+    for is_sent in [false, true] {
+        let now = Instant::now();
+        let mut outbox = Outbox::default();
+        outbox.start_operation(key(1), "present");
+        if is_sent {
+            let (sent, item) = outbox.next(now).unwrap();
+            outbox.sent(sent, item, EventId("1".to_owned()), now);
+        }
+        outbox.withdraw_earlier(key(1), "earlier");
+        outbox.reconnected();
+        assert_eq!(items(&mut outbox, now), [Item::Withdraw("earlier"), Item::Operation("present")]);
+    }
+}
+
+#[test]
 fn operation_follows_withdrawal_of_previous_one() {
     let (mut outbox, now) = (Outbox::default(), Instant::now());
     outbox.hold(Target::Application);
