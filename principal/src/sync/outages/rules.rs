@@ -22,6 +22,14 @@ const STEP_GRACE: Duration = Duration::from_secs(3);
 /// For this long after the failure of a progressive sync, repeated requests are removed. The ApplicationSet controller repeats
 /// its request once. That of Argo CD 3.4 never stops if the template has automated sync, so its request is left in the end.
 const REPEAT_TIME: SignedDuration = SignedDuration::from_secs(30);
+/// Argo CD's defaults for `duration`, `factor` and `maxDuration` in the backoff of a sync's retries.
+const RETRY_DURATION: Duration = Duration::from_secs(5);
+const RETRY_FACTOR: u64 = 2;
+const RETRY_MAX_DURATION: Duration = Duration::from_mins(3);
+/// Each retry counts as at least this long, because the attempt itself takes time.
+const MIN_RETRY_TIME: Duration = Duration::from_secs(1);
+/// Retries keep a sync queued for at most this long, even if they have no limit.
+const MAX_RETRY_TIME: Duration = Duration::from_hours(24);
 /// The message of a sync that fails because it may not be queued begins with this text.
 const NOT_CONFIRMED: &str = "the cluster has not confirmed this sync";
 
@@ -151,13 +159,14 @@ pub(super) fn answer(
     }
 
     let key = label::QUEUE_SYNCS_FOR;
-    match time_limit(sync, queue_for) {
+    let since = waiting::requested_at(application).unwrap_or(now);
+    let waited = Duration::try_from(now.duration_since(since)).unwrap_or_default();
+    match time_limit(sync, queue_for, waited) {
         Err(invalid) => Answer::Fail(format!("{key}: {invalid}")),
         Ok(limit) if limit.is_zero() => Answer::Fail(format!(
-            "{NOT_CONFIRMED}: {cause}. Sync again when it is back, or queue the sync with --info {key}=12h"
+            "{NOT_CONFIRMED}: {cause}. Sync again when it is back, or queue the sync with --async --info {key}=12h"
         )),
         Ok(limit) => {
-            let since = waiting::requested_at(application).unwrap_or(now);
             let until = since.checked_add(limit).unwrap_or(Timestamp::MAX);
             if now < until { Answer::Queue { since, until } } else { expired(until) }
         }
@@ -178,18 +187,47 @@ fn expired(until: Timestamp) -> Answer {
     ))
 }
 
-/// Returns for how long a sync may be queued: as its own `info` says, or else `of_cluster`.
+/// Returns for how long a sync may be queued: as its own `info` says, or else `of_cluster`. In the second case, a sync that has
+/// `waited` for less time than its retries would take is queued at least until their end.
 ///
 /// A step of a progressive sync is never queued. It names no revision, so it would deploy whichever commit is the newest when the
 /// cluster returns, even one that an earlier step has failed.
-fn time_limit(sync: Operation<'_>, of_cluster: Duration) -> Result<Duration, options::InvalidValue> {
+fn time_limit(
+    sync: Operation<'_>,
+    of_cluster: Duration,
+    waited: Duration,
+) -> Result<Duration, options::InvalidValue> {
     if sync.is_progressive_sync() {
         return Ok(Duration::ZERO);
     }
-    match sync.info().find(|(name, _)| *name == label::QUEUE_SYNCS_FOR) {
-        Some((_, value)) => options::duration(value),
-        None => Ok(of_cluster),
+    if let Some((_, value)) = sync.info().find(|(name, _)| *name == label::QUEUE_SYNCS_FOR) {
+        return options::duration(value);
     }
+    let of_retries = retry_time(sync);
+    Ok(if waited < of_retries { of_cluster.max(of_retries) } else { of_cluster })
+}
+
+/// Returns for how long Argo CD would retry a sync whose cluster it cannot reach, up to [`MAX_RETRY_TIME`].
+fn retry_time(sync: Operation<'_>) -> Duration {
+    let Ok(retries) = u64::try_from(sync.retry_limit().unwrap_or_default()) else { return MAX_RETRY_TIME };
+    let backoff = sync.retry_backoff();
+    let factor = u32::try_from(backoff.factor().unwrap_or(RETRY_FACTOR)).unwrap_or(u32::MAX);
+    let longest = options::duration(backoff.max_duration()).unwrap_or(RETRY_MAX_DURATION);
+
+    let mut delay = options::duration(backoff.duration()).unwrap_or(RETRY_DURATION);
+    let mut total = Duration::ZERO;
+    for _ in 0..retries {
+        // Argo CD applies the factor even to the delay before the first retry.
+        delay = delay.saturating_mul(factor);
+        if !longest.is_zero() {
+            delay = delay.min(longest);
+        }
+        total = total.saturating_add(delay.max(MIN_RETRY_TIME));
+        if total >= MAX_RETRY_TIME {
+            return MAX_RETRY_TIME;
+        }
+    }
+    total
 }
 
 /// Returns true if the sync that is requested on an Application has only been requested because of an outage, and so must

@@ -18,7 +18,7 @@ mod view;
 use serde_json::Value;
 
 pub use self::application::{Application, project_of};
-pub use self::operation::{Operation, OperationState, SyncOperation, SyncResult};
+pub use self::operation::{Operation, OperationState, RetryBackoff, SyncOperation, SyncResult};
 pub use self::project::{ProjectSpec, SyncWindow};
 pub use self::source::{Revisions, Source, Sources};
 pub use self::spec::{

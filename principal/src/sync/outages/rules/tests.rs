@@ -153,13 +153,54 @@ fn undeliverable_sync_fails_unless_it_may_be_queued() {
     assert_eq!(answer_to(queued_for("10m"), NIGHT), queued_until(1600));
     for (operation, limit, reason) in [
         (by_user(), Duration::ZERO, "has not confirmed this sync: it is off. Sync again"),
-        (queued_for("0"), NIGHT, "it is off"),
+        (queued_for("0"), NIGHT, "with --async --info tiphys.io/queue-syncs-for=12h"),
         (by_set(), NIGHT, "it is off"),
         (by_user(), MINUTE, "by 1970-01-01T00:17:40Z"),
         (queued_for("a night"), NIGHT, "is not a duration"),
     ] {
         let answer = answer_to(operation, limit);
         assert!(matches!(&answer, Answer::Fail(why) if why.contains(reason)), "{answer:?}");
+    }
+}
+
+#[test]
+fn retry_time_follows_backoff_of_argo_cd() {
+    for (retry, seconds) in [
+        (json!({}), 0),
+        (json!({"limit": 5}), 10 + 20 + 40 + 80 + 160),
+        (json!({"limit": 7}), 310 + 2 * 180),
+        (json!({"limit": 3, "backoff": {"duration": "30", "factor": 1}}), 90),
+        (
+            json!({"limit": 3, "backoff": {"duration": "1m0s", "factor": 3, "maxDuration": "10m"}}),
+            180 + 540 + 600,
+        ),
+        (json!({"limit": 2, "backoff": {"duration": "1h", "maxDuration": "0"}}), 6 * 3600),
+        (json!({"limit": 9, "backoff": {"duration": "0s"}}), 9),
+        (json!({"limit": i64::MAX}), 86_400),
+        (json!({"limit": -1}), 86_400),
+    ] {
+        let sync = json!({"retry": retry});
+        assert_eq!(retry_time(Operation::new(&sync)), Duration::from_secs(seconds), "{retry}");
+    }
+}
+
+#[test]
+fn sync_with_retries_is_queued_until_their_end() {
+    for (case, mut operation, retries, of_cluster, expected) in [
+        ("retries", by_user(), 5, Duration::ZERO, Some(1310)),
+        ("a shorter limit of the cluster", by_user(), 5, MINUTE, Some(1310)),
+        ("a longer limit of the cluster", by_user(), 5, NIGHT, Some(44_200)),
+        ("a limit of its own", queued_for("2m"), 5, Duration::ZERO, Some(1120)),
+        ("no queue for this sync", queued_for("0"), 5, Duration::ZERO, None),
+        ("retries within the grace period", by_user(), 2, Duration::ZERO, None),
+        ("a progressive sync", by_set(), -1, Duration::ZERO, None),
+    ] {
+        operation["retry"] = json!({"limit": retries});
+        let answer = answer(&with_sync(plain(), operation), Some("it is off"), of_cluster, at(1060));
+        match expected {
+            Some(until) => assert_eq!(answer, Answer::Queue { since: at(1000), until: at(until) }, "{case}"),
+            None => assert!(matches!(&answer, Answer::Fail(why) if why.starts_with(NOT_CONFIRMED)), "{case}"),
+        }
     }
 }
 

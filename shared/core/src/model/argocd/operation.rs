@@ -46,9 +46,34 @@ impl<'a> Operation<'a> {
         self.0["retry"]["limit"].as_i64()
     }
 
+    pub fn retry_backoff(self) -> RetryBackoff<'a> {
+        RetryBackoff(&self.0["retry"]["backoff"])
+    }
+
     /// Returns the name and value of each note that the requester has attached.
     pub fn info(self) -> impl Iterator<Item = (&'a str, &'a str)> + Clone {
         list(&self.0["info"]).iter().map(|entry| (text(&entry["name"]), text(&entry["value"])))
+    }
+}
+
+view! {
+    /// The delays between the retries of a failed sync. Argo CD has a default for each field.
+    RetryBackoff
+}
+
+impl<'a> RetryBackoff<'a> {
+    /// Returns the delay that is multiplied by the factor for each retry. A number without a unit means seconds.
+    pub fn duration(self) -> &'a str {
+        text(&self.0["duration"])
+    }
+
+    pub fn factor(self) -> Option<u64> {
+        self.0["factor"].as_u64()
+    }
+
+    /// Returns the longest delay. Zero means that the delays grow without a limit.
+    pub fn max_duration(self) -> &'a str {
+        text(&self.0["maxDuration"])
     }
 }
 
