@@ -15,6 +15,7 @@ use tiphys_core::model::Kind;
 use tiphys_core::model::argocd::annotation::REFRESH;
 use tiphys_core::model::argocd::label::{DISCONNECT_GRACE_PERIOD, QUEUE_SYNCS_FOR};
 use tiphys_core::process::clock;
+use tiphys_kube::event_recorder::Limits;
 use tiphys_sync::protocol::operations::{assign_id, waiting};
 use tiphys_sync::protocol::ownership::Decision;
 
@@ -295,6 +296,9 @@ async fn queued_sync_never_undoes_newer_one() {
     Fleet::until_is(&control, APP, "the queue", has_sync_message("Queued until")).await;
 
     sync_on_cluster(&cluster, minutes_ago(5)).await;
+    fleet.kill_principal();
+    fleet.events = Some(Limits::default());
+    fleet.start_principal().await;
     fleet.start_agent("edge");
     let failed = Fleet::until_is(&control, APP, "the failure", has_sync_message("would undo the sync")).await;
     assert_eq!(sync_state(&failed)["phase"], "Error");
