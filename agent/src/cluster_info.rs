@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use self::controller::ControllerWatch;
-use crate::component::{Component, Context, ResourceChange};
+use crate::component::{Component, Context, ResourceChange, WaitingFor};
 use crate::connection::principal::Principal;
 use crate::connection::report::ReportTopic;
 
@@ -106,6 +106,13 @@ impl ClusterReports {
 
 #[tonic::async_trait]
 impl Component for ClusterReports {
+    /// Restores a stall from before the agent's restart, so that its first session reports it.
+    async fn ready(&self, _waiting_for: WaitingFor<'_>) {
+        if let Some(controller) = &self.controller {
+            controller.restore(&self.health).await;
+        }
+    }
+
     /// Keeps the reports up to date until `cancel`. A machine without Kubernetes reports no facts, and only a managed agent with
     /// Redis reports statistics.
     async fn run(&self, cancel: CancellationToken) {

@@ -2,17 +2,19 @@
 //!
 //! A controller that is dead or hangs leaves every status as it was, so the Applications would stay `Synced` and `Healthy`.
 //! `activity` reads from Applications which requests wait for the controller, and which changes are its writes. `evidence` reads
-//! its heartbeat and its pods. `detector` decides, and this module is the loop around it.
+//! its heartbeat and its pods. `detector` decides, and this module is the loop around it. `stored` keeps a stall over a restart.
 
 mod activity;
 mod detector;
 mod evidence;
+mod stored;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::Pod;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use kube::Api;
 use tiphys_core::model::cluster::Health;
 use tiphys_core::model::object::ObjectExt as _;
@@ -26,6 +28,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use self::detector::{Action, Detector, Observation};
 use self::evidence::{Evidence, Heartbeat, read_heartbeat, read_pods};
+use self::stored::Stall;
 use crate::argocd_settings::ArgoCdSettings;
 use crate::component::{Context, ResourceChange};
 use crate::connection::principal::Principal;
@@ -42,6 +45,7 @@ pub(crate) struct ControllerWatch {
     reconciler: Arc<Reconciler>,
     settings: watch::Receiver<Option<ArgoCdSettings>>,
     pods: Api<Pod>,
+    maps: Api<ConfigMap>,
     /// The Redis to which the controller writes its heartbeat, or `None` if the agent has no access to it.
     redis: Option<Redis>,
     /// How long a request may wait while the controller shows no sign of life.
@@ -50,6 +54,8 @@ pub(crate) struct ControllerWatch {
     has_written: AtomicBool,
     /// Is notified when `has_written` becomes true, so that a stall ends before the next check is due.
     written: Notify,
+    /// The stored stall differs from the reported one.
+    needs_storing: AtomicBool,
 }
 
 impl ControllerWatch {
@@ -67,10 +73,12 @@ impl ControllerWatch {
             reconciler,
             settings,
             pods,
+            maps: context.config_maps(),
             redis: redis.map(Redis::new),
             timeout,
             has_written: AtomicBool::new(false),
             written: Notify::new(),
+            needs_storing: AtomicBool::new(false),
         }
     }
 
@@ -86,14 +94,32 @@ impl ControllerWatch {
         }
     }
 
-    /// Reports the beginning and the end of each stall in `topic`. Never returns.
+    /// Reports the stall that an earlier process has stored, unless the controller has compared an Application since. Call it
+    /// before the agent connects, or its first statuses would end the marks at the control plane.
+    pub(super) async fn restore(&self, topic: &ReportTopic<Health>) {
+        let Some(stall) = stored::read(&self.maps).await else { return };
+        if stall.last_comparison == self.last_comparison() {
+            report(topic, Some(stall.description.as_str()));
+        } else {
+            self.needs_storing.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Reports the beginning and the end of each stall in `topic`, and stores them. Never returns.
     pub(super) async fn follow(&self, topic: &ReportTopic<Health>) {
         let interval = (self.timeout / CHECKS_PER_TIMEOUT).clamp(MIN_INTERVAL, MAX_INTERVAL);
         let silence = activity::time_since_last_comparison(&self.shared_applications(), clock::now());
-        let mut detector = Detector::new(self.timeout, Instant::now(), silence);
+        let mut detector =
+            Detector::new(self.timeout, Instant::now(), silence).with_stall(topic.value().stalled);
         loop {
             self.check(&mut detector).await;
-            report(topic, detector.stall());
+            if topic.value().stalled.as_deref() != detector.stall() {
+                report(topic, detector.stall());
+                self.needs_storing.store(true, Ordering::Relaxed);
+            }
+            if self.needs_storing.load(Ordering::Relaxed) {
+                self.store(detector.stall()).await;
+            }
             if detector.stall().is_some() {
                 // Both a write of the controller and the timeout start the next check.
                 let _ = timeout(interval, self.written.notified()).await;
@@ -101,6 +127,18 @@ impl ControllerWatch {
                 sleep(interval).await;
             }
         }
+    }
+
+    /// Makes one attempt to store the stall with this description or, with `None`, its end.
+    async fn store(&self, description: Option<&str>) {
+        let stall = description
+            .map(|text| Stall { description: text.to_owned(), last_comparison: self.last_comparison() });
+        let is_done = stored::write(&self.maps, stall.as_ref()).await;
+        self.needs_storing.store(!is_done, Ordering::Relaxed);
+    }
+
+    fn last_comparison(&self) -> Option<Timestamp> {
+        activity::last_comparison(&self.shared_applications())
     }
 
     /// Tells the detector of the controller's last write or else of the waiting requests, and does as it decides.
@@ -177,11 +215,8 @@ impl ControllerWatch {
     }
 }
 
-/// Puts the present `stall` into the report, and logs it if it has changed.
+/// Logs the beginning, the new cause or the end of a stall, and puts it into the report.
 fn report(topic: &ReportTopic<Health>, stall: Option<&str>) {
-    if topic.value().stalled.as_deref() == stall {
-        return;
-    }
     match stall {
         Some(stall) => tracing::warn!(stall, "the application controller of this cluster is stalled"),
         None => tracing::info!("the application controller of this cluster is no longer stalled"),

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use kube::ResourceExt as _;
 use kube::api::PostParams;
+use kube::core::DynamicObject;
 use serde_json::json;
 use tiphys_core::model::Kind;
 use tiphys_core::model::argocd::annotation::REFRESH;
@@ -12,6 +13,7 @@ use tiphys_test::installation::figure;
 use crate::fleet::{Fleet, application, merge};
 
 const EDGE: &str = "edge";
+const STORED_STALL: &str = "tiphys-agent-stall";
 
 fn restart_with_check(fleet: &mut Fleet) {
     fleet.controller_timeout = Some(Duration::from_millis(200));
@@ -31,6 +33,7 @@ async fn until_stalled(fleet: &Fleet, request: &str) -> String {
 }
 
 /// Lets the controller miss the first comparison of the Application `shop`, and then a probe, and answers each of them late.
+/// Both sides restart during the second stall.
 async fn check_stalls(mut fleet: Fleet) {
     let on_cluster = fleet.at_cluster(Kind::Application, EDGE);
     restart_with_check(&mut fleet);
@@ -52,8 +55,19 @@ async fn check_stalls(mut fleet: Fleet) {
     let shown = Fleet::until_is(&shown, "shop", "the Application", |_| true).await;
     assert!(!shown.annotations().contains_key(REFRESH), "the probe has left its cluster");
 
+    // With this timeout, the next process can know of the stall only from the ConfigMap.
+    let maps = fleet.at_cluster(Kind::Settings, EDGE);
+    let is_stored = |it: &DynamicObject| it.data["data"]["stall"].to_string().contains("a refresh of shop");
+    Fleet::until_is(&maps, STORED_STALL, "the stored stall", is_stored).await;
+    fleet.controller_timeout = Some(Duration::from_secs(3600));
+    fleet.kill_agent(EDGE);
+    until_state(&fleet, "away").await;
+    fleet.start_agent(EDGE);
+    until_state(&fleet, "stalled").await;
+
     merge(&on_cluster, "shop", json!({"metadata": {"annotations": {REFRESH: null}}})).await;
     until_state(&fleet, "connected").await;
+    Fleet::until_is(&maps, STORED_STALL, "the end of the stored stall", |it| !is_stored(it)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -94,10 +94,14 @@ pub(super) fn choose_probe(applications: &[Arc<Object>], own_namespace: &str) ->
     Some(best.key(Kind::Application))
 }
 
-/// Returns the age of the newest comparison, or zero if no Application has one. This reads every status.
+/// Returns the time of the newest comparison, or `None` if no Application has one. This reads every status.
+pub(super) fn last_comparison(applications: &[Arc<Object>]) -> Option<Timestamp> {
+    applications.iter().filter_map(|object| Application::of(object).status().reconciled_at()).max()
+}
+
+/// Returns the age of the newest comparison, or zero if no Application has one.
 pub(super) fn time_since_last_comparison(applications: &[Arc<Object>], now: Timestamp) -> Duration {
-    let newest =
-        applications.iter().filter_map(|object| Application::of(object).status().reconciled_at()).max();
+    let newest = last_comparison(applications);
     newest.and_then(|newest| Duration::try_from(now.duration_since(newest)).ok()).unwrap_or_default()
 }
 

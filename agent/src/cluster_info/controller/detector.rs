@@ -93,6 +93,11 @@ impl Detector {
         }
     }
 
+    /// Continues the stall with this description, if the agent has reported one before its restart.
+    pub(super) fn with_stall(self, stall: Option<String>) -> Self {
+        Self { stall, ..self }
+    }
+
     /// Returns the description of the present stall, or `None` if the controller is not stalled.
     pub(super) fn stall(&self) -> Option<&str> {
         self.stall.as_deref()
@@ -152,14 +157,12 @@ impl Detector {
             return;
         }
 
-        // A restart of the agent must not make a dead controller look healthy for another timeout.
-        let is_left_over = last_look.is_none() && self.has_missed_polling(seen);
-        let next_evidence = if is_left_over { seen.now } else { seen.now + self.timeout };
+        // A request from before the agent's start gets the whole timeout, too, because the whole cluster may have been off.
         self.waiting = seen.requests.first().map(|request| Waiting {
             request: request.clone(),
             since: seen.now,
             noticed: seen.time,
-            next_evidence,
+            next_evidence: seen.now + self.timeout,
         });
     }
 
@@ -375,17 +378,25 @@ mod tests {
     }
 
     #[test]
-    fn restarted_agent_reports_an_old_stall_at_once() {
-        let cases = [
-            (Duration::from_hours(1), Pods::Missing, Some(0)),
-            (Duration::from_mins(1), Pods::Missing, Some(45)),
-            (Duration::from_hours(1), Pods::Starting, None),
-        ];
-        for (silence, pods, expected) in cases {
-            let mut cluster = Cluster::silent_for(silence, Heartbeat::Unknown, pods);
+    fn request_from_before_the_start_gets_the_timeout() {
+        for (pods, expected) in [(Pods::Missing, Some(45)), (Pods::Starting, None)] {
+            let mut cluster = Cluster::silent_for(Duration::from_hours(8), Heartbeat::Unknown, pods);
             cluster.refresh("shop");
-            assert_eq!(cluster.run(120), expected, "{silence:?}");
+            assert_eq!(cluster.run(120), expected);
         }
+    }
+
+    #[test]
+    fn stall_from_before_a_restart_lasts_until_a_write() {
+        let mut cluster = Cluster::new(Heartbeat::Unknown, Pods::Starting);
+        cluster.polling = NO_POLLING;
+        cluster.detector = cluster.detector.with_stall(Some("dead".to_owned()));
+        for second in 0..120 {
+            assert_eq!(cluster.run(1), Some(second));
+        }
+        assert_eq!(cluster.probes, [0]);
+        cluster.write();
+        assert_eq!(cluster.run(120), None);
     }
 
     #[test]

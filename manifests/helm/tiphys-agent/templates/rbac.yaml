@@ -46,6 +46,11 @@ rules:
   - apiGroups: [""]
     resources: [pods]
     verbs: [list]
+  # A stall of the application controller, for a restart during it.
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [tiphys-agent-stall]
+    verbs: [get, update]
 {{- end }}
 {{- if ne (include "tiphys-agent.param" (list . "agent.kubernetes-events")) "false" }}
   - apiGroups: [events.k8s.io]
