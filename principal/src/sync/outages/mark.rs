@@ -15,7 +15,11 @@ const LAST_KNOWN: &str = "; last known state: ";
 
 /// The conditions about an outage that a principal has written into an Application.
 #[derive(Debug)]
-pub(super) struct Mark(Vec<Value>);
+pub(super) struct Mark {
+    conditions: Vec<Value>,
+    /// The cluster's controller ignores the Application, so it would never do a refresh.
+    skips_reconcile: bool,
+}
 
 impl Mark {
     /// Returns the mark of an Application, or `None` if it has none.
@@ -23,7 +27,8 @@ impl Mark {
         let status = Application::of(application).status();
         let marks = status.conditions().filter(|condition| is_mark(*condition));
         let conditions: Vec<Value> = marks.map(|condition| condition.json().clone()).collect();
-        (!conditions.is_empty()).then_some(Self(conditions))
+        let skips_reconcile = Application::of(application).skips_reconcile();
+        (!conditions.is_empty()).then_some(Self { conditions, skips_reconcile })
     }
 
     /// Returns the type of the refresh that the cluster still owes, `normal` or `hard`, or `None` if it owes none.
@@ -33,12 +38,15 @@ impl Mark {
     }
 
     fn owed_refresh(&self) -> Option<Condition<'_>> {
-        self.0.iter().map(Condition::new).find(|condition| condition.kind() == REFRESH_PENDING)
+        if self.skips_reconcile {
+            return None;
+        }
+        self.conditions.iter().map(Condition::new).find(|condition| condition.kind() == REFRESH_PENDING)
     }
 
     /// Returns the condition that names the cause of the outage, or `None` if the cluster is back and only owes a refresh.
     fn cause(&self) -> Option<Condition<'_>> {
-        self.0.iter().map(Condition::new).find(|condition| condition.kind() != REFRESH_PENDING)
+        self.conditions.iter().map(Condition::new).find(|condition| condition.kind() != REFRESH_PENDING)
     }
 
     /// Keeps a status from a cluster that is back `Unknown`, with the health of the stored Application `shown`, and the
@@ -102,7 +110,11 @@ fn answer_refresh(application: &mut Object, now: Timestamp) -> Option<String> {
     Some(requested)
 }
 
+/// Adds the condition that says that the cluster owes a refresh, unless its controller ignores the Application.
 fn set_owed_refresh(application: &mut Object, refresh: &str, now: Timestamp) {
+    if Application::of(application).skips_reconcile() {
+        return;
+    }
     let is_replaced = |condition: Condition<'_>| condition.kind() == REFRESH_PENDING;
     let owed = argocd::condition(REFRESH_PENDING, &refresh_message(refresh), now);
     application.edit_status(|status| argocd::replace_conditions(status, is_replaced, Some(owed)));
@@ -215,8 +227,22 @@ mod tests {
             marked = mark(&marked, UNREACHABLE, "off", NOW);
             assert_eq!(marked.annotation(annotation::REFRESH), None);
             let known = Mark::of(&marked).unwrap();
-            assert_eq!((known.refresh(), known.0.len()), (Some(pending), 2));
+            assert_eq!((known.refresh(), known.conditions.len()), (Some(pending), 2));
         }
+    }
+
+    #[test]
+    fn application_with_skip_reconcile_owes_no_refresh() {
+        let mut asked = application(&json!({}));
+        asked.annotate(annotation::REFRESH, "normal");
+        let mut skipped_later = mark(&asked, UNREACHABLE, "off", NOW);
+        skipped_later.annotate(annotation::SKIP_RECONCILE, "true");
+        assert_eq!(Mark::of(&skipped_later).unwrap().refresh(), None);
+
+        asked.annotate(annotation::SKIP_RECONCILE, "true");
+        let answered = mark(&asked, UNREACHABLE, "off", NOW);
+        assert_eq!(answered.annotation(annotation::REFRESH), None);
+        assert_eq!(Mark::of(&answered).unwrap().conditions.len(), 1);
     }
 
     #[test]
@@ -236,7 +262,7 @@ mod tests {
         let before = application(&json!({"sync": {"status": "Synced", "revision": "a1"}}));
         let stalled = mark(&mark(&before, UNREACHABLE, "off", NOW), STALLED, "dead", NOW);
         let known = Mark::of(&stalled).unwrap();
-        assert_eq!((known.0.len(), known.cause().unwrap().kind()), (1, STALLED));
+        assert_eq!((known.conditions.len(), known.cause().unwrap().kind()), (1, STALLED));
         assert_eq!(message(&stalled), "dead; last known state: Synced at revision a1");
     }
 
