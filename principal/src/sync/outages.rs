@@ -88,7 +88,7 @@ impl Component for Outages {
         let key = || new.key(Kind::Application);
         let agent = self.inventory.agent_running(new);
         if let Some(agent) = &agent {
-            self.watch_agent(agent);
+            self.schedule.lock().watch(agent.clone(), Instant::now());
         }
         let is_unreachable =
             || agent.as_ref().is_some_and(|agent| self.outage(agent, Instant::now()).is_some());
@@ -107,9 +107,9 @@ impl Component for Outages {
         }
     }
 
-    /// Watches an agent whose cluster Secret has changed, because its grace period may be another one.
+    /// Checks an agent whose cluster Secret has changed, because it may have another grace period and other Applications.
     fn on_cluster_secret(&self, agent: &AgentName, _name: &str, _metadata: Option<&ObjectMeta>) {
-        self.watch_agent(agent);
+        self.schedule.lock().note_change(agent.clone(), Instant::now());
     }
 
     /// Marks Applications, and ends their marks, until cancelled.
@@ -190,10 +190,6 @@ impl Outages {
         self.syncs.lock().is_ending(application, clock::now())
     }
 
-    fn watch_agent(&self, agent: &AgentName) {
-        self.schedule.lock().watch(agent.clone(), Instant::now());
-    }
-
     fn grace(&self, agent: &AgentName) -> Grace {
         let own = self.inventory.mapping().clusters.duration_label(agent, label::DISCONNECT_GRACE_PERIOD);
         Grace::new(self.grace_period, own, self.registry.is_within_grace_period(agent, clock::now()))
@@ -256,7 +252,7 @@ impl Outages {
     /// Returns the watched agents or, in a round, all that are listed or have an outage.
     fn agents_to_check(&self, now: Instant) -> BTreeSet<AgentName> {
         for agent in self.inventory.agents().take_changed() {
-            self.watch_agent(&agent);
+            self.schedule.lock().note_change(agent, now);
         }
         if self.detector.lock().is_blind(now) {
             self.schedule.lock().start_over();

@@ -54,9 +54,18 @@ impl Schedule {
         self.watched.insert(agent, now + WATCH_TIME);
     }
 
-    /// Makes the next check a round. Call it when this principal may have missed events.
+    /// Watches an agent whose session, health or cluster Secret has changed. If its outage goes on, its Applications are checked
+    /// again: the cause may be another one, and a short session may have replaced their marks.
+    pub(super) fn note_change(&mut self, agent: AgentName, now: Instant) {
+        self.swept.remove(&agent);
+        self.watch(agent, now);
+    }
+
+    /// Makes the next check a round that checks the Applications of all outages. Call it when this principal may have missed
+    /// events, or has left requests unanswered.
     pub(super) fn start_over(&mut self) {
         self.last_round = None;
+        self.swept.clear();
     }
 
     /// Returns the agents to check now. Call it once a second.
@@ -79,7 +88,8 @@ impl Schedule {
         }
         let passed_before = self.swept.get(agent).map_or(0, |sweep| sweep.deadlines_passed);
         if deadlines_passed > passed_before {
-            let repeat_from = if is_recent { now } else { now + OLD_SWEEP_INTERVAL };
+            // A status from just before the last event may still replace a mark.
+            let repeat_from = if self.watched.contains_key(agent) { now } else { now + OLD_SWEEP_INTERVAL };
             self.swept.insert(agent.clone(), Sweep { repeat_from, deadlines_passed });
             return true;
         }
@@ -144,6 +154,35 @@ mod tests {
         let (checks, sweeps) = play(5, stage);
         assert_eq!(sweeps, [8, 35, 60, 120, 180, 240, 300, 360, 420, 480, 540, 600, 660, 4260, 7020, 10620]);
         assert!(checks.iter().all(|second| *second < 620 || second % 60 == 0));
+    }
+
+    /// The stage of a stall that has lasted for hours. All its deadlines pass at its beginning, so their number never grows.
+    const OLD_STALL: Stage = Stage { deadlines_passed: 3, is_recent: false };
+
+    #[test]
+    fn change_in_old_outage_is_swept_at_once_and_again() {
+        let mut schedule = Schedule::default();
+        let now = Instant::now();
+        assert!(schedule.advance(&agent(), OLD_STALL, now));
+        schedule.note_change(agent(), now);
+        assert!(schedule.advance(&agent(), OLD_STALL, now));
+        assert!(!schedule.advance(&agent(), OLD_STALL, now));
+
+        let sweeps = [1, 2].map(|round| {
+            let later = now + ROUND_INTERVAL * round;
+            assert_eq!(schedule.take_due(later), Due::All);
+            schedule.advance(&agent(), OLD_STALL, later)
+        });
+        assert_eq!(sweeps, [true, false]);
+    }
+
+    #[test]
+    fn missed_events_cause_a_sweep_of_an_old_outage() {
+        let mut schedule = Schedule::default();
+        let now = Instant::now();
+        assert!(schedule.advance(&agent(), OLD_STALL, now));
+        schedule.start_over();
+        assert!(schedule.advance(&agent(), OLD_STALL, now));
     }
 
     #[test]
