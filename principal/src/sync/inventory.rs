@@ -326,6 +326,18 @@ impl Inventory {
         self.mapping.agent_running(application, self.is_mirror(Kind::Application, application))
     }
 
+    /// Returns the originals and copies for which [`Self::agent_running`] is this agent, without reading those of other agents.
+    pub(crate) fn applications_running_on(&self, agent: &AgentName) -> Vec<Arc<Object>> {
+        let mut applications = self.candidates_for(agent);
+        if self.mapping.by_destination {
+            // The copies from an autonomous agent are in its namespace, whichever destination they have.
+            applications.retain(|application| application.namespace() != agent.as_str());
+            applications.extend(self.stores.applications().in_namespace(agent.as_str()));
+        }
+        applications.retain(|application| self.agent_running(application).as_ref() == Some(agent));
+        applications
+    }
+
     /// Returns the agent with this name if it is managed, and has connected since this process started.
     pub(crate) fn managed(&self, name: &AgentName) -> Option<Arc<Agent>> {
         self.agents.get(name).filter(|agent| agent.mode == Mode::Managed)

@@ -206,8 +206,9 @@ impl Outages {
         loop {
             // While this principal has lost its own API server, it cannot judge the clusters.
             if self.inventory.application_store().is_current() {
-                let due = self.find_due_agents();
-                self.queue_applications_of(&due);
+                for agent in self.find_due_agents() {
+                    self.queue_applications_of(&agent);
+                }
             }
             self.check_syncs();
             sleep(INTERVAL).await;
@@ -268,15 +269,10 @@ impl Outages {
         }
     }
 
-    fn queue_applications_of(&self, agents: &BTreeSet<AgentName>) {
-        if agents.is_empty() {
-            return;
-        }
-        for application in self.inventory.application_store().all() {
-            if self.inventory.agent_running(&application).is_some_and(|agent| agents.contains(&agent)) {
-                let queue = if operations::is_requested(&application) { &self.urgent } else { &self.paced };
-                queue.enqueue(application.key(Kind::Application), ());
-            }
+    fn queue_applications_of(&self, agent: &AgentName) {
+        for application in self.inventory.applications_running_on(agent) {
+            let queue = if operations::is_requested(&application) { &self.urgent } else { &self.paced };
+            queue.enqueue(application.key(Kind::Application), ());
         }
     }
 
