@@ -107,6 +107,13 @@ impl Component for Outages {
         }
     }
 
+    /// Queues an Application to which a rollout gives another spec while its cluster is unreachable.
+    fn on_hold(&self, agent: &AgentName, application: &ResourceKey, _was_withheld: bool) {
+        if self.outage(agent, Instant::now()).is_some() {
+            self.paced.enqueue(application.clone(), ());
+        }
+    }
+
     /// Checks an agent whose cluster Secret has changed, because it may have another grace period and other Applications.
     fn on_cluster_secret(&self, agent: &AgentName, _name: &str, _metadata: Option<&ObjectMeta>) {
         self.schedule.lock().note_change(agent.clone(), Instant::now());
@@ -301,6 +308,16 @@ impl Outages {
         self.inventory.agents().get(&name).filter(|agent| agent.connected_since().is_some())
     }
 
+    /// Returns true if an Application has a spec that its cluster has not compared. The copy from an autonomous agent never has,
+    /// because its spec comes from the cluster.
+    fn has_unseen_spec(&self, agent: &AgentName, application: &Object) -> bool {
+        if self.inventory.is_mirror(Kind::Application, application) {
+            return false;
+        }
+        let hold = self.inventory.holds().of(agent, Kind::Application, application);
+        rules::has_unseen_spec(application, &hold)
+    }
+
     /// Returns the Application with the mark of its cluster's outage, if that is due, and with the answer to its waiting sync.
     /// The reason is that of a sync which fails.
     fn answered(&self, agent: &AgentName, existing: &Object) -> (Object, Option<String>) {
@@ -309,12 +326,18 @@ impl Outages {
         let mut next = existing.clone();
         let mut cause_for_syncs = None;
         let grace = self.grace(agent);
-        if let Some(outage) = self.outage(agent, now)
-            && grace.must_mark(existing, &outage, now)
+        let outage = self.outage(agent, now);
+        let is_outdated = outage.as_ref().is_some_and(|outage| grace.keeps_statuses(outage, now))
+            && self.has_unseen_spec(agent, existing);
+        if let Some(outage) = outage
+            && (is_outdated || grace.must_mark(existing, &outage, now))
         {
             let kind = if matches!(outage.cause, Cause::Stalled(_)) { STALLED } else { UNREACHABLE };
             let cause = outage.describe(agent);
             next = mark::mark(existing, kind, &cause, time);
+            if is_outdated {
+                mark::await_refresh(&mut next, time);
+            }
             cause_for_syncs = grace.is_over(&outage, now).then_some(cause);
         }
 

@@ -123,6 +123,19 @@ impl ComparedSpec {
             namespace: compared_to.destination().namespace().to_owned(),
         })
     }
+
+    fn matches(&self, spec: &Spec) -> bool {
+        spec.has_sources(&self.sources.digest)
+            && self.sources.targets == spec.targets()
+            && self.namespace == spec.namespace()
+    }
+}
+
+/// Returns true if Argo CD's last comparison of an Application used other sources, target revisions or another destination
+/// namespace than `spec`. It is false without a comparison, and for a spec with the source hydrator, which names no such sources.
+pub fn is_about_other_spec(application: &Object, spec: &Spec) -> bool {
+    let compared = ComparedSpec::of(&Application::of(application).status());
+    !spec.is_hydrated() && compared.is_some_and(|compared| !compared.matches(spec))
 }
 
 impl Status {
@@ -147,11 +160,7 @@ impl Status {
     /// Returns true if Argo CD's last comparison used the sources, target revisions and destination namespace of this spec. Other
     /// fields, such as the sync policy, are not checked.
     pub(crate) fn is_about(&self, spec: &Spec) -> bool {
-        self.compared.as_ref().is_some_and(|compared| {
-            spec.has_sources(&compared.sources.digest)
-                && compared.sources.targets == spec.targets()
-                && compared.namespace == spec.namespace()
-        })
+        self.compared.as_ref().is_some_and(|compared| compared.matches(spec))
     }
 
     fn is_synced(&self, spec: &Spec) -> bool {

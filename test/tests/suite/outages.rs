@@ -353,12 +353,11 @@ async fn progressive_sync_caused_by_mark_never_starts() {
     assert!(cluster.get(APP).await.unwrap().data["operation"].is_null());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn labels_of_cluster_override_options() {
-    let (mut fleet, control, _) = fleet(false, Duration::from_secs(3600)).await;
+/// Creates the cluster Secret of the agent, with a grace period of its own. Syncs may be queued for twelve hours.
+async fn create_cluster_secret(fleet: &Fleet, grace_period: &str) {
     let labels = json!({
         "argocd.argoproj.io/secret-type": "cluster", "argocd-agent.argoproj-labs.io/agent-name": "edge",
-        DISCONNECT_GRACE_PERIOD: "1s", QUEUE_SYNCS_FOR: "12h",
+        DISCONNECT_GRACE_PERIOD: grace_period, QUEUE_SYNCS_FOR: "12h",
     });
     let secret = json!({
         "apiVersion": "v1", "kind": "Secret", "metadata": {"name": "cluster-edge", "labels": labels},
@@ -366,6 +365,43 @@ async fn labels_of_cluster_override_options() {
     });
     let secrets = fleet.at_control(Kind::Repository, "edge");
     secrets.create(&PostParams::default(), &serde_json::from_value(secret).unwrap()).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_spec_of_sleeping_cluster_is_unknown_until_compared() {
+    let (mut fleet, control, cluster) = fleet(false, Duration::from_secs(1)).await;
+    create_cluster_secret(&fleet, "14h").await;
+    let compared = |copy: &DynamicObject| {
+        let mut status = healthy("a1");
+        let spec = &copy.data["spec"];
+        status["sync"]["comparedTo"] = json!({"source": spec["source"], "destination": spec["destination"]});
+        status
+    };
+    let old = compared(&cluster.get(APP).await.unwrap());
+    merge(&cluster, APP, json!({"status": old})).await;
+    Fleet::until_is(&control, APP, "the comparison", |it| it.data["status"] == old).await;
+
+    fleet.kill_agent("edge");
+    merge(&control, APP, json!({"spec": {"source": {"targetRevision": "next"}}})).await;
+    let is_marked = |it: &DynamicObject| it.data["status"]["sync"]["status"] == "Unknown";
+    Fleet::until_is(&control, APP, "the mark", is_marked).await;
+
+    fleet.start_agent("edge");
+    let copy =
+        Fleet::until_is(&cluster, APP, "the refresh", |it| it.annotations().contains_key(REFRESH)).await;
+    assert!(
+        is_marked(&control.get(APP).await.unwrap()),
+        "`argocd app wait` would trust the old spec's status"
+    );
+    let new = compared(&copy);
+    merge(&cluster, APP, json!({"metadata": {"annotations": {REFRESH: null}}, "status": new})).await;
+    Fleet::until_is(&control, APP, "the new comparison", |it| it.data["status"] == new).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn labels_of_cluster_override_options() {
+    let (mut fleet, control, _) = fleet(false, Duration::from_secs(3600)).await;
+    create_cluster_secret(&fleet, "1s").await;
     fleet.kill_agent("edge");
     Fleet::until_is(&control, APP, "the mark", is_unknown).await;
     request_sync(&control, "queued", None).await;

@@ -100,6 +100,14 @@ pub(super) fn mark(existing: &Object, kind: &str, cause: &str, now: Timestamp) -
     next
 }
 
+/// Makes the cluster of a marked Application owe a refresh, unless it owes one already. The mark then outlasts the status that
+/// the cluster has at its return.
+pub(super) fn await_refresh(marked: &mut Object, now: Timestamp) {
+    if Mark::of(marked).is_some_and(|mark| mark.refresh().is_none()) {
+        set_owed_refresh(marked, "normal", now);
+    }
+}
+
 /// Removes the request for a refresh, and returns its type. The time of the last comparison moves, as it does when Argo CD
 /// fails to reach a cluster: Argo CD 3.6 refreshes the Applications of a progressive sync until it has.
 fn answer_refresh(application: &mut Object, now: Timestamp) -> Option<String> {
@@ -229,6 +237,17 @@ mod tests {
             let known = Mark::of(&marked).unwrap();
             assert_eq!((known.refresh(), known.conditions.len()), (Some(pending), 2));
         }
+    }
+
+    #[test]
+    fn awaited_refresh_replaces_no_hard_one() {
+        let mut marked = mark(&application(&json!({})), UNREACHABLE, "off", NOW);
+        await_refresh(&mut marked, NOW);
+        assert_eq!(Mark::of(&marked).unwrap().refresh(), Some("normal"));
+        marked.annotate(annotation::REFRESH, "hard");
+        marked = mark(&marked, UNREACHABLE, "off", NOW);
+        await_refresh(&mut marked, NOW);
+        assert_eq!(Mark::of(&marked).unwrap().refresh(), Some("hard"));
     }
 
     #[test]

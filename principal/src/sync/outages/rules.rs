@@ -6,12 +6,15 @@ use jiff::{SignedDuration, Timestamp};
 use tiphys_core::model::Object;
 use tiphys_core::model::argocd::{Application, HistoryEntry, Operation, OperationPhase, SyncStatus, label};
 use tiphys_core::process::options;
+use tiphys_rollouts::spec::Spec;
+use tiphys_rollouts::status::is_about_other_spec;
 use tiphys_sync::protocol::annotations::has_refresh;
 use tiphys_sync::protocol::operations::waiting;
 use tokio::time::Instant;
 
 use super::detector::{Cause, Outage};
 use super::mark::{Mark, may_gate_a_rollout};
+use crate::routing::holds::Hold;
 use crate::sync::inbound::status::is_sync_caused_by_mark;
 
 /// The shorter grace period of an Application whose requested refresh waits. An agent can restart within this time.
@@ -91,6 +94,12 @@ impl Grace {
             || (self.has_waited(Duration::ZERO, outage, now) && is_idle_step(application))
     }
 
+    /// Returns true if the outage has outlasted the fleet's grace period, but the Applications keep their status because the
+    /// cluster sleeps.
+    pub(super) fn keeps_statuses(self, outage: &Outage, now: Instant) -> bool {
+        self.is_over(outage, now) && !self.must_mark_all(outage, now)
+    }
+
     fn must_mark_all(self, outage: &Outage, now: Instant) -> bool {
         let is_expected = self.is_sleeping && matches!(outage.cause, Cause::Disconnected(_));
         self.is_over(outage, now) && !is_expected
@@ -105,6 +114,17 @@ impl Grace {
             Cause::Silent => false,
         }
     }
+}
+
+/// Returns true if the status of an original is about another spec than the one that its cluster gets under this `hold`.
+pub(super) fn has_unseen_spec(original: &Object, hold: &Hold) -> bool {
+    let own_spec = || Spec::of(Application::of(original).spec().json());
+    let spec = match hold {
+        Hold::Free => own_spec(),
+        Hold::By(entry) => entry.spec(own_spec).unwrap_or_else(own_spec),
+        Hold::Awaited => return false,
+    };
+    is_about_other_spec(original, &spec)
 }
 
 /// Returns true if a progressive sync has deployed the Application before, and no operation is under way. During an operation

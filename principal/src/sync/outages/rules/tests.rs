@@ -120,6 +120,45 @@ fn application_is_marked_when_somebody_relies_on_it() {
 }
 
 #[test]
+fn statuses_are_kept_only_while_the_cluster_sleeps() {
+    let start = Instant::now();
+    let outage = Outage::beginning(Cause::Disconnected(None), start, at(0));
+    let keeps = |second| {
+        let lasted = Duration::from_secs(second);
+        Grace::new(Some(MINUTE), Some(NIGHT), lasted < NIGHT).keeps_statuses(&outage, start + lasted)
+    };
+    assert_eq!([59, 60, 43_199, 43_200].map(keeps), [false, true, true, false]);
+}
+
+#[test]
+fn spec_is_unseen_if_the_cluster_gets_other_sources() {
+    let source = |path: &str| json!({"repoURL": "https://git.example.com/shop.git", "path": path});
+    let spec = |path: &str, namespace: &str| json!({"source": source(path), "destination": {"name": "edge", "namespace": namespace}});
+    let pinned = |path: &str| {
+        let entry = json!({"rollout": "r", "version": 1, "since": at(0), "at": "pinned", "accepted": spec(path, "shop")});
+        Hold::By(serde_json::from_value(entry).unwrap())
+    };
+    let hydrated = json!({"sourceHydrator": {"drySource": source("a")}});
+    let compared_to =
+        json!({"source": source("a"), "destination": {"name": "in-cluster", "namespace": "shop"}});
+    for (case, wanted, hold, expected) in [
+        ("unchanged", spec("a", "shop"), Hold::Free, false),
+        ("another path", spec("b", "shop"), Hold::Free, true),
+        ("another namespace", spec("a", "till"), Hold::Free, true),
+        ("held back", spec("b", "shop"), pinned("a"), false),
+        ("given by a rollout", spec("a", "shop"), pinned("b"), true),
+        ("not sent yet", spec("b", "shop"), Hold::Awaited, false),
+        ("hydrated", hydrated, Hold::Free, false),
+    ] {
+        let mut application = plain();
+        application.set_field("spec", Some(wanted));
+        assert!(!has_unseen_spec(&application, &hold), "{case}, without a comparison");
+        application.edit_status(|status| status["sync"]["comparedTo"] = compared_to.clone());
+        assert_eq!(has_unseen_spec(&application, &hold), expected, "{case}");
+    }
+}
+
+#[test]
 fn each_deadline_causes_one_more_check() {
     let start = Instant::now();
     let outage = Outage::beginning(Cause::Disconnected(None), start, at(0));
