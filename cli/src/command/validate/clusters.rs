@@ -51,7 +51,7 @@ pub(super) fn check(findings: &mut Findings<'_>, control: &ControlPlane, ca: Opt
 }
 
 /// Warns of durations on an agent's Secret that the principal ignores: labels that it cannot parse, and annotations in the
-/// place of labels.
+/// place of labels. Also warns of a number without a unit, which is meant as hours more often than as seconds.
 fn check_durations(findings: &mut Findings<'_>, name: &str, secret: &Secret) {
     let namespace = &findings.facts.namespace;
     let at = format!("cluster Secret {namespace}/{name}");
@@ -66,6 +66,15 @@ fn check_durations(findings: &mut Findings<'_>, name: &str, secret: &Secret) {
                 format!("write a number with a unit up to hours, such as 90s, 30m or 72h: {set_label}"),
             );
         }
+        if let Some(value) = secret.labels().get(key)
+            && lacks_unit(value)
+        {
+            findings.warn(
+                Check::ClusterDuration,
+                format!("{at}: the label {key} has no unit, so {value:?} counts as seconds"),
+                format!("write {value}h for hours, or {value}s for seconds: {set_label}"),
+            );
+        }
         if secret.annotations().contains_key(key) {
             findings.warn(
                 Check::ClusterDuration,
@@ -74,6 +83,11 @@ fn check_durations(findings: &mut Findings<'_>, name: &str, secret: &Secret) {
             );
         }
     }
+}
+
+/// Returns true for a duration other than zero that is only a number.
+fn lacks_unit(text: &str) -> bool {
+    !text.contains(char::is_alphabetic) && duration(text).is_ok_and(|time| !time.is_zero())
 }
 
 /// Checks that the agent in a cluster Secret's label, `labelled`, is the one in its server URL, if that names one. Returns that

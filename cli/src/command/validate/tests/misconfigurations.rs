@@ -501,6 +501,7 @@ async fn ignored_duration_on_cluster_secret_is_warning() {
         for (metadata, expected) in [
             (json!({"labels": {key: "0"}}), None),
             (json!({"labels": {key: "tonight"}}), Some(r#""tonight" is not a duration"#)),
+            (json!({"labels": {key: "14"}}), Some(r#""14" counts as seconds"#)),
             (json!({"labels": {key: "1h30m"}}), None),
             (json!({"annotations": {key: "12h"}}), Some("no effect as an annotation")),
         ] {
