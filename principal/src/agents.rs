@@ -177,6 +177,9 @@ impl Agent {
             delivery = remote.delivery;
         }
 
+        // The agent may have renewed its certificate at the other principal, which reports the newer one.
+        let is_outdated = connected_since.is_none() && self.is_elsewhere();
+        let certificate = if is_outdated { None } else { certificate };
         let long_lived = certificate.as_deref().filter(|certificate| !is_short_svid(certificate));
         AgentStatus {
             name: self.name.clone(),
@@ -217,6 +220,7 @@ pub struct AgentStatus {
     /// The version of the agent's software. It is empty if the agent has not logged in since this process started.
     pub version: String,
     /// When the client certificate of the agent's last login here expires, or `None` if it had none or has not logged in here.
+    /// It is also `None` for a disconnected agent whose last session was with another principal.
     pub certificate_expiry: Option<Timestamp>,
     /// When the client certificate of the agent's last login [should be renewed](Certificate::due). It is `None` without one, and
     /// also for a short-lived one from SPIRE, which needs no alert.

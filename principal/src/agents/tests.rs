@@ -1,5 +1,6 @@
 use tiphys_core::model::cluster_claims::ClusterClaims;
 use tiphys_core::process::clock;
+use tiphys_core::security::pki::Ca;
 use tiphys_sync::protocol::outbox::Outbox;
 use tiphys_sync::session::pump::Outgoing;
 use tokio_util::sync::CancellationToken;
@@ -55,6 +56,21 @@ fn agent_back_from_other_principal_is_new() {
     assert!(second.is_first && !connect(8).is_first);
     request(&second.agent);
     assert_eq!(second.agent.outbox.read(Outbox::len), 1);
+}
+
+#[test]
+fn certificate_from_before_a_move_is_not_reported() {
+    let agents = Agents::default();
+    let name = AgentName::new("a").unwrap();
+    let ca = Ca::generate("test", clock::now(), Duration::from_hours(24)).unwrap();
+    let certificate = Certificate::from_pem(ca.certificate_pem().as_bytes()).unwrap();
+    agents.record_login(&name, Login { certificate: Some(Arc::new(certificate)), ..Login::default() });
+    let first =
+        agents.connect(&name, Mode::Managed, Some(&session(5)), &CancellationToken::new(), clock::now());
+    first.end(clock::now());
+    assert!(agents.status()[0].certificate_due.is_some());
+    assert!(agents.hand_over(&name, Mode::Managed, 6, None).is_some());
+    assert_eq!(agents.status()[0].certificate_due, None);
 }
 
 #[test]

@@ -39,7 +39,7 @@ pub(crate) fn register_roster(
         )?,
         gauge(
             "tiphys_principal_agent_certificate_due_timestamp_seconds",
-            "When that certificate should have been replaced: 14 days before its expiry, or a fifth of its lifetime if that is less",
+            "When that certificate should have been replaced: 14 days before its expiry, or a fifth of its lifetime if that is less; for a sleeping cluster, it can be the end of its grace period",
         )?,
         gauge(
             "tiphys_principal_agent_last_lag_seconds",

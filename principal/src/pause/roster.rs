@@ -21,10 +21,14 @@ impl PauseController {
                 Some(agent) => agent.state::<Pauses>().get(),
                 None => in_force(&self.pauses(&name, now), now),
             };
+            let mut status = statuses.remove(&name);
+            if let Some(status) = &mut status {
+                status.certificate_due = self.registry.certificate_due(status);
+            }
             ListedAgent {
                 refusal: self.registry.refusal(&name),
                 is_within_grace_period: self.registry.is_within_grace_period(&name, now),
-                status: statuses.remove(&name),
+                status,
                 name,
                 part,
                 pauses,

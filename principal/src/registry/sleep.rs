@@ -3,6 +3,7 @@
 //! The time at which such a cluster has disconnected is stored in its entry, so that a restart of the principal does not begin
 //! the grace period anew. Other clusters cause no such writes.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -11,6 +12,7 @@ use tiphys_core::model::argocd::label::DISCONNECT_GRACE_PERIOD;
 
 use super::AgentRegistry;
 use super::state::Edit;
+use crate::agents::AgentStatus;
 
 impl AgentRegistry {
     /// Returns true if the agent's cluster Secret has a grace period of its own, so that disconnections are expected.
@@ -25,6 +27,21 @@ impl AgentRegistry {
         let seen = self.agents.get(agent).and_then(|agent| agent.disconnected_since());
         let stored = self.entry(agent).disconnected;
         is_within(grace_period, seen.max(stored).unwrap_or(self.started), now)
+    }
+
+    /// Returns when the certificate of an agent should have been replaced. A cluster cannot do that while it sleeps.
+    pub(crate) fn certificate_due(&self, status: &AgentStatus) -> Option<Timestamp> {
+        let due = status.certificate_due?;
+        let expiry = status.certificate_expiry?;
+        Some(self.longest_sleep(status).map_or(due, |sleep| due_after_sleep(due, expiry, &sleep)))
+    }
+
+    /// Returns the time from an agent's disconnection to the end of its own grace period, which is empty if that is zero. Returns
+    /// `None` if the agent is connected, or may not sleep.
+    fn longest_sleep(&self, status: &AgentStatus) -> Option<Range<Timestamp>> {
+        let since = status.disconnected_since?;
+        let until = since.checked_add(self.own_grace_period(&status.name)?).ok()?;
+        Some(since..until)
     }
 
     /// Stores when the session of an agent that may sleep has ended, unless it has connected again.
@@ -48,9 +65,27 @@ fn is_within(grace_period: Duration, since: Timestamp, now: Timestamp) -> bool {
     grace_period.is_zero() || elapsed < grace_period
 }
 
+/// Postpones the time at which a certificate is `due` to the end of a `sleep`, if it becomes due during that sleep and outlasts it.
+fn due_after_sleep(due: Timestamp, expiry: Timestamp, sleep: &Range<Timestamp>) -> Timestamp {
+    if sleep.contains(&due) && sleep.end < expiry { sleep.end } else { due }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn certificate_that_outlasts_the_sleep_is_due_after_it() {
+        let at = |second| Timestamp::from_second(second).unwrap();
+        for (case, due, expiry, expected) in [
+            ("due in the sleep", 150, 300, 200),
+            ("due before it", 50, 300, 50),
+            ("due after it", 250, 300, 250),
+            ("expires in it", 150, 190, 150),
+        ] {
+            assert_eq!(due_after_sleep(at(due), at(expiry), &(at(100)..at(200))), at(expected), "{case}");
+        }
+    }
 
     #[test]
     fn grace_period_ends_unless_it_is_zero() {
