@@ -53,6 +53,21 @@ tests:
         exp_samples:
           - {labels: '{alertname="TiphysAgentDisconnected",agent_name="a"}', value: 1}
 
+  - name: the catalog of a sleeping cluster is not down, unlike the others
+    interval: 1m
+    input_series:
+      - {series: 'argocd_principal_connected_agents', values: 1x30}
+      - {series: 'tiphys_principal_agent_sleeping{agent_name="a"}', values: 1x30}
+      - {series: 'tiphys_catalog_leader{agent_name="a"}', values: 1x5}
+      - {series: 'tiphys_catalog_leader{agent_name="b"}', values: 1x5}
+      - {series: 'tiphys_catalog_leader{job="without-agent-name"}', values: 1x5}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{alertname="TiphysCatalogDown"}', value: 1}
+          - {labels: '{alertname="TiphysCatalogDown",agent_name="b"}', value: 1}
+
   - name: a lost API server rings, its restart does not
     interval: 1m
     input_series:

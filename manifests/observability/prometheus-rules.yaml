@@ -245,9 +245,11 @@ groups:
           description: Kafka has been down or slow for longer than the principal can buffer.
           runbook_url: docs/src/runbooks.md#tiphyskafkarecordsdropped
       - alert: TiphysCatalogDown
+        # A sleeping cluster is exempt if your Prometheus gives the series of its catalog the label agent_name.
         expr: >-
           max without (instance, pod) (max_over_time(tiphys_catalog_leader[1h])) == 1
           unless max without (instance, pod) (tiphys_catalog_leader)
+          unless on (agent_name) tiphys_principal_agent_sleeping
         for: 5m
         labels:
           severity: critical
