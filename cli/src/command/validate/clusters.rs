@@ -51,7 +51,7 @@ pub(super) fn check(findings: &mut Findings<'_>, control: &ControlPlane, ca: Opt
 }
 
 /// Warns of durations on an agent's Secret that the principal ignores: labels that it cannot parse, and annotations in the
-/// place of labels. Also warns of a number without a unit, which is meant as hours more often than as seconds.
+/// place of labels. Also warns of a number without a unit, which counts as seconds but may be meant as hours.
 fn check_durations(findings: &mut Findings<'_>, name: &str, secret: &Secret) {
     let namespace = &findings.facts.namespace;
     let at = format!("cluster Secret {namespace}/{name}");
