@@ -98,8 +98,11 @@ impl Stage {
         let control = fleet.at_control(Kind::Application, AGENT);
         let cluster = fleet.at_cluster(Kind::Application, AGENT);
         let owner = if mode == Mode::Managed { &control } else { &cluster };
-        let status =
-            json!({"sync": {"status": "Synced", "revision": "first"}, "health": {"status": "Healthy"}});
+        let status = json!({
+            "sync": {"status": "Synced", "revision": "first"},
+            "health": {"status": "Healthy"},
+            "reconciledAt": "2026-01-01T00:00:00Z",
+        });
         for name in APPLICATIONS {
             owner.create(&PostParams::default(), &application(name, "main")).await.unwrap();
             Fleet::until_is(&cluster, name, "the Application", |_| true).await;

@@ -4,11 +4,11 @@
 //! a status says of the cluster only what the stored one says already.
 
 use tiphys_core::model::Object;
-use tiphys_core::model::argocd::{Application, HealthStatus, OperationState, Status, SyncStatus, annotation};
+use tiphys_core::model::argocd::{Application, HealthStatus, Status, SyncStatus, annotation};
 use tiphys_core::model::object::ObjectExt as _;
 
 use super::ownership::Decision;
-use super::{annotations, operations};
+use super::{operations, quiet};
 
 /// Returns true if the decision changes only the revisions or the time of an Application's last comparison, and neither a user
 /// nor a controller of Argo CD waits for those.
@@ -34,20 +34,12 @@ pub fn changes_only_revision(existing: &Object, decision: &Decision) -> bool {
 /// Returns true if somebody may be waiting for the next comparison of a stored Application.
 fn is_awaited(application: &Object) -> bool {
     let status = Application::of(application).status();
-    Application::of(application).has_operation()
-        || !annotations::requests(application).is_empty()
+    quiet::has_request(application)
+        || quiet::settled_at(&status).is_none()
         || application.is_deleting()
-        || lacks_comparison_after_sync(&status)
         // A new revision makes a progressive sync look at a finished step again. Only a step that is synced and healthy passes
         // either way; any other has to hold the later steps back.
         || (operations::is_generated(application) && !is_synced_and_healthy(&status))
-}
-
-/// Returns true until the status has a comparison from after the end of the last sync. `argocd app wait` and notifications trust
-/// the health only from then on.
-fn lacks_comparison_after_sync(status: &Status<'_>) -> bool {
-    let finished_at = status.operation_state().and_then(OperationState::finished_at);
-    finished_at.is_some() && status.reconciled_at() <= finished_at
 }
 
 fn is_synced_and_healthy(status: &Status<'_>) -> bool {
@@ -131,6 +123,7 @@ mod tests {
             (vec![("metadata deletionTimestamp", json!(LATER))], false),
             (vec![("status reconciledAt", json!(SYNCED_AT))], false),
             (vec![("status reconciledAt", Value::Null)], false),
+            (vec![("status reconciledAt", Value::Null), ("status operationState", Value::Null)], false),
         ] {
             let existing = application(&state);
             state.push(commit());

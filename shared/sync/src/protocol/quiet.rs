@@ -43,7 +43,7 @@ impl StatusForm {
 
 /// Returns the time of the last comparison if the status is settled. Times have whole seconds, so a comparison in the second in
 /// which the operation ended may have begun before that end.
-fn settled_at(status: &Status<'_>) -> Option<Timestamp> {
+pub(super) fn settled_at(status: &Status<'_>) -> Option<Timestamp> {
     let compared_at = status.reconciled_at()?;
     let is_settled = status.operation_finished_at().is_none_or(|finished_at| compared_at > finished_at);
     is_settled.then_some(compared_at)
@@ -122,7 +122,7 @@ impl EmptyComparison {
 }
 
 /// Returns true if an Application has an operation, or an annotation that requests a refresh or a hydration.
-fn has_request(application: &Object) -> bool {
+pub(super) fn has_request(application: &Object) -> bool {
     Application::of(application).has_operation() || !annotations::requests(application).is_empty()
 }
 
