@@ -29,7 +29,6 @@ use self::queue::FairQueue;
 use crate::agents::Agent;
 use crate::component::Component;
 use crate::metrics::Metrics;
-use crate::routing::holds::Hold;
 use crate::sync::inventory::Inventory;
 
 /// The component that keeps the deferred statuses of all agents, at most one for each Application, and writes them.
@@ -185,13 +184,23 @@ impl Backlog {
         }
     }
 
+    fn concerns_rollout(&self, agent: &Agent, application: &Object) -> bool {
+        self.inventory.holds().concerns(Some(&agent.name), application)
+    }
+
     /// Makes one attempt to write a deferred status.
     async fn write(&self, turn: Turn) {
         let reconciler = self.inventory.reconciler();
         let written = reconciler.apply(&turn.key, |existing| self.decide(&turn, existing)).await;
         self.finish(&turn, &written);
         match written {
-            Ok(_) => self.inventory.holds().on_application(),
+            // A rollout may have selected the Application since its status was deferred.
+            Ok(WriteResult::Updated { object, .. })
+                if self.concerns_rollout(&turn.deferred.agent, &object) =>
+            {
+                self.inventory.holds().on_application();
+            }
+            Ok(_) => {}
             Err(error) if error.is_unavailable() => {
                 tracing::warn!(key = %turn.key, %error, "cannot write a deferred status; trying again");
             }
@@ -284,7 +293,7 @@ impl Gate<'_> {
     fn may_wait(&self, stored: &Object, decision: &Decision) -> bool {
         self.key.kind == Kind::Application
             && deferral::may_wait(stored, decision)
-            && matches!(self.backlog.inventory.hold(self.agent, self.key.kind, stored), Hold::Free)
+            && !self.backlog.concerns_rollout(self.agent, stored)
     }
 
     /// Notes an attempt at a write that may wait, and returns true if it need not: the limit has room for the first attempt, or
