@@ -18,7 +18,7 @@ use tiphys_core::model::event::{Payload, newest_change};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::resource::Counted;
 use tiphys_core::model::{Event, EventKind, Kind, Mode, Object, ResourceKey, SourceUid, Target};
-use tiphys_core::process::retry::retry;
+use tiphys_core::process::retry::retry_as_asked;
 use tiphys_sync::backend::Error;
 use tiphys_sync::protocol::key_removal::KeyRemoval;
 use tiphys_sync::protocol::mirror::{Deletion, Desired, Mirror};
@@ -420,7 +420,7 @@ impl SyncTopic {
     /// Asks the API server for the copy of the original `uid`, and tells the principal if it has none.
     async fn report_if_absent(&self, key: &ResourceKey, uid: SourceUid) -> Result<(), Error> {
         let reconciler = &self.outbound.reconciler;
-        if !retry(WRITE_TIMEOUT, Error::is_unavailable, || reconciler.has_copy(key, &uid)).await? {
+        if !retry_as_asked(WRITE_TIMEOUT, Error::retry_after, || reconciler.has_copy(key, &uid)).await? {
             self.outbound.report_absent(key, uid);
         }
         Ok(())

@@ -235,11 +235,9 @@ impl Backlog {
     fn finish(&self, turn: &Turn, written: &Result<WriteResult, Error>) {
         let answer = match written {
             Ok(WriteResult::Updated { .. }) => Some(Answer::Stored),
-            Err(error) if error.is_unavailable() => {
-                Some(Answer::Unavailable { retry_after: error.retry_after() })
-            }
             // Neither a write that was not needed nor a refusal tells how long a write takes.
-            Ok(_) | Err(_) => None,
+            Ok(_) => None,
+            Err(error) => error.retry_after().map(|retry_after| Answer::Unavailable { retry_after }),
         };
         let mut state = self.state.lock();
         state.limit.release();

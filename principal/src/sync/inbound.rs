@@ -16,7 +16,7 @@ use tiphys_core::model::event::Payload;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Event, EventKind, Kind, Mode, Object, ResourceKey, Target, argocd};
 use tiphys_core::process::backoff;
-use tiphys_core::process::retry::retry;
+use tiphys_core::process::retry::retry_as_asked;
 use tiphys_sync::backend::Error;
 use tiphys_sync::protocol::operations;
 use tiphys_sync::protocol::ownership::Decision;
@@ -119,7 +119,7 @@ impl SyncTopic {
         decide: impl Fn(Option<&Object>) -> Decision + Sync,
     ) -> Outcome {
         let write = || self.sync.inventory.reconciler().apply(key, &decide);
-        match retry(WRITE_TIMEOUT, Error::is_unavailable, write).await {
+        match retry_as_asked(WRITE_TIMEOUT, Error::retry_after, write).await {
             Ok(_) => Outcome::Done,
             // A resync by hash trees repeats a refused event later. argocd-agent has none, so it must retry by itself.
             Err(error)

@@ -73,10 +73,12 @@ impl Error {
         !matches!(self, Self::Incomplete { .. }) && self.status().is_none_or(is_unavailable)
     }
 
-    /// Returns how long the API server has asked its client to wait, which is zero if it has not.
-    pub fn retry_after(&self) -> Duration {
+    /// Returns how long an [unavailable](Self::is_unavailable) API server has asked its client to wait, which is zero if it has
+    /// not. Returns `None` for any other error.
+    pub fn retry_after(&self) -> Option<Duration> {
         let details = self.status().and_then(|status| status.details.as_ref());
-        Duration::from_secs(details.map_or(0, |details| details.retry_after_seconds.into()))
+        let seconds: u64 = details.map_or(0, |details| details.retry_after_seconds.into());
+        self.is_unavailable().then_some(Duration::from_secs(seconds))
     }
 
     /// Returns true for the status 400, which a strict write gets if the CRD lacks one of its fields.
@@ -368,8 +370,12 @@ mod tests {
             let status: Status = serde_json::from_str(status).unwrap();
             Error::new("update", &"a", kube::Error::Api(status.boxed())).retry_after()
         };
-        assert_eq!(delay(r#"{"code": 429, "details": {"retryAfterSeconds": 8}}"#), Duration::from_secs(8));
-        assert_eq!(delay(r#"{"code": 503}"#), Duration::ZERO);
+        assert_eq!(
+            delay(r#"{"code": 429, "details": {"retryAfterSeconds": 8}}"#),
+            Some(Duration::from_secs(8))
+        );
+        assert_eq!(delay(r#"{"code": 503}"#), Some(Duration::ZERO));
+        assert_eq!(delay(r#"{"code": 403}"#), None);
     }
 
     #[test]

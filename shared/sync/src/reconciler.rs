@@ -20,7 +20,7 @@ use tiphys_core::model::{Kind, Object, ResourceKey, SourceUid};
 use tiphys_core::process::clock;
 use tiphys_core::process::options::NamePattern;
 use tiphys_core::process::rate_limiter::RateLimiter;
-use tiphys_core::process::retry::retry;
+use tiphys_core::process::retry::retry_as_asked;
 use tiphys_core::process::work_queue::WorkQueue;
 use tiphys_kube::event_recorder::{Event, EventRecorder};
 use tiphys_kube::informer::{Change, Stores};
@@ -479,7 +479,7 @@ impl Reconciler {
     ) -> Result<WriteResult, Error> {
         accept(&mut self.mirror.lock());
         let mut pending = PendingWrite { reconciler: self, key: Some(key.clone()) };
-        let done = retry(WRITE_TIMEOUT, Error::is_unavailable, || self.apply(key, &decide)).await;
+        let done = retry_as_asked(WRITE_TIMEOUT, Error::retry_after, || self.apply(key, &decide)).await;
         match &done {
             Ok(_) => {
                 pending.key = None;

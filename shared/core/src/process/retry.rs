@@ -23,10 +23,31 @@ pub async fn retry<T, E, F: Future<Output = Result<T, E>>>(
 
 /// Like [`retry`], with the delays of `schedule`. Before each delay, `on_delay` gets the error and the length of the
 /// delay, so that it can log a warning.
-pub async fn retry_with<T, E, F: Future<Output = Result<T, E>>>(
+pub fn retry_with<T, E, F: Future<Output = Result<T, E>>>(
     schedule: Schedule,
     limit: Duration,
     is_transient: impl Fn(&E) -> bool,
+    on_delay: impl Fn(&E, Duration),
+    attempt: impl FnMut() -> F,
+) -> impl Future<Output = Result<T, E>> {
+    let asked_delay = move |error: &E| is_transient(error).then_some(Duration::ZERO);
+    repeat(schedule, limit, asked_delay, on_delay, attempt)
+}
+
+/// Like [`retry`], for a server that can ask for a delay, as with `Retry-After`. `asked_delay` returns that for a transient
+/// error, and `None` for any other. The growing delay is added to it, so that clients do not all return at the same moment.
+pub async fn retry_as_asked<T, E, F: Future<Output = Result<T, E>>>(
+    limit: Duration,
+    asked_delay: impl Fn(&E) -> Option<Duration>,
+    attempt: impl FnMut() -> F,
+) -> Result<T, E> {
+    repeat(QUICK, limit, asked_delay, |_, _| {}, attempt).await
+}
+
+async fn repeat<T, E, F: Future<Output = Result<T, E>>>(
+    schedule: Schedule,
+    limit: Duration,
+    asked_delay: impl Fn(&E) -> Option<Duration>,
     on_delay: impl Fn(&E, Duration),
     mut attempt: impl FnMut() -> F,
 ) -> Result<T, E> {
@@ -34,9 +55,10 @@ pub async fn retry_with<T, E, F: Future<Output = Result<T, E>>>(
     let mut backoff = Backoff::random(schedule);
     loop {
         let outcome = attempt().await;
-        let delay = backoff.next_delay(Duration::ZERO);
+        let asked = outcome.as_ref().err().and_then(&asked_delay);
+        let delay = asked.unwrap_or_default() + backoff.next_delay(Duration::ZERO);
         match outcome {
-            Err(error) if is_transient(&error) && began.elapsed() + delay < limit => on_delay(&error, delay),
+            Err(error) if asked.is_some() && began.elapsed() + delay < limit => on_delay(&error, delay),
             outcome => return outcome,
         }
         tokio::time::sleep(delay).await;
@@ -69,6 +91,20 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn lasting_error_is_returned_without_warning() {
         assert_eq!(run(FOREVER, |error| *error < 3).await, (Err(3), vec![1, 2]));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn delay_that_a_server_asks_for_is_kept() {
+        for (asked, expected) in [(Some(8), 4), (Some(32), 1), (None, 1)] {
+            let attempts = Cell::new(0);
+            let attempt = || {
+                attempts.set(attempts.get() + 1);
+                std::future::ready(Err::<(), Option<u64>>(asked))
+            };
+            let asked_delay = |seconds: &Option<u64>| seconds.map(Duration::from_secs);
+            let outcome = retry_as_asked(Duration::from_secs(30), asked_delay, attempt).await;
+            assert_eq!((outcome, attempts.get()), (Err(asked), expected));
+        }
     }
 
     #[tokio::test(start_paused = true)]
