@@ -92,7 +92,8 @@ impl Mirrors {
             && old.is_none_or(|old| old.uid() != new.uid());
         if is_original {
             let recreated = new.key(kind);
-            self.inventory.reconciler().mirror.lock().remove_matching(|key, _| *key == recreated);
+            let mirror = &self.inventory.reconciler().mirror;
+            mirror.lock().remove_with_prefix(&recreated, |key, _| *key == recreated);
         }
     }
 

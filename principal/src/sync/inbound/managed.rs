@@ -112,17 +112,21 @@ impl SyncTopic {
             Ok(key) => key,
             Err(outcome) => return outcome,
         };
-        // The copy may have been made for another agent, from an original that still exists.
-        let originals = self.sync.inventory.application_store().all();
-        let is_alive = |uid: &SourceUid| {
-            originals.iter().any(|original| original.uid() == uid.0 && !original.is_deleting())
-        };
         if let Some(uid) = incoming.source_uid()
-            && !is_alive(&uid)
+            && !self.is_alive(&key, &uid)
         {
             self.sync.removals.finish(&self.agent.name, &key, &uid);
         }
         self.reconcile(&key, |existing| status::finish_deletion(existing, incoming)).await
+    }
+
+    /// Returns true if the original with this UID exists, and is not being deleted. All Applications are searched only if it is
+    /// not at `key`, because the copy may have been made for another agent.
+    fn is_alive(&self, key: &ResourceKey, uid: &SourceUid) -> bool {
+        let store = self.sync.inventory.application_store();
+        let at_key = store.get(key).filter(|original| original.uid() == uid.0);
+        let original = at_key.or_else(|| store.all().into_iter().find(|original| original.uid() == uid.0));
+        original.is_some_and(|original| !original.is_deleting())
     }
 
     /// Shows on an original that the agent could not apply it: its health becomes `Degraded`, and a condition has the message.
