@@ -10,7 +10,7 @@ use tiphys_core::model::argocd::{
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Mode, Object, ResourceKey};
 use tiphys_core::process::clock;
-use tiphys_core::process::retry::retry;
+use tiphys_core::process::retry::retry_as_asked;
 use tiphys_sync::backend::Error;
 use tiphys_sync::protocol::closed_project::is_closed;
 use tiphys_sync::protocol::mirror::{Desired, Refusal};
@@ -215,7 +215,7 @@ impl SyncTopic {
         // The reconciler decides again after each conflict, so this keeps the blocker of its last attempt.
         let blocker = parking_lot::Mutex::new(None);
         let watermark = Watermark::default();
-        let done = retry(WRITE_TIMEOUT, Error::is_unavailable, || {
+        let done = retry_as_asked(WRITE_TIMEOUT, Error::retry_after, || {
             self.outbound.reconciler.apply(key, |existing| {
                 watermark.read(existing);
                 let decision = self.check_identity(existing, incoming).and_then(&decide);
