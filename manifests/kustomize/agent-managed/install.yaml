@@ -203,6 +203,11 @@ rules:
   - apiGroups: [""]
     resources: [pods]
     verbs: [list]
+  # A stall of the application controller, for a restart during it.
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [tiphys-agent-stall]
+    verbs: [get, update]
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create, patch]
@@ -372,6 +377,9 @@ spec:
             - name: TIPHYS_AGENT_CAPABILITIES
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.capabilities, optional: true}
+            - name: TIPHYS_AGENT_LIVENESS_INTERVAL
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: agent.liveness-interval, optional: true}
             - name: ARGOCD_AGENT_KEEP_ALIVE_PING_INTERVAL
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.keep-alive.interval, optional: true}
@@ -456,6 +464,9 @@ spec:
             - name: ARGOCD_AGENT_BUFFER_INFORMER_EVENT_INTERVAL
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.buffer-informer-event-interval, optional: true}
+            - name: TIPHYS_AGENT_UNCHANGED_STATUS_INTERVAL
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: agent.unchanged-status-interval, optional: true}
             - name: TIPHYS_AGENT_RESYNC_INTERVAL
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.resync-interval, optional: true}

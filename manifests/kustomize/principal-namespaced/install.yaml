@@ -655,6 +655,9 @@ spec:
             - name: ARGOCD_PRINCIPAL_NAMESPACE_CREATE_LABELS
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.namespace-create.labels, optional: true}
+            - name: TIPHYS_PRINCIPAL_UNCHANGED_STATUS_INTERVAL
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: principal.unchanged-status-interval, optional: true}
             - name: TIPHYS_PRINCIPAL_RESYNC_INTERVAL
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.resync-interval, optional: true}

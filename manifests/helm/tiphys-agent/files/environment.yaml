@@ -23,6 +23,9 @@
 - name: TIPHYS_AGENT_CAPABILITIES
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: agent.capabilities, optional: true}
+- name: TIPHYS_AGENT_LIVENESS_INTERVAL
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: agent.liveness-interval, optional: true}
 - name: ARGOCD_AGENT_KEEP_ALIVE_PING_INTERVAL
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: agent.keep-alive.interval, optional: true}
@@ -107,6 +110,9 @@
 - name: ARGOCD_AGENT_BUFFER_INFORMER_EVENT_INTERVAL
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: agent.buffer-informer-event-interval, optional: true}
+- name: TIPHYS_AGENT_UNCHANGED_STATUS_INTERVAL
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: agent.unchanged-status-interval, optional: true}
 - name: TIPHYS_AGENT_RESYNC_INTERVAL
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: agent.resync-interval, optional: true}
