@@ -14,6 +14,7 @@ use kube::api::PostParams;
 use parking_lot::Mutex;
 use serde_json::json;
 use tiphys_apiserver::Definitions;
+use tiphys_core::model::argocd::annotation;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Kind, Mode, Object};
 use tiphys_core::process::clock;
@@ -183,7 +184,7 @@ impl Scene {
         true
     }
 
-    /// Argo CD on one cluster. It checks each spec at once, and reports late.
+    /// Argo CD on one cluster. It checks each spec at once, and reports and answers refreshes late.
     async fn control(self: Arc<Self>, index: usize) -> anyhow::Result<()> {
         let (world, site) = (&self.world, &self.world.clusters[index]);
         let (api, mut rng) =
@@ -204,7 +205,9 @@ impl Scene {
             }
             let status = self.sync(index, &copy);
             let parts = |it: &serde_json::Value| [it["sync"].clone(), it["health"].clone()];
-            if copy.parse_status(&[]).is_none_or(|old| parts(&old) != parts(&status)) {
+            let annotations = copy.metadata.annotations.as_mut();
+            let is_refresh = annotations.and_then(|all| all.remove(annotation::REFRESH)).is_some();
+            if is_refresh || copy.parse_status(&[]).is_none_or(|old| parts(&old) != parts(&status)) {
                 copy.set_field("status", Some(status));
                 match api.replace(NAME, &PostParams::default(), &copy).await {
                     // The change that came between makes it look again.
