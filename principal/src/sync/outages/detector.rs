@@ -60,7 +60,7 @@ impl Outage {
     }
 }
 
-/// What a check of some agents has found.
+/// The result of a check of some agents.
 #[derive(Debug, Default)]
 pub(super) struct Look {
     pub(super) outages: Vec<(AgentName, Outage)>,
