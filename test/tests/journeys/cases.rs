@@ -12,7 +12,6 @@ mod operations;
 mod pace;
 mod pauses;
 mod projects;
-mod quiet;
 mod repositories;
 mod resources;
 mod rollouts;
@@ -73,7 +72,6 @@ journeys! {
     &[MANAGED, AUTONOMOUS] => guestbook: guestbook;
     &[MANAGED, AUTONOMOUS] => modes: lifecycle, approved;
     &[AUTONOMOUS] => modes: family;
-    &[MANAGED, AUTONOMOUS] => quiet: quiet;
     &[MANAGED, AUTONOMOUS] => controllers: stalled;
     &[MANAGED] => controllers: hydrated, notified, impersonated;
     &[MANAGED] => deletions: propagated;
