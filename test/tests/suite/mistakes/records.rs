@@ -90,7 +90,8 @@ async fn start_waits_for_unavailable_term_and_held_list() {
         };
         let (failures_until_ready, ()) = tokio::join!(start, outage);
         assert!(failures_until_ready >= FAILURES, "the principal has started without {part}");
-        assert_eq!(maps.get(KNOWN_ORIGINALS).await.unwrap().data.unwrap()["term"], "4");
+        let stored_term = async || maps.get(KNOWN_ORIGINALS).await.unwrap().data?.remove("term");
+        assert_eq!(Fleet::until("the term in the record", stored_term).await, "4");
     }
 }
 
