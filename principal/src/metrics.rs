@@ -84,7 +84,7 @@ metrics_table! {
         /// template), unsupported, unknown (no such Application), held (by a rollout), refused (by the AppProject), disabled (not in
         /// --repo-server-agents), unavailable (the repo-server)
         pub(crate) renderings: IntCounterVec = "tiphys_principal_renderings_total" [AGENT, "outcome"],
-        /// Seconds that the repo-server took for all sources of an Application
+        /// Seconds that the repo-server took for all sources of an Application, including the wait for its turn
         pub(crate) render_duration: Histogram = "tiphys_principal_render_duration_seconds" in RESPONSE_TIME_BUCKETS,
         /// Number of comparisons of resources that were started with an agent
         resync_rounds: IntCounterVec = "tiphys_principal_resync_rounds_total" [AGENT],

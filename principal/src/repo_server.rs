@@ -6,10 +6,13 @@
 
 mod client;
 mod credentials;
+mod in_use;
+mod lookups;
 pub(crate) mod options;
 mod rule;
 pub(crate) mod service;
 mod settings;
+mod turns;
 
 use std::sync::Arc;
 

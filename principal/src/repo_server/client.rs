@@ -12,7 +12,9 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::{Code, Status};
 
 use super::Error;
+use super::lookups::Lookups;
 use super::rule::{Plan, Resolver};
+use super::turns::Turns;
 
 /// Time limit for rendering all sources of an Application. Argo CD's controller gives up sooner, but its agent keeps waiting.
 const TIMEOUT: Duration = Duration::from_mins(5);
@@ -33,15 +35,22 @@ type Connection = RepoServerServiceClient<Channel>;
 pub(super) struct Client {
     dial: DialOptions,
     readers: Semaphore,
+    turns: Turns,
+    lookups: Lookups,
 }
 
 impl Client {
     pub(super) fn new(dial: DialOptions) -> Self {
-        Self { dial: DialOptions { stream_window: Some(WINDOW), ..dial }, readers: Semaphore::new(READERS) }
+        Self {
+            dial: DialOptions { stream_window: Some(WINDOW), ..dial },
+            readers: Semaphore::new(READERS),
+            turns: Turns::default(),
+            lookups: Lookups::default(),
+        }
     }
 
-    /// Renders all sources of an Application. The answer omits the manifests whose digest is in `known`, because the agent
-    /// has them already.
+    /// Renders all sources of an Application when it is its agent's turn. The answer omits the manifests whose digest is in
+    /// `known`, because the agent has them already.
     pub(super) async fn render(&self, plan: &Plan, known: &[Bytes]) -> Result<Answer, Error> {
         let render = async {
             let connection = self.connect().await?;
@@ -57,7 +66,8 @@ impl Client {
             }
             Err(Status::unavailable("a branch has moved during each rendering"))
         };
-        self.run_with_timeout(plan, render).await
+        // The installation ID stands for the agent.
+        self.turns.run(&plan.installation, self.run_with_timeout(plan, render)).await?
     }
 
     /// Returns the exact revision of each source, in the order of the sources, without rendering them.
@@ -146,13 +156,16 @@ impl Client {
 
     /// Asks the repo-server for the exact revision of one source.
     async fn revision(&self, connection: &Connection, resolver: &Resolver) -> Result<String, Status> {
-        match resolver.clone() {
+        match resolver {
             Resolver::Git(request) => {
-                let (response, _reader) = self.generate(connection, *request).await?;
-                Ok(response.revision)
+                let call = async {
+                    let (response, _reader) = self.generate(connection, (**request).clone()).await?;
+                    Ok::<_, Status>(response.revision)
+                };
+                self.lookups.merge(request, call).await
             }
             Resolver::Registry(request) => {
-                let response = connection.clone().resolve_revision(request).await?;
+                let response = connection.clone().resolve_revision(request.clone()).await?;
                 Ok(response.into_inner().revision)
             }
         }

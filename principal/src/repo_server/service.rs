@@ -1,12 +1,10 @@
 //! The gRPC service at which agents ask for rendered manifests.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
-use parking_lot::Mutex;
 use prost::Message as _;
 use tiphys_core::model::{AgentName, Mode, Object};
 use tiphys_core::process::tasks;
@@ -16,6 +14,7 @@ use tokio::sync::{Mutex as AsyncMutex, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
+use super::in_use::InUse;
 use super::{Error, RepoServer};
 use crate::agents::authenticator::Authenticator;
 
@@ -44,7 +43,7 @@ struct AgentLimits {
     /// Has a permit for each byte of [`QUERY_MEMORY`].
     memory: Arc<Semaphore>,
     /// A lock for each Application with a pending query, so that no Application is rendered twice at the same time.
-    applications: Mutex<BTreeMap<String, Weak<AsyncMutex<()>>>>,
+    applications: InUse<String, AsyncMutex<()>>,
 }
 
 impl Default for AgentLimits {
@@ -52,7 +51,7 @@ impl Default for AgentLimits {
         Self {
             answers: Arc::new(Semaphore::new(ANSWERS)),
             memory: Arc::new(Semaphore::new(QUERY_MEMORY)),
-            applications: Mutex::default(),
+            applications: InUse::default(),
         }
     }
 }
@@ -64,15 +63,6 @@ impl AgentLimits {
         reserved.map_err(|_| {
             Status::resource_exhausted("too many queries of this agent wait for their manifests")
         })
-    }
-
-    /// Returns the lock that all pending queries for an Application share, and forgets the locks that are out of use.
-    fn lock_for(&self, application: &str) -> Arc<AsyncMutex<()>> {
-        let mut locks = self.applications.lock();
-        locks.retain(|_, lock| lock.strong_count() > 0);
-        let lock = locks.get(application).and_then(Weak::upgrade).unwrap_or_default();
-        locks.insert(application.to_owned(), Arc::downgrade(&lock));
-        lock
     }
 }
 
@@ -106,7 +96,7 @@ impl Manifests for ManifestService {
         let query = request.into_inner();
         let limits = agent.state::<AgentLimits>();
         let memory = limits.reserve(size)?;
-        let application_lock = limits.lock_for(&query.application).lock_owned().await;
+        let application_lock = limits.applications.get(query.application.clone()).lock_owned().await;
         let permit = Arc::clone(&limits.answers)
             .acquire_owned()
             .await
