@@ -40,7 +40,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .bytes(".tiphys.manifests")
         .bytes(".repository")
         // They have credentials.
-        .skip_debug([".repository.ManifestRequest", ".repository.Ref", ".repository.RevisionRequest"])
+        .skip_debug([
+            ".repository.ManifestRequest",
+            ".repository.PathsRequest",
+            ".repository.Ref",
+            ".repository.RevisionRequest",
+        ])
         .bytes(".principal.apis.logstreamapi")
         .bytes(".terminalstreamapi")
         .extern_path(".io.cloudevents.v1", "crate::cloudevents")

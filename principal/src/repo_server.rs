@@ -9,6 +9,7 @@ mod credentials;
 mod in_use;
 mod lookups;
 pub(crate) mod options;
+mod paths;
 mod rule;
 pub(crate) mod service;
 mod settings;

@@ -121,7 +121,7 @@ impl RepoServerService for Repository {
         &self,
         _: Request<PathsRequest>,
     ) -> Result<Response<PathsResponse>, Status> {
-        Err(Status::unimplemented("the principal does not call this"))
+        Err(Status::unimplemented("this repository has no directories"))
     }
 }
 

@@ -93,7 +93,7 @@ impl<L: Link> RepoServerService for ManifestService<L> {
         &self,
         _: Request<PathsRequest>,
     ) -> Result<Response<PathsResponse>, Status> {
-        Ok(Response::new(PathsResponse { may_have_changed: true }))
+        Ok(Response::new(PathsResponse { may_have_changed: true, revision: String::new() }))
     }
 }
 

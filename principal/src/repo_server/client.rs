@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tiphys_manifests::{MAX_SIZE, packed};
 use tiphys_net::transport::{self, Channel, DialOptions};
-use tiphys_proto::manifests::{Answer, Rendered};
+use tiphys_proto::manifests::{Answer, Query, Rendered};
 use tiphys_proto::repository::repo_server_service_client::RepoServerServiceClient;
 use tiphys_proto::repository::{ManifestRequest, ManifestResponse};
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -13,7 +13,8 @@ use tonic::{Code, Status};
 
 use super::Error;
 use super::lookups::Lookups;
-use super::rule::{Plan, Resolver};
+use super::paths::{self, Cached};
+use super::rule::{Plan, Planned, Resolver};
 use super::turns::Turns;
 
 /// Time limit for rendering all sources of an Application. Argo CD's controller gives up sooner, but its agent keeps waiting.
@@ -49,13 +50,14 @@ impl Client {
         }
     }
 
-    /// Renders all sources of an Application when it is its agent's turn. The answer omits the manifests whose digest is in
-    /// `known`, because the agent has them already.
-    pub(super) async fn render(&self, plan: &Plan, known: &[Bytes]) -> Result<Answer, Error> {
+    /// Renders all sources of an Application when it is its agent's turn. The answer omits the manifests whose digest the
+    /// query knows, because the agent has them already.
+    pub(super) async fn render(&self, plan: &Plan, query: &Query) -> Result<Answer, Error> {
         let render = async {
             let connection = self.connect().await?;
+            let mut cached = paths::cached(&plan.sources, query);
             for _ in 0..ATTEMPTS {
-                if let Some(sources) = self.render_once(&connection, plan, known).await? {
+                if let Some(sources) = self.render_once(&connection, plan, &query.known, &mut cached).await? {
                     return Ok(Answer {
                         failure: None,
                         namespace: plan.namespace.clone(),
@@ -92,12 +94,13 @@ impl Client {
     }
 
     /// Makes one attempt to render all sources. Returns `None` if a branch that other sources refer to has moved meanwhile,
-    /// so that the manifests would mix two commits.
+    /// so that the manifests would mix two commits. `cached` has an entry for each source, and is kept up to date.
     async fn render_once(
         &self,
         connection: &Connection,
         plan: &Plan,
         known: &[Bytes],
+        cached: &mut [Option<Cached>],
     ) -> Result<Option<Vec<Rendered>>, Status> {
         let commits = self.resolve_refs(connection, plan).await?;
 
@@ -111,6 +114,11 @@ impl Client {
                     reference.revision.clone_from(commit);
                 }
             }
+            if let Some(previous) = cached[index].take() {
+                let kept = self.keep_rendering(connection, source, &mut request, previous).await;
+                cached[index] = kept.map_err(|status| name_source(status, index, plan))?;
+            }
+            let refs = request.refs.clone();
             let generated = self.generate(connection, request).await;
             let (response, _reader) = generated.map_err(|status| name_source(status, index, plan))?;
 
@@ -121,16 +129,48 @@ impl Client {
                 return Ok(None);
             }
 
+            let last_change = paths::last_change(source, cached[index].as_ref(), &response.revision, &refs);
             let known = known.to_vec();
             let packed = tokio::task::spawn_blocking(move || packed::pack(response, &known)).await;
             let packed = packed.map_err(std::io::Error::from)??;
             rendered.push(Rendered {
                 source: source.request.source.clone(),
                 named: source.request.revision.clone(),
+                last_change,
                 ..packed
             });
         }
         Ok(Some(rendered))
+    }
+
+    /// Moves the cached rendering of a source to the newest commits, unless they have touched its paths. Returns where the
+    /// rendering is then, and makes `request` read it there. Returns `None` if the source has to be rendered anew.
+    async fn keep_rendering(
+        &self,
+        connection: &Connection,
+        source: &Planned,
+        request: &mut ManifestRequest,
+        cached: Cached,
+    ) -> Result<Option<Cached>, Status> {
+        let revision = match source.resolver {
+            Resolver::Git(_) => self.revision(connection, &source.resolver).await?,
+            // The versions of a chart or an image cannot be compared, so only its refs move.
+            Resolver::Registry(_) => cached.revision.clone(),
+        };
+        if let Some(paths) = cached.move_request(source, request, &revision) {
+            let compared = connection.clone().update_revision_for_paths(paths).await;
+            match compared {
+                Ok(response) if !response.get_ref().may_have_changed => {}
+                Err(status) if is_unavailable(&status) => return Err(status),
+                // A force-push can have removed the old commit. The error would also tell a cluster which commits exist.
+                Ok(_) | Err(_) => return Ok(None),
+            }
+        }
+        if matches!(source.resolver, Resolver::Git(_)) {
+            // The branch could move on to a commit for which the cache has no rendering yet.
+            request.revision.clone_from(&revision);
+        }
+        Ok(Some(cached.moved(request, revision)))
     }
 
     /// Returns the name (`$NAME`) and the current commit of each source from which other sources can take files.

@@ -117,7 +117,7 @@ impl Manifests for ManifestService {
 /// Estimates the memory that a query takes, in bytes. Fails if it has more than [`MAX_ITEMS`] API versions and digests.
 fn size_in_memory(query: &Query) -> Result<u32, Status> {
     let api_versions = query.cluster.as_ref().map_or(0, |cluster| cluster.api_versions.len());
-    let items = query.known.len() + api_versions;
+    let items = query.known.len() + query.previous.len() + api_versions;
     let size = MIN_QUERY.max(query.encoded_len() + items * size_of::<Bytes>());
     match u32::try_from(size) {
         Ok(size) if items <= MAX_ITEMS => Ok(size),
@@ -174,7 +174,7 @@ impl RepoServer {
     async fn render(&self, agent: &AgentName, original: &Object, query: &Query) -> Result<Answer, Error> {
         let plan = self.plan(agent, original, query)?;
         let began = Instant::now();
-        let answer = self.client(agent)?.render(&plan, &query.known).await;
+        let answer = self.client(agent)?.render(&plan, query).await;
         self.metrics.render_duration.observe(began.elapsed().as_secs_f64());
 
         let outage = if let Err(Error::Unavailable(why)) = &answer { Some(why.clone()) } else { None };

@@ -143,6 +143,11 @@ impl Source {
         Ok(Self { target, rest })
     }
 
+    /// Returns the source's directory in its repository, which is empty if it names none.
+    pub fn path(&self) -> &str {
+        self.rest.get("path").and_then(Value::as_str).unwrap_or_default()
+    }
+
     /// Returns true if both sources are equal except for `targetRevision`, and so give the same manifests at the same commit.
     pub fn is_same(&self, other: &Self) -> bool {
         self.rest == other.rest

@@ -210,6 +210,7 @@ prop_compose! {
             no_cache: flags[2],
             no_revision_cache: flags[3],
             known: Vec::new(),
+            previous: Vec::new(),
         }
     }
 }
