@@ -6,6 +6,7 @@
 //! A failure is always an error or stored manifests, never an empty response, after which Argo CD would prune everything.
 
 mod failure;
+mod history;
 pub(crate) mod metrics;
 pub(crate) mod options;
 mod port;
@@ -18,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tiphys_core::model::argocd::Application;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object, ResourceKey};
 use tiphys_core::process::work_queue::{Progress, WorkQueue};
@@ -224,8 +226,11 @@ impl<L: Link> ManifestService<L> {
             Err(_) => Failure::Slow(time_limit),
         };
 
-        let fallback =
-            self.find_stored(&answers, wanted).filter(|found| failure.allows(found.is_commit, wanted));
+        // A sync gets its stored commit after any failure. The failure can be that of the spec which a rollback replaces.
+        let is_syncing = Application::of(&application).has_operation();
+        let is_allowed =
+            |found: &Found| (found.is_commit && is_syncing) || failure.allows(found.is_commit, wanted);
+        let fallback = self.find_stored(&answers, wanted).filter(is_allowed);
         tracing::debug!(application = name, error = %failure, stored = fallback.is_some(), "the principal gave no manifests");
         if wanted.is_target() && !failure.is_of_application() {
             self.queue_retry(UnansweredCall { wanted: Arc::clone(wanted), has_failed: fallback.is_none() });

@@ -22,7 +22,8 @@ pub(super) enum Failure {
     Refused(String),
     #[error(
         "the control plane renders only the sources in the Application's spec, at their targetRevision or at the revision of a sync \
-         that was requested there, and the agent has not stored these manifests"
+         that was requested there, and the agent has not stored these manifests: to deploy another source or other parameters, as \
+         those of an entry in the history, put them into the spec at the control plane, and sync the revision there"
     )]
     Mismatch,
     /// Rendering has failed: Git or a template gave an error, or the spec cannot be served.

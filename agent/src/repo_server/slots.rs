@@ -6,22 +6,24 @@
 //! back. So that answer has a slot of its own, and no other takes its place when it is lost.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use jiff::Timestamp;
 use tiphys_core::model::Object;
-use tiphys_core::model::argocd::{Application, Revisions};
+use tiphys_core::model::argocd::Application;
 use tiphys_proto::manifests::{Rendered, Stored};
 use tokio::time::Instant;
 
+use super::history::{Deployment, SPARE, has_revisions, is_replaced_by, sources};
 use super::wanted::{Lookup, Match, Wanted};
 
-/// The most answers of the principal that are stored for one Application: the newest for its spec, and earlier ones or those for
-/// sync operations.
-pub(super) const SLOTS: usize = 4;
+/// The most answers of the principal that are stored for one Application: the newest for its spec, that of the last sync, the
+/// spare ones, and those for a history of 100 entries. Only as many slots are used as the Application needs.
+pub(super) const SLOTS: usize = 2 + SPARE + 100;
 /// The number of the slot that has the newest answer for the Application's spec.
 pub(super) const NEWEST: usize = 0;
 /// For this long after the principal was asked, the application controller's requests for the later sources of the same
@@ -31,9 +33,9 @@ const ROUND_TIME: Duration = Duration::from_secs(10);
 /// calls after each change of a workload, which would be too often.
 const PINNED_FOR: Duration = Duration::from_mins(3);
 
-/// The stored answers for one Application, by the number of their slot.
+/// The stored answers for one Application, by the number of their slot. The list ends with the last slot that can have a Secret.
 #[derive(Debug, Default)]
-pub(super) struct Slots([Option<Slot>; SLOTS]);
+pub(super) struct Slots(Vec<Option<Slot>>);
 
 /// One stored answer of the principal, with the manifests of all sources of an Application.
 #[derive(Clone, Debug)]
@@ -101,34 +103,51 @@ impl Found {
     }
 }
 
-/// The rank of a slot when a new answer needs room. A slot with the same commits is overwritten first, then an empty one, then
-/// the oldest other one, and that of the last sync only if no other is left.
+/// The rank of a slot when a new answer needs room. The first of these variants is overwritten first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Eviction {
     /// The slot has the same commits as the new answer, which makes it obsolete.
     SameCommits,
-    Empty,
-    Other {
+    /// No deployment needs the slot, and the Application has at least [`SPARE`] such slots.
+    Spare {
         written: u64,
     },
-    /// The slot has the commits of the last sync, which may still be running and has to end at these commits.
-    LastSync {
+    Empty,
+    /// The slot is overwritten only if all [`SLOTS`] are in use.
+    Kept {
         written: u64,
     },
 }
 
 impl Slots {
     pub(super) fn get(&self, number: usize) -> Option<&Slot> {
-        self.0[number].as_ref()
+        self.0.get(number)?.as_ref()
+    }
+
+    fn get_mut(&mut self, number: usize) -> Option<&mut Slot> {
+        self.0.get_mut(number)?.as_mut()
+    }
+
+    /// Returns the numbers of all slots that can have a Secret.
+    pub(super) fn numbers(&self) -> Range<usize> {
+        0..self.0.len()
+    }
+
+    /// Records that the slot `number` can have a Secret, even if that is damaged and the slot stays empty.
+    pub(super) fn reserve(&mut self, number: usize) {
+        if self.0.len() <= number {
+            self.0.resize(number + 1, None);
+        }
     }
 
     pub(super) fn set(&mut self, number: usize, slot: Option<Slot>) {
+        self.reserve(number);
         self.0[number] = slot;
     }
 
     /// Records whether the Secret of a slot has its answer. An empty slot stays as it is.
     pub(super) fn set_persisted(&mut self, number: usize, is_persisted: bool) {
-        if let Some(slot) = &mut self.0[number] {
+        if let Some(slot) = self.get_mut(number) {
             slot.is_persisted = is_persisted;
         }
     }
@@ -154,9 +173,14 @@ impl Slots {
         let Slot { stored, checked, round, .. } = self.get(number)?;
         let Match { index, is_commit } = wanted.find_stored(stored, lookup)?;
         let answer = stored.answer.as_ref()?;
+        let mut rendered = answer.sources[index].clone();
+        if is_commit {
+            // The wanted commit can be one of the answer's earlier ones.
+            rendered.revision.clone_from(&wanted.revision);
+        }
         Some(Found {
             slot: number,
-            rendered: answer.sources[index].clone(),
+            rendered,
             installation: answer.installation.clone(),
             is_commit,
             source: index,
@@ -168,7 +192,7 @@ impl Slots {
 
     /// Records that the principal was asked at `now` for a newer answer than that in the slot `number`.
     pub(super) fn set_checked(&mut self, number: usize, now: Instant) {
-        if let Some(slot) = &mut self.0[number] {
+        if let Some(slot) = self.get_mut(number) {
             slot.checked = Some(now);
         }
     }
@@ -179,7 +203,7 @@ impl Slots {
     /// request continues the slot's round or ends it.
     pub(super) fn set_served(&mut self, found: &Found, asked: Option<Instant>) {
         let asked = asked.or_else(|| found.round.map(|round| round.asked));
-        if let Some(slot) = &mut self.0[found.slot] {
+        if let Some(slot) = self.get_mut(found.slot) {
             slot.round = asked.map(|asked| Round { asked, last_source: found.source });
         }
     }
@@ -197,22 +221,35 @@ impl Slots {
         later.fold(now.as_millisecond().unsigned_abs(), u64::max)
     }
 
-    /// Chooses the slot for an answer that is not the newest for the spec: one with the same commits, an empty one, or the oldest.
-    /// The answer of the Application's last sync is replaced last.
+    /// Chooses the slot for an answer that is not the newest for the spec. The answers for the Application's history and for its
+    /// last sync stay, and so do the most recent other ones.
     pub(super) fn room_for(&self, answer: &Stored, application: &Object) -> usize {
-        let status = Application::of(application).status();
-        let last_sync = status.operation_state().and_then(|state| state.sync_result());
+        let deployed = self.deployed(application);
+        let is_spare = |number: usize| number != NEWEST && !deployed.contains(&number);
+        let has_enough_spare = self.filled().filter(|(number, _)| is_spare(*number)).count() >= SPARE;
         let eviction = |number: &usize| {
             let Some(Slot { stored, .. }) = self.get(*number) else { return Eviction::Empty };
-            if has_same_commits(stored, answer) {
+            if is_replaced_by(stored, answer) {
                 Eviction::SameCommits
-            } else if last_sync.is_some_and(|result| has_revisions(stored, result.revisions())) {
-                Eviction::LastSync { written: stored.written }
+            } else if has_enough_spare && is_spare(*number) {
+                Eviction::Spare { written: stored.written }
             } else {
-                Eviction::Other { written: stored.written }
+                Eviction::Kept { written: stored.written }
             }
         };
         (NEWEST + 1..SLOTS).min_by_key(eviction).unwrap_or(SLOTS - 1)
+    }
+
+    /// Returns the numbers of the slots that the Application's deployments need: for each, the last one written with its manifests.
+    fn deployed(&self, application: &Object) -> BTreeSet<usize> {
+        let status = Application::of(application).status();
+        let mut numbers = BTreeSet::new();
+        for deployment in Deployment::all(&status) {
+            let matching = self.filled().filter(|(_, slot)| deployment.is_in(&slot.stored));
+            let last = matching.max_by_key(|(_, slot)| slot.stored.written);
+            numbers.extend(last.map(|(number, _)| number));
+        }
+        numbers
     }
 
     /// Returns true if the newest stored answer is outdated for the wanted branch: since it was written, Argo CD has compared
@@ -238,18 +275,35 @@ impl Slots {
     }
 }
 
-fn sources(stored: &Stored) -> impl Iterator<Item = &Rendered> {
-    stored.answer.iter().flat_map(|answer| &answer.sources)
-}
+#[cfg(test)]
+mod tests {
+    use super::super::history::tests::{stored, with_history};
+    use super::*;
 
-/// Returns true if both answers have the same sources at the same commits, so that the newer one replaces the other.
-pub(super) fn has_same_commits(one: &Stored, other: &Stored) -> bool {
-    let commits = |stored| sources(stored).map(|rendered| (&rendered.source, &rendered.revision));
-    commits(one).eq(commits(other))
-}
+    /// Stores an answer that is not the newest, and returns its slot.
+    fn add(slots: &mut Slots, mut answer: Stored, application: &Object) -> usize {
+        answer.written = slots.next_time(Timestamp::UNIX_EPOCH);
+        let number = slots.room_for(&answer, application);
+        slots.set(number, Some(Slot::new(answer, true)));
+        number
+    }
 
-/// Returns true if the sources of an answer are at exactly these revisions, of which there must be at least one.
-fn has_revisions(stored: &Stored, revisions: Revisions<'_>) -> bool {
-    let stored_revisions = sources(stored).map(|rendered| rendered.revision.as_str());
-    revisions.iter().len() > 0 && revisions.iter().eq(stored_revisions)
+    #[test]
+    fn answers_of_the_history_outlast_other_commits() {
+        let paths: Vec<String> = (0..25).map(|number| format!("release-{number}")).collect();
+        let history: Vec<[&str; 2]> = paths.iter().map(|path| [path.as_str(), "first"]).collect();
+        let application = with_history(&history);
+        let mut slots = Slots::default();
+        for path in &paths {
+            add(&mut slots, stored(path, "first"), &application);
+        }
+        for number in 0..50 {
+            add(&mut slots, stored("release-24", &number.to_string()), &application);
+        }
+        assert_eq!(slots.deployed(&application).len(), 25);
+        assert_eq!(slots.filled().count(), 25 + SPARE);
+
+        let shortened = with_history(&history[1..]);
+        assert_eq!(add(&mut slots, stored("next", "first"), &shortened), 1, "the oldest entry has left");
+    }
 }

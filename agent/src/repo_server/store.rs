@@ -1,5 +1,5 @@
-//! Keeps the principal's answers in memory, and each of them in a Secret, so that they survive a restart. An Application has a
-//! few numbered slots for answers, and each slot has one Secret.
+//! Keeps the principal's answers in memory, and each of them in a Secret, so that they survive a restart. An Application has
+//! numbered slots for answers, and each slot has one Secret.
 //!
 //! The Secrets have no owner reference, because Kubernetes would delete them before the Application's last hooks have run.
 
@@ -15,7 +15,7 @@ use prometheus::IntGauge;
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use tiphys_core::model::Object;
-use tiphys_core::model::argocd::{annotation, label};
+use tiphys_core::model::argocd::{Application, annotation, label};
 use tiphys_core::process::clock;
 use tiphys_core::process::work_queue::WorkQueue;
 use tiphys_kube::client::{api_message, is_not_found};
@@ -24,8 +24,9 @@ use tiphys_proto::manifests::{self, Answer};
 use tokio::time::Instant;
 
 use super::failure::Failure;
+use super::history::{earlier_commits, has_same_manifests, is_replaced_by};
 use super::metrics::Metrics;
-use super::slots::{Found, NEWEST, SLOTS, Slot, Slots, has_same_commits};
+use super::slots::{Found, NEWEST, SLOTS, Slot, Slots};
 use super::wanted::{Lookup, Wanted};
 
 /// Kubernetes' limit for the data of a Secret, in bytes.
@@ -118,6 +119,7 @@ impl Store {
         let decoded = decode(secret);
 
         let mut slots = answers.slots.lock();
+        slots.reserve(number);
         let written_in_memory = slots.get(number).map(|slot| slot.stored.written);
         match decoded {
             Some(read) if written_in_memory == Some(read.written) => slots.set_persisted(number, true),
@@ -138,8 +140,9 @@ impl Store {
 
     /// Stores an answer of the principal, and returns its manifests for the `wanted` source. The caller must hold the write lock.
     ///
-    /// An answer for the spec becomes the newest, and its predecessor moves to another slot if it has other commits. An answer for
-    /// an operation (`of_operation`) goes to one of the other slots.
+    /// An answer for the spec becomes the newest. If its predecessor has the same manifests, it takes over that one's commits.
+    /// Otherwise the predecessor moves to another slot, unless it is obsolete. An answer for an operation (`of_operation`) goes to
+    /// one of the other slots.
     pub(super) async fn put(
         &self,
         answers: &ApplicationAnswers,
@@ -155,20 +158,25 @@ impl Store {
             tracking: wanted.query.tracking.clone(),
             verification: wanted.query.verification.clone(),
             answer: Some(answer),
+            earlier: Vec::new(),
         };
         let number = if of_operation { answers.slots.lock().room_for(&next, application) } else { NEWEST };
         let former = answers.slots.lock().get(number).map(|slot| Arc::clone(&slot.stored));
 
+        if number == NEWEST
+            && let Some(former) = former.as_deref()
+        {
+            if has_same_manifests(former, &next) {
+                next.earlier = earlier_commits(former, &next, &Application::of(application).status());
+            } else if !is_replaced_by(former, &next) {
+                let room = answers.slots.lock().room_for(former, application);
+                self.write(answers, room, former.clone()).await?;
+            }
+        }
+
         // With the same timestamp, an unchanged answer compares as equal, and is not written again.
         next.written = former.as_ref().map_or(0, |former| former.written);
         if former.as_deref() != Some(&next) {
-            if number == NEWEST
-                && let Some(former) = former
-                && !has_same_commits(&former, &next)
-            {
-                let room = answers.slots.lock().room_for(&former, application);
-                self.write(answers, room, (*former).clone()).await?;
-            }
             self.write(answers, number, next).await?;
         }
 
@@ -265,7 +273,8 @@ impl Store {
             let slots = answers.slots.lock();
             slots.get(number).filter(|slot| !slot.is_persisted && fits_into_secret(&slot.stored)).cloned()
         };
-        for number in (0..SLOTS).filter(|number| unpersisted(*number).is_some()) {
+        let numbers = answers.slots.lock().numbers();
+        for number in numbers.filter(|number| unpersisted(*number).is_some()) {
             let _writing = answers.write_lock.lock().await;
             // The slot may have changed during the wait for the lock.
             let Some(slot) = unpersisted(number) else { continue };
@@ -280,7 +289,8 @@ impl Store {
     pub(super) async fn remove(&self, application: &str) -> Result<(), Failure> {
         let Some(answers) = self.applications.lock().get(application).cloned() else { return Ok(()) };
         let _writing = answers.write_lock.lock().await;
-        for number in 0..SLOTS {
+        let numbers = answers.slots.lock().numbers();
+        for number in numbers {
             self.delete(application, number).await?;
         }
         self.applications.lock().remove(application);

@@ -8,7 +8,7 @@ use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use tiphys_manifests::schema;
 use tiphys_manifests::source::Source;
-use tiphys_proto::manifests::{Answer, Cluster, Query, Rendered, Stored, Tracking, Verification};
+use tiphys_proto::manifests::{Answer, Cluster, Commits, Query, Rendered, Stored, Tracking, Verification};
 use tiphys_proto::repository::ManifestRequest;
 
 /// The source and revision for which the application controller wants manifests.
@@ -23,7 +23,7 @@ pub(super) struct Wanted {
     /// The Application's destination namespace.
     namespace: String,
     source: Source,
-    revision: String,
+    pub(super) revision: String,
     /// The revisions of the other sources from which this one may take files, by their `ref` names without the `$`.
     refs: BTreeMap<String, String>,
 }
@@ -114,8 +114,9 @@ impl Wanted {
         self.query.no_cache || self.query.no_revision_cache
     }
 
-    /// Finds the wanted source in a stored answer, provided that it was rendered with the same resource tracking and signature
-    /// verification. A call that asks for no verification, as those for deletion hooks do, accepts any.
+    /// Finds the wanted source in a stored answer, at its latest commits or at earlier ones, provided that it was rendered with
+    /// the same resource tracking and signature verification. A call that asks for no verification, as those for deletion hooks
+    /// do, accepts any.
     pub(super) fn find_stored(&self, stored: &Stored, lookup: Lookup) -> Option<Match> {
         let verification = &self.query.verification;
         let is_verified =
@@ -123,7 +124,9 @@ impl Wanted {
         if !is_verified || stored.tracking != self.query.tracking {
             return None;
         }
-        self.find_in(stored.answer.as_ref()?, lookup)
+        let answer = stored.answer.as_ref()?;
+        let find_earlier = |commits: &Commits| self.find_in(&at_commits(answer, commits), Lookup::CommitOnly);
+        self.find_in(answer, lookup).or_else(|| stored.earlier.iter().find_map(find_earlier))
     }
 
     /// Finds the wanted source in an answer. Returns `None` unless the answer has the same destination namespace, and has this
@@ -152,4 +155,12 @@ impl Wanted {
         }
         None
     }
+}
+
+fn at_commits(answer: &Answer, commits: &Commits) -> Answer {
+    let mut earlier = answer.clone();
+    for (rendered, revision) in earlier.sources.iter_mut().zip(&commits.revisions) {
+        rendered.revision.clone_from(revision);
+    }
+    earlier
 }
