@@ -9,6 +9,7 @@ mod failure;
 mod history;
 pub(crate) mod metrics;
 pub(crate) mod options;
+mod paths;
 mod port;
 mod principal;
 mod slots;
@@ -19,13 +20,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tiphys_core::model::argocd::Application;
+use tiphys_core::model::argocd::{Application, project_of};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object, ResourceKey};
+use tiphys_core::process::tasks;
 use tiphys_core::process::work_queue::{Progress, WorkQueue};
 use tiphys_kube::informer::Change;
 use tiphys_manifests::packed;
-use tiphys_proto::repository::ManifestResponse;
+use tiphys_proto::manifests::{Query, Rendered};
+use tiphys_proto::repository::{ManifestResponse, PathsResponse};
 use tiphys_sync::reconciler::Reconciler;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
@@ -33,6 +36,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::failure::Failure;
 use self::metrics::Metrics;
+use self::paths::Comparison;
 pub use self::port::Port;
 use self::principal::Renderer;
 use self::slots::Found;
@@ -81,9 +85,8 @@ struct ManifestService<L> {
 #[derive(Clone)]
 struct UnansweredCall {
     wanted: Arc<Wanted>,
-    /// True if the application controller has got an error for this request, and false if it has got older stored manifests.
-    /// After an error, a successful retry always refreshes the Application.
-    has_failed: bool,
+    /// The older stored manifests that the application controller has got for this request, or `None` if it has got an error.
+    served: Option<Rendered>,
 }
 
 /// Where the manifests for a request of the application controller came from, as a metric counts it: from the principal, from a
@@ -179,9 +182,37 @@ impl<L: Link> ManifestService<L> {
         self.reconciler.stores.applications().get(&self.key(name))
     }
 
+    /// Returns the AppProject of the Application that Argo CD's requests call `name`.
+    fn project(&self, name: &str) -> Option<Arc<Object>> {
+        let application = self.application(name)?;
+        let namespace = self.principal.namespaces().own();
+        let key = ResourceKey::new(Kind::AppProject, namespace, project_of(&application));
+        self.reconciler.stores.of(Kind::AppProject).get(&key)
+    }
+
+    /// Tells the application controller whether a source has changed since its last comparison, and counts the request in the
+    /// metric. This fetches the manifests, for which the controller asks next.
+    async fn compare(
+        self: &Arc<Self>,
+        comparison: Comparison,
+        time_limit: Duration,
+    ) -> Result<PathsResponse, Failure> {
+        let Comparison { wanted, last } = comparison;
+        let wanted = Arc::new(wanted);
+        let count = |label: &str| self.metrics.manifest_requests.with_label_values(&[label]).inc();
+        let (found, origin) = self.select(&wanted, time_limit).await.inspect_err(|_| count("error"))?;
+        count(origin.label());
+        let last = self.find_stored(&self.store.of(&wanted.query.application), &last);
+        Ok(paths::compare(&found, last.as_ref()))
+    }
+
     /// Answers a request of the application controller with manifests, and counts it in the metric. `time_limit` is the longest
     /// wait for the principal.
-    async fn generate(&self, wanted: Wanted, time_limit: Duration) -> Result<ManifestResponse, Failure> {
+    async fn generate(
+        self: &Arc<Self>,
+        wanted: Wanted,
+        time_limit: Duration,
+    ) -> Result<ManifestResponse, Failure> {
         let wanted = Arc::new(wanted);
         let count = |label: &str| self.metrics.manifest_requests.with_label_values(&[label]).inc();
         let (found, origin) = self.select(&wanted, time_limit).await.inspect_err(|_| count("error"))?;
@@ -196,7 +227,7 @@ impl<L: Link> ManifestService<L> {
     /// If the principal gives none within `time_limit`, older stored ones may answer, depending on the failure. A request for the
     /// spec's target revision is then repeated in the background, unless the Application's own sources have failed to render.
     async fn select(
-        &self,
+        self: &Arc<Self>,
         wanted: &Arc<Wanted>,
         mut time_limit: Duration,
     ) -> Result<(Found, Origin), Failure> {
@@ -209,7 +240,7 @@ impl<L: Link> ManifestService<L> {
 
         if let Some(found) = self.find_stored(&answers, wanted) {
             if found.is_current(wanted, Instant::now()) {
-                answers.slots.lock().set_served(&found, None);
+                answers.slots.lock().set_served(wanted, &found, None);
                 return Ok((found, Origin::Stored));
             }
             if !wanted.is_explicit() {
@@ -219,7 +250,7 @@ impl<L: Link> ManifestService<L> {
 
         let failure = match timeout(time_limit, self.fetch(wanted, &answers)).await {
             Ok(Ok(found)) => {
-                answers.slots.lock().set_served(&found, Some(Instant::now()));
+                answers.slots.lock().set_served(wanted, &found, Some(Instant::now()));
                 return Ok((found, Origin::Principal));
             }
             Ok(Err(failure)) => failure,
@@ -233,11 +264,12 @@ impl<L: Link> ManifestService<L> {
         let fallback = self.find_stored(&answers, wanted).filter(is_allowed);
         tracing::debug!(application = name, error = %failure, stored = fallback.is_some(), "the principal gave no manifests");
         if wanted.is_target() && !failure.is_of_application() {
-            self.queue_retry(UnansweredCall { wanted: Arc::clone(wanted), has_failed: fallback.is_none() });
+            let served = fallback.as_ref().map(|found| found.rendered.clone());
+            self.queue_retry(UnansweredCall { wanted: Arc::clone(wanted), served });
         }
         let found = fallback.ok_or(failure)?;
         answers.slots.lock().set_checked(found.slot, Instant::now());
-        answers.slots.lock().set_served(&found, Some(Instant::now()));
+        answers.slots.lock().set_served(wanted, &found, Some(Instant::now()));
         Ok((found, Origin::Fallback))
     }
 
@@ -250,7 +282,7 @@ impl<L: Link> ManifestService<L> {
     /// Queues a request of the application controller to be repeated in the background. Each Application has at most one queued.
     fn queue_retry(&self, call: UnansweredCall) {
         let name = call.wanted.query.application.clone();
-        if call.wanted.is_explicit() || call.has_failed {
+        if call.wanted.is_explicit() || call.served.is_none() {
             self.retries.enqueue_failed(name, call);
         } else {
             // A poll must not take the place of a refresh: it would get the branch from the repo-server's cache.
@@ -258,27 +290,57 @@ impl<L: Link> ManifestService<L> {
         }
     }
 
-    /// Asks the principal for the wanted manifests, and stores its answer.
+    /// Asks the principal for the wanted manifests, and stores its answer even if the caller gives up meanwhile.
     ///
-    /// It asks for the Application's spec first, so that a sync of the newest commit also updates the stored branch. If that
-    /// answer lacks the wanted source or revision, it asks for those of the requested operation.
-    async fn fetch(&self, wanted: &Wanted, answers: &ApplicationAnswers) -> Result<Found, Failure> {
-        // Without this lock, the older of two concurrent answers could be stored last.
-        let _writing = answers.write_lock.lock().await;
+    /// The principal may have moved the repo-server's cached rendering to a new commit. The agent must learn of that commit, or
+    /// the next one would be rendered anew.
+    async fn fetch(
+        self: &Arc<Self>,
+        wanted: &Arc<Wanted>,
+        answers: &Arc<ApplicationAnswers>,
+    ) -> Result<Found, Failure> {
+        // Without this lock, the older of two concurrent answers could be stored last. It also allows only one task at a time.
+        let writing = Arc::clone(&answers.write_lock).lock_owned().await;
+        let service = Arc::clone(self);
+        let wanted = Arc::clone(wanted);
+        let answers = Arc::clone(answers);
+        let task = tasks::spawn(async move {
+            let found = service.ask_and_store(&wanted, &answers).await;
+            drop(writing);
+            found
+        });
+        task.await.unwrap_or_else(|_| Err(Failure::Disconnected("the agent stops".to_owned())))
+    }
+
+    /// Asks for the Application's spec first, so that a sync of the newest commit also updates the stored branch. If that answer
+    /// lacks the wanted source or revision, asks for those of the requested operation. The caller must hold the write lock.
+    async fn ask_and_store(&self, wanted: &Wanted, answers: &ApplicationAnswers) -> Result<Found, Failure> {
         let mut failure = Failure::Mismatch;
         for of_operation in [false, true] {
             let known = answers.slots.lock().manifests();
-            match self.renderer.render(&wanted.query, of_operation, &known).await {
-                Ok(answer) if wanted.find_in(&answer, Lookup::CommitOrName).is_some() => {
-                    let application =
-                        self.application(&wanted.query.application).ok_or(Failure::UnknownApplication)?;
-                    return self.store.put(answers, wanted, answer, of_operation, &application).await;
-                }
-                Ok(_) => {}
-                Err(Failure::Refused(_)) if of_operation => {}
+            let previous = answers.slots.lock().previous();
+            let query = Query { of_operation, previous, ..wanted.query.clone() };
+            let answer = match self.renderer.render(query, &known).await {
+                Ok(answer) => answer,
+                Err(Failure::Refused(_)) if of_operation => continue,
                 // A rollback must work while the newest commit is broken, so the operation is still asked for.
-                Err(other @ Failure::Failed(..)) => failure = other,
+                Err(other @ Failure::Failed(..)) => {
+                    failure = other;
+                    continue;
+                }
                 Err(other) => return Err(other),
+            };
+
+            // A new commit of the branch is stored even during a rollback. The answer for a spec that the cluster does not have,
+            // as during a pause, must not take the place of the newest.
+            let is_next = !of_operation && answers.slots.lock().is_for_same_spec(&answer);
+            if is_next || wanted.find_in(&answer, Lookup::CommitOrName).is_some() {
+                let application =
+                    self.application(&wanted.query.application).ok_or(Failure::UnknownApplication)?;
+                let found = self.store.put(answers, wanted, answer, of_operation, &application).await?;
+                if let Some(found) = found {
+                    return Ok(found);
+                }
             }
         }
         Err(failure)
@@ -298,16 +360,15 @@ impl<L: Link> ManifestService<L> {
     ///
     /// Otherwise a new commit would wait for the controller's next poll, and manifests that take longer than its time limit would
     /// never arrive.
-    async fn retry(&self, UnansweredCall { wanted, has_failed }: UnansweredCall) -> Progress {
+    async fn retry(self: &Arc<Self>, UnansweredCall { wanted, served }: UnansweredCall) -> Progress {
         self.renderer.until_connected().await;
         let name = &wanted.query.application;
         if self.application(name).is_none() {
             return Progress::Done;
         }
         let answers = self.store.of(name);
-        let before = answers.slots.lock().find(&wanted).map(|found| found.rendered);
         let needs_refresh = match self.fetch(&wanted, &answers).await {
-            Ok(found) => has_failed || before.is_none_or(|before| before != found.rendered),
+            Ok(found) => served != Some(found.rendered),
             Err(failure) if failure.is_transient() => return Progress::Failed,
             Err(failure) => failure.is_of_application(),
         };

@@ -49,7 +49,8 @@ impl Failure {
             Self::Unavailable(_) | Self::Slow(_) | Self::Refused(_) | Self::Store(_) => {
                 is_commit || !wanted.is_explicit()
             }
-            Self::Failed(..) => is_commit && !wanted.is_target(),
+            // With `manifest-generate-paths`, a hard refresh names the commit of the branch.
+            Self::Failed(..) => is_commit && !wanted.is_target() && !wanted.query.no_cache,
             Self::UnknownApplication => false,
         }
     }

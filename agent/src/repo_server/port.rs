@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream;
+use tiphys_core::model::argocd::ProjectSpec;
 use tiphys_core::process::clock;
 use tiphys_core::process::options::Problem;
 use tiphys_core::security::pki::Ca;
@@ -19,6 +20,7 @@ use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
 use super::ManifestService;
+use super::paths::{self, Comparison};
 use super::wanted::Wanted;
 use crate::connection::Link;
 
@@ -51,7 +53,7 @@ impl Port {
 
     pub(super) async fn serve<L: Link>(self, service: Arc<ManifestService<L>>, stop: &CancellationToken) {
         let incoming = transport::listen(self.listener, Some(self.tls), Limits::default());
-        serve_grpc(incoming, Routes::new(RepoServerServiceServer::from_arc(service)), stop).await;
+        serve_grpc(incoming, Routes::new(RepoServerServiceServer::new(Calls(service))), stop).await;
     }
 }
 
@@ -62,21 +64,21 @@ fn generate_tls() -> Result<ServerTls, Box<dyn std::error::Error>> {
     Ok(ServerTls::new(&credentials, Policy::default())?)
 }
 
+/// Serves the application controller's calls. It shares the service with the tasks that outlast a call.
+struct Calls<L>(Arc<ManifestService<L>>);
+
 #[tonic::async_trait]
-impl<L: Link> RepoServerService for ManifestService<L> {
+impl<L: Link> RepoServerService for Calls<L> {
     type GenerateManifestStream = stream::Iter<std::array::IntoIter<Result<ManifestResponse, Status>, 1>>;
 
     async fn generate_manifest(
         &self,
         request: Request<ManifestRequest>,
     ) -> Result<Response<Self::GenerateManifestStream>, Status> {
-        let header = request.metadata().get("grpc-timeout");
-        let given = header.and_then(|header| parse_timeout(header.to_str().ok()?));
-        // The agent gives up a little sooner than the controller, so that the Application shows the cause.
-        let time_limit = given.unwrap_or(TIME_LIMIT) / 10 * 9;
+        let time_limit = time_limit(&request);
         let wanted = Wanted::try_from(request.into_inner())
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let response = self.generate(wanted, time_limit).await?;
+        let response = self.0.generate(wanted, time_limit).await?;
         Ok(Response::new(stream::iter([Ok(response)])))
     }
 
@@ -88,13 +90,29 @@ impl<L: Link> RepoServerService for ManifestService<L> {
         Err(Status::unimplemented("the source hydrator needs Git access, and this cluster has none"))
     }
 
-    /// Always answers that the paths may have changed, so that the controller goes on with `GenerateManifest`.
     async fn update_revision_for_paths(
         &self,
-        _: Request<PathsRequest>,
+        request: Request<PathsRequest>,
     ) -> Result<Response<PathsResponse>, Status> {
-        Ok(Response::new(PathsResponse { may_have_changed: true, revision: String::new() }))
+        let time_limit = time_limit(&request);
+        let request = request.into_inner();
+        // Without the AppProject, only `GenerateManifest` tells which verification the manifests need.
+        let Some(project) = self.0.project(&request.application) else {
+            return Ok(Response::new(paths::changed()));
+        };
+        let comparison = Comparison::decode(request, ProjectSpec::of(&project).has_signature_keys())
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let response = self.0.compare(comparison, time_limit).await?;
+        Ok(Response::new(response))
     }
+}
+
+/// Returns how long a call may wait for the principal. The agent gives up a little sooner than the controller, so that the
+/// Application shows the cause.
+fn time_limit<T>(request: &Request<T>) -> Duration {
+    let header = request.metadata().get("grpc-timeout");
+    let given = header.and_then(|header| parse_timeout(header.to_str().ok()?));
+    given.unwrap_or(TIME_LIMIT) / 10 * 9
 }
 
 /// Reads the header `grpc-timeout`: at most eight digits and a unit.

@@ -33,17 +33,16 @@ impl<L: Link> Renderer<L> {
         }
     }
 
-    /// Asks the principal to render all sources of an Application: those of its spec or, with `of_operation`, of its operation.
+    /// Asks the principal to render all sources of an Application: those of its spec or of its operation, as the query says.
     ///
     /// `known` has the agent's stored manifests by digest. The principal omits these, and they are filled in here. The call fails
     /// when the session ends, because the session notices a dead connection first.
     pub(super) async fn render(
         &self,
-        query: &Query,
-        of_operation: bool,
+        query: Query,
         known: &BTreeMap<Bytes, Bytes>,
     ) -> Result<Answer, Failure> {
-        let query = Query { of_operation, known: known.keys().cloned().collect(), ..query.clone() };
+        let query = Query { known: known.keys().cloned().collect(), ..query };
         let mut connected = self.connected.clone();
         let mut answer = tokio::select! {
             biased;

@@ -15,19 +15,19 @@ use bytes::Bytes;
 use jiff::Timestamp;
 use tiphys_core::model::Object;
 use tiphys_core::model::argocd::Application;
-use tiphys_proto::manifests::{Rendered, Stored};
+use tiphys_proto::manifests::{Answer, Previous, Rendered, Stored};
 use tokio::time::Instant;
 
 use super::history::{Deployment, SPARE, has_revisions, is_replaced_by, sources};
-use super::wanted::{Lookup, Match, Wanted};
+use super::wanted::{Call, Lookup, Match, Wanted};
 
 /// The most answers of the principal that are stored for one Application: the newest for its spec, that of the last sync, the
 /// spare ones, and those for a history of 100 entries. Only as many slots are used as the Application needs.
 pub(super) const SLOTS: usize = 2 + SPARE + 100;
 /// The number of the slot that has the newest answer for the Application's spec.
 pub(super) const NEWEST: usize = 0;
-/// For this long after the principal was asked, the application controller's requests for the later sources of the same
-/// Application are served from the same answer, without asking again.
+/// For this long after the principal was asked, the application controller's further requests in the same comparison
+/// are served from the same answer, without asking again.
 const ROUND_TIME: Duration = Duration::from_secs(10);
 /// How long an answer for a spec that names a commit or a version is served without asking the principal again. The controller
 /// calls after each change of a workload, which would be too often.
@@ -46,7 +46,7 @@ pub(super) struct Slot {
     /// When the principal was last asked for a newer answer, even if that has failed. It is `None` if this process has not asked
     /// yet, as for an answer that was read from its Secret.
     checked: Option<Instant>,
-    /// The series of requests, one for each source, that this answer is serving, or `None` if none has begun.
+    /// The series of requests that this answer is serving, or `None` if none has begun.
     round: Option<Round>,
 }
 
@@ -62,8 +62,18 @@ impl Slot {
 struct Round {
     /// When the principal was asked.
     asked: Instant,
-    /// The index of the source that was served last.
-    last_source: usize,
+    /// The principal was asked for a hard refresh. Only `GenerateManifest` says so, and not the call before it.
+    is_hard: bool,
+    /// The request that was served last.
+    last: Step,
+}
+
+/// The position of a request in a round.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Step {
+    /// The index of the source in the answer.
+    source: usize,
+    call: Call,
 }
 
 /// The stored manifests of one source that match a request ("call") of the application controller.
@@ -76,9 +86,8 @@ pub(super) struct Found {
     pub(super) installation: String,
     /// The call names the exact commit of these manifests, and not a branch or a range that may have moved.
     pub(super) is_commit: bool,
-    /// The index of the source in the answer.
-    source: usize,
-    /// The slot's round, if this call continues it by asking for a later source.
+    step: Step,
+    /// The slot's round, if this call continues it with a later step.
     round: Option<Round>,
     /// The manifests were rendered for the cluster's present Kubernetes version and APIs.
     is_of_cluster: bool,
@@ -89,7 +98,7 @@ pub(super) struct Found {
 impl Found {
     /// Returns true if these manifests can be served without asking the principal. They must have been rendered for the cluster's
     /// present version and APIs. In addition, they must be of the wanted commit, or the principal must just have been asked for
-    /// an earlier source of the same Application.
+    /// an earlier step of the same comparison.
     ///
     /// A matching commit is not enough for a hard refresh. If the spec itself names that commit, it is enough only for
     /// `PINNED_FOR` after the principal was last asked.
@@ -178,13 +187,14 @@ impl Slots {
             // The wanted commit can be one of the answer's earlier ones.
             rendered.revision.clone_from(&wanted.revision);
         }
+        let step = Step { source: index, call: wanted.call };
         Some(Found {
             slot: number,
             rendered,
             installation: answer.installation.clone(),
             is_commit,
-            source: index,
-            round: round.filter(|round| round.last_source < index),
+            step,
+            round: round.filter(|round| round.last < step && (round.is_hard || !wanted.query.no_cache)),
             is_of_cluster: stored.cluster == wanted.cluster,
             checked: *checked,
         })
@@ -197,15 +207,42 @@ impl Slots {
         }
     }
 
-    /// Records that the application controller gets `found`, so that its requests for later sources can use the same answer.
+    /// Records that the application controller gets `found`, so that its further requests can use the same answer.
     ///
     /// `asked` is the time at which the principal was asked for this very request, which begins a new round. Without it, the
     /// request continues the slot's round or ends it.
-    pub(super) fn set_served(&mut self, found: &Found, asked: Option<Instant>) {
-        let asked = asked.or_else(|| found.round.map(|round| round.asked));
+    pub(super) fn set_served(&mut self, wanted: &Wanted, found: &Found, asked: Option<Instant>) {
+        let round = match asked {
+            Some(asked) => Some(Round { asked, is_hard: wanted.query.no_cache, last: found.step }),
+            None => found.round.map(|round| Round { last: found.step, ..round }),
+        };
         if let Some(slot) = self.get_mut(found.slot) {
-            slot.round = asked.map(|asked| Round { asked, last_source: found.source });
+            slot.round = round;
         }
+    }
+
+    /// Returns the sources of the newest answer for the spec.
+    fn newest_sources(&self) -> impl Iterator<Item = &Rendered> {
+        self.get(NEWEST).into_iter().flat_map(|slot| sources(&slot.stored))
+    }
+
+    /// Returns the revisions of the newest answer for the spec, under which the repo-server has cached its manifests.
+    pub(super) fn previous(&self) -> Vec<Previous> {
+        let previous = |rendered: &Rendered| Previous {
+            revision: rendered.revision.clone(),
+            last_change: rendered.last_change.clone(),
+        };
+        self.newest_sources().map(previous).collect()
+    }
+
+    /// Returns true if an answer is for the same sources and destination as the newest one.
+    pub(super) fn is_for_same_spec(&self, answer: &Answer) -> bool {
+        let Some(newest) = self.get(NEWEST).and_then(|slot| slot.stored.answer.as_ref()) else {
+            return false;
+        };
+        let specs = answer.sources.iter().map(|rendered| &rendered.source);
+        newest.namespace == answer.namespace
+            && newest.sources.iter().map(|rendered| &rendered.source).eq(specs)
     }
 
     /// Returns the compressed manifests in all slots, by their digests.

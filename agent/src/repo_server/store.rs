@@ -56,7 +56,7 @@ pub(super) struct ApplicationAnswers {
     pub(super) slots: Mutex<Slots>,
     /// Is held while a task asks the principal and stores its answer, rewrites a lost Secret, or deletes all of this
     /// Application's Secrets. So an older answer is never stored after a newer one.
-    pub(super) write_lock: tokio::sync::Mutex<()>,
+    pub(super) write_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// The reasons for which an answer is not in its Secret.
@@ -138,7 +138,8 @@ impl Store {
         Some((application.clone(), number))
     }
 
-    /// Stores an answer of the principal, and returns its manifests for the `wanted` source. The caller must hold the write lock.
+    /// Stores an answer of the principal, and returns its manifests for the `wanted` source, if it has them. The caller
+    /// must hold the write lock.
     ///
     /// An answer for the spec becomes the newest. If its predecessor has the same manifests, it takes over that one's commits.
     /// Otherwise the predecessor moves to another slot, unless it is obsolete. An answer for an operation (`of_operation`) goes to
@@ -150,7 +151,7 @@ impl Store {
         answer: Answer,
         of_operation: bool,
         application: &Object,
-    ) -> Result<Found, Failure> {
+    ) -> Result<Option<Found>, Failure> {
         let mut next = manifests::Stored {
             application: wanted.query.application.clone(),
             written: 0,
@@ -182,7 +183,7 @@ impl Store {
 
         let mut slots = answers.slots.lock();
         slots.set_checked(number, Instant::now());
-        slots.find_at(number, wanted, Lookup::CommitOrName).ok_or(Failure::Mismatch)
+        Ok(slots.find_at(number, wanted, Lookup::CommitOrName))
     }
 
     /// Puts an answer into the slot `number` and into that slot's Secret.

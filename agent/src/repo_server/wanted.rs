@@ -16,6 +16,7 @@ use tiphys_proto::repository::ManifestRequest;
 pub(super) struct Wanted {
     /// The query that asks the principal for these manifests.
     pub(super) query: Query,
+    pub(super) call: Call,
     /// A digest of the cluster's Kubernetes version and API versions, on which rendering may depend.
     pub(super) cluster: Bytes,
     /// The installation ID of this cluster's Argo CD.
@@ -26,6 +27,15 @@ pub(super) struct Wanted {
     pub(super) revision: String,
     /// The revisions of the other sources from which this one may take files, by their `ref` names without the `$`.
     refs: BTreeMap<String, String>,
+}
+
+/// The calls that the application controller makes for one source, in their order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Call {
+    /// `UpdateRevisionForPaths`, which only Applications with `manifest-generate-paths` have.
+    Paths,
+    /// `GenerateManifest`.
+    Manifests,
 }
 
 /// The position of a wanted source among the sources of an answer.
@@ -93,6 +103,7 @@ impl TryFrom<ManifestRequest> for Wanted {
                 no_revision_cache: request.no_revision_cache,
                 ..Query::default()
             },
+            call: Call::Manifests,
             installation: request.installation,
             namespace: request.namespace,
             revision: if request.revision.is_empty() { source.target.clone() } else { request.revision },

@@ -37,6 +37,11 @@ impl<'a> ProjectSpec<'a> {
     pub fn permits_only_project_scoped_clusters(self) -> bool {
         self.0["permitOnlyProjectScopedClusters"] == true
     }
+
+    /// Returns true if `signatureKeys` lists keys, with one of which each revision must be signed.
+    pub fn has_signature_keys(self) -> bool {
+        !list(&self.0["signatureKeys"]).is_empty()
+    }
 }
 
 view! {

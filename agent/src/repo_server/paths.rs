@@ -1,0 +1,149 @@
+//! The application controller's question whether a commit has touched the `manifest-generate-paths` of a source. Without a
+//! change, automated sync leaves the Application alone. This module does no I/O.
+//!
+//! The agent ignores the paths in the request. The principal takes them from the original, and marks each rendering with the last
+//! change of them.
+
+use tiphys_manifests::schema;
+use tiphys_proto::repository::{ManifestRequest, PathsRequest, PathsResponse};
+
+use super::slots::Found;
+use super::wanted::{Call, Wanted};
+
+/// The two renderings of a source that the application controller wants compared.
+pub(super) struct Comparison {
+    pub(super) wanted: Wanted,
+    /// The source at the revisions of the controller's last comparison.
+    pub(super) last: Wanted,
+}
+
+impl Comparison {
+    /// Decodes a call of `UpdateRevisionForPaths`.
+    ///
+    /// The agent fetches the manifests for it, so it must ask for the same verification as the `GenerateManifest` that follows.
+    /// Argo CD 3.4 does not name that in this call, and derives it from whether the AppProject `has_signature_keys`.
+    pub(super) fn decode(request: PathsRequest, has_signature_keys: bool) -> Result<Self, schema::Error> {
+        let wanted = ManifestRequest {
+            application: request.application,
+            namespace: request.namespace,
+            source: request.source,
+            revision: request.revision,
+            refs: request.refs,
+            label_key: request.label_key,
+            tracking_method: request.tracking_method,
+            kube_version: request.kube_version,
+            api_versions: request.api_versions,
+            installation: request.installation,
+            no_revision_cache: request.no_revision_cache,
+            verify_signature: has_signature_keys || request.source_integrity.is_some(),
+            source_integrity: request.source_integrity,
+            ..ManifestRequest::default()
+        };
+        let last = ManifestRequest {
+            revision: request.synced_revision,
+            refs: request.synced_refs,
+            ..wanted.clone()
+        };
+        let mut wanted = Wanted::try_from(wanted)?;
+        wanted.call = Call::Paths;
+        Ok(Self { wanted, last: Wanted::try_from(last)? })
+    }
+}
+
+/// Returns the response after which the controller treats the source as one without `manifest-generate-paths`.
+pub(super) fn changed() -> PathsResponse {
+    PathsResponse { may_have_changed: true, revision: String::new() }
+}
+
+/// Compares the wanted manifests with the stored ones of the controller's `last` comparison. In doubt the source has changed,
+/// because automated sync would otherwise skip a commit.
+pub(super) fn compare(wanted: &Found, last: Option<&Found>) -> PathsResponse {
+    let last_change = &wanted.rendered.last_change;
+    // After an error, the status names the branch instead of a commit.
+    let is_untouched = !last_change.is_empty()
+        && last.is_some_and(|last| last.is_commit && last.rendered.last_change == *last_change);
+    if !is_untouched {
+        return changed();
+    }
+    // The controller then asks for this very commit, and cannot get a later one that has changes.
+    PathsResponse { may_have_changed: false, revision: wanted.rendered.revision.clone() }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use tokio::time::Instant;
+
+    use super::super::history::sources;
+    use super::super::history::tests::stored;
+    use super::super::slots::{NEWEST, Slot, Slots};
+    use super::*;
+
+    fn source() -> Bytes {
+        sources(&stored("shop", "")).next().unwrap().source.clone()
+    }
+
+    fn comparison(last: &str) -> Comparison {
+        let request =
+            PathsRequest { source: source(), synced_revision: last.to_owned(), ..PathsRequest::default() };
+        Comparison::decode(request, false).unwrap()
+    }
+
+    /// Slots with an answer for each revision and last change, the newest first.
+    fn slots(answers: &[[&str; 2]]) -> Slots {
+        let wanted = comparison("").wanted;
+        let mut slots = Slots::default();
+        for (number, [revision, last_change]) in answers.iter().enumerate() {
+            let mut answer = stored("shop", revision);
+            answer.cluster = wanted.cluster.clone();
+            answer.tracking.clone_from(&wanted.query.tracking);
+            answer.answer.as_mut().unwrap().sources[0].last_change = (*last_change).to_owned();
+            slots.set(number, Some(Slot::new(answer, true)));
+        }
+        slots
+    }
+
+    #[test]
+    fn source_is_untouched_only_with_the_same_last_change() {
+        let known = slots(&[["4", "2"], ["3", "2"], ["1", "1"]]);
+        let of_older_principal = slots(&[["4", ""], ["3", ""]]);
+        for (slots, revision, expected) in [
+            (&known, "4", "4"),
+            (&known, "3", "4"),
+            (&known, "1", ""),
+            (&known, "not stored", ""),
+            (&known, "main", ""),
+            (&of_older_principal, "4", ""),
+        ] {
+            let Comparison { wanted, last } = comparison(revision);
+            let response = compare(&slots.find(&wanted).unwrap(), slots.find(&last).as_ref());
+            assert_eq!(response.revision, expected, "since {revision}");
+            assert_eq!(response.may_have_changed, expected.is_empty());
+        }
+    }
+
+    #[test]
+    fn only_the_next_ordinary_call_shares_the_answer() {
+        let mut slots = slots(&[["4", "2"]]);
+        let paths = comparison("4").wanted;
+        let now = Instant::now();
+        let found = slots.find(&paths).unwrap();
+        assert_eq!(found.slot, NEWEST);
+        slots.set_served(&paths, &found, Some(now));
+
+        let is_current = |wanted: &Wanted| slots.find(wanted).unwrap().is_current(wanted, now);
+        let manifests = |no_cache: bool| {
+            let request = ManifestRequest { source: source(), no_cache, ..ManifestRequest::default() };
+            Wanted::try_from(request).unwrap()
+        };
+        assert!(is_current(&manifests(false)));
+        assert!(!is_current(&manifests(true)), "a hard refresh renders again");
+        assert!(!is_current(&paths), "the next comparison asks again");
+    }
+
+    #[test]
+    fn signature_keys_of_the_project_ask_for_verification() {
+        let wanted = Comparison::decode(PathsRequest::default(), true).unwrap().wanted;
+        assert!(wanted.query.verification.unwrap().signature);
+    }
+}
