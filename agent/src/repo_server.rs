@@ -6,6 +6,7 @@
 //! A failure is always an error or stored manifests, never an empty response, after which Argo CD would prune everything.
 
 mod failure;
+mod freshness;
 mod history;
 pub(crate) mod metrics;
 pub(crate) mod options;
@@ -20,11 +21,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use serde_json::Value;
 use tiphys_core::model::argocd::{Application, project_of};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object, ResourceKey};
-use tiphys_core::process::tasks;
 use tiphys_core::process::work_queue::{Progress, WorkQueue};
+use tiphys_core::process::{clock, tasks};
 use tiphys_kube::informer::Change;
 use tiphys_manifests::packed;
 use tiphys_proto::manifests::{Query, Rendered};
@@ -59,6 +61,9 @@ const UPKEEP_DELAY: Duration = Duration::from_secs(5);
 /// The number of responses that are decompressed at the same time, which bounds their memory and CPU time.
 const UNPACKERS: usize = 2;
 
+/// A function that sets or removes a condition in the status that the agent reports for an Application.
+pub(crate) type SetWarning = Box<dyn Fn(&ResourceKey, Option<Value>) + Send + Sync>;
+
 /// The component that stands in for Argo CD's repo-server on a cluster without Git access. It renders nothing itself: it answers
 /// the application controller with manifests from the principal, or with those that it has stored in Secrets.
 pub(crate) struct RepoServer<L> {
@@ -74,6 +79,7 @@ struct ManifestService<L> {
     reconciler: Arc<Reconciler>,
     principal: Arc<Principal>,
     metrics: Metrics,
+    set_warning: SetWarning,
     /// The application controller's requests for which the principal has given no manifests, at most one for each Application, by
     /// its name. They are repeated in the background.
     retries: WorkQueue<String, UnansweredCall>,
@@ -118,6 +124,7 @@ impl<L: Link> RepoServer<L> {
         port: Port,
         link: Arc<L>,
         reconciler: Arc<Reconciler>,
+        set_warning: SetWarning,
     ) -> Self {
         let principal = Arc::clone(context.principal());
         let service = ManifestService {
@@ -126,6 +133,7 @@ impl<L: Link> RepoServer<L> {
             reconciler,
             principal,
             metrics,
+            set_warning,
             retries: WorkQueue::default(),
             unpackers: Semaphore::new(UNPACKERS),
         };
@@ -248,13 +256,15 @@ impl<L: Link> ManifestService<L> {
             }
         }
 
-        let failure = match timeout(time_limit, self.fetch(wanted, &answers)).await {
-            Ok(Ok(found)) => {
+        let fetched = timeout(time_limit, self.fetch(wanted, &answers)).await;
+        let fetched = fetched.unwrap_or(Err(Failure::Slow(time_limit)));
+        self.report_freshness(name, &answers, fetched.as_ref().err());
+        let failure = match fetched {
+            Ok(found) => {
                 answers.slots.lock().set_served(wanted, &found, Some(Instant::now()));
                 return Ok((found, Origin::Principal));
             }
-            Ok(Err(failure)) => failure,
-            Err(_) => Failure::Slow(time_limit),
+            Err(failure) => failure,
         };
 
         // A sync gets its stored commit after any failure. The failure can be that of the spec which a rollback replaces.
@@ -288,6 +298,19 @@ impl<L: Link> ManifestService<L> {
             // A poll must not take the place of a refresh: it would get the branch from the repo-server's cache.
             self.retries.enqueue_if_absent(name, call);
         }
+    }
+
+    /// Records that a query for an Application has ended with `failure` or with an answer, and shows in the Application's status
+    /// whether its manifests are stale.
+    fn report_freshness(&self, name: &str, answers: &ApplicationAnswers, failure: Option<&Failure>) {
+        // The principal itself marks the Applications of an agent without a session.
+        if matches!(failure, Some(Failure::Disconnected(_))) && !self.renderer.is_connected() {
+            return;
+        }
+        let failure = if answers.slots.lock().follows_branch() { failure } else { None };
+        let mut freshness = answers.freshness.lock();
+        *freshness = std::mem::take(&mut *freshness).after(failure, clock::now());
+        (self.set_warning)(&self.key(name), freshness.condition());
     }
 
     /// Asks the principal for the wanted manifests, and stores its answer even if the caller gives up meanwhile.
@@ -367,7 +390,9 @@ impl<L: Link> ManifestService<L> {
             return Progress::Done;
         }
         let answers = self.store.of(name);
-        let needs_refresh = match self.fetch(&wanted, &answers).await {
+        let fetched = self.fetch(&wanted, &answers).await;
+        self.report_freshness(name, &answers, fetched.as_ref().err());
+        let needs_refresh = match fetched {
             Ok(found) => served != Some(found.rendered),
             Err(failure) if failure.is_transient() => return Progress::Failed,
             Err(failure) => failure.is_of_application(),

@@ -22,6 +22,8 @@ mod to_local;
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde_json::Value;
+use tiphys_core::model::ResourceKey;
 use tiphys_core::model::cluster_claims::ClusterClaims;
 use tiphys_kube::event_recorder::EventRecorder;
 use tiphys_kube::informer::{Stores, WatchOptions};
@@ -52,6 +54,7 @@ pub(crate) struct Synchronisation {
     /// All components except `describer`, in the order in which they become ready and hear of changes.
     components: Vec<Arc<dyn Component>>,
     reconciler: Arc<Reconciler>,
+    outbound: Arc<Outbound>,
     describer: Arc<ClusterDescriber>,
     copies: Arc<Copies>,
     late: Arc<LateApplications>,
@@ -125,13 +128,13 @@ impl Synchronisation {
             outbound.clone(),
             copies.clone(),
             absent,
-            Arc::new(OutdatedCopies::new(outbound)),
+            Arc::new(OutdatedCopies::new(outbound.clone())),
             late.clone(),
             replaced,
             other_namespaces.clone(),
             Arc::new(PlainTopic(Arc::new(topic))),
         ];
-        Self { components, reconciler, describer, copies, late, other_namespaces }
+        Self { components, reconciler, outbound, describer, copies, late, other_namespaces }
     }
 
     /// Returns the components that watch, write and send resources. They are ready when the first lists are complete.
@@ -169,6 +172,12 @@ impl Synchronisation {
     /// Waits until Argo CD knows this cluster by other names than those in `findings`. For a managed agent, it never returns.
     pub(crate) async fn cluster_renamed(&self, findings: &Findings) {
         self.describer.cluster_renamed(&findings.cluster_names).await;
+    }
+
+    /// Sets or removes a condition in the status that is reported for a copy. The Application on the cluster does not get it, so
+    /// it ends with this process.
+    pub(crate) fn set_warning(&self, key: &ResourceKey, condition: Option<Value>) {
+        self.outbound.set_warning(key, condition);
     }
 
     /// Takes over from another replica of this agent, whose copies on the cluster become the desired states.

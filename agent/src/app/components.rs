@@ -23,7 +23,7 @@ use crate::component::{Components, Context, PlainTopic};
 use crate::connection::Link;
 use crate::pause::{PauseFollower, PauseState};
 use crate::redis_proxy::RedisProxy;
-use crate::repo_server::{Port, RepoServer};
+use crate::repo_server::{Port, RepoServer, SetWarning};
 use crate::resource_proxy::ResourceProxy;
 use crate::sync::Synchronisation;
 
@@ -81,8 +81,11 @@ pub(super) fn assemble<L: Link>(config: &Config, context: &Context, base: Base<L
         let pauses = pauses.clone();
         Arc::new(RunnerLink::new(address, context.client(), move || pauses.pause_reason()))
     });
-    let repo_server = repo_server
-        .map(|port| RepoServer::new(context, metrics.repo_server, port, link.clone(), reconciler.clone()));
+    let repo_server = repo_server.map(|port| {
+        let sync = sync.clone();
+        let set_warning: SetWarning = Box::new(move |key, condition| sync.set_warning(key, condition));
+        RepoServer::new(context, metrics.repo_server, port, link.clone(), reconciler.clone(), set_warning)
+    });
     let redis_proxy = RedisProxy::start(
         context,
         metrics.redis_proxy,

@@ -60,6 +60,19 @@ impl Failure {
         matches!(self, Self::Failed(..))
     }
 
+    /// Returns true if the failure keeps new commits from the cluster, and polls do not show it. A mismatch does not count, because
+    /// the cluster then has another spec than the control plane, as during a pause.
+    pub(super) fn hides_commits(&self) -> bool {
+        match self {
+            Self::Disconnected(_)
+            | Self::Unavailable(_)
+            | Self::Slow(_)
+            | Self::Refused(_)
+            | Self::Store(_) => true,
+            Self::Mismatch | Self::Failed(..) | Self::UnknownApplication => false,
+        }
+    }
+
     pub(super) fn is_transient(&self) -> bool {
         matches!(self, Self::Disconnected(_) | Self::Unavailable(_) | Self::Slow(_) | Self::Store(_))
     }

@@ -27,6 +27,10 @@ impl<L: Link> Renderer<L> {
         Self { link, connected, principal, client: Mutex::default() }
     }
 
+    pub(super) fn is_connected(&self) -> bool {
+        *self.connected.borrow()
+    }
+
     pub(super) async fn until_connected(&self) {
         if self.connected.clone().wait_for(|is_connected| *is_connected).await.is_err() {
             std::future::pending::<()>().await;

@@ -235,6 +235,11 @@ impl Slots {
         self.newest_sources().map(previous).collect()
     }
 
+    /// Returns true if the newest answer for the spec can become outdated, because a source names a branch, a tag or a range.
+    pub(super) fn follows_branch(&self) -> bool {
+        self.newest_sources().any(|rendered| rendered.named != rendered.revision)
+    }
+
     /// Returns true if an answer is for the same sources and destination as the newest one.
     pub(super) fn is_for_same_spec(&self, answer: &Answer) -> bool {
         let Some(newest) = self.get(NEWEST).and_then(|slot| slot.stored.answer.as_ref()) else {

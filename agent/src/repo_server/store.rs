@@ -24,6 +24,7 @@ use tiphys_proto::manifests::{self, Answer};
 use tokio::time::Instant;
 
 use super::failure::Failure;
+use super::freshness::Freshness;
 use super::history::{earlier_commits, has_same_manifests, is_replaced_by};
 use super::metrics::Metrics;
 use super::slots::{Found, NEWEST, SLOTS, Slot, Slots};
@@ -54,6 +55,7 @@ pub(super) struct Store {
 #[derive(Debug, Default)]
 pub(super) struct ApplicationAnswers {
     pub(super) slots: Mutex<Slots>,
+    pub(super) freshness: Mutex<Freshness>,
     /// Is held while a task asks the principal and stores its answer, rewrites a lost Secret, or deletes all of this
     /// Application's Secrets. So an older answer is never stored after a newer one.
     pub(super) write_lock: Arc<tokio::sync::Mutex<()>>,

@@ -46,6 +46,8 @@ pub(super) struct Outbound {
     debouncer: Option<Mutex<Debouncer>>,
     /// Wakes the task that sends delayed updates when the debouncer has held one back.
     debouncer_changed: Notify,
+    /// The condition that another feature adds to the reported status of a copy, by the UID of that copy.
+    warnings: Mutex<BTreeMap<String, Value>>,
 }
 
 #[tonic::async_trait]
@@ -87,6 +89,9 @@ impl Component for Outbound {
             self.original_changed(kind, change, is_listed);
         } else if kind == Kind::Application {
             self.child_changed(change, is_listed);
+            if let Change::Deleted(last) = change {
+                self.warnings.lock().remove(last.uid());
+            }
         }
     }
 }
@@ -112,6 +117,7 @@ impl Outbound {
             children: Mutex::default(),
             debouncer,
             debouncer_changed: Notify::new(),
+            warnings: Mutex::default(),
         }
     }
 
@@ -184,8 +190,34 @@ impl Outbound {
         }
     }
 
+    /// Sets or removes the condition that another feature adds to the status of a copy. Queues the status only if that changes it.
+    pub(super) fn set_warning(&self, key: &ResourceKey, condition: Option<Value>) {
+        let Some(copy) = self.reconciler.stores.applications().get(key) else { return };
+        let former = match &condition {
+            Some(condition) => self.warnings.lock().insert(copy.uid().to_owned(), condition.clone()),
+            None => self.warnings.lock().remove(copy.uid()),
+        };
+        if former != condition && copy.source_uid().is_some() {
+            self.put_debounced(Kind::Application, &copy, false);
+        }
+    }
+
+    /// Returns the one condition that is added to the status of each copy, by the UID of that copy: the one about its children,
+    /// or else the warning of another feature.
+    pub(super) fn added_conditions(&self) -> BTreeMap<String, Value> {
+        let mut conditions = self.warnings.lock().clone();
+        conditions.extend(self.children_conditions());
+        conditions
+    }
+
+    /// Returns the entry of [`Self::added_conditions`] for one copy.
+    fn added_condition(&self, copy: &Object) -> Option<Value> {
+        let of_children = self.children_conditions().remove(copy.uid());
+        of_children.or_else(|| self.warnings.lock().get(copy.uid()).cloned())
+    }
+
     /// Returns the condition for each copy whose children have problems, by the UID of that copy.
-    pub(super) fn children_conditions(&self) -> BTreeMap<String, Value> {
+    fn children_conditions(&self) -> BTreeMap<String, Value> {
         let children = self.children.lock();
         if children.is_empty() {
             return BTreeMap::new();
@@ -193,7 +225,7 @@ impl Outbound {
         children.conditions(&self.parents())
     }
 
-    /// Returns the digest of a copy's status with the `condition` about its children, as the control plane has it. Without that
+    /// Returns the digest of a copy's status with the `condition` that is added to it, as the control plane has it. Without that
     /// condition, each resync would find a difference.
     pub(super) fn status_digest(&self, copy: &Object, condition: Option<&Value>) -> Digest {
         let Some(condition) = condition else {
@@ -348,8 +380,8 @@ impl Outbound {
     }
 
     /// Returns a resource as the control plane should see it in an event of this `kind`: without kubectl's last-applied
-    /// annotation, and for an argocd-agent principal without its operation. A status gets a condition if children have problems,
-    /// and if the API server keeps refusing the desired state. Under destination-based mapping, an Application gets its namespace
+    /// annotation, and for an argocd-agent principal without its operation. A status gets its added condition, and another
+    /// one if the API server keeps refusing the desired state. Under destination-based mapping, an Application gets its namespace
     /// at the control plane.
     fn payload(&self, key: &ResourceKey, object: &Object, kind: &EventKind) -> Object {
         let mut payload = object.clone();
@@ -361,7 +393,7 @@ impl Outbound {
             payload.set_field(field::OPERATION, None);
         }
         if *kind == EventKind::StatusUpdate
-            && let Some(condition) = self.children_conditions().remove(object.uid())
+            && let Some(condition) = self.added_condition(object)
         {
             argocd::add_condition(&mut payload, condition);
         }

@@ -80,7 +80,7 @@ impl Resync {
 
     /// Builds the tree of the statuses of a managed cluster's Applications. It leaves out those that are no copies.
     fn tree_of_statuses(&self) -> Tree {
-        let conditions = self.outbound.children_conditions();
+        let conditions = self.outbound.added_conditions();
         let leaf = |application: &Arc<Object>| {
             let name = self.leaf_name(&application.key(Kind::Application));
             let digest = self.outbound.status_digest(application, conditions.get(application.uid()));

@@ -22,7 +22,7 @@ pub(super) struct Options {
     /// Words that all occur in the Application's name, namespace, project or agent, name its status or begin its revision
     #[arg(value_name = "SEARCH")]
     search: Vec<String>,
-    /// List only Applications that are Degraded, Missing or OutOfSync, or have an error or a broken child
+    /// List only Applications that are Degraded, Missing or OutOfSync, or have an error, stale manifests or a broken child
     #[arg(long)]
     problems: bool,
     #[command(flatten)]

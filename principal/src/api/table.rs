@@ -36,7 +36,7 @@ fn fleet_rows() -> Vec<Row> {
                 TEXT,
                 "Words that all occur in name, namespace, project or agent, name a status or begin a revision",
             ),
-            ("problems", FLAG, "Only those that are Degraded, Missing or OutOfSync, or have an error or a broken child"),
+            ("problems", FLAG, "Only those that are Degraded, Missing or OutOfSync, or have an error, stale manifests or a broken child"),
             SELECTOR,
             ("group", TEXT, "Only those of the ApplicationSet with this name; without one, of this name"),
             ("sync", TEXT, "Only those with this sync status, such as OutOfSync"),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::Serialize;
-use tiphys_core::model::argocd::{self, CHILD_WARNING, HealthStatus, SyncStatus, project_of};
+use tiphys_core::model::argocd::{self, CHILD_WARNING, HealthStatus, STALE_WARNING, SyncStatus, project_of};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Object};
 
@@ -20,7 +20,7 @@ pub(super) struct ApplicationCounts {
     synced: usize,
     out_of_sync: usize,
     degraded: usize,
-    /// The number of Applications that are Degraded, Missing or OutOfSync, or have an error or a broken child.
+    /// The number of Applications that are Degraded, Missing or OutOfSync, or have an error, stale manifests or a broken child.
     problems: usize,
 }
 
@@ -35,7 +35,7 @@ pub(super) struct Application {
     health: String,
     /// The revision of each of the Application's sources, separated by commas.
     revision: String,
-    /// The message about a failed comparison or sync, about children with problems, or about a degraded resource.
+    /// The message about a failed comparison or sync, about stale manifests or children with problems, or about a degraded resource.
     error: Option<String>,
 }
 
@@ -82,19 +82,21 @@ pub(super) fn revisions(application: &Object) -> Vec<&str> {
     argocd::Application::of(application).compared_revisions().iter().collect()
 }
 
-/// Returns true if an Application is degraded, missing or out of sync, or has an error or a child with problems.
+/// Returns true if an Application is degraded, missing or out of sync, or has an error, stale manifests or a child with problems.
 pub(super) fn has_problem(application: &Object) -> bool {
     !argocd::Application::of(application).problems().is_empty()
 }
 
-/// Returns the error of an Application, or else its children with problems, or else the reason why it is degraded. This can
+/// Returns the error of an Application, or else the warning of its agent, or else the reason why it is degraded. This can
 /// parse a large part of the status, so it is too slow to call for all Applications.
 pub(super) fn message(application: &Object) -> Option<String> {
     if let Some(error) = error(application) {
         return Some(error);
     }
-    if let Some(children) = argocd::Application::of(application).condition(CHILD_WARNING) {
-        return Some(shorten(children.message()));
+    for kind in [CHILD_WARNING, STALE_WARNING] {
+        if let Some(warning) = argocd::Application::of(application).condition(kind) {
+            return Some(shorten(warning.message()));
+        }
     }
     if health_status(application) != HealthStatus::Degraded {
         return None;

@@ -32,7 +32,7 @@ pub(in crate::api) struct Search {
     /// Words, separated by spaces. Each must occur in the Application's name, namespace, project or agent, be its sync status
     /// or health, or begin one of its revisions.
     search: String,
-    /// If this is true, only Applications that are Degraded, Missing or OutOfSync, or have an error or a broken child, match.
+    /// If this is true, only Applications that are Degraded, Missing or OutOfSync, or have an error, stale manifests or a broken child, match.
     problems: bool,
     /// A label selector for the cluster Secrets of the agents.
     selector: String,

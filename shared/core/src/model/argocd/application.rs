@@ -10,7 +10,7 @@ use super::spec::ApplicationSpec;
 use super::states::{HealthStatus, OperationPhase, SyncStatus};
 use super::status::{Condition, Status};
 use super::view::{list, text};
-use super::{CHILD_WARNING, is_true};
+use super::{CHILD_WARNING, STALE_WARNING, is_true};
 use crate::model::Object;
 use crate::model::object::ObjectExt as _;
 
@@ -72,8 +72,8 @@ impl<'a> Application<'a> {
         self.conditions().find(|condition| condition.kind() == kind)
     }
 
-    /// Returns a word for each reason why the Application needs attention: it is out of sync, degraded or missing, has an error
-    /// or a child with problems, or its last sync has failed.
+    /// Returns a word for each reason why the Application needs attention: it is out of sync, degraded or missing, has an error,
+    /// stale manifests or a child with problems, or its last sync has failed.
     ///
     /// `Unknown` alone is no problem: every new Application has it, and Argo CD adds an error when it cannot find out the status.
     pub fn problems(self) -> Vec<String> {
@@ -84,8 +84,9 @@ impl<'a> Application<'a> {
         if let Some(health @ (HealthStatus::Degraded | HealthStatus::Missing)) = self.health_status() {
             problems.push(health.to_string());
         }
-        let is_problem =
-            |condition: &Condition<'_>| condition.is_error() || condition.kind() == CHILD_WARNING;
+        let is_problem = |condition: &Condition<'_>| {
+            condition.is_error() || [CHILD_WARNING, STALE_WARNING].contains(&condition.kind())
+        };
         if let Some(condition) = self.conditions().find(is_problem) {
             problems.push(condition.kind().to_owned());
         }

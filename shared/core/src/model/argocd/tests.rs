@@ -38,7 +38,7 @@ fn sources_prefer_a_list_with_entries() {
 
 #[test]
 fn problems_are_named_and_unknown_is_none() {
-    let cases: [(Value, &[&str]); 6] = [
+    let cases: [(Value, &[&str]); 7] = [
         (json!({"sync": {"status": "Unknown"}, "health": {"status": "Unknown"}}), &[]),
         (
             json!({"sync": {"status": "OutOfSync"}, "health": {"status": "Missing"}}),
@@ -47,6 +47,7 @@ fn problems_are_named_and_unknown_is_none() {
         (json!({"conditions": [{"type": "OrphanedResourceWarning"}]}), &[]),
         (json!({"conditions": [{"type": "ComparisonError"}]}), &["ComparisonError"]),
         (json!({"conditions": [{"type": CHILD_WARNING}]}), &[CHILD_WARNING]),
+        (json!({"conditions": [{"type": STALE_WARNING}]}), &[STALE_WARNING]),
         (json!({"operationState": {"phase": "Failed", "message": "a hook failed"}}), &["failed sync"]),
     ];
     for (status, expected) in cases {
