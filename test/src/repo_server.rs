@@ -1,5 +1,7 @@
 //! Stand-ins for Argo CD's repo-server, and for its controller's calls of one. The journeys have the real ones.
 
+pub mod monorepo;
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -57,15 +59,26 @@ pub struct RepoServer {
     _serving: DropGuard,
 }
 
+/// Serves a repo-server at the returned address, until the guard is dropped.
+pub async fn serve<S: RepoServerService>(
+    service: Arc<S>,
+    tls: ServerTls,
+) -> anyhow::Result<(SocketAddr, DropGuard)> {
+    let listener = TcpListener::bind(ANY_PORT).await?;
+    let address = listener.local_addr()?;
+    let incoming = transport::listen(listener, Some(tls), Limits::default());
+    let routes = Routes::new(RepoServerServiceServer::from_arc(service));
+    let stop = CancellationToken::new();
+    let serving = stop.clone();
+    tokio::spawn(async move { serve_grpc(incoming, routes, &serving).await });
+    Ok((address, stop.drop_guard()))
+}
+
 impl RepoServer {
     pub async fn start(repository: Repository, tls: ServerTls) -> anyhow::Result<Self> {
-        let (listener, stop) = (TcpListener::bind(ANY_PORT).await?, CancellationToken::new());
-        let (address, repository) = (listener.local_addr()?, Arc::new(repository));
-        let incoming = transport::listen(listener, Some(tls), Limits::default());
-        let (routes, serving) =
-            (Routes::new(RepoServerServiceServer::from_arc(Arc::clone(&repository))), stop.clone());
-        tokio::spawn(async move { serve_grpc(incoming, routes, &serving).await });
-        Ok(Self { repository, address, _serving: stop.drop_guard() })
+        let repository = Arc::new(repository);
+        let (address, serving) = serve(Arc::clone(&repository), tls).await?;
+        Ok(Self { repository, address, _serving: serving })
     }
 
     pub fn push(&self, number: u32) {

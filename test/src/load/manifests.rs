@@ -2,7 +2,10 @@
 //!
 //! The principal is a process. Agents and repo-server are simulated: each Application is asked for as often as Argo CD polls.
 
+pub mod monorepo;
+
 use std::fmt;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -86,33 +89,48 @@ impl fmt::Display for Report {
 }
 
 pub async fn run(tiphys: &Path, plan: Plan) -> anyhow::Result<Report> {
-    ensure!(
-        (1..=5_000).contains(&plan.agents) && plan.applications > 0 && plan.polls > 0,
-        "between 1 and 5000 agents, with work"
-    );
     let control = ControlPlane::start(Servers::Embedded).await?;
     fill(&control, plan).await?;
     let repository = Repository { others: (0..OBJECTS).map(object).collect(), ..Repository::default() };
     let git = RepoServer::start(repository, control.server_tls(Policy::default())?).await?;
+    let measured = async |principal: &Principal| measure(&control, principal, plan).await;
+    let report = with_agents(tiphys, &control, git.address, plan.agents, measured).await?;
+    control.end(Vec::new()).await?;
+    Ok(report)
+}
+
+/// Starts a principal that renders with the repo-server at this address, and calls `measure` once all agents are connected.
+async fn with_agents<T>(
+    tiphys: &Path,
+    control: &ControlPlane,
+    repo_server: SocketAddr,
+    agents: usize,
+    measure: impl AsyncFnOnce(&Principal) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
     let options =
-        [&format!("--repo-server-agents={PREFIX}*"), &format!("--repo-server-address={}", git.address)];
-    let mut principal = Principal::start("principal", tiphys, &control, &options.map(String::as_str)).await?;
+        [&format!("--repo-server-agents={PREFIX}*"), &format!("--repo-server-address={repo_server}")];
+    let mut principal = Principal::start("principal", tiphys, control, &options.map(String::as_str)).await?;
     let authority = Authority::Ca(control.ca.certificate_pem().into());
-    let identities = Identities::new(PREFIX, plan.agents, Login::Mtls(Arc::clone(&control.ca)), authority)?;
-    let streams = fleet::Plan::on_loopback(vec![principal.address.port()], plan.agents);
+    let identities = Identities::new(PREFIX, agents, Login::Mtls(Arc::clone(&control.ca)), authority)?;
+    let streams = fleet::Plan::on_loopback(vec![principal.address.port()], agents);
     let (leave, left) = oneshot::channel::<()>();
     let measured = async {
-        let report = measure(&control, &principal, plan).await;
+        until("all agents", async || principal.agents().await.is_ok_and(|connected| connected == agents))
+            .await?;
+        let report = measure(&principal).await;
         drop(leave);
         report
     };
     let (_, report) = tokio::try_join!(fleet::run(streams, identities, async { _ = left.await }), measured)?;
     principal.process.kill().await?;
-    control.end(Vec::new()).await?;
     Ok(report)
 }
 
 async fn fill(control: &ControlPlane, plan: Plan) -> anyhow::Result<()> {
+    ensure!(
+        (1..=5_000).contains(&plan.agents) && plan.applications > 0 && plan.polls > 0,
+        "between 1 and 5000 agents, with work"
+    );
     let client = control.client();
     create(&Api::<ConfigMap>::namespaced(client.clone(), ARGOCD), json!({"metadata": {"name": SETTINGS}}))
         .await?;
@@ -147,8 +165,6 @@ async fn measure(control: &ControlPlane, principal: &Principal, plan: Plan) -> a
         sleep(time).await;
         anyhow::Ok(Cost::between(&before, &procfs::sample(pid)?, began.elapsed()))
     };
-    until("all agents", async || principal.agents().await.is_ok_and(|connected| connected == plan.agents))
-        .await?;
     sleep(plan.interval / 8).await;
     let without_queries = cost(plan.interval / 4).await?;
 

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use tiphys_test::load::manifests::{Plan, run};
+use tiphys_test::load::manifests::{Plan, monorepo, run};
 use tiphys_test::program;
 
 /// Polls for the unchanged manifests of all Applications, and reports the principal's CPU time and memory.
@@ -25,6 +25,9 @@ pub(crate) struct Options {
     /// Polls of each Application that are measured
     #[arg(long, default_value_t = 2)]
     polls: u32,
+    /// Count the renderings after a commit to the directory of one Application, in place of polling
+    #[arg(long)]
+    commit: bool,
     /// The program; by default next to this one
     #[arg(long, value_name = "FILE")]
     tiphys: Option<PathBuf>,
@@ -38,7 +41,11 @@ pub(crate) fn main(options: Options) -> ExitCode {
 }
 
 async fn measure(options: Options) -> anyhow::Result<()> {
-    let Options { agents, applications, interval, polls, tiphys, json } = options;
+    let Options { agents, applications, interval, polls, commit, tiphys, json } = options;
     let plan = Plan { agents, applications, interval: Duration::from_secs(interval), polls };
-    program::print(&run(&program::built(tiphys)?, plan).await?, json)
+    let tiphys = program::built(tiphys)?;
+    if commit {
+        return program::print(&monorepo::run(&tiphys, plan).await?, json);
+    }
+    program::print(&run(&tiphys, plan).await?, json)
 }
