@@ -62,7 +62,7 @@ journeys! {
     &[BY_NAMESPACE] => hybrid: doubled;
     COMPARED => sets: sets, counted;
     RENDERED => repositories: private;
-    &[ALONE, WITHOUT_GIT] => without_git: tools, large;
+    &[ALONE, WITHOUT_GIT] => without_git: tools, large, monorepo;
     &[WITHOUT_GIT] => without_git: offline, confined;
     &[BY_NAMESPACE, BY_DESTINATION] => links: busy;
     &[BY_DESTINATION] => links: canary, overnight;

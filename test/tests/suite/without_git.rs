@@ -1,6 +1,8 @@
 //! Clusters without Git access, with stand-ins for Argo CD. The journeys have its real controller and repo-server.
 
 mod fleet_wide;
+mod monorepo;
+mod stale;
 mod stored;
 
 use std::net::SocketAddr;

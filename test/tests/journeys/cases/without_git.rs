@@ -2,15 +2,19 @@
 
 use anyhow::ensure;
 use serde_json::{Value, json};
+use tiphys_core::model::argocd::{STALE_WARNING, annotation, label};
 use tiphys_manifests::packed;
 use tiphys_proto::manifests::Query;
 use tiphys_test::installation::realm::ARGOCD;
 
 use super::super::journey::{Journey, wait};
-use super::super::place::{self, EDGE, SECOND};
+use super::super::place::{self, ALONE, EDGE, SECOND};
 use super::charts::Charts;
 use super::links::set_power;
-use super::{annotated, automated, config_map, config_maps, has_ended, is_synced_to, phase, stays, text};
+use super::{
+    annotated, automated, config_map, config_maps, has_condition, has_ended, is_out_of_sync, is_synced_to,
+    phase, stays, text,
+};
 
 fn says(words: &str) -> impl Fn(&Value) -> bool {
     move |it| it.to_string().contains(words)
@@ -104,6 +108,90 @@ pub(super) async fn tools(on: &Journey<'_>) -> anyhow::Result<()> {
     has_the_same("updated").await
 }
 
+/// Commits to another directory leave alone a chart with a random password and a hook, a change by hand, and the history.
+pub(super) async fn monorepo(on: &Journey<'_>) -> anyhow::Result<()> {
+    const SHOP: &str = "monorepo-shop";
+    const RELEASED: &str = "monorepo-released";
+    const RELEASES: usize = 5;
+    // Argo CD 3.4 compares paths only if a Secret gives the repository its type. The principal needs none.
+    let repository = json!({
+        "apiVersion": "v1", "kind": "Secret", "stringData": {"url": on.git.url(), "type": "git"},
+        "metadata": {"name": on.name, "namespace": ARGOCD, "labels": {label::SECRET_TYPE: "repository"}},
+    });
+    on.each(async |place| {
+        if place.name == ALONE { place::create(&place.control, repository.clone()).await } else { Ok(()) }
+    })
+    .await?;
+
+    // Each run of the hook leaves a ConfigMap.
+    let migration =
+        json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"generateName": "migration-"}});
+    let migration = annotated(migration, &[("hook", "PreSync"), ("hook-delete-policy", "HookFailed")]);
+    commit_chart(on, "db", &[config_map("password", "{{ randAlphaNum 12 }}"), migration]).await?;
+    commit_chart(on, "released", &[config_map("released", "{{ .Values.release }}")]).await?;
+    on.git.commit_to("shop", &[config_map("shop", "1")]).await?;
+    for (name, path, policy) in [
+        (on.name, "db", json!({"automated": {}})),
+        (SHOP, "shop", json!({"automated": {}})),
+        (RELEASED, "released", json!({})),
+    ] {
+        let mut application = on.application(name, json!({"syncPolicy": policy}));
+        application["spec"]["source"]["path"] = json!(path);
+        application["metadata"]["annotations"] = json!({annotation::GENERATE_PATHS: "."});
+        on.create(application).await?;
+    }
+    for number in 0..RELEASES {
+        let helm = json!({"parameters": [{"name": "release", "value": number.to_string()}]});
+        on.change("Application", RELEASED, json!({"spec": {"source": {"helm": helm}}})).await?;
+        on.until(RELEASED, "the new parameter", |it| {
+            it["status"]["sync"]["comparedTo"]["source"]["helm"] == helm
+        })
+        .await?;
+        on.click(RELEASED).await?;
+    }
+    on.until(on.name, "the first sync", is_synced).await?;
+    on.until(SHOP, "the first sync", is_synced).await?;
+    on.change_workload("ConfigMap", "shop", json!({"data": {"a": "hotfix"}})).await?;
+    on.until(SHOP, "the hotfix", is_out_of_sync).await?;
+
+    let mut before = on.deployed("ConfigMap").await?;
+    for number in 0..3 {
+        let commit = on.git.commit_to("docs", &[json!(number)]).await?;
+        for name in [on.name, SHOP, RELEASED] {
+            on.refresh_until(name, "the commit", |it| {
+                text(it, "/status/sync/revision") == commit && it["operation"].is_null()
+            })
+            .await?;
+        }
+    }
+    on.until(on.name, "the same manifests", is_synced).await?;
+    let after = on.deployed("ConfigMap").await?;
+    // Argo CD 3.5 reverts the hotfix with its own repo-server, too.
+    for deployed in &mut before {
+        deployed["shop"] = after[0]["shop"].clone();
+    }
+    ensure!(before == after, "{before:?} has become {after:?}");
+
+    for id in 0..RELEASES {
+        on.ask("POST", RELEASED, "/rollback", json!({"id": id})).await?;
+        on.until(RELEASED, "the rollback", |it| {
+            it["status"]["history"][RELEASES + id].is_object() && has_ended(it)
+        })
+        .await?;
+        let deployed = on.deployed("ConfigMap").await?;
+        ensure!(deployed.iter().all(|it| text(it, "/released/a") == id.to_string()), "{id}: {deployed:?}");
+    }
+
+    let commit = on.git.commit_to("shop", &[config_map("shop", "2")]).await?;
+    on.refresh_until(SHOP, "its own commit", is_synced_to(&commit)).await
+}
+
+async fn commit_chart(on: &Journey<'_>, name: &str, templates: &[Value]) -> anyhow::Result<()> {
+    let chart = json!({"apiVersion": "v2", "name": name, "version": "1.0.0"});
+    on.git.commit_files(name, [("Chart.yaml", &chart)]).await?;
+    on.git.commit_to(&format!("{name}/templates"), templates).await.map(drop)
+}
+
 /// 20 MB of manifests, which hardly compress.
 pub(super) async fn large(on: &Journey<'_>) -> anyhow::Result<()> {
     let mut rng = fastrand::Rng::with_seed(1);
@@ -159,13 +247,19 @@ pub(super) async fn offline(on: &Journey<'_>) -> anyhow::Result<()> {
     on.each(async |place| place.set_repo_server(false).await).await?;
     let while_down = async {
         let third = on.git.commit(&[config_map("one", "3")]).await?;
+        on.change_on_cluster("Application", EDGE, on.name, json!({"status": {"reconciledAt": null}})).await?;
+        on.until(on.name, "the stale manifests", |it| is_synced(it) && has_condition(STALE_WARNING)(it))
+            .await?;
+        on.change_workload("ConfigMap", "one", json!({"data": {"a": "by hand"}})).await?;
+        on.until_deployed("ConfigMap", config_maps(&["one", "three"])).await?;
         on.refresh_until(on.name, "the cause", says("the control plane's repo-server is unavailable"))
             .await?;
         stays(on, &config_maps(&["one", "three"])).await.map(|()| third)
     };
     let third = while_down.await;
     on.each(async |place| place.set_repo_server(true).await).await?;
-    on.until(on.name, "the commit after the repo-server's return", is_synced_to(&third?)).await
+    on.until(on.name, "the commit after the repo-server's return", is_synced_to(&third?)).await?;
+    on.until(on.name, "the end of the warning", |it| !has_condition(STALE_WARNING)(it)).await
 }
 
 /// The administrator of a cluster tries to read the manifests of another path, branch and cluster.

@@ -42,6 +42,62 @@ async fn last_sync_and_two_more_are_stored_until_the_deletion() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_history_entry_is_served_after_fifty_commits() {
+    let mut stage = Stage::start().await;
+    let originals = stage.fleet.at_control(Kind::Application, SHOP);
+    let release = |number: u32| {
+        let mut spec = application(APP, BRANCH).data["spec"].take();
+        spec["source"]["kustomize"] = json!({"images": [format!("till:{number}")]});
+        spec
+    };
+    let poll = |number: u32| repo_server::request(APP, &release(number)).unwrap();
+    let mut history = Vec::new();
+    for number in 0..10 {
+        stage.git.push(number);
+        merge(&originals, APP, json!({"spec": release(number)})).await;
+        until_served(stage.port(), poll(number), number).await;
+        history.push(json!({"id": number, "revision": commit(number), "source": release(number)["source"]}));
+        merge(&stage.copies(), APP, json!({"status": {"history": history}})).await;
+        Fleet::until_is(&originals, APP, "the history", |it| it.data["status"]["history"] == json!(history))
+            .await;
+    }
+    for number in 10..60 {
+        stage.git.push(number);
+        assert_eq!(stage.generate(poll(9)).await.unwrap(), commit(number));
+    }
+    assert_eq!(stage.stored().await.len(), 13, "the history, the newest answer, and two more");
+
+    let rollback =
+        |number: u32| ManifestRequest { revision: commit(number), no_revision_cache: true, ..poll(number) };
+    // The cluster can write any entry into its history, and the principal renders none of them.
+    history.push(json!({"id": 10, "revision": commit(10), "source": release(10)["source"]}));
+    merge(&stage.copies(), APP, json!({"status": {"history": history}})).await;
+    assert!(stage.error(rollback(10)).await.contains("put them into the spec at the control plane"));
+
+    stage.fleet.kill_principal();
+    stage.restart_agent(async |_| {}).await;
+    for number in 0..10 {
+        assert_eq!(stage.generate(rollback(number)).await.unwrap(), commit(number));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rollback_from_a_broken_spec_is_served() {
+    let stage = Stage::start().await;
+    let originals = stage.fleet.at_control(Kind::Application, SHOP);
+    let pinned = application(APP, &commit(1)).data["spec"].take();
+    // Without `no_cache`, the agent would ask the principal again only after some minutes.
+    let request = ManifestRequest { no_cache: true, ..repo_server::request(APP, &pinned).unwrap() };
+    merge(&originals, APP, json!({"spec": pinned})).await;
+    until_served(stage.port(), request.clone(), 1).await;
+
+    stage.git.set(APP, Behaviour::Fails(Code::Unknown, "the new values are invalid".to_owned()));
+    assert_eq!(stage.error(request.clone()).await, "the new values are invalid");
+    merge(&originals, APP, json!({"operation": {"sync": {"revision": commit(1)}}})).await;
+    until_served(stage.port(), request, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deleted_or_damaged_secret_is_written_again() {
     let stage = Stage::start().await;
     stage.deploy("other").await;
