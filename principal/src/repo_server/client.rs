@@ -106,8 +106,8 @@ impl Client {
 
         let mut rendered = Vec::new();
         for (index, source) in plan.sources.iter().enumerate() {
-            // Only the refs get commits. The source's own revision stays a name, because the commit of a tag lacks the
-            // tag's signature.
+            // The refs get commits. The source's own revision stays a name unless its cached rendering is kept, because the
+            // commit of a tag lacks the tag's signature.
             let mut request = source.request.clone();
             for (name, commit) in &commits {
                 if let Some(reference) = request.refs.get_mut(*name) {
