@@ -8,6 +8,7 @@
 mod failure;
 mod freshness;
 mod history;
+mod integrity;
 pub(crate) mod metrics;
 pub(crate) mod options;
 mod paths;
@@ -224,6 +225,7 @@ impl<L: Link> ManifestService<L> {
         let wanted = Arc::new(wanted);
         let count = |label: &str| self.metrics.manifest_requests.with_label_values(&[label]).inc();
         let (found, origin) = self.select(&wanted, time_limit).await.inspect_err(|_| count("error"))?;
+        self.check_integrity(&wanted, &found.rendered).inspect_err(|_| count("error"))?;
         let response = self.unpack(&wanted, found).await.inspect_err(|_| count("error"))?;
         count(origin.label());
         Ok(response)
@@ -285,8 +287,12 @@ impl<L: Link> ManifestService<L> {
 
     /// Returns the stored manifests that match a request. While another replica of this agent is connected, only those of an
     /// exact commit count, because that replica may have stored a newer answer that the watch has yet to report.
+    ///
+    /// Manifests that lack a required signature check do not count, so that the principal is asked for them again.
     fn find_stored(&self, answers: &ApplicationAnswers, wanted: &Wanted) -> Option<Found> {
-        answers.slots.lock().find(wanted).filter(|found| found.is_commit || !self.principal.is_replaced())
+        let found = answers.slots.lock().find(wanted)?;
+        let is_usable = found.is_commit || !self.principal.is_replaced();
+        (is_usable && self.check_integrity(wanted, &found.rendered).is_ok()).then_some(found)
     }
 
     /// Queues a request of the application controller to be repeated in the background. Each Application has at most one queued.

@@ -7,6 +7,7 @@
 mod client;
 mod credentials;
 mod in_use;
+mod integrity;
 mod lookups;
 pub(crate) mod options;
 mod paths;
@@ -73,7 +74,8 @@ pub(crate) enum Error {
     /// A rollout holds the Application back, and no spec can be rendered for it.
     #[error("{0}")]
     Held(&'static str),
-    /// The Application's AppProject does not permit its source, destination or namespace.
+    /// The Application's AppProject does not permit its source, destination or namespace, or requires a check that the
+    /// cluster's controller has not asked for.
     #[error("{0}")]
     Refused(String),
     /// The query is for the revisions of a sync, but the Application has no operation that a user has written.
@@ -83,6 +85,7 @@ pub(crate) enum Error {
     #[error("{0}")]
     Unsupported(String),
     /// The principal cannot build the request, because a repository Secret or the revision of a rollback is invalid.
+    /// A rendering that lacks a required signature check fails in this way, too.
     #[error("{0}")]
     Failed(String),
     /// The repo-server has answered with an error, such as one of Git or of a template.

@@ -39,6 +39,10 @@ pub enum Behaviour {
     /// Until it gets another behaviour.
     Hangs,
     Fails(tonic::Code, String),
+    /// Adds the output of GPG about a signature, and no other result, like Argo CD 3.4.
+    FindsSignature,
+    /// Adds the result of checking `sourceIntegrity`, like Argo CD 3.5.
+    ChecksIntegrity,
 }
 
 /// Has one repository, whose branch [`BRANCH`] is at the commit with the number `head`.
@@ -107,8 +111,13 @@ impl RepoServerService for Repository {
         let revision = if named == BRANCH { commit(self.head.load(Ordering::Relaxed)) } else { named };
         let mut manifests = self.others.clone();
         manifests.insert(0, manifest(&revision));
+        let mut checked = ManifestResponse::default();
         match behaviour {
             Behaviour::Renders | Behaviour::Hangs => {}
+            Behaviour::FindsSignature => checked.verify_result = "gpg: Signature made".to_owned(),
+            Behaviour::ChecksIntegrity => {
+                checked.integrity_result = Some(Bytes::from_static(b"\n\x09\n\x07GIT/GPG"))
+            }
             Behaviour::Pads(bytes) => {
                 let mut padding = vec![0; bytes];
                 fastrand::Rng::with_seed(1).fill(&mut padding);
@@ -116,11 +125,7 @@ impl RepoServerService for Repository {
             }
             Behaviour::Fails(code, message) => return Err(Status::new(code, message)),
         }
-        Ok(Response::new(stream::iter([Ok(ManifestResponse {
-            manifests,
-            revision,
-            ..ManifestResponse::default()
-        })])))
+        Ok(Response::new(stream::iter([Ok(ManifestResponse { manifests, revision, ..checked })])))
     }
 
     async fn resolve_revision(

@@ -153,7 +153,10 @@ impl RepoServer {
     async fn answer(&self, agent: &AgentName, query: &Query) -> Answer {
         let original = self.original(agent, &query.application);
         let rendered = match &original {
-            Ok(original) => self.render(agent, original, query).await,
+            Ok(original) => {
+                let rendered = self.render(agent, original, query).await;
+                rendered.and_then(|answer| self.verified(original, query, answer))
+            }
             Err(error) => Err(error.clone()),
         };
         if let Some(outcome) = outcome_label(&rendered) {

@@ -5,6 +5,7 @@
 //!                             └─ Secrets ◀══ all its sources ═══┘
 //! ```
 
+pub mod integrity;
 pub mod packed;
 pub mod schema;
 pub mod source;

@@ -153,6 +153,16 @@ impl Source {
         self.rest == other.rest
     }
 
+    /// Returns the URL of the source's Git repository, or `None` for a Helm chart or an OCI image.
+    pub(crate) fn git_url(&self) -> Option<&str> {
+        let url = self.rest.get("repoURL")?.as_str()?;
+        (!self.rest.contains_key("chart") && !url.starts_with("oci://")).then_some(url)
+    }
+
+    pub(crate) fn has_path(&self) -> bool {
+        self.rest.contains_key("path")
+    }
+
     /// Returns the source's `ref`: the name by which other sources refer to its files, without the `$`. Returns `None` if it has
     /// none.
     pub fn reference(&self) -> Option<&str> {

@@ -1,5 +1,6 @@
 //! Clusters without Git access, with stand-ins for Argo CD. The journeys have its real controller and repo-server.
 
+mod checks;
 mod fleet_wide;
 mod monorepo;
 mod stale;

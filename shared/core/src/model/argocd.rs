@@ -19,7 +19,7 @@ use serde_json::Value;
 
 pub use self::application::{Application, project_of};
 pub use self::operation::{Operation, OperationState, RetryBackoff, SyncOperation, SyncResult};
-pub use self::project::{ProjectSpec, SyncWindow};
+pub use self::project::{GitPolicy, ProjectSpec, SourceIntegrity, SyncWindow};
 pub use self::source::{Revisions, Source, Sources};
 pub use self::spec::{
     ApplicationSpec, AutomatedSync, Destination, SourceHydrator, SyncPolicy, project_or_default,

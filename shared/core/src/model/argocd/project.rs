@@ -1,7 +1,7 @@
 //! Views of an AppProject.
 
 use super::spec::Destination;
-use super::view::{list, text, texts, view};
+use super::view::{list, object, text, texts, view};
 use crate::model::Object;
 
 view! {
@@ -41,6 +41,41 @@ impl<'a> ProjectSpec<'a> {
     /// Returns true if `signatureKeys` lists keys, with one of which each revision must be signed.
     pub fn has_signature_keys(self) -> bool {
         !list(&self.0["signatureKeys"]).is_empty()
+    }
+
+    pub fn source_integrity(self) -> Option<SourceIntegrity<'a>> {
+        object(&self.0["sourceIntegrity"]).map(SourceIntegrity)
+    }
+}
+
+view! {
+    /// The policies by which Argo CD 3.5 and newer verifies the sources of a project. Older versions ignore them.
+    SourceIntegrity
+}
+
+impl<'a> SourceIntegrity<'a> {
+    /// Returns the policies for Git repositories, or `None` without the field `git`. Even an empty list takes the place of
+    /// the project's `signatureKeys`.
+    pub fn git_policies(self) -> Option<impl Iterator<Item = GitPolicy<'a>>> {
+        let git = object(&self.0["git"])?;
+        Some(list(&git["policies"]).iter().map(GitPolicy))
+    }
+}
+
+view! {
+    /// The signatures that the commits of some Git repositories must have.
+    GitPolicy
+}
+
+impl<'a> GitPolicy<'a> {
+    /// Returns globs for the URLs of the repositories. One that begins with `!` excludes those that it matches.
+    pub fn repos(self) -> impl Iterator<Item = &'a str> + Clone {
+        list(&self.0["repos"]).iter().map(|repo| text(&repo["url"]))
+    }
+
+    /// Returns false if the policy has no `gpg`, or has the mode `none`.
+    pub fn requires_signature(self) -> bool {
+        object(&self.0["gpg"]).is_some_and(|gpg| gpg["mode"] != "none")
     }
 }
 

@@ -1,0 +1,79 @@
+//! Manifests that a cluster without Git access must not get, and Applications that it cannot have.
+
+use tiphys_core::model::Mode;
+use tiphys_proto::manifests::{Query, Verification};
+
+use super::*;
+
+const POLICIES: &[u8] = b"policies";
+
+/// Returns the request of a controller from Argo CD 3.5 on, in an AppProject that requires signatures.
+fn verifying(request: ManifestRequest) -> ManifestRequest {
+    ManifestRequest { verify_signature: true, source_integrity: Some(POLICIES.into()), ..request }
+}
+
+fn signature_keys() -> Value {
+    json!({"signatureKeys": [{"keyID": "4AEE18F83AFDEB23"}], "sourceIntegrity": null})
+}
+
+fn source_integrity() -> Value {
+    let policy = json!({"repos": [{"url": "*"}], "gpg": {"mode": "head", "keys": ["4AEE18F83AFDEB23"]}});
+    json!({"signatureKeys": null, "sourceIntegrity": {"git": {"policies": [policy]}}})
+}
+
+impl Stage {
+    /// Changes the AppProject at the control plane, and waits until the agent has written the copy.
+    async fn require(&self, fields: Value) {
+        merge(&self.fleet.at_control(Kind::AppProject, ""), "default", json!({ "spec": fields })).await;
+        Fleet::until_is(&self.fleet.at_cluster(Kind::AppProject, SHOP), "default", "the copy", |it| {
+            ["signatureKeys", "sourceIntegrity"].iter().all(|name| it.data["spec"][name] == fields[name])
+        })
+        .await;
+    }
+
+    async fn until_error(&self, request: ManifestRequest, words: &str) {
+        Fleet::until(words, async || {
+            let error = self.generate(request.clone()).await.err()?;
+            error.message().contains(words).then_some(())
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn signature_keys_stop_unsigned_commit_of_old_repo_server() {
+    let stage = Stage::start().await;
+    stage.require(signature_keys()).await;
+    stage.git.set(APP, Behaviour::FindsSignature);
+    until_served(stage.port(), verifying(polled(APP)), 0).await;
+
+    stage.git.set(APP, Behaviour::Renders);
+    stage.git.push(1);
+    assert!(stage.error(verifying(polled(APP))).await.contains("is not signed"));
+    assert_eq!(stage.generate(verifying(at(&commit(0)))).await.unwrap(), commit(0));
+
+    // An older agent passes on every answer, so the principal must refuse, too.
+    let link = stage.fleet.link(stage.fleet.dial(SHOP));
+    let client = tiphys_agent::connection::Link::manifest_client(&link, Mode::Managed).await.unwrap();
+    let verification = Verification { signature: true, source_integrity: Some(POLICIES.into()) };
+    let query = Query { application: APP.to_owned(), verification: Some(verification), ..Query::default() };
+    let answer = client.render(query).await.unwrap();
+    assert!(answer.sources.is_empty());
+    assert!(answer.failure.unwrap().message.contains("is not signed"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn source_integrity_needs_new_controller_and_repo_server() {
+    let stage = Stage::start().await;
+    stage.require(signature_keys()).await;
+    stage.git.set(APP, Behaviour::FindsSignature);
+    until_served(stage.port(), verifying(polled(APP)), 0).await;
+
+    // The stored manifests of this commit lack the result that the AppProject requires from here on.
+    stage.require(source_integrity()).await;
+    stage.until_error(verifying(at(&commit(0))), "repo-server has not checked").await;
+    stage.until_error(polled(APP), "controller ignores").await;
+
+    stage.git.set(APP, Behaviour::ChecksIntegrity);
+    until_served(stage.port(), verifying(at(&commit(0))), 0).await;
+}
