@@ -68,6 +68,22 @@ tests:
           - {labels: '{alertname="TiphysCatalogDown"}', value: 1}
           - {labels: '{alertname="TiphysCatalogDown",agent_name="b"}', value: 1}
 
+  - name: an app of apps without Git access rings within two polls, and an older agent's later
+    interval: 1m
+    input_series:
+      - {series: 'argocd_principal_connected_agents', values: 2x20}
+      - {series: 'tiphys_principal_unrendered_apps_of_apps{agent_name="a"}', values: 1x9 stale}
+      - {series: 'tiphys_principal_renderings_total{agent_name="b",outcome="unknown"}', values: 0+1x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="TiphysChildApplicationsNotRendered",agent_name="a"}', value: 1}
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="TiphysManifestsNotRendered"}', value: 1}
+
   - name: a lost API server rings, its restart does not
     interval: 1m
     input_series:

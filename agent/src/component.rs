@@ -25,6 +25,7 @@ pub(crate) struct Context {
     connected: watch::Receiver<bool>,
     tasks: Tasks,
     stop: CancellationToken,
+    serves_manifests: bool,
 }
 
 impl Context {
@@ -34,8 +35,14 @@ impl Context {
         connected: watch::Receiver<bool>,
         tasks: Tasks,
         stop: CancellationToken,
+        serves_manifests: bool,
     ) -> Self {
-        Self { client, principal, connected, tasks, stop }
+        Self { client, principal, connected, tasks, stop, serves_manifests }
+    }
+
+    /// Returns true if the agent stands in for the repo-server of a cluster without Git access.
+    pub(crate) fn serves_manifests(&self) -> bool {
+        self.serves_manifests
     }
 
     /// Returns a client of this cluster's API server.

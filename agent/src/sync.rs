@@ -33,6 +33,7 @@ use tiphys_sync::protocol::resync::digest::Scope;
 use tiphys_sync::reconciler::{NamespaceCreation, Reconciler, Rules};
 
 use self::absent::AbsentObjects;
+use self::children::BrokenChildren;
 use self::claims::{ClusterDescriber, OwnNames};
 use self::copies::Copies;
 use self::event_recorder::ResourceEventRecorder;
@@ -103,6 +104,7 @@ impl Synchronisation {
             argocd_settings.subscribe(),
             settings.buffer_interval,
             settings.unchanged_status_interval.map(Filter::new),
+            BrokenChildren::new(context.serves_manifests()),
         ));
         let absent = Arc::new(AbsentObjects::new(outbound.clone()));
         let resync = Arc::new(Resync::new(outbound.clone(), absent.clone()));

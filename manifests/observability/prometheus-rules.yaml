@@ -204,6 +204,15 @@ groups:
           summary: The certificate {{ $labels.certificate }}{{ $labels.agent_name }} expires soon
           description: It expires in {{ $value | humanizeDuration }}. Then nobody can connect with it, or be reached by it.
           runbook_url: docs/src/runbooks.md#tiphyscertificateexpires
+      - alert: TiphysChildApplicationsNotRendered
+        expr: max by (agent_name) (tiphys_principal_unrendered_apps_of_apps) > 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: An app of apps does not work on the cluster of agent {{ $labels.agent_name }}, which has no Git access
+          description: Its child Applications neither deploy nor heal, although it may report Synced and Healthy.
+          runbook_url: docs/src/runbooks.md#tiphyschildapplicationsnotrendered
       - alert: TiphysResourceProxyFailing
         # Requests for a sleeping cluster are expected to fail.
         expr: >-
@@ -219,7 +228,7 @@ groups:
           description: "{{ $value | humanizePercentage }} of the requests through the resource proxy fail with a server error."
           runbook_url: docs/src/runbooks.md#tiphysresourceproxyfailing
       - alert: TiphysManifestsNotRendered
-        expr: sum by (outcome) (increase(tiphys_principal_renderings_total{outcome=~"unavailable|disabled|refused"}[6m])) > 0
+        expr: sum by (outcome) (increase(tiphys_principal_renderings_total{outcome=~"unavailable|disabled|refused|unknown"}[6m])) > 0
         for: 10m
         labels:
           severity: warning

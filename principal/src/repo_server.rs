@@ -9,6 +9,7 @@ mod credentials;
 mod in_use;
 mod integrity;
 mod lookups;
+pub(crate) mod metrics;
 pub(crate) mod options;
 mod paths;
 mod rule;

@@ -256,6 +256,7 @@ impl<L: Link> Agent<L> {
             connected.subscribe(),
             tasks.clone(),
             stop.clone(),
+            serves_manifests,
         );
         let parts = assemble(&config, &context, base);
 

@@ -3,6 +3,9 @@
 //! The children exist only on a managed cluster, and Argo CD keeps their parent `Synced` and `Healthy` whatever becomes of them.
 //! So the agent adds a condition to the status that it reports. That has no time and none of the children's messages, which can
 //! differ at each comparison: it changes only when the state of a child does.
+//!
+//! On a cluster without Git access every child has a problem, because the principal renders only its own Applications. The
+//! condition does not wait for the child's status there, in which Argo CD hides a failing repo-server for some minutes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,6 +21,8 @@ use tiphys_sync::protocol::tracking::Tracking;
 const MAX_GENERATIONS: usize = 8;
 /// How many children a condition names. The others are only counted.
 const MAX_NAMED: usize = 5;
+/// The problem of every child on a cluster without Git access.
+const NOT_RENDERED: &str = "not rendered";
 
 /// Finds the parents of this cluster's Applications, by the marks with which Argo CD tracks the resources that it deploys.
 pub(super) struct Parents<'a, F> {
@@ -47,12 +52,17 @@ impl<F: Fn(&ResourceKey) -> Option<Arc<Object>>> Parents<'_, F> {
 }
 
 /// The problems of the Applications on this cluster that are no copies. Those without problems have no entry.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct BrokenChildren {
     problems: BTreeMap<ResourceKey, Vec<String>>,
+    is_without_git: bool,
 }
 
 impl BrokenChildren {
+    pub(super) fn new(is_without_git: bool) -> Self {
+        Self { problems: BTreeMap::new(), is_without_git }
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.problems.is_empty()
     }
@@ -61,7 +71,9 @@ impl BrokenChildren {
     pub(super) fn record(&mut self, change: &Change) -> bool {
         let key = change.object().key(Kind::Application);
         let problems = match change {
-            Change::Applied { new, .. } if new.source_uid().is_none() => Application::of(new).problems(),
+            Change::Applied { new, .. } if new.source_uid().is_none() => {
+                self.problems_of(Application::of(new))
+            }
             Change::Applied { .. } | Change::Deleted(_) => Vec::new(),
         };
         if problems.is_empty() {
@@ -69,6 +81,13 @@ impl BrokenChildren {
         }
         let former = self.problems.insert(key, problems.clone());
         former != Some(problems)
+    }
+
+    fn problems_of(&self, child: Application<'_>) -> Vec<String> {
+        if !self.is_without_git {
+            return child.problems();
+        }
+        if child.skips_reconcile() { Vec::new() } else { vec![NOT_RENDERED.to_owned()] }
     }
 
     /// Returns the condition for each copy that has broken Applications below it, by the UID of that copy. This looks up the
@@ -95,14 +114,20 @@ impl BrokenChildren {
         if children.len() > MAX_NAMED {
             named.push(format!("and {} more", children.len() - MAX_NAMED));
         }
-        let message = format!("child Applications with problems: {}", named.join(", "));
+        // The names come last, because lists of Applications show only the beginning of a long message.
+        let summary = if self.is_without_git {
+            "this cluster has no Git access, so create its child Applications at the control plane, as with an ApplicationSet"
+        } else {
+            "child Applications with problems"
+        };
+        let message = format!("{summary}: {}", named.join(", "));
         json!({"type": CHILD_WARNING, "message": message})
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use tiphys_core::model::argocd::annotation::{SOURCE_UID, TRACKING_ID};
+    use tiphys_core::model::argocd::annotation::{SKIP_RECONCILE, SOURCE_UID, TRACKING_ID};
 
     use super::*;
 
@@ -125,10 +150,13 @@ mod tests {
     }
 
     /// Returns the children in the condition of the copy `root`, on a cluster that also has the `others`.
-    fn reported(mut others: Vec<Arc<Object>>) -> Option<String> {
+    fn reported(others: Vec<Arc<Object>>) -> Option<String> {
+        reported_by(BrokenChildren::new(false), others)
+    }
+
+    fn reported_by(mut broken: BrokenChildren, mut others: Vec<Arc<Object>>) -> Option<String> {
         let root = copy("root");
         others.push(Arc::clone(&root));
-        let mut broken = BrokenChildren::default();
         for application in &others {
             broken.record(&applied(application));
         }
@@ -165,12 +193,21 @@ mod tests {
     }
 
     #[test]
+    fn condition_without_git_names_healthy_children_too() {
+        let mut skipped = (*child("db", "root", "Degraded")).clone();
+        skipped.annotate(SKIP_RECONCILE, "true");
+        let others =
+            vec![child("web", "root", "Healthy"), Arc::new(skipped), child("own", "nobody", "Healthy")];
+        assert_eq!(reported_by(BrokenChildren::new(true), others).as_deref(), Some("web (not rendered)"));
+    }
+
+    #[test]
     fn record_reports_only_changes_of_problems() {
         let failing = |message: &str| {
             let conditions = json!([{"type": "ComparisonError", "message": message}]);
             application("web", json!({}), json!({"conditions": conditions}))
         };
-        let mut broken = BrokenChildren::default();
+        let mut broken = BrokenChildren::new(false);
         for (change, is_news) in [
             (applied(&copy("root")), false),
             (applied(&child("web", "root", "Healthy")), false),

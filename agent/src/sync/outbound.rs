@@ -105,6 +105,7 @@ impl Outbound {
         settings: watch::Receiver<Option<ArgoCdSettings>>,
         interval: Option<Duration>,
         quiet: Option<Filter>,
+        children: BrokenChildren,
     ) -> Self {
         let debouncer = interval.map(|interval| Mutex::new(Debouncer::new(interval)));
         Self {
@@ -114,7 +115,7 @@ impl Outbound {
             digests: DigestCache::default(),
             quiet,
             settings,
-            children: Mutex::default(),
+            children: Mutex::new(children),
             debouncer,
             debouncer_changed: Notify::new(),
             warnings: Mutex::default(),

@@ -13,6 +13,7 @@ use crate::kafka::metrics::KafkaMetrics;
 use crate::metrics::{Metrics, register_argocd, register_roster};
 use crate::onboarding::metrics::OnboardingMetrics;
 use crate::pause::metrics::PauseMetrics;
+use crate::repo_server::metrics::register_unrendered_parents;
 use crate::rollouts::metrics::{RolloutMetrics, register_rollouts};
 use crate::site::metrics::SiteMetrics;
 use crate::topology::metrics::register_topology;
@@ -48,6 +49,7 @@ pub fn describe() -> Result<Vec<Description>, Error> {
     OnboardingMetrics::new(&catalogue)?;
     register_roster(&catalogue, Vec::new)?;
     register_argocd(&catalogue, None)?;
+    register_unrendered_parents(&catalogue, None)?;
     register_runs(&catalogue, Vec::new)?;
     register_rollouts(&catalogue, Arc::default)?;
     register_topology(&catalogue, Vec::new)?;

@@ -37,6 +37,7 @@ use crate::options::SyncSettings;
 use crate::pause::{PauseController, agent_pauses};
 use crate::registry::AgentRegistry;
 use crate::repo_server::RepoServerConfig;
+use crate::repo_server::metrics::register_unrendered_parents;
 use crate::rollouts::metrics::register_rollouts;
 use crate::sync::admission::{Admission, Mismatch};
 use crate::sync::inventory::Inventory;
@@ -156,6 +157,9 @@ impl ControlPlane {
             repositories = inventory.store(Kind::Repository).len(),
             "control plane read"
         );
+        if config.repo_server.is_some() {
+            register_unrendered_parents(&config.registry, Some(inventory.applications()))?;
+        }
         if config.sync.argocd_metrics {
             metrics::register_argocd(
                 &config.registry,

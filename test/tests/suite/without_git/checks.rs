@@ -77,3 +77,25 @@ async fn source_integrity_needs_new_controller_and_repo_server() {
     stage.git.set(APP, Behaviour::ChecksIntegrity);
     until_served(stage.port(), verifying(at(&commit(0))), 0).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn child_application_is_reported_on_its_parent() {
+    const GAUGE: &str = "tiphys_principal_unrendered_apps_of_apps";
+    let stage = Stage::start().await;
+    let mut child = application("web", BRANCH);
+    let id = format!("{APP}:argoproj.io/Application:argocd/web");
+    child.annotations_mut().insert(annotation::TRACKING_ID.to_owned(), id);
+    merge(&stage.copies(), APP, json!({"status": {"health": {"status": "Healthy"}}})).await;
+    stage.copies().create(&PostParams::default(), &child).await.unwrap();
+
+    let originals = stage.fleet.at_control(Kind::Application, SHOP);
+    Fleet::until_is(&originals, APP, "the cause and the child", |parent| {
+        let message = parent.data["status"]["conditions"][0]["message"].as_str().unwrap_or_default();
+        message.contains("no Git access") && message.ends_with("web (not rendered)")
+    })
+    .await;
+    Fleet::until("the gauge", async || (stage.fleet.gauge(GAUGE) == 1).then_some(())).await;
+
+    super::super::fleet::delete(&stage.copies(), "web").await;
+    Fleet::until("the end of the alert", async || (stage.fleet.gauge(GAUGE) == 0).then_some(())).await;
+}
