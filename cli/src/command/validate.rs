@@ -3,6 +3,7 @@
 //! `gather` first reads everything from the clusters; then pure functions check it.
 
 mod argocd_settings;
+mod argocd_version;
 pub(super) mod check;
 mod clusters;
 mod control;

@@ -134,6 +134,10 @@ pub(in crate::command) enum Check {
     RepoServerAddress,
     /// A cluster without Git access has rendering settings that differ from the control plane's.
     RenderSettingsDiffer,
+    /// A cluster without Git access and the control plane differ in their Argo CD versions, or one is too old for `sourceIntegrity`.
+    ArgocdVersions,
+    /// A cluster without Git access has an app of apps, whose children cannot be rendered.
+    ChildrenNotRendered,
     /// A cluster without Git access still has repository Secrets.
     CredentialsOnCluster,
     /// The principal's address, port or TLS is wrong, as tested from your machine. `--no-dial` skips this check.

@@ -20,7 +20,7 @@ use super::material::{
     check_trusted,
 };
 use super::snapshot::{ControlPlane, PARAMS, is_repository};
-use super::{clusters, controller};
+use super::{clusters, controller, without_git};
 use crate::operator::names;
 
 const CA: SecretRemedies = SecretRemedies {
@@ -56,6 +56,7 @@ pub(super) fn check(control: &ControlPlane, now: Timestamp) -> Vec<Finding> {
     check_hydrated_branches(&mut findings, control);
     check_destinations(&mut findings, control);
     controller::check(&mut findings, control);
+    without_git::check_apps_of_apps(&mut findings, control);
     check_repositories(&mut findings, control);
     check_held_deletions(&mut findings);
     findings.all

@@ -11,6 +11,7 @@ use tiphys_core::process::options::NamePattern;
 use tiphys_kube::cluster_secret;
 use tiphys_principal::routing::{Destination, Rule};
 
+use super::argocd_version::Version;
 use super::check::Check;
 use super::finding::{Affected, Findings};
 use super::snapshot::{ControlPlane, Facts, is_cluster};
@@ -19,12 +20,6 @@ const NAMESPACES_FLAG: &str = "--application-namespaces";
 const NAMESPACES_VARIABLE: &str = "ARGOCD_APPLICATION_NAMESPACES";
 /// The first version of Argo CD that obeys `skip-reconcile` on a cluster Secret.
 const SKIPS_CLUSTERS_SINCE: Version = Version { major: 3, minor: 4 };
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Version {
-    major: u32,
-    minor: u32,
-}
 
 /// The reason why the control plane's controller handles an Application of an agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,7 +49,7 @@ impl<'a> Controller<'a> {
     fn new(facts: &'a Facts, container: &Container) -> Self {
         let namespaces = namespace_lists(facts, container).join(",");
         let patterns = namespaces.split(',').filter_map(|text| NamePattern::new(text.trim()).ok());
-        let version = container.image.as_deref().and_then(version_of);
+        let version = Version::of(container);
         Self {
             namespace: &facts.namespace,
             other_namespaces: patterns.collect(),
@@ -152,7 +147,7 @@ fn report(findings: &mut Findings<'_>, cause: Cause, Affected { count, example }
 
 /// Returns the Applications that run on the clusters of registered agents: the originals that managed agents get, and the
 /// copies from autonomous ones.
-fn applications_of_agents(control: &ControlPlane) -> Vec<&Object> {
+pub(super) fn applications_of_agents(control: &ControlPlane) -> Vec<&Object> {
     let mapping = control.mapping();
     let agents = control.agents();
     let is_of_agent = |application: &Object| {
@@ -206,33 +201,5 @@ fn namespaces_variable<'a>(facts: &'a Facts, container: &'a Container) -> Option
     match variable.value_from.as_ref().and_then(|source| source.config_map_key_ref.as_ref()) {
         Some(reference) => facts.config_entry(&reference.name, &reference.key),
         None => variable.value.as_deref(),
-    }
-}
-
-/// Returns the version in the tag of Argo CD's image. Returns `None` if the tag has none, or if the image has another name,
-/// because distributions number their own versions.
-fn version_of(image: &str) -> Option<Version> {
-    let (_, tag) = image.split_once("/argocd:")?;
-    let mut numbers = tag.trim_start_matches('v').split('.');
-    let major = numbers.next()?.parse().ok()?;
-    let minor = numbers.next()?.parse().ok()?;
-    Some(Version { major, minor })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn version_is_read_only_from_tags_of_argo_cds_image() {
-        for (image, expected) in [
-            ("quay.io/argoproj/argocd:v3.3.2", Some(Version { major: 3, minor: 3 })),
-            ("mirror:5000/argocd:3.10.0-rc1@sha256:ab", Some(Version { major: 3, minor: 10 })),
-            ("quay.io/argoproj/argocd:latest", None),
-            ("quay.io/argoproj/argocd@sha256:ab", None),
-            ("example.com/gitops/argocd-rhel9:v1.18.0", None),
-        ] {
-            assert_eq!(version_of(image), expected, "{image}");
-        }
     }
 }

@@ -210,8 +210,12 @@ async fn facts(site: &Site) -> Result<Facts, Failure> {
     let projects = list_custom(&what, &projects, &mut unseen).await?;
 
     let components = components(site, &mut unseen).await?;
-    let controller = components.iter().flatten().find(|component| component.name == "application-controller");
-    let controller = controller.and_then(|component| component.container.clone());
+    let container_named = |name: &str| {
+        let component = components.iter().flatten().find(|component| component.name == name)?;
+        component.container.clone()
+    };
+    let controller = container_named("application-controller");
+    let repo_server = container_named("repo-server");
     let name_and_workload = |component: Component| (component.name, component.workload);
 
     let settings = config_maps.as_ref().and_then(|maps| maps.get(SETTINGS));
@@ -224,6 +228,7 @@ async fn facts(site: &Site) -> Result<Facts, Failure> {
         applications,
         components: components.map(|all| all.into_iter().map(name_and_workload).collect()),
         controller,
+        repo_server,
         clock: clocks(site).await,
         unseen,
         ..Facts::default()

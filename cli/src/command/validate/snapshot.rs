@@ -40,6 +40,8 @@ pub(super) struct Facts {
     pub(super) components: Option<BTreeMap<String, String>>,
     /// The container of Argo CD's application controller, or `None` if that is not among the `components`.
     pub(super) controller: Option<Container>,
+    /// The container of Argo CD's repo-server, or `None` if that is not among the `components`.
+    pub(super) repo_server: Option<Container>,
     /// The pods of Tiphys and Argo CD that should run and do not, including those that are still starting.
     pub(super) stuck_pods: Vec<NotRunning>,
     /// A problem for each Deployment of Tiphys or Argo CD whose pods the API server refuses to create.

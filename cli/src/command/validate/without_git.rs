@@ -1,16 +1,46 @@
 //! Checks a cluster without Git access, for which principal, agent and Argo CD's controller must all be set up.
 
 use tiphys_agent::options::Settings;
+use tiphys_core::model::argocd::{Application, ProjectSpec, ResourceStatus};
+use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Mode};
-use tiphys_core::text::joined;
+use tiphys_core::text::{counted, joined};
+use tiphys_principal::routing::Destination;
 
 use super::argocd_settings::check_cluster_settings;
+use super::argocd_version::Version;
 use super::check::Check;
-use super::finding::Findings;
+use super::controller::applications_of_agents;
+use super::finding::{Affected, Findings};
 use super::snapshot::{ControlPlane, Facts, PARAMS, is_repository};
 
 /// The name of the Service in front of the agent's port for manifests.
 const SERVICE: &str = "argocd-agent-agent-repo-server";
+/// The first version of Argo CD that checks an AppProject's `sourceIntegrity`.
+const CHECKS_INTEGRITY_SINCE: Version = Version { major: 3, minor: 5 };
+
+/// Reports the Applications that deploy other Applications to a cluster which `--repo-server-agents` names. It needs only the
+/// control plane, so it finds them while the cluster still has its own repo-server.
+pub(super) fn check_apps_of_apps(findings: &mut Findings<'_>, control: &ControlPlane) {
+    let mapping = control.mapping();
+    let mut parents = Affected::default();
+    let originals = applications_of_agents(control).into_iter().filter(|it| it.source_uid().is_none());
+    for original in originals {
+        let Destination::Agent(agent) = mapping.destination(original) else { continue };
+        let status = Application::of(original).status();
+        if mapping.renders_for(&agent) && status.resources().any(ResourceStatus::is_application) {
+            parents.add(original);
+        }
+    }
+    let Affected { count, example } = parents;
+    if count > 0 {
+        findings.error(
+            Check::ChildrenNotRendered,
+            format!("clusters without Git access get child Applications from {}, for example {example}; such children neither deploy nor heal", counted(count, "Application")),
+            "create the children at the control plane, as with an ApplicationSet, or keep the cluster's own repo-server",
+        );
+    }
+}
 
 /// Checks that principal and agent agree on whether the control plane renders the manifests of the agent `name`. If it
 /// does, the cluster's Argo CD must get them from the agent, and needs no credentials for Git. Nothing is checked for an
@@ -33,6 +63,7 @@ pub(super) fn check(
         Some(listen) if principal_renders => {
             check_controller(findings, listen.port);
             check_cluster_settings(findings, &control.facts);
+            check_versions(findings, &control.facts);
             check_no_credentials(findings);
         }
         Some(_) => findings.error(
@@ -100,6 +131,35 @@ fn check_controller(findings: &mut Findings<'_>, port: u16) {
                 format!("remove the key from {PARAMS}, and restart the controller"),
             );
         }
+    }
+}
+
+/// Compares the versions of Argo CD in the cluster's application controller and in the control plane's repo-server. It is an
+/// error if one of them is too old for an AppProject of the cluster. Nothing is checked unless both images name a version.
+fn check_versions(findings: &mut Findings<'_>, control: &Facts) {
+    let facts = findings.facts;
+    let Some(controller) = facts.controller.as_ref().and_then(Version::of) else { return };
+    let Some(repo_server) = control.repo_server.as_ref().and_then(Version::of) else { return };
+    let versions = format!(
+        "the cluster's controller has Argo CD {controller}, and the control plane's repo-server {repo_server}"
+    );
+    let mut projects = facts.projects.iter().flatten();
+    let verifying = projects.find(|project| ProjectSpec::of(project).source_integrity().is_some());
+
+    if let Some(project) = verifying
+        && controller.min(repo_server) < CHECKS_INTEGRITY_SINCE
+    {
+        findings.error(
+            Check::ArgocdVersions,
+            format!("{versions}: the sourceIntegrity of AppProject {} cannot be checked, so the sources that it covers do not deploy", project.name()),
+            format!("run Argo CD {CHECKS_INTEGRITY_SINCE} or newer on both sides, or use signatureKeys instead"),
+        );
+    } else if controller != repo_server {
+        findings.warn(
+            Check::ArgocdVersions,
+            format!("{versions}: manifests are rendered with the repo-server's Helm and Kustomize, and the older side ignores newer fields"),
+            "run the same minor version on both sides, and upgrade the control plane first",
+        );
     }
 }
 

@@ -44,3 +44,66 @@ async fn each_step_to_a_cluster_without_git_is_named() {
         );
     }
 }
+
+/// Returns the findings of the check with this ID, each as its severity and its text.
+async fn findings_of(world: &World, id: &str) -> Vec<String> {
+    let found = world.findings(false).await;
+    let of_check = found.iter().filter(|finding| finding.check.id() == id);
+    of_check.map(|finding| format!("{:?}: {}", finding.severity, finding.what)).collect()
+}
+
+fn render_for(agents: &str) -> Act {
+    let option = format!("--repo-server-agents={agents}");
+    Change(Control, "deployment", "argocd-agent-principal", with_options(&[&option], &PRINCIPAL))
+}
+
+#[tokio::test]
+async fn app_of_apps_is_found_before_the_agent_is_switched() {
+    let world = sound().await;
+    let mut root = application(json!({}));
+    root["spec"]["destination"] = json!({"name": "edge-1"});
+    root["status"] = json!({"resources": [{"group": "argoproj.io", "kind": "Application", "name": "web"}]});
+    let plain = json!({"status": {"resources": [{"kind": "ConfigMap", "name": "web"}]}});
+    world.act(Create(Control, "application", root)).await;
+    for (agents, expected) in [("edge-2", 0), ("edge-*", 1)] {
+        world.act(render_for(agents)).await;
+        let found = findings_of(&world, "children-not-rendered").await;
+        assert_eq!(found.len(), expected, "{found:?}");
+        assert!(found.iter().all(|found| found.contains("edge-1/guestbook")), "{found:?}");
+    }
+
+    let originals = api(&world.control, "application", Some("edge-1"));
+    originals.patch("guestbook", &PatchParams::default(), &Patch::Merge(plain)).await.unwrap();
+    assert_eq!(findings_of(&world, "children-not-rendered").await, [""; 0]);
+}
+
+#[tokio::test]
+async fn versions_of_controller_and_repo_server_are_compared() {
+    let world = sound().await;
+    world.act(render_for("edge-1")).await;
+    let agent = with_options(&["--repo-server-port=8081"], &AGENT);
+    world.act(Change(Edge, "deployment", "argocd-agent-agent", agent)).await;
+    let image = |version: &str| {
+        let container = json!({"name": "main", "image": format!("quay.io/argoproj/argocd:{version}")});
+        json!({"spec": {"template": {"spec": {"containers": [container]}}}})
+    };
+    let controller =
+        |version: &str| Change(Edge, "statefulset", "argocd-application-controller", image(version));
+    let repo_server = |version: &str| Change(Control, "deployment", "argocd-repo-server", image(version));
+    let mut verifying = project();
+    verifying["spec"]["sourceIntegrity"] = json!({"git": {"policies": []}});
+    for (act, expected) in [
+        (repo_server("v3.4.3"), None),
+        (controller("v3.4.1"), None),
+        (controller("v3.5.1"), Some("Warning: the cluster's controller has Argo CD 3.5")),
+        (Create(Edge, "project", verifying), Some("Error")),
+        (repo_server("v3.5.0"), None),
+        (controller("v3.4.3"), Some("Error")),
+        (controller("latest"), None),
+    ] {
+        world.act(act).await;
+        let found = findings_of(&world, "argocd-versions").await;
+        assert_eq!(found.len(), usize::from(expected.is_some()), "{expected:?}: {found:?}");
+        assert!(found.iter().zip(expected).all(|(found, start)| found.starts_with(start)), "{found:?}");
+    }
+}
