@@ -2,6 +2,7 @@
 //! when they change.
 
 mod passwords;
+mod repo_server;
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -15,14 +16,11 @@ use tiphys_core::process::{clock, metrics};
 use tiphys_core::security::auth_rule::AuthRule;
 use tiphys_core::security::blocklist::Blocklist;
 use tiphys_core::security::pki::Ca;
-use tiphys_core::security::tls::{
-    Alpn, ClientCertificate, ClientTls, Policy, ServerIdentity, ServerTls, TlsCredentials, Version,
-};
+use tiphys_core::security::tls::{Alpn, ClientCertificate, Policy, ServerTls, TlsCredentials};
 use tiphys_core::security::token::Issuer;
 use tiphys_kube::client;
 use tiphys_kube::credentials::{CredentialSources, FileOrSecret, Reader};
 use tiphys_kube::event_recorder::{self, EventRecorder};
-use tiphys_net::transport::DialOptions;
 use tiphys_sync::redis;
 use tiphys_sync::session::spans;
 use tokio_util::sync::CancellationToken;
@@ -30,14 +28,13 @@ use tokio_util::sync::CancellationToken;
 use super::remembered_site::remembered_site;
 use crate::agents::blocklist;
 use crate::options::{
-    Identity, ProxySettings, RedisProxy, RepoServerSettings, Roots, Settings, SiteSettings, TokenKey,
-    Transport, Viewers, WebSettings,
+    Identity, ProxySettings, RedisProxy, Roots, Settings, SiteSettings, TokenKey, Transport, Viewers,
+    WebSettings,
 };
 use crate::site::{OtherSiteAddress, OtherSiteTls, Site, SiteConfig};
 use crate::{
     Access, AgentPort, ClusterViewConfig, Config, ControlPlaneConfig, EnrolmentConfig, PeersConfig,
-    ProxyConfig, RedisProxyConfig, RegistrationConfig, RepoServerConfig, Server, WebConfig, WithoutLogin,
-    peers,
+    ProxyConfig, RedisProxyConfig, RegistrationConfig, Server, WebConfig, WithoutLogin, peers,
 };
 
 /// The keys of a Secret that may hold a CA's certificate.
@@ -180,7 +177,7 @@ pub async fn prepare(
         }
     };
     let repo_server = match &settings.repo_server {
-        Some(repo_server) => problems.ok_or_record(self::repo_server(repo_server, &reader, cancel).await),
+        Some(settings) => problems.ok_or_record(repo_server::prepare(settings, &reader, cancel).await),
         None => None,
     };
 
@@ -476,35 +473,6 @@ async fn generated_tls(
     let material = TlsCredentials::new(issued.chain, issued.key, client_ca);
     ServerTls::with_blocklist(&material, policy, listeners.blocklist.clone())
         .map_err(|error| Problem::new(error.to_string(), "give a certificate with --tls-cert and --tls-key"))
-}
-
-/// Prepares the connection to Argo CD's repo-server. If a CA file is given, it is loaded, and reloaded when it changes. Without
-/// one, the repo-server's certificate is not verified.
-async fn repo_server(
-    settings: &RepoServerSettings,
-    reader: &Reader,
-    cancel: &CancellationToken,
-) -> Result<RepoServerConfig, Problem> {
-    let RepoServerSettings { agents, address, is_plaintext, ca } = settings.clone();
-    let places = CredentialSources { ca: ca.map(FileOrSecret::File), ..CredentialSources::default() };
-    let material = reader.read_all(&places).await?;
-    let server = if places.ca.is_some() { ServerIdentity::HostName } else { ServerIdentity::Unverified };
-    // TLS 1.2 must be allowed, because a repo-server can be configured to speak nothing newer.
-    let policy = Policy { server, min_version: Version::Tls12, ..Policy::default() };
-    let tls = ClientTls::new(&material, policy).map_err(|error| {
-        Problem::new(
-            format!("--repo-server-ca-path cannot be used: {error}"),
-            "give the CA of the repo-server in PEM form",
-        )
-    })?;
-    if places.ca.is_some() {
-        let replaced = tls.clone();
-        reader.reload_on_change("repo-server", places, material, cancel, move |new| replaced.replace(new));
-    }
-    Ok(RepoServerConfig {
-        agents,
-        dial: DialOptions::new(address.host, address.port, (!is_plaintext).then_some(tls)),
-    })
 }
 
 /// Returns the issuer of agents' tokens. Its JWT signing key is generated, or read from a file or a Secret and rotated

@@ -22,6 +22,10 @@ pub(crate) struct RepoServerOptions {
     /// File with the CA of the repo-server; without it any certificate is accepted, as by Argo CD's own components
     #[arg(long, env = "TIPHYS_PRINCIPAL_REPO_SERVER_CA_PATH", value_name = "FILE")]
     repo_server_ca_path: Option<PathBuf>,
+    /// Secret with a client certificate for the repo-server, in client.crt and client.key or in tls.crt and tls.key, such as Argo
+    /// CD's argocd-repo-server-mtls
+    #[arg(long, env = "TIPHYS_PRINCIPAL_REPO_SERVER_CLIENT_SECRET_NAME", value_name = "NAME")]
+    repo_server_client_secret_name: Option<String>,
 }
 
 #[derive(Debug, Clone)]
@@ -31,6 +35,8 @@ pub struct RepoServerSettings {
     pub address: HostPort,
     pub is_plaintext: bool,
     pub ca: Option<PathBuf>,
+    /// The name of the Secret with the certificate that the principal presents, or `None` if it presents none.
+    pub client_secret: Option<String>,
 }
 
 impl RepoServerOptions {
@@ -48,11 +54,18 @@ impl RepoServerOptions {
                 "leave out one of them",
             );
         }
+        if self.repo_server_plaintext && self.repo_server_client_secret_name.is_some() {
+            problems.add(
+                "--repo-server-client-secret-name has no effect with --repo-server-plaintext",
+                "leave out one of them",
+            );
+        }
         let settings = RepoServerSettings {
             agents,
             address: self.repo_server_address,
             is_plaintext: self.repo_server_plaintext,
             ca: self.repo_server_ca_path,
+            client_secret: self.repo_server_client_secret_name,
         };
         let is_enabled = !settings.agents.is_empty();
         problems.finish(|| Some(is_enabled.then_some(settings)))
