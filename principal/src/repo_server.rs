@@ -23,10 +23,11 @@ use futures::FutureExt as _;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::Api;
 use parking_lot::{Mutex, RwLock};
-use tiphys_core::model::argocd::{Application, SETTINGS, label, project_of};
+use tiphys_core::model::argocd::{Application, SETTINGS, project_of};
 use tiphys_core::model::cluster_claims::ClusterClaims;
 use tiphys_core::model::{AgentName, Kind, Mode, Object, ResourceKey};
 use tiphys_core::process::options::NamePattern;
+use tiphys_kube::kinds;
 use tiphys_kube::reflector::{Reflector, Select};
 use tiphys_net::transport::DialOptions;
 use tiphys_proto::manifests::Query;
@@ -133,6 +134,8 @@ pub(crate) struct Originals {
     pub(crate) applications: Arc<AgentApplications>,
     pub(crate) projects: Projects,
     pub(crate) holds: Arc<dyn Holds>,
+    /// The principal's `--label-selector`, which also limits the repository Secrets that are used for rendering.
+    pub(crate) label_selector: Option<String>,
 }
 
 /// The component that renders manifests for agents, by calling the control plane's repo-server.
@@ -141,8 +144,7 @@ pub(crate) struct RepoServer {
     /// The client of the repo-server, or `None` if `--repo-server-agents` names no agent.
     client: Option<Client>,
     originals: Originals,
-    /// Argo CD's repository Secrets, or `None` until they have been listed. As in Argo CD, all of them count: the
-    /// principal's label selector does not apply.
+    /// Argo CD's repository Secrets that match the principal's label selector, or `None` until they have been listed.
     credentials: RwLock<Option<Arc<Credentials>>>,
     /// The settings from `argocd-cm`, or `None` until it has been read. If it is deleted, the last settings stay,
     /// because Argo CD does not work without that ConfigMap.
@@ -206,7 +208,8 @@ impl RepoServer {
     /// Watches Argo CD's repository Secrets for ever, and keeps `self.credentials` up to date.
     async fn follow_credentials(&self) {
         let secrets: Api<Secret> = Api::namespaced(self.kube.clone(), self.namespace());
-        let labels = format!("{} in (repository,repo-creds)", label::SECRET_TYPE);
+        let (labels, _) = kinds::selectors(Kind::Repository, self.originals.label_selector.as_deref());
+        let labels = labels.unwrap_or_default();
         let read = |secret: Secret| Some(Arc::new(Repository::read(&secret)));
         let mut secrets = Reflector::new(secrets, Select::Labels(&labels), read)
             .warning("the credentials for rendering manifests are unknown or outdated");

@@ -224,6 +224,7 @@ fn repo_server(
         applications: inventory.applications(),
         projects: Box::new(move |name| of_projects.project(name)),
         holds,
+        label_selector: config.sync.label_selector.clone(),
     };
     let client = config.client.clone();
     Arc::new(RepoServer::new(client, config.repo_server.as_ref(), originals, agents.clone(), metrics.clone()))

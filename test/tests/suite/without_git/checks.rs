@@ -1,4 +1,5 @@
-//! Manifests that a cluster without Git access must not get, and Applications that it cannot have.
+//! Manifests that a cluster without Git access must not get, Applications that it cannot have, and Secrets that must not be
+//! used for it.
 
 use tiphys_core::model::Mode;
 use tiphys_proto::manifests::{Query, Verification};
@@ -98,4 +99,24 @@ async fn child_application_is_reported_on_its_parent() {
 
     super::super::fleet::delete(&stage.copies(), "web").await;
     Fleet::until("the end of the alert", async || (stage.fleet.gauge(GAUGE) == 0).then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn secret_outside_the_label_selector_is_not_used() {
+    let mut stage = Stage::prepare().await;
+    stage.fleet.label_selector = Some("team=blue".to_owned());
+    let selected = json!({"metadata": {"labels": {"team": "blue"}}});
+    merge(&stage.fleet.at_control(Kind::AppProject, ""), "default", selected.clone()).await;
+    stage.fleet.start_all().await;
+    stage.deploy(APP).await;
+    let has_password =
+        || String::from_utf8_lossy(&stage.git.repository.requests.lock()[APP].repository).contains(PASSWORD);
+    assert!(!has_password());
+
+    merge(&stage.fleet.at_control(Kind::Repository, ""), "git", selected).await;
+    Fleet::until("the credentials", async || {
+        stage.generate(refreshed(APP)).await.ok()?;
+        has_password().then_some(())
+    })
+    .await;
 }
