@@ -177,6 +177,12 @@ impl Site {
         self.record.borrow().term
     }
 
+    /// Returns true if this site's term is newer than any that it knows of the other site, so that it is active or was so last.
+    pub(crate) fn has_newest_term(&self) -> bool {
+        let others_term = self.status.lock().others_term();
+        self.term() > others_term
+    }
+
     /// Returns the UIDs by which clusters may know the two control planes: this one, the one that it copies, and the one
     /// that the other site reports.
     pub(crate) fn control_planes(&self) -> Vec<String> {

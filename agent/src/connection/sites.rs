@@ -3,6 +3,9 @@
 //!
 //! Each takeover begins a new term, which the active site signs. A ConfigMap keeps the second site's address and the newest term.
 //! With them, a restarted agent finds the second site while the first one is lost, and is not served by a site that was replaced.
+//!
+//! Over NATS, subjects take the place of addresses, and follow the roles: the first site is always the one that is active or was
+//! so last, and the second one is its standby.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,6 +19,7 @@ use tiphys_core::process::retry::{FOREVER, QUICK, retry_with};
 use tiphys_core::security::token::unverified_term;
 use tiphys_kube::client::is_transient;
 use tiphys_kube::config_map;
+use tiphys_net::transport::bus::Recipient;
 use tiphys_net::transport::{self, Channel, DialOptions};
 use tiphys_proto::site::VisitRequest;
 use tiphys_proto::site::visits_client::VisitsClient;
@@ -152,13 +156,12 @@ impl Sites {
         }
     }
 
-    /// Returns the options for dialling the site that is not `current`. Returns `None` without a second site, and over NATS, where
-    /// only the active site listens.
+    /// Returns the options for dialling the site that is not `current`. Returns `None` without a second site.
     fn other(&self, first: &DialOptions, current: Site) -> Option<DialOptions> {
-        if first.bus.is_some() {
-            return None;
-        }
         let second = self.state.lock().second.clone()?;
+        if first.bus.is_some() {
+            return Some(DialOptions { bus_recipient: Recipient::Standby, ..first.clone() });
+        }
         Some(match current {
             Site::First => of_second(first, &second),
             Site::Second => first.clone(),
@@ -294,7 +297,8 @@ impl Grpc {
                 }
                 Err(error) => {
                     if !has_failed {
-                        tracing::warn!(%error, address = address(other), "cannot reach the other site");
+                        let address = other.bus.is_none().then(|| address(other));
+                        tracing::warn!(%error, address, "cannot reach the other site");
                     }
                     has_failed = true;
                 }
@@ -354,6 +358,8 @@ fn of_second(first: &DialOptions, second: &HostPort) -> DialOptions {
 
 #[cfg(test)]
 mod tests {
+    use tiphys_net::transport::bus::BusOptions;
+
     use super::*;
 
     fn metadata(address: &str) -> MetadataMap {
@@ -373,6 +379,19 @@ mod tests {
         assert_eq!((second.host.as_str(), second.port), ("b.example.com", 8443));
         assert_eq!(second.server_name.as_deref(), Some("a.example.com"));
         assert_eq!(sites.other(&first, Site::Second).unwrap().host, "a.example.com");
+    }
+
+    #[test]
+    fn other_site_over_nats_is_the_standby() {
+        let options = BusOptions { bus: Some("nats://127.0.0.1:4222".to_owned()), ..BusOptions::default() };
+        let bus = options.check(false).unwrap();
+        let first = DialOptions { bus, ..DialOptions::new("a.example.com", 443, None) };
+        let sites = Sites::default();
+        assert!(sites.other(&first, Site::First).is_none());
+        sites.begin_session(&metadata("b.example.com:8443"), Site::First);
+        let other = sites.other(&first, Site::First).unwrap();
+        assert_eq!((other.host.as_str(), other.bus_recipient), ("a.example.com", Recipient::Standby));
+        assert_eq!(sites.in_use(&first).bus_recipient, Recipient::Active);
     }
 
     #[test]

@@ -1,17 +1,19 @@
 //! The principal of a site on standby: refuses agents, and copies the other site until it takes over.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::{Extension, Router};
-use prometheus::{IntCounterVec, Opts};
+use prometheus::{IntCounterVec, IntGauge, Opts};
 use tiphys_admin::site_record::Role;
 use tiphys_core::process::readiness::Readiness;
 use tiphys_core::process::tasks::{self, Tasks};
 use tiphys_net::http::pages::TrustedClients;
+use tiphys_net::transport::bus::{self, Recipient};
 use tiphys_net::transport::websocket::{CallOptions, WebSocketServer};
 use tiphys_net::transport::{self, KEEPALIVE, Limits, serve_grpc};
 use tokio::net::TcpListener;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
@@ -22,6 +24,9 @@ use crate::onboarding::login::AuthService;
 use crate::site::SharedSite;
 use crate::site::routes::SiteParts;
 use crate::{Config, ControlPlaneConfig, Error, api, servers};
+
+/// How often a standby checks on which subject of NATS it has to listen.
+const RECIPIENT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Returns a standby's operator API as a router for the metrics port, where `trusted` clients need no login.
 pub fn standby_operator_api(config: &Config, trusted: TrustedClients) -> Router {
@@ -53,11 +58,13 @@ pub async fn stand_by(
     tracing::info!(%address, other = site.other_address(), "this site is on standby");
     let stop = cancel.child_token();
     let _guard = stop.clone().drop_guard();
+    let recipient = watch::Sender::new(bus_recipient(site));
     tokio::select! {
         biased;
         () = cancel.cancelled() => {}
         () = site.until(Role::Active) => {}
-        () = serve(listener, config, site, &stop)? => {}
+        () = serve(listener, config, site, recipient.subscribe(), &stop)? => {}
+        () = update_recipient(site, &recipient) => {}
         () = site.follow() => {}
         () = crate::site::replicate(site) => {}
         () = site.report() => {}
@@ -66,12 +73,30 @@ pub async fn stand_by(
     Ok(())
 }
 
-/// Returns a future that serves a standby's port. It answers the other site, and checks the credentials of agents in
-/// order to count them, but opens no sessions.
+/// Returns the recipient as which a site on standby listens on NATS.
+///
+/// A site that was demoted, or has withdrawn, keeps the subject of the active site until it hears of a promotion. If both sites
+/// shared a subject meanwhile, each would get only half of the calls by which it counts the agents.
+fn bus_recipient(site: &SharedSite) -> Recipient {
+    if site.has_newest_term() { Recipient::Active } else { Recipient::Standby }
+}
+
+/// Keeps `recipient` up to date, until the future is dropped.
+async fn update_recipient(site: &SharedSite, recipient: &watch::Sender<Recipient>) {
+    loop {
+        tokio::time::sleep(RECIPIENT_INTERVAL).await;
+        let present = bus_recipient(site);
+        recipient.send_if_modified(|known| std::mem::replace(known, present) != present);
+    }
+}
+
+/// Returns a future that serves a standby's port and, with `--bus`, the requests to `recipient` on NATS. It answers the
+/// other site, and checks the credentials of agents in order to count them, but opens no sessions.
 fn serve(
     listener: TcpListener,
     config: &Config,
     site: &SharedSite,
+    recipient: watch::Receiver<Recipient>,
     stop: &CancellationToken,
 ) -> Result<impl Future<Output = ()>, Error> {
     let port = &config.agents;
@@ -93,6 +118,11 @@ fn serve(
     SiteLogin { login, site: Arc::clone(site), role: Role::Standby }.add_to(&mut routes, stop);
     let routes = routes.routes();
     let mut incoming = transport::listen(listener, port.tls.clone(), Limits::default());
+    if let Some(broker) = port.connections.bus.clone() {
+        let is_listening = IntGauge::new("listening", "Not exported");
+        let is_listening = is_listening.map_err(tiphys_core::process::metrics::Error::from)?;
+        incoming = incoming.with_bus(bus::Listener::start_as(broker, recipient, is_listening));
+    }
     if port.connections.websocket {
         let (sender, connections) = mpsc::channel(WEBSOCKET_QUEUE);
         incoming = incoming.with_websockets(sender);

@@ -11,6 +11,7 @@
 //!
 //! Each stream has its own connection to the broker, because the broker cuts off a whole connection that falls behind. The
 //! agent's `NAME` is in the subjects only for the broker's permissions: the principal takes identity from TLS and the login.
+//! A standby site gets its requests on another subject: see [`Recipient`].
 
 mod broker;
 mod flow;
@@ -31,6 +32,7 @@ pub use self::listener::Listener;
 pub(super) use self::listener::Request;
 pub use self::options::BusOptions;
 use self::stream::Stream;
+pub use self::subjects::Recipient;
 use self::subjects::Subjects;
 use super::tunnel::ByteStream;
 
@@ -57,6 +59,8 @@ pub enum Error {
         "no principal listens on {subject}: start one of the active site with --bus, in the same NATS account"
     )]
     NobodyListens { subject: String },
+    #[error("no standby listens on {subject}: start its principal with --bus, in the same NATS account")]
+    NoStandby { subject: String },
     #[error("no principal answered on {subject} within {after:?}: the principal's log says why")]
     NoAnswer { subject: String, after: Duration },
     #[error("the connection to the broker is lost{}", .0.as_ref().map(|said| format!(": {said}")).unwrap_or_default())]
@@ -74,6 +78,7 @@ impl Error {
             Self::Unreachable { .. }
             | Self::Full { .. }
             | Self::NobodyListens { .. }
+            | Self::NoStandby { .. }
             | Self::NoAnswer { .. }
             | Self::Lost(_)
             | Self::PeerGone
@@ -88,12 +93,17 @@ impl Error {
     }
 }
 
-/// Opens a stream to one of the principals that listen on the bus. The agent subscribes to a new subject, publishes a
-/// request that names it, and waits until `deadline` for a principal's first message.
-pub(super) async fn dial(bus: &Bus, agent: &AgentName, deadline: Instant) -> Result<ByteStream, Error> {
+/// Opens a stream to one of the principals that listen on the bus as `recipient`. The agent subscribes to a new subject,
+/// publishes a request that names it, and waits until `deadline` for a principal's first message.
+pub(super) async fn dial(
+    bus: &Bus,
+    agent: &AgentName,
+    recipient: Recipient,
+    deadline: Instant,
+) -> Result<ByteStream, Error> {
     let subjects = Subjects::random(agent);
     let time_allowed = deadline.saturating_duration_since(Instant::now());
-    let subject = subjects::connect(agent);
+    let subject = recipient.subject(agent.as_str());
     let connected = timeout_at(deadline, bus.connect(agent.as_str())).await;
     let mut connection = connected.map_err(|_| bus.unreachable("it does not answer"))??;
 
@@ -111,9 +121,10 @@ pub(super) async fn dial(bus: &Bus, agent: &AgentName, deadline: Instant) -> Res
             Err(Error::NoAnswer { subject: subject.to_string(), after })
         }
         Ok(None) => Err(Error::Lost(None)),
-        Ok(Some(answer)) if broker::is_undeliverable(&answer) => {
-            Err(Error::NobodyListens { subject: subject.to_string() })
-        }
+        Ok(Some(answer)) if broker::is_undeliverable(&answer) => match recipient {
+            Recipient::Active => Err(Error::NobodyListens { subject: subject.to_string() }),
+            Recipient::Standby => Err(Error::NoStandby { subject: subject.to_string() }),
+        },
         Ok(Some(_)) => Ok(Stream::new(connection, messages, subjects.down, subjects.up).start()),
     }
 }

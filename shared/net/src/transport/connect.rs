@@ -42,7 +42,7 @@ pub(super) async fn connect(
     if let Some(bus) = &options.bus {
         let agent = bus.name(options.tls.as_ref())?;
         let attempt = |_| async {
-            let stream = Box::pin(bus::dial(bus, &agent, deadline)).await?;
+            let stream = Box::pin(bus::dial(bus, &agent, options.bus_recipient, deadline)).await?;
             secure(Box::new(stream), options, alpn, deadline).await
         };
         return first_of_several(options.attempt_interval, options.attempts, attempt).await;

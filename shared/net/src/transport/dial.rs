@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use tonic::transport::{self, Endpoint, Uri};
 
-use super::bus::Bus;
+use super::bus::{Bus, Recipient};
 use super::channel::Channel;
 use super::connect::{self, Connected};
 use super::error::Error;
@@ -41,6 +41,8 @@ pub struct DialOptions {
     /// The NATS broker to connect through, or `None` to use TCP. With a broker, `proxy` is ignored, and `host` is only the name
     /// in the server's certificate.
     pub bus: Option<Bus>,
+    /// The site that is asked for a stream through the broker. It has no effect without one.
+    pub bus_recipient: Recipient,
     /// The time allowed for connecting, including the proxy and TLS, until the server has sent its first HTTP/2 frame.
     pub connect_timeout: Duration,
     /// How long an attempt may stay unanswered before another one starts beside it. Another server at the same address may
@@ -74,6 +76,7 @@ impl DialOptions {
             websocket: false,
             proxy: None,
             bus: None,
+            bus_recipient: Recipient::Active,
             connect_timeout: Duration::from_secs(10),
             attempt_interval: Duration::from_secs(2),
             attempts: 5,

@@ -8,12 +8,12 @@ use prometheus::IntGauge;
 use tiphys_core::model::AgentName;
 use tiphys_core::process::backoff::{Backoff, Schedule};
 use tiphys_core::process::tasks;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::stream::Stream;
-use super::subjects::{CONNECT_ALL, QUEUE_GROUP, Subjects};
+use super::subjects::{QUEUE_GROUP, Recipient, Subjects};
 use super::{Bus, Error};
 use crate::transport::tunnel::ByteStream;
 
@@ -41,10 +41,16 @@ pub(in crate::transport) struct Request {
 }
 
 impl Listener {
-    /// Starts listening in a task. The gauge `is_listening` is 1 while the subscription for agents' requests works.
+    /// Starts listening for the active site, in a task. The gauge `is_listening` is 1 while the subscription for agents' requests
+    /// works.
     pub fn start(bus: Bus, is_listening: IntGauge) -> Self {
+        Self::start_as(bus, watch::channel(Recipient::Active).1, is_listening)
+    }
+
+    /// Like [`Self::start`], but takes the requests to `recipient`, and subscribes anew when that changes.
+    pub fn start_as(bus: Bus, recipient: watch::Receiver<Recipient>, is_listening: IntGauge) -> Self {
         let (sender, requests) = mpsc::channel(BACKLOG);
-        let task = tasks::spawn(keep_listening(bus.clone(), sender, is_listening));
+        let task = tasks::spawn(keep_listening(bus.clone(), recipient, sender, is_listening));
         Self { bus, requests, _task: AbortOnDropHandle::new(task) }
     }
 
@@ -73,11 +79,22 @@ impl Request {
 
 /// Listens for agents' requests for ever, and reconnects with backoff after each failure. An error that repeats is logged
 /// only once, unless listening worked in between.
-async fn keep_listening(bus: Bus, requests: mpsc::Sender<Subjects>, is_listening: IntGauge) {
+async fn keep_listening(
+    bus: Bus,
+    mut recipient: watch::Receiver<Recipient>,
+    requests: mpsc::Sender<Subjects>,
+    is_listening: IntGauge,
+) {
     let mut backoff = Backoff::random(BACKOFF);
     let mut last_error = String::new();
     loop {
-        let Err(error) = listen(&bus, &requests, &is_listening).await;
+        let present = *recipient.borrow_and_update();
+        let ended = tokio::select! {
+            biased;
+            Ok(()) = recipient.changed() => continue,
+            ended = listen(&bus, present, &requests, &is_listening) => ended,
+        };
+        let Err(error) = ended;
         let has_listened = is_listening.get() == 1;
         is_listening.set(0);
 
@@ -97,22 +114,25 @@ async fn keep_listening(bus: Bus, requests: mpsc::Sender<Subjects>, is_listening
 /// once the subscription counts as accepted.
 async fn listen(
     bus: &Bus,
+    recipient: Recipient,
     requests: &mpsc::Sender<Subjects>,
     is_listening: &IntGauge,
 ) -> Result<Infallible, Error> {
     let mut connection = bus.connect(CLIENT_NAME).await?;
-    let mut messages = connection.subscribe(CONNECT_ALL.into(), Some(QUEUE_GROUP)).await?;
+    let subject = recipient.subject("*");
+    let mut messages = connection.subscribe(subject.clone(), Some(QUEUE_GROUP)).await?;
     let watching = async {
         if let Ok(fault) = timeout(REFUSAL_TIMEOUT, connection.fault()).await {
             return fault;
         }
         is_listening.set(1);
-        tracing::info!(%bus, "accepting agents on the bus");
+        tracing::info!(%bus, %subject, "accepting agents on the bus");
         connection.fault().await
     };
     let forwarding = async {
         while let Some(message) = messages.next().await {
-            let subjects = message.reply.and_then(|reply| Subjects::of_request(&message.subject, &reply));
+            let subjects =
+                message.reply.and_then(|reply| Subjects::of_request(recipient, &message.subject, &reply));
             let is_queued = match subjects {
                 Some(subjects) => requests.try_send(subjects).is_ok(),
                 None => false,
