@@ -31,6 +31,8 @@ pub(super) enum CopiedKind {
 const CONFIG_MAPS: ApiNames = ("", "v1", "ConfigMap", "configmaps");
 
 impl CopiedKind {
+    pub(super) const OF_ROLLOUTS: [Self; 2] = [Self::Rollout, Self::RolloutRecord];
+
     /// Returns all kinds that a standby copies, except those of rollouts, whose CRDs the other site may lack.
     pub(super) fn all_but_rollouts() -> impl Iterator<Item = Self> {
         let only_at_control_planes = [
@@ -45,7 +47,18 @@ impl CopiedKind {
     }
 
     pub(super) fn is_of_rollouts(self) -> bool {
-        matches!(self, Self::Rollout | Self::RolloutRecord)
+        Self::OF_ROLLOUTS.contains(&self)
+    }
+
+    /// Returns the plural names of the CRDs with which Kubernetes would delete the objects of this kind. They are all in the
+    /// kind's own group.
+    pub(super) fn crds(self) -> Vec<&'static str> {
+        let (group, _version, _kind, plural) = self.api();
+        if group == GROUP {
+            // Applications are also deleted with the set that owns them.
+            return vec![plural, "applicationsets"];
+        }
+        if self.is_of_rollouts() { vec![plural] } else { Vec::new() }
     }
 
     /// Returns true for the kinds of the edge catalog. A failure to copy them is only logged, and does not keep a standby

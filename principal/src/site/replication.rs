@@ -25,13 +25,13 @@ use parking_lot::Mutex;
 use tiphys_admin::pause_log;
 use tiphys_admin::site_record::{OtherSite, Record, Role};
 use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::resource::{GROUP, Watched as _};
+use tiphys_core::model::resource::Watched as _;
 use tiphys_core::model::{Object, ResourceKey};
 use tiphys_core::process::backoff::Backoff;
 use tiphys_core::process::clock;
 use tiphys_core::process::retry::{FOREVER, retry_with};
 use tiphys_core::process::work_queue::{Progress, WorkQueue};
-use tiphys_kube::crd::{are_served, present_state};
+use tiphys_kube::crd::{are_served, present_state_in};
 use tiphys_kube::informer::{Change, ListGeneration, current_resource_version, is_restored};
 use tiphys_kube::write_result::WriteResult;
 use tiphys_sync::backend::{Backend, Error as WriteError};
@@ -94,7 +94,7 @@ async fn copy_control_plane(site: &Site) -> Result<Infallible, Error> {
 async fn kinds_to_copy(site: &Site, other: &Client) -> Result<BTreeSet<CopiedKind>, Error> {
     let mut kinds: BTreeSet<CopiedKind> = CopiedKind::all_but_rollouts().collect();
     if has_rollouts(other).await? {
-        kinds.extend([CopiedKind::Rollout, CopiedKind::RolloutRecord]);
+        kinds.extend(CopiedKind::OF_ROLLOUTS);
     }
     kinds.retain(|kind| site.config.catalog || !kind.is_of_catalog());
     Ok(kinds)
@@ -154,12 +154,14 @@ fn is_behind(site: &Site, other: &OtherSite) -> bool {
     other.role == Role::Active || other.term > site.term()
 }
 
-/// The reason why a copy cannot be brought in line with its original: the write at this site has failed, or a deletion is held
+/// The reason why a copy cannot be brought in line with its original: a request at this site has failed, or a deletion is held
 /// back because the kind's CRD at the other site is unreadable or has changed.
 #[derive(Debug, thiserror::Error)]
 enum Failure {
     #[error("cannot {0}")]
     Write(#[from] WriteError),
+    #[error("cannot list {0}: {1}")]
+    List(CopiedKind, kube::Error),
     #[error("cannot read the CRD of a kind at the other site: {0}")]
     Crd(kube::Error),
     #[error(
@@ -181,7 +183,7 @@ struct Backlog {
     /// The last list of originals that has been searched for missing ones, by kind.
     compared: BTreeMap<CopiedKind, ListGeneration>,
     /// The reason why copies are kept although their originals are missing, by kind: so many are missing that a user has to
-    /// confirm it, or this site's objects cannot be listed.
+    /// confirm it, the other site lacks their CRD, or this site's objects cannot be listed.
     held: BTreeMap<CopiedKind, String>,
     /// How many objects only this site has, by kind. A warning is logged when the number changes.
     own: BTreeMap<CopiedKind, usize>,
@@ -348,7 +350,7 @@ impl<'a> Replica<'a> {
             }
             let wanted = self.wanted(key, stores);
             let is_deletion = matches!(wanted, Wanted::Deleted);
-            if is_deletion {
+            if is_deletion && known_copy.is_some() {
                 self.check_crd(key, stores).await?;
             }
 
@@ -381,18 +383,20 @@ impl<'a> Replica<'a> {
         }
     }
 
-    /// Fails if the CRD of a resource, or that of ApplicationSets, has been deleted or replaced at the other site since the first
-    /// call for its kind. Only Argo CD's kinds are checked.
+    /// Fails if a CRD that a resource depends on has been deleted or replaced at the other site since the first call for its
+    /// kind.
     ///
     /// Kubernetes deletes all resources of a kind with their CRD. That is no decision about these resources, so their copies
     /// have to stay.
     async fn check_crd(&self, key: &Key, stores: &KindStores) -> Result<(), Failure> {
-        let (group, _version, _kind, plural) = key.kind.api();
-        if group != GROUP {
-            return Ok(());
-        }
-        // The CRD of ApplicationSets counts too, because Applications are deleted with the set that owns them.
-        let read = || try_join_all([plural, "applicationsets"].map(|name| present_state(&self.other, name)));
+        let (group, _version, _kind, _plural) = key.kind.api();
+        let read = || {
+            let mut states = Vec::new();
+            for name in key.kind.crds() {
+                states.push(present_state_in(&self.other, group, name));
+            }
+            try_join_all(states)
+        };
         let first = stores.crds.get_or_try_init(read).await.map_err(Failure::Crd)?;
         let present = read().await.map_err(Failure::Crd)?;
         if present == *first { Ok(()) } else { Err(Failure::CrdChanged(key.clone())) }
@@ -433,7 +437,7 @@ impl<'a> Replica<'a> {
     /// Asks the other site for its status every [`CHECK_INTERVAL`], and records whether this standby is in sync. Returns an
     /// error when the connection breaks, or when the copy has to begin anew.
     async fn watch_progress(&self, link: &Link) -> Result<Infallible, Error> {
-        let mut last_discovery = Instant::now();
+        let mut next_discovery = Instant::now();
         loop {
             let answer = self.site.ask(link).await?;
             if !is_behind(self.site, &answer) {
@@ -449,11 +453,12 @@ impl<'a> Replica<'a> {
                 return Err(Error::Restored);
             }
             let copies_rollouts = self.stores.contains_key(&CopiedKind::Rollout);
-            if !copies_rollouts && last_discovery.elapsed() >= DISCOVERY_INTERVAL {
+            if !copies_rollouts && Instant::now() >= next_discovery {
                 if has_rollouts(&self.other).await? {
                     return Err(Error::NewKinds);
                 }
-                last_discovery = Instant::now();
+                self.delete_or_hold_rollouts().await;
+                next_discovery = Instant::now() + DISCOVERY_INTERVAL;
             }
 
             match self.copy_status() {

@@ -13,15 +13,27 @@ pub const SERVED: &str = "served";
 /// The result of [`present_state`] for a CRD that is missing or is being deleted.
 pub const GONE: &str = "gone";
 
-/// Looks up the CRD of `argoproj.io` with the plural name `name`. Returns its UID and its creation time. In the place of
-/// the UID, and without a time, it returns [`GONE`] if the CRD is missing or being deleted, and [`SERVED`] if it exists but
-/// this process may not read CRDs.
+/// Like [`present_state_in`], for the CRD of `argoproj.io` with the plural name `name`.
 ///
 /// # Errors
 /// Fails if the API server is unavailable.
 pub async fn present_state(client: &Client, name: &str) -> Result<(String, Option<Timestamp>), kube::Error> {
+    present_state_in(client, GROUP, name).await
+}
+
+/// Looks up the CRD of `group` with the plural name `name`, which serves the version `v1alpha1`. Returns its UID and its
+/// creation time. In the place of the UID, and without a time, it returns [`GONE`] if the CRD is missing or being deleted, and
+/// [`SERVED`] if it exists but this process may not read CRDs.
+///
+/// # Errors
+/// Fails if the API server is unavailable.
+pub async fn present_state_in(
+    client: &Client,
+    group: &str,
+    name: &str,
+) -> Result<(String, Option<Timestamp>), kube::Error> {
     let crds: Api<CustomResourceDefinition> = Api::all(client.clone());
-    match crds.get_metadata_opt(&format!("{name}.{GROUP}")).await {
+    match crds.get_metadata_opt(&format!("{name}.{group}")).await {
         Ok(Some(found)) if found.metadata.deletion_timestamp.is_none() => {
             let created = found.metadata.creation_timestamp.map(|time| time.0);
             return Ok((found.metadata.uid.unwrap_or_default(), created));
@@ -33,7 +45,7 @@ pub async fn present_state(client: &Client, name: &str) -> Result<(String, Optio
 
     // API discovery needs no permission. It is only the fallback, because it can still list a CRD whose resources are
     // already being deleted.
-    let served = match client.list_api_group_resources(&format!("{GROUP}/v1alpha1")).await {
+    let served = match client.list_api_group_resources(&format!("{group}/v1alpha1")).await {
         Err(error) if is_not_found(&error) => Vec::new(),
         served => served?.resources,
     };

@@ -2,8 +2,11 @@
 //! simulation has faults.
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
-use kube::api::{Api, DeleteParams, ListParams};
+use kube::Client;
+use kube::api::{Api, DeleteParams, ListParams, PostParams};
 use serde_json::{Value, json};
+use tiphys_admin::site_record::Status;
+use tiphys_admin::site_requests::SiteRequest;
 use tiphys_core::model::Kind;
 use tiphys_core::model::argocd::annotation;
 use tiphys_net::transport::DialOptions;
@@ -22,6 +25,18 @@ async fn stage() -> Stage {
     Stage::new(control).await
 }
 
+async fn delete_crds(client: &Client) {
+    let crds = Api::<CustomResourceDefinition>::all(client.clone());
+    for plural in ["progressiverollouts", "rolloutrecords"] {
+        let name = format!("{plural}.tiphys.io");
+        crds.delete(&name, &DeleteParams::default()).await.unwrap();
+        Fleet::until("the end of the CRD", async || {
+            crds.get_opt(&name).await.unwrap().is_none().then_some(())
+        })
+        .await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn principal_without_rollouts_needs_a_release() {
     let mut stage = stage().await;
@@ -30,15 +45,7 @@ async fn principal_without_rollouts_needs_a_release() {
     stage.fleet.kill_principal();
     let (client, here) =
         (stage.fleet.control_client(), stage.fleet.at_cluster(Kind::Application, PRODUCTION));
-    for plural in ["progressiverollouts", "rolloutrecords"] {
-        let (crds, name) =
-            (Api::<CustomResourceDefinition>::all(client.clone()), format!("{plural}.tiphys.io"));
-        crds.delete(&name, &DeleteParams::default()).await.unwrap();
-        Fleet::until("the end of the CRD", async || {
-            crds.get_opt(&name).await.unwrap().is_none().then_some(())
-        })
-        .await;
-    }
+    delete_crds(&client).await;
     stage.fleet.start_principal().await;
     let refusals = || stage.fleet.figure("argocd_principal_event_writer_events_discarded_total");
     Fleet::until("the refusals of both agents", async || (refusals() >= 2).then_some(())).await;
@@ -118,4 +125,31 @@ async fn standby_goes_on_with_a_rejected_change() {
     stage.until_pinned(0).await;
     stage.push(14);
     stage.until_pinned(14).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn standby_keeps_rollouts_whose_crds_are_deleted() {
+    let fleet = Fleet::prepare(Cluster::embedded(), [].into(), &[], 16 << 20).await;
+    let (first, second) = places(&fleet, fleet.control.clone(), Cluster::embedded());
+    for client in [first.cluster.client(), second.cluster.client()] {
+        create_namespace(&client, fleet.namespace()).await;
+        install_crds(&client).await.unwrap();
+        fleet.store_ca(&client).await.unwrap();
+    }
+    let [originals, copies] =
+        [&first, &second].map(|site| rollouts::rollouts(&site.cluster.client(), fleet.namespace()));
+    let rollout = rollouts::rollout(NAME, json!({"waves": [{"name": "all"}]}));
+    originals.create(&PostParams::default(), &rollout).await.unwrap();
+    let (_active, _standby) = (first.start(), second.start());
+    second.until("the sites to be in sync", |_, status| status.in_sync.is_some()).await;
+
+    delete_crds(&first.cluster.client()).await;
+    let is_told =
+        |status: &Status| status.error.as_ref().is_some_and(|error| error.contains("its CRD was deleted"));
+    second.until("the reason", |_, status| is_told(status)).await;
+    copies.get(NAME).await.unwrap();
+
+    SiteRequest::Resync.write(&second.maps(), &Status::default(), "test").await.unwrap();
+    Fleet::until("the deletion", async || copies.get_opt(NAME).await.unwrap().is_none().then_some(())).await;
 }

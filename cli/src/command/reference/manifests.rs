@@ -189,7 +189,7 @@ fn rules(needs: &[Need]) -> String {
     lines.join("\n")
 }
 
-/// Returns the rule that lets the principal read Argo CD's CRDs, in the same form as [`rules`].
+/// Returns the rule that lets the principal read the CRDs of Argo CD and of rollouts, in the same form as [`rules`].
 fn rule_for_crds() -> String {
     let mut names = Vec::new();
     for kind in Kind::ALL {
@@ -199,6 +199,9 @@ fn rule_for_crds() -> String {
         }
     }
     names.push(format!("applicationsets.{GROUP}"));
+    for (group, _version, _kind, plural) in [tiphys_rollouts::ROLLOUTS, tiphys_rollouts::RECORDS] {
+        names.push(format!("{plural}.{group}"));
+    }
 
     let resource_names = format!("  resourceNames: [{}]", names.join(", "));
     let lines = [

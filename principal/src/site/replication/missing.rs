@@ -5,14 +5,18 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use kube::api::{ListParams, ObjectMeta};
-use tiphys_core::model::ResourceKey;
 use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::resource::Watched as _;
+use tiphys_core::model::{Object, ResourceKey};
 use tiphys_core::process::clock;
 use tiphys_core::process::retry::{FOREVER, retry_with};
+use tiphys_kube::client::{is_forbidden, is_not_found};
+use tiphys_kube::crd::are_served;
 use tiphys_kube::kinds;
 
+use super::decision::{Update, Wanted, decide};
 use super::kind_stores::KindStores;
-use super::{Backlog, Key, MANAGER, Replica};
+use super::{Backlog, Failure, Key, MANAGER, Replica};
 use crate::site::RETRY;
 use crate::site::copied_kind::CopiedKind;
 
@@ -72,7 +76,7 @@ impl Replica<'_> {
         let missing = if keys.is_empty() || kind == CopiedKind::AgentRegistry {
             Missing::default()
         } else {
-            self.sort_by_origin(kind, &keys).await?
+            self.sort_by_origin(kind, Some(&keys)).await?
         };
 
         let total = all_here.len();
@@ -105,9 +109,55 @@ impl Replica<'_> {
         Ok(())
     }
 
-    /// Divides the objects with these keys into copies and this site's own objects. That takes a list request, because the
-    /// informers do not keep `managedFields`.
-    async fn sort_by_origin(&self, kind: CopiedKind, keys: &BTreeSet<Key>) -> Result<Missing, kube::Error> {
+    /// Deals with the copies of rollouts and their records while the other site lacks their CRDs. They are deleted if a user has
+    /// confirmed that, and otherwise keep the standby from being in sync: nothing updates them, so after a failover they would pin
+    /// the clusters to old specs.
+    pub(super) async fn delete_or_hold_rollouts(&self) {
+        for kind in CopiedKind::OF_ROLLOUTS {
+            let outcome = self.delete_all_if_confirmed(kind).await;
+            let mut backlog = self.backlog.lock();
+            backlog.held.remove(&kind);
+            if let Err(failure) = outcome {
+                backlog.held.insert(kind, failure.to_string());
+            }
+        }
+    }
+
+    /// Deletes all copies of a kind whose CRD the other site lacks. Fails if there is one, and no user has confirmed that.
+    async fn delete_all_if_confirmed(&self, kind: CopiedKind) -> Result<(), Failure> {
+        // Discovery comes first, because it needs no permission.
+        let is_served = are_served(&self.site.config.client, &[kind.api()]).await;
+        if !is_served.map_err(|error| Failure::List(kind, error))? {
+            return Ok(());
+        }
+        let copies = match self.sort_by_origin(kind, None).await {
+            Ok(missing) => missing.copies,
+            // A principal that cannot list them would not act on them either.
+            Err(error) if is_forbidden(&error) || is_not_found(&error) => return Ok(()),
+            Err(error) => return Err(Failure::List(kind, error)),
+        };
+
+        let is_confirmed = self.site.record.borrow().accepts_deletions(clock::now());
+        for key in copies {
+            if !is_confirmed {
+                return Err(Failure::CrdChanged(key));
+            }
+            let copy = self.backend.get(&key).await?;
+            let delete =
+                |existing: Option<&Object>| decide(kind, &Wanted::Deleted, existing, Update::InPlace);
+            self.backend.reconcile(&key, copy, delete).await?;
+            tracing::info!(%key, "deleted, as at the other site");
+        }
+        Ok(())
+    }
+
+    /// Divides the objects with these keys, or with `None` all objects of the kind, into copies and this site's own objects. That
+    /// takes a list request, because the informers do not keep `managedFields`.
+    async fn sort_by_origin(
+        &self,
+        kind: CopiedKind,
+        keys: Option<&BTreeSet<Key>>,
+    ) -> Result<Missing, kube::Error> {
         let scope = kind.scope(&self.site.config.namespace);
         let api = kinds::api(&self.site.config.client, kind, scope.namespace.as_deref());
         let params = ListParams {
@@ -123,7 +173,7 @@ impl Replica<'_> {
             let is_copy = is_copy(&object.metadata, other_in_sync);
             let ObjectMeta { namespace, name, .. } = object.metadata;
             let key = ResourceKey::new(kind, namespace.unwrap_or_default(), name.unwrap_or_default());
-            if !keys.contains(&key) {
+            if keys.is_some_and(|keys| !keys.contains(&key)) {
                 continue;
             }
             if is_copy {
