@@ -154,6 +154,15 @@ fn mtls_credentials_over_plaintext_are_refused() {
 }
 
 #[test]
+fn autonomous_agent_refuses_options_of_managed_mode() {
+    for (option, value) in [("--repo-server-port", "8081"), ("--destination-based-mapping", "true")] {
+        let given = format!("{option}={value}");
+        let found = whats(settings(&[GOOD[0], "--agent-mode=autonomous", GOOD[2], &given], &[]));
+        assert!(matches!(found.as_slice(), [only] if only.starts_with(option)), "{found:?}");
+    }
+}
+
+#[test]
 fn malformed_credentials_file_is_not_quoted() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("creds");

@@ -110,6 +110,14 @@ mod tests {
     }
 
     #[test]
+    fn auto_promotion_with_replicas_is_refused() {
+        let automatic = || SiteOptions { ha_auto_promote: 60, ..options("b:1") };
+        assert_eq!(automatic().check(None, false, true).unwrap().unwrap().auto_promote, Some(60));
+        let problems = automatic().check(None, false, false).unwrap_err();
+        assert!(problems.0[0].message.starts_with("--ha-auto-promote needs a single principal"));
+    }
+
+    #[test]
     fn ha_needs_address_of_other_site() {
         let settings = options("[fd00::1]:8443").check(None, false, true).unwrap().unwrap();
         assert_eq!(settings.other, HostPort::new("fd00::1", 8443).ok());

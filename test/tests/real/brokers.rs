@@ -4,6 +4,7 @@ mod kafka;
 mod kafka_votes;
 pub(crate) mod nats;
 mod nats_access;
+mod nats_pairs;
 
 use std::time::Duration;
 

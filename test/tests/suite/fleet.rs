@@ -36,7 +36,7 @@ use tiphys_test::installation::{self, ANY_PORT, Builder, figure, resources};
 pub(crate) use tiphys_test::installation::{Cluster, DAY};
 use tokio::time::{Instant, sleep};
 
-pub(crate) use self::objects::{application, delete, merge, revision, source_uid};
+pub(crate) use self::objects::{application, delete, merge, open_project, revision, source_uid};
 pub(crate) use self::sides::{Process, RunningAgent, Served};
 
 /// Interval of comparisons, which find lost changes. Short, because tests wait for them.

@@ -25,6 +25,7 @@ mod managed_cases;
 mod mistakes;
 mod operations;
 mod outages;
+mod pairs;
 mod proxy;
 mod quiet_statuses;
 mod raw;

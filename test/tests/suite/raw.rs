@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use tiphys_core::model::{Event, EventId, Mode};
+use tiphys_core::model::{Event, EventId, Mode, Object, Payload};
 use tiphys_net::transport::{self, Channel};
 use tiphys_proto::auth::AuthRequest;
 use tiphys_proto::auth::authentication_client::AuthenticationClient;
@@ -87,6 +87,19 @@ impl Raw {
             }
         };
         tokio::time::timeout(Duration::from_secs(60), wait).await.expect("it was never said")
+    }
+
+    /// Acknowledges all events until one has an object that satisfies `is_it`, and returns that object.
+    pub(crate) async fn receive(&mut self, is_it: impl Fn(&Object) -> bool) -> Object {
+        loop {
+            let event = self.hear(|event| !event.is_ack()).await;
+            self.ack(&event).await;
+            if let Payload::Object(sent) = event.payload
+                && is_it(&sent)
+            {
+                return *sent;
+            }
+        }
     }
 
     pub(crate) async fn hear_ack(&mut self, id: &EventId) -> Event {

@@ -19,6 +19,7 @@ use tiphys_core::security::tls::{Alpn, Policy};
 use tiphys_kube::credentials::{FileOrSecret, Reader};
 use tiphys_kube::event_recorder::EventRecorder;
 use tiphys_kube::kinds;
+use tiphys_net::transport::bus::Bus;
 use tiphys_principal::EnrolmentConfig;
 use tiphys_principal::site::{OtherSiteAddress, OtherSiteTls, Site, SiteConfig};
 use tiphys_test::installation::secrets::AUTHORITIES;
@@ -36,6 +37,9 @@ pub(crate) struct Place {
     pub(crate) preferred: Role,
     pub(crate) auto_promote: Option<u16>,
     pub(crate) has_peers: bool,
+    pub(crate) bus: Option<Bus>,
+    /// Maps Applications to agents by their destination.
+    pub(crate) by_destination: bool,
     pub(crate) repo_server: Option<tiphys_principal::RepoServerConfig>,
     /// Lifetime of the certificates that it renews.
     pub(crate) lifetime: Duration,
@@ -56,6 +60,8 @@ impl Place {
             preferred,
             auto_promote: None,
             has_peers: false,
+            bus: None,
+            by_destination: false,
             repo_server: None,
             lifetime: DAY,
         }
@@ -131,7 +137,9 @@ impl Place {
         };
         let mut config = self.builder.principal_config(client).unwrap();
         config.control_plane.repo_server = self.repo_server.clone();
+        config.control_plane.sync.destination_based_mapping = self.by_destination;
         config.agents.listen = self.address;
+        config.agents.connections.bus = self.bus.clone();
         config.agents.enrolment = Some(enrolment);
         config.agents.connections.websocket = true;
         config.agents.tls =

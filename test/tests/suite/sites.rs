@@ -3,6 +3,8 @@
 mod cuts;
 mod network;
 
+use std::sync::Arc;
+
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
@@ -12,9 +14,10 @@ use kube::core::DynamicObject;
 use serde_json::json;
 use tiphys_admin::held_deletion::KNOWN_ORIGINALS;
 use tiphys_admin::site_record::{self, Record, Role};
+use tiphys_admin::site_requests::check_successor;
 use tiphys_admin::{agent_registry, pause_log};
 use tiphys_core::model::argocd::annotation;
-use tiphys_core::model::{Kind, catalog};
+use tiphys_core::model::{Kind, Mode, catalog};
 use tiphys_core::process::clock;
 use tiphys_core::security::token::PrincipalToken;
 use tiphys_net::transport::{self, DialOptions};
@@ -24,6 +27,7 @@ use tiphys_sync::session::other_site;
 use tonic::Code;
 
 use super::fleet::{Cluster, Fleet, Process, application, create_namespace, delete, merge, revision};
+use super::raw::Raw;
 use super::site::{Place, everything_is_copied, places};
 
 /// Two sites with a common CA, which are not started, and a cluster with its access.
@@ -219,6 +223,36 @@ async fn agent_follows_changes_of_active_site() {
     drop(standby);
     first.promote().await;
     change(&first, "v3").await;
+}
+
+/// Waits until a site serves agents, and connects an argocd-agent to it, as DNS would.
+async fn connect_argocd_agent(fleet: &mut Fleet, site: &Place) -> Raw {
+    Fleet::until("the site to serve agents", async || subscribe(fleet, site, 1).await.ok()).await;
+    let port = site.address.port();
+    fleet.reach = Some(Arc::new(move |dial| DialOptions { port, ..dial }));
+    Raw::connect_as(fleet, "edge", Mode::Managed, None).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn argocd_agent_follows_only_a_forced_failover() {
+    let (mut fleet, first, second) = sites().await;
+    let (_active, _standby) = (first.start(), second.start());
+    let _session = connect_argocd_agent(&mut fleet, &first).await;
+    first.applications().create(&PostParams::default(), &application("guestbook", "main")).await.unwrap();
+    Fleet::until_is(&second.applications(), "guestbook", "the copy at the standby", |_| true).await;
+    let is_refused = |status: &site_record::Status| {
+        check_successor(status, clock::now()).is_err_and(|refusal| {
+            refusal.message.starts_with("1 agent (edge)") && refusal.remedy.contains("argocd-agent")
+        })
+    };
+    first.until("the refusal of a demotion", |_, status| is_refused(status)).await;
+
+    first.demote().await;
+    second.promote().await;
+    let mut agent = connect_argocd_agent(&mut fleet, &second).await;
+    merge(&second.applications(), "guestbook", json!({"spec": {"source": {"targetRevision": "v2"}}})).await;
+    agent.receive(|sent| sent.data["spec"]["source"]["targetRevision"] == "v2").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

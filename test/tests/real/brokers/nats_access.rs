@@ -31,7 +31,7 @@ fn assert_fails(outcome: Result<(), String>, text: &str) {
 }
 
 /// The manual's permissions, with `edge` and `other` as agents.
-fn documented_users() -> String {
+pub(super) fn documented_users() -> String {
     let page = include_str!("../../../../docs/src/nats.md");
     let block = page.split("```").find(|block| block.contains("authorization {")).unwrap();
     block

@@ -18,6 +18,15 @@ pub(crate) fn application(name: &str, revision: &str) -> DynamicObject {
     .unwrap()
 }
 
+/// An AppProject that permits all sources, namespaces and clusters.
+pub(crate) fn open_project(name: &str) -> DynamicObject {
+    serde_json::from_value(json!({
+        "apiVersion": "argoproj.io/v1alpha1", "kind": "AppProject", "metadata": {"name": name},
+        "spec": {"sourceRepos": ["*"], "sourceNamespaces": ["*"], "destinations": [{"name": "*", "namespace": "*"}]},
+    }))
+    .unwrap()
+}
+
 pub(crate) async fn merge(api: &Api<DynamicObject>, name: &str, patch: Value) -> DynamicObject {
     api.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await.unwrap()
 }

@@ -1,4 +1,4 @@
-//! Clusters without Git access in pauses and rollouts, and with several principals and a standby.
+//! Clusters without Git access in pauses and rollouts, and with several principals, a standby or argocd-agent.
 
 use tiphys_core::process::clock;
 use tiphys_sync::pause::Command;
@@ -8,6 +8,7 @@ use tiphys_test::rollouts::{self, NAME, install_crds};
 
 use super::super::fleet::{create_namespace, revision};
 use super::super::fleet_control;
+use super::super::raw::Raw;
 use super::super::rollout_stage::{self, AGENTS, CANARY, PRODUCTION};
 use super::super::site::places;
 use super::*;
@@ -26,6 +27,16 @@ async fn paused_cluster_is_served_its_own_spec() {
         (stage.git.repository.requests.lock()[APP].source != polled(APP).source).then_some(())
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn argocd_agent_gets_no_credentials_but_a_remedy() {
+    let mut stage = Stage::prepare().await;
+    stage.fleet.start_principal().await;
+    let _agent = Raw::connect_as(&stage.fleet, SHOP, tiphys_core::model::Mode::Managed, None).await;
+    let answer = stage.explain("Repository", "git").await;
+    assert_eq!(answer["belongs"], false);
+    assert!(answer["notes"].to_string().contains("remove it from the principal's option"), "{answer}");
 }
 
 async fn held() -> (rollout_stage::Stage, RepoServer) {
