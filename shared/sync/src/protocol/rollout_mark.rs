@@ -1,6 +1,6 @@
 //! The mark of a rollout: an annotation with a version, on the copy of an Application whose spec the rollout controls. With it,
-//! an agent refuses to go back to an older spec, which a restored control plane, a lagging standby or a principal without its
-//! records would send.
+//! an agent refuses to go back to an older spec, which a restored control plane or a principal without its records would send.
+//! The mark binds only the control plane that the copy came from, so after a failover the other site's records decide.
 //!
 //! Versions are counted, not taken from a clock. So a control plane that has lost its records cannot make up a newer one.
 
