@@ -58,7 +58,10 @@ pub(crate) enum Record<'a> {
     Proposal {
         #[serde(flatten)]
         of: ProposalId<'a>,
-        revisions: &'a Revisions,
+        /// The exact revision for each followed branch, and for each `targetRevision` that a changed Application names.
+        revisions: Revisions,
+        /// The change as `tiphys rollout status` describes it. It also counts the specs that have other edits than a revision.
+        summary: &'a str,
         /// The percentage of all clusters that vote yes. It decides nothing.
         strength: usize,
     },

@@ -94,7 +94,9 @@ fn steps<'a>(rollout: &'a str, old: &'a State, new: &'a State, strength: usize) 
         let of = id(rollout, change, proposal);
         let known = before.and_then(|before| before.proposals.iter().find(|known| known.id == proposal.id));
         if known.is_none() {
-            records.push(Record::Proposal { of, revisions: &change.revisions, strength });
+            let mut revisions = change.revisions.clone();
+            revisions.extend(change.exact_revisions.clone());
+            records.push(Record::Proposal { of, revisions, summary: &change.summary, strength });
         }
         if proposal.is_passed && known.is_none_or(|known| !known.is_passed) {
             let reason = proposal.overridden_by.as_ref().map(|user| format!("{user} has passed it"));
@@ -135,6 +137,19 @@ mod tests {
             )
         };
         steps("shop", old, new, 0).iter().map(line).collect()
+    }
+
+    #[test]
+    fn proposal_names_branches_and_edited_revisions() {
+        let mut opened = state("a", "open", &[false]);
+        let change = opened.change.as_mut().unwrap();
+        change.summary = "1.2.2 → 1.2.3".to_owned();
+        change.revisions.insert("main of values".to_owned(), "4f1c2aa".to_owned());
+        change.exact_revisions.insert("1.2.3 of charts web".to_owned(), "1.2.3".to_owned());
+        let records = json!(steps("shop", &State::default(), &opened, 0));
+        let revisions = json!({"main of values": "4f1c2aa", "1.2.3 of charts web": "1.2.3"});
+        assert_eq!(records[0]["Revisions"], revisions);
+        assert_eq!(records[0]["Summary"], "1.2.2 → 1.2.3");
     }
 
     #[test]

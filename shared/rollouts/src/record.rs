@@ -244,6 +244,10 @@ pub struct Change {
     pub summary: String,
     /// The exact revision that this change deploys for each branch.
     pub revisions: Revisions,
+    /// The commits, digests and versions that the changed Applications name themselves, instead of following a branch. They
+    /// are only shown to approvers, and a very long list is cut off.
+    #[serde(default, skip_serializing_if = "Revisions::is_empty")]
+    pub exact_revisions: Revisions,
     /// True if a user has asked for this change as another try. Syncs that had failed before then do not count as a no.
     pub is_retry: bool,
     pub phase: Phase,

@@ -145,12 +145,22 @@ impl Spec {
     /// Returns, for each source, a name for the branch, tag or range that it follows, such as `main of example.com/shop`. It is
     /// `None` for a source whose revision is exact.
     pub fn branches(&self) -> impl Iterator<Item = Option<String>> {
+        self.named_targets().map(|(name, target)| (!is_exact(target)).then_some(name))
+    }
+
+    /// Returns the revision of each source that names an exact one, with a name such as `v1.2.3 of example.com/shop`.
+    pub(crate) fn exact_revisions(&self) -> impl Iterator<Item = (String, &str)> {
+        self.named_targets().filter(|(_, target)| is_exact(target))
+    }
+
+    /// Returns the `targetRevision` of each source, with a name that also has the source's repository and chart.
+    fn named_targets(&self) -> impl Iterator<Item = (String, &str)> {
         self.shape.places.iter().zip(&self.targets).map(|((repository, chart), target)| {
-            let target = if target.is_empty() { "HEAD" } else { target };
+            let target = if target.is_empty() { "HEAD" } else { target.as_str() };
             // A password in the URL must not get into messages.
             let repository = repository.rsplit_once('@').map_or(repository.as_str(), |(_, rest)| rest);
             let chart = if chart.is_empty() { String::new() } else { format!(" {chart}") };
-            (!is_exact(target)).then(|| format!("{target} of {repository}{chart}"))
+            (format!("{target} of {repository}{chart}"), target)
         })
     }
 

@@ -9,7 +9,7 @@ use tiphys_core::text::counted;
 
 use super::{Member, RolloutMemory, Step, Steps};
 use crate::record::{Change, Entry, Next, Phase, State};
-use crate::spec::{Spec, short};
+use crate::spec::{Revisions, Spec, short};
 
 /// A change is captured when the originals have been still for this long: an ApplicationSet updates them one by one, and the first
 /// wave must not miss its part.
@@ -18,6 +18,8 @@ const QUIET: SignedDuration = SignedDuration::from_secs(10);
 const MAX_GATHERING: SignedDuration = SignedDuration::from_mins(2);
 /// Pairs of revisions in a summary.
 const SHOWN: usize = 2;
+/// The most entries of [`Change::exact_revisions`]. Each Application can have its own, and the rollout's record must stay small.
+const MAX_EXACT_REVISIONS: usize = 100;
 
 #[derive(Debug, Default)]
 pub(super) struct Memory {
@@ -93,6 +95,7 @@ impl<'a> Step<'a> {
             id: random_uuid(),
             summary,
             revisions,
+            exact_revisions: self.exact_revisions(&wanted),
             is_retry: self.state.is_proposed || unfinished.is_some_and(|change| change.is_retry),
             phase: Phase::Capturing,
             since: self.now,
@@ -113,6 +116,19 @@ impl<'a> Step<'a> {
             }
             None => entry.trial.is_some() || entry.accepted != *wanted,
         }
+    }
+
+    /// Returns the exact revisions in the originals of those Applications that a change to the `wanted` specs concerns.
+    fn exact_revisions(&self, wanted: &[(Member<'_>, &Entry, Spec)]) -> Revisions {
+        let mut revisions = Revisions::new();
+        for (member, entry, spec) in wanted {
+            // A retry differs only from the accepted spec, and a revert only from the rejected one.
+            if entry.accepted != *spec || self.differs(entry, spec) {
+                let exact = member.application.original.exact_revisions();
+                revisions.extend(exact.map(|(name, revision)| (name, revision.to_owned())));
+            }
+        }
+        revisions.into_iter().take(MAX_EXACT_REVISIONS).collect()
     }
 
     fn is_still(&self, memory: &mut Memory) -> bool {

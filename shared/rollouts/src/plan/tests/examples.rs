@@ -80,6 +80,44 @@ fn people_roll_back_and_try_again() {
 }
 
 #[test]
+fn edited_target_revision_is_recorded_in_the_change() {
+    let mut fleet = Fleet::new(&[1, 1], &json!({}));
+    let edit = |fleet: &mut Fleet, number: u32| {
+        for site in 0..fleet.sites.len() {
+            let mut original = fleet.original(site).unwrap();
+            original.data["spec"]["source"]["targetRevision"] = json!(commit(number));
+            fleet.store(site, original);
+        }
+    };
+    let recorded =
+        |fleet: &Fleet| json!(fleet.stored.records.states[NAME].change.as_ref().unwrap().exact_revisions);
+    let only = |number: u32| {
+        let name = format!("{} of https://git.example.com/shop", commit(number));
+        json!({ name: commit(number) })
+    };
+
+    fleet.push(None);
+    assert_eq!(fleet.after(ENOUGH), (Accepted, vec![1, 1]));
+    assert_eq!(recorded(&fleet), json!({}), "the commit of a branch is not named by the spec");
+
+    edit(&mut fleet, 2);
+    assert_eq!(fleet.after(ENOUGH), (Accepted, vec![2, 2]));
+    assert_eq!(recorded(&fleet), only(2));
+
+    fleet.bad.insert(3, 0);
+    edit(&mut fleet, 3);
+    assert_eq!(fleet.after(ENOUGH), (Rejected, vec![3, 2]));
+    fleet.command(&Command::Propose).unwrap();
+    fleet.run(ENOUGH);
+    assert_eq!(fleet.status().change.unwrap().number, 4);
+    assert_eq!(recorded(&fleet), only(3), "a retry");
+
+    edit(&mut fleet, 2);
+    fleet.run(ENOUGH);
+    assert_eq!(recorded(&fleet), only(2), "a revert");
+}
+
+#[test]
 fn commit_during_a_change_waits_for_its_end() {
     let mut fleet = Fleet::new(&[1, 1], &json!({"soak": "1m"}));
     fleet.push(None);
