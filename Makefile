@@ -7,7 +7,7 @@ SHELL := bash
 .PHONY: compile ignored-tests small-benchmarks tidy format scripts deployment-files dependencies clippy rustdoc
 .PHONY: conformance manifest-check catalog-clients quick-start journeys small-fleet on-nodes first-cluster direct-clusters
 .PHONY: build-distributed docker-up run-distributed
-.PHONY: nightly simulate mutants chaos fuzz rules providers spire advisories
+.PHONY: nightly simulate mutants chaos fuzz rules without-kafka providers spire advisories
 
 export CARGO_TARGET_DIR ?= $(CURDIR)/target
 # Of the programs in the image.
@@ -163,7 +163,7 @@ bench: ## Builds target/release/tiphys and target/release/bench
 	cargo build --release -p tiphys
 	cargo build --release -p tiphys-test
 
-nightly: simulate mutants chaos fuzz rules providers spire advisories ## The next seven tasks, and advisories of dependencies
+nightly: simulate mutants chaos fuzz rules without-kafka providers spire advisories ## The next eight tasks, and advisories of dependencies
 
 simulate: bench ## 5,000 fresh seeds of the simulation, each twice, and 500 with rollouts
 	$(CARGO_TARGET_DIR)/release/bench simulate --first $$(date +%s)0000 --seeds 5000 --twice
@@ -186,6 +186,14 @@ fuzz: ## Two minutes for each decoder
 
 rules: build ## Random AppProjects, judged by Argo CD's own functions
 	$(bin)/bench rules --seed $$(date +%s) | go run -C hack/rules .
+
+# The target directory is another one, so that the other tasks keep their binary. The principal lacks --auth, and so never starts.
+without-kafka: lean := --locked -p tiphys --no-default-features
+without-kafka: ## Without the Cargo feature kafka, the binary builds, lacks the client library, and refuses Kafka's options
+	cargo tree $(lean) --edges normal | { ! grep krafka; }
+	cargo clippy $(lean) --target-dir $(CARGO_TARGET_DIR)/$@ -- -D warnings
+	cargo build $(lean) --target-dir $(CARGO_TARGET_DIR)/$@
+	{ ! $(CARGO_TARGET_DIR)/$@/debug/tiphys principal --kafka-brokers=127.0.0.1:1 2>&1; } | grep 'built without Kafka'
 
 # Providers with programs from Debian's and Ubuntu's packages that need no guest system. hack/providers.sh also has lxc and qemu.
 providers: images build ## Sessions with Docker, podman and Kubernetes

@@ -17,6 +17,7 @@ jobs:
           - chaos
           - fuzz
           - rules
+          - without-kafka
           - providers
           - spire
           - advisories

@@ -6,23 +6,24 @@
 //! ```
 //!
 //! Nothing waits for Kafka. Each topic has connections of its own, so a missing ACL or a long poll holds up no other.
+//!
+//! A build without the Cargo feature `kafka` lacks only the module `client`. It has the same options and metrics, and refuses
+//! `--kafka-brokers`, so the component is never created.
+
+#![cfg_attr(not(feature = "kafka"), allow(dead_code, reason = "the module `client` uses the rest"))]
 
 mod access;
+#[cfg(feature = "kafka")]
+mod client;
 mod encoding;
-mod health;
 pub(crate) mod metrics;
 pub(crate) mod options;
-mod publisher;
 mod queue;
-mod reader;
 mod requests;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
-use futures::future::join_all;
-use strum::IntoEnumIterator as _;
 use tiphys_core::model::cluster_claims::ClusterClaims;
 use tiphys_core::model::{AgentName, Kind};
 use tiphys_kube::informer::Change;
@@ -31,7 +32,6 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::access::{Access, Login, Mechanism, Password, Tls};
 use self::encoding::Topic;
-use self::health::Health;
 use self::metrics::KafkaMetrics;
 pub(crate) use self::queue::FeedQueue;
 pub(crate) use self::requests::States;
@@ -39,9 +39,6 @@ use crate::agents::{Agents, SessionHandle};
 use crate::component::{Component, ResourceChange};
 use crate::feed::{ApplicationStatus, Feed as _, Presence, Record};
 use crate::routing::applications::AgentApplications;
-
-/// How long a stopping principal goes on publishing the records that are still queued.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Debug)]
 pub struct KafkaConfig {
@@ -93,28 +90,10 @@ pub(crate) struct Kafka {
 
 #[tonic::async_trait]
 impl Component for Kafka {
-    /// Runs a publisher for each topic, and readers for votes and retries if there are voters. After `cancel`, the
-    /// publishers get [`FLUSH_TIMEOUT`] for the remaining records.
+    #[cfg(feature = "kafka")]
     async fn run(&self, cancel: CancellationToken) {
         let cancel = self.running.get_or_init(|| cancel);
-        let writing = Health::new(&self.metrics, "kafka");
-        let reading = Health::new(&self.metrics, "kafka-votes");
-        let publishers = join_all(Topic::iter().map(|topic| self.keep_publishing(topic, &writing)));
-
-        let inputs: &[Topic] =
-            if self.config.voters.is_empty() { &[] } else { &[Topic::Votes, Topic::Proposals] };
-        let readers = join_all(inputs.iter().map(|topic| self.keep_reading(*topic, &reading)));
-
-        let stopping = async {
-            tokio::join!(cancel.run_until_cancelled(readers), cancel.cancelled());
-            if tokio::time::timeout(FLUSH_TIMEOUT, self.feed.until_empty()).await.is_err() {
-                tracing::warn!(records = self.feed.len(), "Failed to publish to Kafka before the shutdown");
-            }
-        };
-        tokio::select! {
-            _ = publishers => {}
-            () = stopping => {}
-        }
+        self.publish_and_read(cancel).await;
     }
 
     fn on_connect(&self, session: &SessionHandle, claims: &ClusterClaims) {

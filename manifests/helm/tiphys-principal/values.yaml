@@ -66,7 +66,7 @@ bus:
   # Secret with the CA of NATS under the key `ca.crt`. It may be the same Secret.
   caSecret: ""
 
-# Events to Kafka and votes from it, see docs/src/kafka.md. Further options are the params principal.kafka-*.
+# Events to Kafka and votes from it (beta), see docs/src/kafka.md. Further options are the params principal.kafka-*.
 kafka:
   # Brokers as HOST:PORT, separated by commas.
   brokers: ""

@@ -40,10 +40,10 @@ struct Timestamped<'a> {
 }
 
 /// A record that is ready for Kafka, as a CloudEvent in binary mode. Its ID stays the same when it is sent again.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(super) struct Encoded {
-    key: Bytes,
-    value: Bytes,
+    pub(super) key: Bytes,
+    pub(super) value: Bytes,
     kind: &'static str,
     id: uuid::Uuid,
     time: Timestamp,
@@ -73,15 +73,16 @@ impl Record<'_> {
 }
 
 impl Encoded {
-    pub(super) fn into_kafka(self, topic: &str) -> krafka::Record {
-        krafka::Record::new(topic, self.value)
-            .key(self.key)
-            .header("ce_specversion", "1.0")
-            .header("ce_id", self.id.to_string())
-            .header(SOURCE_HEADER, SOURCE)
-            .header("ce_type", format!("io.tiphys.{}", self.kind))
-            .header("ce_time", self.time.to_string())
-            .header("content-type", "application/json")
+    /// Returns the name and the value of each header.
+    pub(super) fn headers(&self) -> [(&'static str, String); 6] {
+        [
+            ("ce_specversion", "1.0".to_owned()),
+            ("ce_id", self.id.to_string()),
+            (SOURCE_HEADER, SOURCE.to_owned()),
+            ("ce_type", format!("io.tiphys.{}", self.kind)),
+            ("ce_time", self.time.to_string()),
+            ("content-type", "application/json".to_owned()),
+        ]
     }
 }
 

@@ -14,7 +14,7 @@ const MAX_PREFIX: usize = 249 - "applications".len();
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Kafka")]
 pub(crate) struct KafkaOptions {
-    /// Bootstrap servers of Kafka, which then gets the events of agents, Applications and rollouts
+    /// Bootstrap servers of Kafka, which then gets the events of agents, Applications and rollouts (beta)
     #[arg(long, env = "TIPHYS_PRINCIPAL_KAFKA_BROKERS", value_name = "HOST:PORT", value_delimiter = ',')]
     kafka_brokers: Vec<String>,
     /// Prefix of the topic names
@@ -76,6 +76,12 @@ impl KafkaOptions {
             return Ok(None);
         }
         let mut problems = Problems::default();
+        if !cfg!(feature = "kafka") {
+            problems.add(
+                "--kafka-brokers is set, but this binary was built without Kafka",
+                "use the image or a build with the Cargo feature kafka, or leave out the --kafka-* options",
+            );
+        }
         for broker in brokers.iter().filter(|broker| broker.parse::<HostPort>().is_err()) {
             problems.add(
                 format!("--kafka-brokers: {broker:?} is not HOST:PORT"),

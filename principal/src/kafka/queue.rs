@@ -157,8 +157,7 @@ mod tests {
         feed.finish(Topic::Messages, taken, 1);
         assert_eq!((feed.len(), feed.has(Topic::Topology)), (CAPACITY, true));
         let count = |record: Encoded| {
-            let value = record.into_kafka("topic").value.unwrap();
-            serde_json::from_slice::<serde_json::Value>(&value).unwrap()["Count"].take()
+            serde_json::from_slice::<serde_json::Value>(&record.value).unwrap()["Count"].take()
         };
         assert_eq!(Vec::from_iter(feed.take(Topic::Messages, 3).into_iter().map(count)), [2, 3, 4]);
         assert_eq!(feed.metrics.kafka_records.with_label_values(&["messages", "dropped"]).get(), 1);

@@ -6,10 +6,10 @@ use std::time::Duration;
 use krafka::producer::{Acks, Producer};
 use tiphys_core::process::backoff::Backoff;
 
-use super::Kafka;
-use super::access::{Error, REQUEST_TIMEOUT};
-use super::encoding::Topic;
+use super::connection::{Error, REQUEST_TIMEOUT};
 use super::health::{BACKOFF, Health};
+use crate::kafka::Kafka;
+use crate::kafka::encoding::{Encoded, Topic};
 
 /// The largest number of records that are handed to the client library at once.
 const BATCH: usize = 5000;
@@ -83,8 +83,8 @@ impl Kafka {
 
         let mut deliveries = Vec::with_capacity(records.len());
         let mut enqueue_error = None;
-        for record in records.iter().cloned() {
-            match producer.enqueue(record.into_kafka(name)).await {
+        for record in &records {
+            match producer.enqueue(to_kafka(record, name)).await {
                 Ok(delivery) => deliveries.push(delivery),
                 Err(error) => {
                     enqueue_error = Some(Error::from(error));
@@ -123,4 +123,13 @@ impl Kafka {
             None => Ok(()),
         }
     }
+}
+
+/// Converts a record to the client library's type, for the Kafka topic `name`.
+fn to_kafka(record: &Encoded, name: &str) -> krafka::Record {
+    let mut converted = krafka::Record::new(name, record.value.clone()).key(record.key.clone());
+    for (header, value) in record.headers() {
+        converted = converted.header(header, value);
+    }
+    converted
 }

@@ -17,11 +17,11 @@ use tiphys_core::process::rate_limiter::RateLimiter;
 use tiphys_core::process::retry::retry;
 use tokio::time::{Instant, sleep};
 
-use super::access::Error;
-use super::encoding::{SOURCE, SOURCE_HEADER, Topic};
+use super::connection::Error;
 use super::health::{BACKOFF, Health};
-use super::requests::{Ignored, Request, relevant_since};
-use super::{Kafka, SteeringOutcome};
+use crate::kafka::encoding::{SOURCE, SOURCE_HEADER, Topic};
+use crate::kafka::requests::{Ignored, Request, relevant_since};
+use crate::kafka::{Kafka, SteeringOutcome};
 
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often the reader asks for the topic's partitions and their ends. Besides new partitions, that reveals a lost

@@ -7,8 +7,8 @@ use parking_lot::Mutex;
 use tiphys_core::process::backoff::Schedule;
 use tokio::time::Instant;
 
-use super::encoding::Topic;
-use super::metrics::KafkaMetrics;
+use crate::kafka::encoding::Topic;
+use crate::kafka::metrics::KafkaMetrics;
 
 /// The delays before a publisher or a reader connects again after a failure.
 pub(super) const BACKOFF: Schedule = Schedule::between(Duration::from_millis(250), Duration::from_secs(4));
