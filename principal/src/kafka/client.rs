@@ -1,5 +1,6 @@
 //! All code that uses the client library for Kafka. It is compiled only with the Cargo feature `kafka`.
 
+mod batch_size;
 mod connection;
 mod health;
 mod publisher;

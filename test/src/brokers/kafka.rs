@@ -106,9 +106,22 @@ impl Kafka {
 
     /// Each partition is on all nodes, and led by the last one.
     pub async fn create_topic(&self, name: &str, partitions: i32) -> anyhow::Result<()> {
+        self.create_topic_with(name, partitions, &[]).await
+    }
+
+    /// Like [`Self::create_topic`], with the names and values of settings such as `max.message.bytes`.
+    pub async fn create_topic_with(
+        &self,
+        name: &str,
+        partitions: i32,
+        settings: &[(&str, &str)],
+    ) -> anyhow::Result<()> {
         let replicas: Vec<i32> = (1..=i32::try_from(self.nodes.len())?).rev().collect();
         let placed: HashMap<_, _> = (0..partitions).map(|partition| (partition, replicas.clone())).collect();
-        let topic = NewTopic::with_replica_assignment(name, placed)?;
+        let mut topic = NewTopic::with_replica_assignment(name, placed)?;
+        for (setting, value) in settings {
+            topic = topic.with_config(*setting, *value);
+        }
         let outcomes = self.admin().await?.create_topics([topic], Default::default()).await?;
         Ok(outcomes.into_values().collect::<Result<(), _>>()?)
     }

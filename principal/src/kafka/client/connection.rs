@@ -79,10 +79,10 @@ impl Login {
 }
 
 impl Error {
-    /// Returns true if Kafka refuses one particular record for good, and may well take the next one.
-    pub(super) fn is_about_record(&self) -> bool {
-        use ErrorCode::{InvalidRecord, MessageTooLarge};
-        matches!(self, Self::Kafka(KrafkaError::Broker { code: MessageTooLarge | InvalidRecord, .. }))
+    /// Returns true if Kafka refuses a batch of records for its size or its content, and may well take another one.
+    pub(super) fn is_about_records(&self) -> bool {
+        let Self::Kafka(KrafkaError::Broker { code, .. }) = self else { return false };
+        matches!(code, ErrorCode::MessageTooLarge | ErrorCode::RecordListTooLarge | ErrorCode::InvalidRecord)
     }
 
     /// Returns advice for the operator on how to end this error.

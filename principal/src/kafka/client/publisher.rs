@@ -6,13 +6,12 @@ use std::time::Duration;
 use krafka::producer::{Acks, Producer};
 use tiphys_core::process::backoff::Backoff;
 
+use super::batch_size::{BatchSize, Refusal};
 use super::connection::{Error, REQUEST_TIMEOUT};
 use super::health::{BACKOFF, Health};
 use crate::kafka::Kafka;
 use crate::kafka::encoding::{Encoded, Topic};
 
-/// The largest number of records that are handed to the client library at once.
-const BATCH: usize = 5000;
 /// The size limit of one request for one partition, in bytes. It is well below the default limit of brokers.
 const REQUEST_BATCH: usize = 256 << 10;
 /// How long the client library retries a record by itself, which creates no duplicates. Afterwards the failure is
@@ -29,8 +28,9 @@ impl Kafka {
         }
         let name = self.config.name_of(topic);
         let mut backoff = Backoff::random(BACKOFF);
+        let mut size = BatchSize::new();
         loop {
-            let Err(error) = Box::pin(self.publish(topic, &name, health, &mut backoff)).await;
+            let Err(error) = Box::pin(self.publish(topic, &name, health, &mut backoff, &mut size)).await;
             let remedy = error.remedy();
             if health.failed(topic, remedy) {
                 let waiting = self.feed.len();
@@ -48,6 +48,7 @@ impl Kafka {
         name: &str,
         health: &Health<'_>,
         backoff: &mut Backoff,
+        size: &mut BatchSize,
     ) -> Result<Infallible, Error> {
         let builder = self.config.access.connect().await?.producer();
         let producer = builder
@@ -65,7 +66,7 @@ impl Kafka {
             backoff.reset();
         }
         loop {
-            self.write_batch(&producer, topic, name).await?;
+            self.write_batch(&producer, topic, name, size).await?;
             backoff.reset();
             if health.succeeded(topic) {
                 tracing::info!(topic = name, "publishing to Kafka again");
@@ -73,56 +74,83 @@ impl Kafka {
         }
     }
 
-    /// Waits for records, writes up to [`BATCH`] of them, and waits for Kafka's acknowledgements.
+    /// Waits for records, writes as many as `size` allows, and waits for Kafka's acknowledgements.
     ///
     /// A record that Kafka will never take is dropped. After any other failure, that record and all later ones return
     /// to the feed, so that their order is kept.
-    async fn write_batch(&self, producer: &Producer, topic: Topic, name: &str) -> Result<(), Error> {
+    async fn write_batch(
+        &self,
+        producer: &Producer,
+        topic: Topic,
+        name: &str,
+        size: &mut BatchSize,
+    ) -> Result<(), Error> {
         self.feed.until_filled(topic).await;
-        let records = self.feed.take(topic, BATCH);
+        let records = self.feed.take(topic, size.records());
+        let count = records.len();
+        let Delivery { acknowledged, error } = deliver(producer, &records, name).await;
+        let counter =
+            |outcome: &str| self.metrics.kafka_records.with_label_values(&[topic.as_str(), outcome]);
+        counter("published").inc_by(acknowledged as u64);
 
-        let mut deliveries = Vec::with_capacity(records.len());
-        let mut enqueue_error = None;
-        for record in &records {
-            match producer.enqueue(to_kafka(record, name)).await {
-                Ok(delivery) => deliveries.push(delivery),
-                Err(error) => {
-                    enqueue_error = Some(Error::from(error));
-                    break;
+        let mut done = acknowledged;
+        let mut result = Ok(());
+        match error {
+            None => size.on_accepted(count),
+            Some(error) if error.is_about_records() => match size.on_refused(count) {
+                Refusal::Resend => {
+                    let records = size.records();
+                    tracing::info!(topic = name, %error, records, "Kafka refuses a batch; writing smaller ones");
                 }
-            }
-        }
-
-        let mut done = 0;
-        let mut delivery_error = None;
-        for delivery in deliveries {
-            // Even after a failure, each delivery is awaited, so that no record is still under way when it is sent
-            // again.
-            let result = delivery.await.map_err(Error::from);
-            if delivery_error.is_some() {
-                continue;
-            }
-            let outcome = match result {
-                Ok(_) => "published",
-                Err(error) if error.is_about_record() => {
+                Refusal::Drop => {
                     tracing::error!(topic = name, %error, "Failed to publish: Kafka refuses a record, which is dropped");
-                    "dropped"
+                    counter("dropped").inc();
+                    done = count;
                 }
-                Err(error) => {
-                    delivery_error = Some(error);
-                    continue;
-                }
-            };
-            self.metrics.kafka_records.with_label_values(&[topic.as_str(), outcome]).inc();
-            done += 1;
+            },
+            Some(error) => result = Err(error),
         }
-
         self.feed.finish(topic, records, done);
-        match delivery_error.or(enqueue_error) {
-            Some(error) => Err(error),
-            None => Ok(()),
+        result
+    }
+}
+
+/// The result of writing a batch of records.
+struct Delivery {
+    /// The number of records that Kafka has acknowledged before the first one that has failed.
+    acknowledged: usize,
+    /// The error of the first record that has failed.
+    error: Option<Error>,
+}
+
+/// Writes `records` to the Kafka topic `name`. Even after a failure, this waits for all answers, so that no record is still
+/// under way when it is sent again.
+async fn deliver(producer: &Producer, records: &[Encoded], name: &str) -> Delivery {
+    let mut answers = Vec::with_capacity(records.len());
+    let mut enqueue_error = None;
+    for record in records {
+        match producer.enqueue(to_kafka(record, name)).await {
+            Ok(answer) => answers.push(answer),
+            Err(error) => {
+                enqueue_error = Some(error);
+                break;
+            }
         }
     }
+
+    let mut acknowledged = 0;
+    let mut first_error = None;
+    for answer in answers {
+        let result = answer.await;
+        if first_error.is_some() {
+            continue;
+        }
+        match result {
+            Ok(_) => acknowledged += 1,
+            Err(error) => first_error = Some(error),
+        }
+    }
+    Delivery { acknowledged, error: first_error.or(enqueue_error).map(Error::from) }
 }
 
 /// Converts a record to the client library's type, for the Kafka topic `name`.

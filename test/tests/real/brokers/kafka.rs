@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Api, DeleteParams, PostParams};
-use serde_json::json;
+use serde_json::{Map, json};
 use tiphys_core::model::Kind;
 use tiphys_core::model::catalog::NAMESPACE;
-use tiphys_core::model::uses::{USES, USES_ENTRY};
+use tiphys_core::model::uses::{MAX_USED, USES, USES_ENTRY};
 use tiphys_core::process::clock;
 use tiphys_test::brokers::{Kafka, PASSWORD, USER};
 use tiphys_test::installation::{ControlPlane, Edge, Servers, create_namespace, resources};
@@ -19,6 +19,7 @@ use crate::suite::fleet::{Fleet, application, merge, revision};
 
 const TOPOLOGY: &str = "agentmesh.topology";
 const APPLICATIONS: &str = "agentmesh.applications";
+const MESSAGES: &str = "agentmesh.messages";
 
 struct Stage {
     control: ControlPlane,
@@ -68,7 +69,7 @@ impl Stage {
 async fn events_outlast_outages_and_a_new_leader() {
     let mut kafka = Kafka::start(2).await.unwrap();
     kafka.create_topic(APPLICATIONS, 3).await.unwrap();
-    kafka.create_topic("agentmesh.messages", 1).await.unwrap();
+    kafka.create_topic_with(MESSAGES, 1, &[("max.message.bytes", "8192")]).await.unwrap();
     kafka.create_topic(TOPOLOGY, 1).await.unwrap();
     let options = [format!("--kafka-brokers={}", kafka.address()), "--catalog=true".to_owned()];
     let stage = Stage::start(&options, &["--role=shop", "--capabilities=gpu,pos", "--catalog=true"]).await;
@@ -82,19 +83,24 @@ async fn events_outlast_outages_and_a_new_leader() {
     assert_eq!(joined.header("ce_time"), joined.value()["Timestamp"].as_str());
 
     create_namespace(&stage.edge.cluster.client(), NAMESPACE).await.unwrap();
-    let uses = json!({"other": {"count": 3, "last": clock::now()}}).to_string();
+    // One report becomes a backlog that is far above the topic's limit for a batch.
+    let used = json!({"count": 3, "last": clock::now()});
+    let uses: Map<_, _> = (0..MAX_USED).map(|other| (format!("other-{other:03}"), used.clone())).collect();
+    let uses = json!(uses).to_string();
     let map: ConfigMap =
         serde_json::from_value(json!({"metadata": {"name": USES}, "data": {USES_ENTRY: uses}})).unwrap();
     Api::namespaced(stage.edge.cluster.client(), NAMESPACE)
         .create(&PostParams::default(), &map)
         .await
         .unwrap();
-    until_published(
-        &kafka,
-        "agentmesh.messages",
-        json!({"FromAgentID": "edge", "ToAgentID": "other", "Count": 3}),
-    )
-    .await;
+    let last = format!("other-{}", MAX_USED - 1);
+    until_published(&kafka, MESSAGES, json!({"FromAgentID": "edge", "ToAgentID": last, "Count": 3})).await;
+    let has_all = async || {
+        let records = kafka.read(MESSAGES).await.ok()?;
+        let ids: BTreeSet<_> = records.iter().map(|record| record.header("ce_id")).collect();
+        (ids.len() == MAX_USED).then_some(())
+    };
+    Fleet::until("the whole backlog", has_all).await;
 
     stage.deploy("0").await;
     let status = json!({"AgentID": "edge", "Application": "edge/shop", "Revision": "0", "Sync": "Synced", "Health": "Healthy"});
