@@ -204,7 +204,8 @@ impl Reader<'_> {
         partitions: &Offsets,
         error: KrafkaError,
     ) -> Result<(), Error> {
-        // The library names the partition only in the text of its error.
+        // The library names the partition only in the text of its error. With another text, one bad batch would block all later
+        // votes, so the test `only_a_voters_readable_record_decides_a_wave` sends such a batch through a real broker.
         let text = error.to_string();
         let is_named = |(partition, _): &(i32, i64)| {
             text.contains(&format!("batch at {}-{partition} offset", self.name))

@@ -60,6 +60,8 @@ async fn only_a_voters_readable_record_decides_a_wave() {
 
     let own = ["-H", "ce_source=tiphys"];
     kafka.write(VOTES, &own, &vote(&first, "qa", "no")).await.unwrap();
+    // The reader recognises a batch that is too large by the text of the client library's error. If an update rewords that,
+    // the batch is not counted as ignored, and the last vote of this test, in the same partition, never arrives.
     // kcat takes a file as one record.
     let file = kafka.file("bomb");
     std::fs::write(&file, [vote(&first, "qa", "no"), b" ".repeat(20 << 20)].concat()).unwrap();
