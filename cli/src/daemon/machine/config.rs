@@ -60,7 +60,7 @@ const KEYS: &[(&str, &str, &str)] = &[
         "NATS servers through which the principal is reached: tls://HOST:PORT, separated by commas",
     ),
     ("bus.ca_file", "", "Their CA, instead of the system's CAs"),
-    ("bus.credentials_file", "", "Login there: USER:PASSWORD, a token, or a .creds file"),
+    ("bus.credentials_file", "", "Login there: USER:PASSWORD, a token, an NKey seed, or a .creds file"),
     ("access.allowed_ips", LIST, "Networks that may read /health and /metrics, besides this machine"),
     ("access.allowed_commands", LIST, "Must be empty: each command is a file in commands_dir"),
     ("access.allowed_providers", LIST, "If not empty, no other provider can be enabled"),

@@ -162,3 +162,24 @@ async fn creds_file_and_token_log_in() {
         assert_fails(dial(&builder, &nats, None, &file).await, "refused the login");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nkey_seed_logs_in_and_is_not_sent() {
+    let folder = tempfile::tempdir().unwrap();
+    let builder = Builder::new("argocd").unwrap();
+    let file = folder.path().join("login");
+    let user = KeyPair::new_user();
+    let seed = user.seed().unwrap();
+    let public_key = user.public_key();
+
+    let nats = Nats::start(&format!("authorization {{ users: [{{nkey: {public_key:?}}}] }}")).await.unwrap();
+    for login in [format!("{seed}\r\n"), format!("{seed}\n{public_key}\n")] {
+        std::fs::write(&file, login).unwrap();
+        assert_fails(dial(&builder, &nats, None, &file).await, "no principal listens");
+    }
+
+    // This broker would accept a client that sends the seed itself.
+    let nats = Nats::start(&format!("authorization {{ token: {seed:?} }}")).await.unwrap();
+    std::fs::write(&file, &seed).unwrap();
+    assert_fails(dial(&builder, &nats, None, &file).await, "refused the login");
+}

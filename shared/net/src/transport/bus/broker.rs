@@ -26,6 +26,8 @@ const MIN_PAYLOAD: usize = 64 << 10;
 const SEND_QUEUE: usize = 16;
 /// The initial size of a connection's read buffer, in bytes. The buffer grows when larger messages arrive.
 const READ_BUFFER: u16 = 4 << 10;
+/// The number of characters in the seed of an NKey, which is its private key.
+const SEED_LENGTH: usize = 58;
 
 /// The addresses and files for connecting to the NATS broker. The files are read for each connection, so they can be
 /// replaced at any time.
@@ -177,13 +179,16 @@ fn with_ca(options: ConnectOptions, path: &Path) -> Result<ConnectOptions, Probl
     }
 }
 
-/// Adds the login from the file at `path` to `options`. The file is a `.creds` file of NATS, or has one line with
-/// `USER:PASSWORD` or a token. Errors never quote its content, which is secret.
+/// Adds the login from the file at `path` to `options`. The file is a `.creds` file of NATS, has the seed of an NKey, or
+/// has one line with `USER:PASSWORD` or a token. Errors never quote its content, which is secret.
 fn with_credentials(options: ConnectOptions, path: &Path) -> Result<ConnectOptions, Problem> {
     let text = read_text("--bus-credentials", path)?;
     let text = text.trim();
     let options = if text.contains("BEGIN NATS USER JWT") {
         options.credentials(&format!("{text}\n")).ok()
+    } else if let Some(seed) = text.lines().map(str::trim).find(|line| is_nkey_seed(line)) {
+        // The seed only signs the broker's challenge. As a token, it would be sent to the broker.
+        Some(options.nkey(seed.to_owned()))
     } else if text.is_empty() || text.contains('\n') {
         None
     } else if let Some((user, password)) = text.split_once(':') {
@@ -194,9 +199,16 @@ fn with_credentials(options: ConnectOptions, path: &Path) -> Result<ConnectOptio
     options.ok_or_else(|| {
         Problem::new(
             format!("--bus-credentials: {} holds no credentials", path.display()),
-            "give a .creds file of NATS, or a file with one line: USER:PASSWORD, or a token",
+            "give a .creds file of NATS, or a file with one line: USER:PASSWORD, a token, or the seed of an NKey",
         )
     })
+}
+
+/// Returns true if `line` has the form of a seed: an `S` and further characters of Base32. The checksum is left to the library,
+/// so that a seed with a wrong character is not taken for a token either.
+fn is_nkey_seed(line: &str) -> bool {
+    let is_base32 = |byte: u8| matches!(byte, b'A'..=b'Z' | b'2'..=b'7');
+    line.len() == SEED_LENGTH && line.starts_with('S') && line.bytes().all(is_base32)
 }
 
 /// Returns the error that an event of the NATS library stands for, or `None` if the event is harmless. The library reports

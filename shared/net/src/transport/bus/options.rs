@@ -18,7 +18,7 @@ pub struct BusOptions {
     /// File with the CA of the NATS servers, instead of the system's CAs; turns on TLS
     #[arg(long, env = "TIPHYS_BUS_CA", value_name = "FILE")]
     pub bus_ca: Option<PathBuf>,
-    /// File with the login at NATS: USER:PASSWORD, a token, or a .creds file
+    /// File with the login at NATS: USER:PASSWORD, a token, the seed of an NKey, or a .creds file
     #[arg(long, env = "TIPHYS_BUS_CREDENTIALS", value_name = "FILE")]
     pub bus_credentials: Option<PathBuf>,
 }
