@@ -8,6 +8,7 @@
 //!   `/api/explain`.
 //! - `operator::status::read_report` reads a principal's metrics if its `/api/fleet` lacks the counters, as that of c79e909e
 //!   does. argocd-agent and a standby need this, too.
+//! - The template of `daemon::machine::config` has `bus.tls_first` as a comment while it is off, because c79e909e refuses that key.
 //! - `operator::status::known_agents` takes the names of agents from cluster Secrets if no principal lists them. Principals of
 //!   70f95f1 lack that list, as do those of argocd-agent.
 //! - `command::validate::permissions::of_principal` requires access to the ConfigMap `tiphys-clusters`, in which principals of

@@ -32,6 +32,7 @@ pub(crate) const ACCOUNT: &str = "tiphys";
 const URL: &str = "coordination_url";
 const TOKEN: &str = "auth_token";
 const REJOIN: &str = "rejoin_as";
+const TLS_FIRST: &str = "bus.tls_first";
 /// The default in [`KEYS`] that marks a key as a list, which is empty unless it is set.
 const LIST: &str = "[]";
 
@@ -60,6 +61,7 @@ const KEYS: &[(&str, &str, &str)] = &[
         "NATS servers through which the principal is reached: tls://HOST:PORT, separated by commas",
     ),
     ("bus.ca_file", "", "Their CA, instead of the system's CAs"),
+    (TLS_FIRST, "false", "Begin TLS before their greeting, if they have handshake_first"),
     ("bus.credentials_file", "", "Login there: USER:PASSWORD, a token, an NKey seed, or a .creds file"),
     ("access.allowed_ips", LIST, "Networks that may read /health and /metrics, besides this machine"),
     ("access.allowed_commands", LIST, "Must be empty: each command is a file in commands_dir"),
@@ -323,6 +325,7 @@ impl ConfigFile {
             bus: Some(self.get("bus.url").to_owned()),
             bus_ca: Some(self.get("bus.ca_file").into()),
             bus_credentials: Some(self.get("bus.credentials_file").into()),
+            bus_tls_first: self.value(TLS_FIRST, options::boolean)?,
         };
         options.check(false).map_err(|problem| self.problem("bus.url", &problem.message, problem.remedy))
     }
@@ -444,7 +447,9 @@ impl ConfigFile {
                 _ if *default == LIST => Value::from(self.list(key)).to_string(),
                 _ => scalar(self.get(key)),
             };
-            text.push_str(&format!("{indent}# {meaning}\n{indent}{name}: {value}\n"));
+            // The release c79e909e refuses this key, and must still read the file after a downgrade.
+            let hash = if *key == TLS_FIRST && self.get(key) == *default { "# " } else { "" };
+            text.push_str(&format!("{indent}# {meaning}\n{indent}{hash}{name}: {value}\n"));
         }
         text
     }

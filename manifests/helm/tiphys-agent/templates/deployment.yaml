@@ -53,9 +53,9 @@ spec:
             - --idempotent
             - --namespace={{ .Release.Namespace }}
             - {{ printf "--server=%s:%s" $host (include "tiphys-agent.port" (list . "agent.server.port" 443)) | quote }}
-            {{- range $flag := list "bus" "bus-ca" "bus-credentials" }}
+            {{- range $flag := list "bus" "bus-ca" "bus-credentials" "bus-tls-first" }}
             {{- with get $params (printf "agent.%s" $flag) }}
-            - {{ printf "--%s=%s" $flag . | quote }}
+            - {{ printf "--%s=%v" $flag . | quote }}
             {{- end }}
             {{- end }}
           terminationMessagePolicy: FallbackToLogsOnError

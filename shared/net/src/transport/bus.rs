@@ -39,10 +39,10 @@ use super::tunnel::ByteStream;
 /// The reason why a stream through the NATS broker could not be opened, or broke. `broker` is the value of `--bus`.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
-    #[error("cannot reach the broker {broker}: {reason} (check --bus, and that NATS runs there)")]
-    Unreachable { broker: String, reason: String },
-    #[error("tls with the broker {broker} failed: {reason} (check --bus-ca, and tls:// or nats:// in --bus)")]
-    Tls { broker: String, reason: String },
+    #[error("cannot reach the broker {broker}: {reason} ({remedy})")]
+    Unreachable { broker: String, reason: String, remedy: &'static str },
+    #[error("tls with the broker {broker} failed: {reason} ({remedy})")]
+    Tls { broker: String, reason: String, remedy: &'static str },
     #[error("the broker {broker} refused the login: check --bus-credentials")]
     Login { broker: String },
     #[error("the broker {broker} is full: {reason} (raise its max_connections)")]
@@ -105,7 +105,7 @@ pub(super) async fn dial(
     let time_allowed = deadline.saturating_duration_since(Instant::now());
     let subject = recipient.subject(agent.as_str());
     let connected = timeout_at(deadline, bus.connect(agent.as_str())).await;
-    let mut connection = connected.map_err(|_| bus.unreachable("it does not answer"))??;
+    let mut connection = connected.map_err(|_| bus.silent("it does not answer"))??;
 
     let mut messages = connection.subscribe(subjects.down.clone(), None).await?;
     connection.publish(subject.clone(), subjects.down.clone(), Vec::new()).await?;

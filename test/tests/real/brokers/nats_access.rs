@@ -7,12 +7,15 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use nkeys::KeyPair;
 use prometheus::IntGauge;
 use serde_json::{Value, json};
+use tiphys_core::security::tls::Policy;
 use tiphys_net::transport::bus::{BusOptions, Listener};
 use tiphys_net::transport::{self, DialOptions};
 use tiphys_test::brokers::Nats;
-use tiphys_test::installation::{Builder, ControlPlane, Servers, server_certificate};
+use tiphys_test::installation::{ANY_PORT, Builder, ControlPlane, Servers, server_certificate};
 use tiphys_test::load::principals::process::Principal;
 use tiphys_test::program;
+use tokio::net::{TcpListener, TcpStream};
+use tokio_rustls::TlsAcceptor;
 
 use super::until_logged;
 use crate::suite::fleet::Fleet;
@@ -20,7 +23,12 @@ use crate::suite::fleet::Fleet;
 /// Connects as the agent `edge`, whose certificate `builder` issues.
 async fn dial(builder: &Builder, nats: &Nats, ca: Option<&Path>, credentials: &Path) -> Result<(), String> {
     let (bus_ca, bus_credentials) = (ca.map(Path::to_owned), Some(credentials.to_owned()));
-    let bus = BusOptions { bus: Some(nats.url()), bus_ca, bus_credentials }.check(false).unwrap();
+    dial_with(builder, &BusOptions { bus: Some(nats.url()), bus_ca, bus_credentials, bus_tls_first: false })
+        .await
+}
+
+async fn dial_with(builder: &Builder, options: &BusOptions) -> Result<(), String> {
+    let bus = options.check(false).unwrap();
     let dial = DialOptions { bus, ..builder.dial_options("edge", 1).unwrap() };
     transport::dial(&dial).await.map(drop).map_err(|error| error.to_string())
 }
@@ -123,6 +131,71 @@ async fn each_server_is_tried_and_limits_are_named() {
     let is_full =
         async || dial(&full).await.err().filter(|error| error.contains("raise its max_connections"));
     Fleet::until("the refusal", is_full).await;
+}
+
+/// `handshake_first` is missing in nats-server 2.9, which Debian 12 has. A proxy that terminates TLS looks the same to a
+/// client.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tls_first_reaches_only_a_broker_that_waits_for_it() {
+    let folder = tempfile::tempdir().unwrap();
+    let builder = Builder::new("argocd").unwrap();
+    let ca = folder.path().join("ca");
+    std::fs::write(&ca, builder.ca.certificate_pem().as_bytes()).unwrap();
+    let options = |url: String| BusOptions {
+        bus: Some(url),
+        bus_ca: Some(ca.clone()),
+        bus_credentials: None,
+        bus_tls_first: true,
+    };
+    let nats = Nats::start("").await.unwrap();
+    let is_explained = async || {
+        let error = dial_with(&builder, &options(nats.url())).await.err()?;
+        error.contains("leave out --bus-tls-first").then_some(())
+    };
+    Fleet::until("the remedy", is_explained).await;
+
+    let port = TcpListener::bind(ANY_PORT).await.unwrap();
+    let through_proxy = options(format!("tls://{}", port.local_addr().unwrap()));
+    let acceptor = TlsAcceptor::from(builder.server_tls(Policy::default()).unwrap().current());
+    let proxy = async {
+        let (client, _) = port.accept().await.unwrap();
+        let mut client = acceptor.accept(client).await.unwrap();
+        let mut broker = TcpStream::connect(nats.url().replace("nats://", "")).await.unwrap();
+        // The client may hang up without ending TLS.
+        let _ = tokio::io::copy_bidirectional(&mut client, &mut broker).await;
+        std::future::pending().await
+    };
+    let outcome = tokio::select! {
+        outcome = dial_with(&builder, &through_proxy) => outcome,
+        outcome = proxy => outcome,
+    };
+    assert_fails(outcome, "no principal listens");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn demanded_client_certificate_is_named() {
+    let folder = tempfile::tempdir().unwrap();
+    let builder = Builder::new("argocd").unwrap();
+    let file = |name: &str, content: &[u8]| {
+        let path = folder.path().join(name);
+        std::fs::write(&path, content).unwrap();
+        path
+    };
+    let own = server_certificate(&builder.ca).unwrap();
+    let ca = file("ca", &own.ca);
+    let certificate = file("crt", &own.chain);
+    let key = file("key", own.key.expose());
+    let tls =
+        format!("tls {{ cert_file: {certificate:?}, key_file: {key:?}, ca_file: {ca:?}, verify: true }}");
+    let nats = Nats::start(&tls).await.unwrap();
+
+    let options = BusOptions { bus: Some(nats.url()), bus_ca: Some(ca), ..BusOptions::default() };
+    // The broker's reset of the connection can come before its alert is read.
+    let is_explained = async || {
+        let error = dial_with(&builder, &options).await.err()?;
+        error.contains("demands a client certificate").then_some(())
+    };
+    Fleet::until("the remedy", is_explained).await;
 }
 
 fn jwt(issuer: &KeyPair, subject: &KeyPair, mut claims: Value) -> String {

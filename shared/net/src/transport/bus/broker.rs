@@ -29,6 +29,14 @@ const READ_BUFFER: u16 = 4 << 10;
 /// The number of characters in the seed of an NKey, which is its private key.
 const SEED_LENGTH: usize = 58;
 
+const CHECK_ADDRESS: &str = "check --bus, and that NATS runs there";
+const CHECK_CA: &str = "check --bus-ca, and tls:// or nats:// in --bus";
+const SET_TLS_FIRST: &str =
+    "check --bus, and that NATS runs there; if it has handshake_first, set --bus-tls-first";
+const UNSET_TLS_FIRST: &str = "leave out --bus-tls-first, or set handshake_first in the broker's tls block";
+const NO_CLIENT_CERTIFICATE: &str = "the broker demands a client certificate, which is not supported: turn off verify and \
+     verify_and_map in its tls block, and log in with --bus-credentials";
+
 /// The addresses and files for connecting to the NATS broker. The files are read for each connection, so they can be
 /// replaced at any time.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +44,8 @@ pub struct Bus {
     pub(super) servers: Arc<[ServerAddr]>,
     pub(super) ca: Option<PathBuf>,
     pub(super) credentials: Option<PathBuf>,
+    /// True if TLS begins before the broker's greeting, instead of after it.
+    pub(super) is_tls_first: bool,
     pub(super) name: Option<AgentName>,
 }
 
@@ -61,7 +71,7 @@ impl Bus {
     }
 
     pub(super) fn uses_tls(&self) -> bool {
-        self.ca.is_some() || self.servers.iter().any(ServerAddr::tls_required)
+        self.ca.is_some() || self.is_tls_first || self.servers.iter().any(ServerAddr::tls_required)
     }
 
     /// Checks that the files with the broker's CA and the credentials can be used, without connecting.
@@ -76,6 +86,9 @@ impl Bus {
     fn with_files(&self) -> Result<ConnectOptions, Problem> {
         // Unless TLS is required, a server that poses as the broker could decline TLS and receive the password.
         let mut options = ConnectOptions::new().require_tls(self.uses_tls());
+        if self.is_tls_first {
+            options = options.tls_first();
+        }
         if let Some(path) = &self.ca {
             options = with_ca(options, path)?;
         }
@@ -132,23 +145,36 @@ impl Bus {
         Ok(Connection { client, faults })
     }
 
-    pub(super) fn unreachable(&self, reason: &str) -> Error {
-        Error::Unreachable { broker: self.to_string(), reason: reason.to_owned() }
+    /// Returns the error for a broker that has not sent its greeting. One with `handshake_first` waits for TLS instead.
+    pub(super) fn silent(&self, reason: &str) -> Error {
+        let remedy = if self.is_tls_first { CHECK_ADDRESS } else { SET_TLS_FIRST };
+        Error::Unreachable { broker: self.to_string(), reason: reason.to_owned(), remedy }
     }
 
     /// Converts the library's error to one that names a remedy.
     fn explain(&self, error: &ConnectError) -> Error {
         let broker = self.to_string();
         let reason = error.to_string();
+        let has = |fragment: &str| reason.contains(fragment);
         match error.kind() {
             ConnectErrorKind::Authentication | ConnectErrorKind::AuthorizationViolation => {
                 Error::Login { broker }
             }
-            // The library reports a failed TLS handshake and a full broker as I/O errors, so only the text tells them apart.
-            ConnectErrorKind::Io if reason.contains("certificate") => Error::Tls { broker, reason },
-            ConnectErrorKind::Io if reason.contains("maximum") => Error::Full { broker, reason },
-            ConnectErrorKind::Tls => Error::Tls { broker, reason },
-            _ => self.unreachable(&reason),
+            // The library reports failed TLS handshakes and a full broker as I/O errors, so only the text tells them apart.
+            // Brokers that are built with an older Go call a missing client certificate a bad one.
+            ConnectErrorKind::Io if has("alert: CertificateRequired") || has("alert: BadCertificate") => {
+                Error::Tls { broker, reason, remedy: NO_CLIENT_CERTIFICATE }
+            }
+            // The client has read the broker's greeting as a TLS record.
+            ConnectErrorKind::Io if self.is_tls_first && has("corrupt message") => {
+                Error::Tls { broker, reason, remedy: UNSET_TLS_FIRST }
+            }
+            ConnectErrorKind::Io if has("certificate") => Error::Tls { broker, reason, remedy: CHECK_CA },
+            ConnectErrorKind::Io if has("maximum") => Error::Full { broker, reason },
+            ConnectErrorKind::Io if has("expected INFO") => self.silent(&reason),
+            ConnectErrorKind::TimedOut => self.silent(&reason),
+            ConnectErrorKind::Tls => Error::Tls { broker, reason, remedy: CHECK_CA },
+            _ => Error::Unreachable { broker, reason, remedy: CHECK_ADDRESS },
         }
     }
 }
@@ -263,5 +289,34 @@ impl Connection {
     /// Messages may have been lost then. This is cancel safe.
     pub(super) async fn fault(&mut self) -> Error {
         self.faults.recv().await.unwrap_or(Error::Lost(None))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::AlertDescription;
+
+    use super::*;
+
+    #[test]
+    fn failed_connection_names_the_remedy_for_its_cause() {
+        let io = |text: &str| ConnectError::with_source(ConnectErrorKind::Io, text);
+        let tls = |error: rustls::Error| io(&error.to_string());
+        let alert = |description| tls(rustls::Error::AlertReceived(description));
+        let timeout = || ConnectError::new(ConnectErrorKind::TimedOut);
+        for (error, is_tls_first, remedy) in [
+            (io("Connection refused"), false, CHECK_ADDRESS),
+            (timeout(), false, SET_TLS_FIRST),
+            (io("expected INFO, got nothing"), false, SET_TLS_FIRST),
+            (timeout(), true, CHECK_ADDRESS),
+            (tls(rustls::InvalidMessage::InvalidContentType.into()), true, UNSET_TLS_FIRST),
+            (tls(rustls::CertificateError::UnknownIssuer.into()), true, CHECK_CA),
+            (alert(AlertDescription::CertificateRequired), false, NO_CLIENT_CERTIFICATE),
+            (alert(AlertDescription::BadCertificate), true, NO_CLIENT_CERTIFICATE),
+        ] {
+            let bus = Bus { servers: Arc::default(), ca: None, credentials: None, is_tls_first, name: None };
+            let text = bus.explain(&error).to_string();
+            assert!(text.ends_with(&format!("({remedy})")), "{text}");
+        }
     }
 }

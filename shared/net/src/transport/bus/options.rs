@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use async_nats::ServerAddr;
-use clap::Args;
+use clap::{ArgAction, Args};
 use tiphys_core::process::options::{Problem, without_credentials};
 
 use super::Bus;
@@ -21,6 +21,9 @@ pub struct BusOptions {
     /// File with the login at NATS: USER:PASSWORD, a token, the seed of an NKey, or a .creds file
     #[arg(long, env = "TIPHYS_BUS_CREDENTIALS", value_name = "FILE")]
     pub bus_credentials: Option<PathBuf>,
+    /// Begin TLS before the greeting of NATS, for servers with handshake_first; turns on TLS
+    #[arg(long, env = "TIPHYS_BUS_TLS_FIRST", action = ArgAction::Set, default_value = "false")]
+    pub bus_tls_first: bool,
 }
 
 impl BusOptions {
@@ -47,7 +50,8 @@ impl BusOptions {
         let unless_empty = |path: &Option<PathBuf>| path.clone().filter(|path| !path.as_os_str().is_empty());
         let ca = unless_empty(&self.bus_ca);
         let credentials = unless_empty(&self.bus_credentials);
-        let bus = Bus { servers: servers.into(), ca, credentials, name: None };
+        let bus =
+            Bus { servers: servers.into(), ca, credentials, is_tls_first: self.bus_tls_first, name: None };
         if bus.credentials.is_some() && !bus.uses_tls() && !bus.servers.iter().all(is_loopback) {
             return Err(Problem::new(
                 format!("--bus-credentials would be sent to {bus} without TLS"),
@@ -67,6 +71,7 @@ impl BusOptions {
             bus: self.bus.clone().or_else(|| other.map(Bus::to_string)),
             bus_ca: self.bus_ca.clone().or_else(|| other?.ca.clone()),
             bus_credentials: self.bus_credentials.clone().or_else(|| other?.credentials.clone()),
+            bus_tls_first: self.bus_tls_first || other.is_some_and(|other| other.is_tls_first),
         };
         let name = other.and_then(|other| other.name.clone());
         let is_plaintext = false;
@@ -101,7 +106,8 @@ mod tests {
     use super::*;
 
     fn check(urls: &str, credentials: Option<PathBuf>) -> Result<Option<Bus>, String> {
-        let options = BusOptions { bus: Some(urls.to_owned()), bus_ca: None, bus_credentials: credentials };
+        let options =
+            BusOptions { bus: Some(urls.to_owned()), bus_credentials: credentials, ..BusOptions::default() };
         options.check(false).map_err(|problem| problem.message)
     }
 
@@ -123,6 +129,15 @@ mod tests {
             assert!(with_login(safe).is_ok(), "{safe}");
         }
         assert!(with_login("nats://localhost,nats://a").unwrap_err().contains("without TLS"));
+    }
+
+    #[test]
+    fn tls_first_turns_on_tls_and_outlasts_an_override() {
+        let bus = Some("nats://a".to_owned());
+        let options = BusOptions { bus, bus_tls_first: true, ..BusOptions::default() };
+        let of_agent = options.check(false).unwrap().unwrap();
+        assert!(of_agent.uses_tls());
+        assert_eq!(BusOptions::default().override_of(Some(&of_agent)).unwrap(), Some(of_agent));
     }
 
     #[test]
