@@ -97,8 +97,8 @@ async fn events_outlast_outages_and_a_new_leader() {
     until_published(&kafka, MESSAGES, json!({"FromAgentID": "edge", "ToAgentID": last, "Count": 3})).await;
     let has_all = async || {
         let records = kafka.read(MESSAGES).await.ok()?;
-        let ids: BTreeSet<_> = records.iter().map(|record| record.header("ce_id")).collect();
-        (ids.len() == MAX_USED).then_some(())
+        let others: BTreeSet<_> = records.iter().map(|it| it.value()["ToAgentID"].to_string()).collect();
+        (others.len() == MAX_USED).then_some(())
     };
     Fleet::until("the whole backlog", has_all).await;
 
