@@ -217,8 +217,14 @@ impl Options {
                 profile: profile?,
                 compression: self.connection.enable_compression,
                 max_message_size: self.connection.grpc_max_message_size as usize,
-                metrics: ListenAddress::all_interfaces_unless_zero(self.process.metrics_port),
-                health: ListenAddress::all_interfaces_unless_zero(self.process.healthz_port),
+                metrics: ListenAddress::for_monitoring(
+                    self.process.metrics_port,
+                    self.process.metrics_on_loopback,
+                ),
+                health: ListenAddress::for_monitoring(
+                    self.process.healthz_port,
+                    self.process.metrics_on_loopback,
+                ),
                 kubernetes: access?,
                 events: self.kubernetes.kubernetes_events,
                 pause: self.pause.settings(),

@@ -281,9 +281,9 @@ impl Options {
             }
             Some(Settings {
                 listen: ListenAddress { host: self.server.listen_host, port: self.server.listen_port },
-                metrics: ListenAddress::all_interfaces_unless_zero(self.server.metrics_port),
+                metrics: ListenAddress::for_monitoring(self.server.metrics_port, self.server.metrics_on_loopback),
                 without_login: self.server.metrics_login.into(),
-                health: ListenAddress::all_interfaces_unless_zero(self.server.healthz_port),
+                health: ListenAddress::for_monitoring(self.server.healthz_port, self.server.metrics_on_loopback),
                 transport: transport?,
                 authentication: authentication?,
                 match_certificate_subject: self.tls.client_cert_subject_match,

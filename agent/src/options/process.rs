@@ -24,6 +24,9 @@ pub(super) struct ProcessOptions {
     /// Port of the health checks; 0 turns them off
     #[arg(long, env = "ARGOCD_AGENT_HEALTH_CHECK_PORT", value_name = "PORT", default_value_t = 8001)]
     pub(super) healthz_port: u16,
+    /// Serve metrics and health checks only on 127.0.0.1; not for pods, whose probes come from outside
+    #[arg(long, env = "TIPHYS_AGENT_METRICS_ON_LOOPBACK", action = ArgAction::Set, default_value = "false")]
+    pub(super) metrics_on_loopback: bool,
     // On loopback only, because stack traces reveal internals.
     /// Port on loopback of profiles for go tool pprof; 0 turns them off
     #[arg(long, env = "ARGOCD_AGENT_PPROF_PORT", value_name = "PORT", default_value_t = 0)]

@@ -261,6 +261,13 @@ fn invalid_https_proxy_is_refused_without_secret() {
 }
 
 #[test]
+fn metrics_on_loopback_covers_health_checks_too() {
+    let settings = settings(&[&GOOD[..], &["--metrics-on-loopback"]].concat(), &[]).unwrap();
+    assert_eq!(settings.metrics.unwrap().to_string(), "127.0.0.1:8181");
+    assert_eq!(settings.health.unwrap().to_string(), "127.0.0.1:8001");
+}
+
+#[test]
 fn pprof_listens_on_loopback_if_enabled() {
     let profiles =
         |extra: &[&str]| settings(&[&GOOD[..], extra].concat(), &[]).map(|settings| settings.profiles);

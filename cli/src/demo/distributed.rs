@@ -109,6 +109,7 @@ impl Launcher {
         arguments.extend([
             format!("--metrics-port={}", metrics.port()).into(),
             format!("--healthz-port={}", health.port()).into(),
+            "--metrics-on-loopback=true".into(),
             format!("--namespace={NAMESPACE}").into(),
             "--kubeconfig".into(),
             self.write_kubeconfig(&role, cluster)?.into(),

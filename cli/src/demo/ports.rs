@@ -33,9 +33,9 @@ impl Port {
     pub(super) fn reserve() -> io::Result<Self> {
         let socket = TcpSocket::new_v4()?;
         socket.set_reuseaddr(true)?;
-        // Metrics and health checks listen on all interfaces, so the port must be free on all. This socket never listens.
-        socket.bind((Ipv4Addr::UNSPECIFIED, 0).into())?;
-        let address = (Ipv4Addr::LOCALHOST, socket.local_addr()?.port()).into();
+        // This socket never listens.
+        socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
+        let address = socket.local_addr()?;
         Ok(Self { address, _reservation: cfg!(target_os = "linux").then_some(socket) })
     }
 }

@@ -30,6 +30,9 @@ pub(super) struct ServerOptions {
     /// Port of the health checks; 0 turns them off
     #[arg(long, env = "ARGOCD_PRINCIPAL_HEALTH_CHECK_PORT", value_name = "PORT", default_value_t = 8003)]
     pub(super) healthz_port: u16,
+    /// Serve metrics and health checks only on 127.0.0.1; not for pods, whose probes come from outside
+    #[arg(long, env = "TIPHYS_PRINCIPAL_METRICS_ON_LOOPBACK", action = ArgAction::Set, default_value = "false")]
+    pub(super) metrics_on_loopback: bool,
     /// Largest gRPC message to send or accept, in bytes
     #[arg(
         long,

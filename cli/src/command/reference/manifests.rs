@@ -17,11 +17,14 @@ use crate::command::validate::permissions::{self, Need};
 const SIDES: [&str; 2] = ["principal", "agent"];
 
 /// The environment variables that get no key in the ConfigMap.
-const WITHOUT_KEY: [&str; 3] = [
+const WITHOUT_KEY: [&str; 5] = [
     // The password of Redis is set from Argo CD's own Secret.
     "REDIS_PASSWORD",
     // No ConfigMap should hold the password for Kafka, so the chart mounts a Secret as a file.
     "TIPHYS_PRINCIPAL_KAFKA_PASSWORD",
+    // On loopback, the probes of a pod could not reach its health checks.
+    "TIPHYS_PRINCIPAL_METRICS_ON_LOOPBACK",
+    "TIPHYS_AGENT_METRICS_ON_LOOPBACK",
     // The host at which other principals reach this one is set from the pod's address.
     "TIPHYS_PRINCIPAL_PEER_HOST",
 ];

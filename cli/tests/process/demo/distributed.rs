@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::net::TcpListener;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -155,6 +156,15 @@ async fn others_go_on_and_end_with_a_killed_launcher() {
     assert_eq!(second.code, Some(1));
     assert!(second.stderr.contains("another demo is using it"), "{}", second.stderr);
     assert_eq!(home.pids(), pids);
+
+    // A listener on all interfaces would keep its port from being bound at another address.
+    let targets = fs::read_to_string(home.path("logs/prometheus-targets.json")).unwrap();
+    let targets: Vec<Value> = serde_json::from_str(&targets).unwrap();
+    assert_eq!(targets.len(), CHILDREN.len());
+    for target in targets {
+        let other_address = target["targets"][0].as_str().unwrap().replace("127.0.0.1", "127.0.0.2");
+        assert!(TcpListener::bind(other_address).is_ok(), "{target} is not only on loopback");
+    }
 
     // Sales has made the load balancer's first connection, so it is at Principal 1.
     for stem in ["agent-fraud", "principal-1"] {

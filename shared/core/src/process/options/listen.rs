@@ -38,6 +38,11 @@ impl ListenAddress {
         (port != 0).then(|| Self { port, ..Self::loopback() })
     }
 
+    /// Returns the address of a port for metrics or health checks, or `None` if `port` is 0, which turns a listener off.
+    pub fn for_monitoring(port: u16, is_on_loopback: bool) -> Option<Self> {
+        if is_on_loopback { Self::loopback_unless_zero(port) } else { Self::all_interfaces_unless_zero(port) }
+    }
+
     /// Resolves this to the socket address to bind. As in Go, all interfaces are one dual-stack address if the machine
     /// has IPv6.
     pub fn address(&self) -> io::Result<SocketAddr> {
