@@ -225,7 +225,6 @@ impl<L: Link> ManifestService<L> {
         let wanted = Arc::new(wanted);
         let count = |label: &str| self.metrics.manifest_requests.with_label_values(&[label]).inc();
         let (found, origin) = self.select(&wanted, time_limit).await.inspect_err(|_| count("error"))?;
-        self.check_integrity(&wanted, &found.rendered).inspect_err(|_| count("error"))?;
         let response = self.unpack(&wanted, found).await.inspect_err(|_| count("error"))?;
         count(origin.label());
         Ok(response)
@@ -343,6 +342,8 @@ impl<L: Link> ManifestService<L> {
 
     /// Asks for the Application's spec first, so that a sync of the newest commit also updates the stored branch. If that answer
     /// lacks the wanted source or revision, asks for those of the requested operation. The caller must hold the write lock.
+    ///
+    /// Manifests that lack a required signature check are a failure.
     async fn ask_and_store(&self, wanted: &Wanted, answers: &ApplicationAnswers) -> Result<Found, Failure> {
         let mut failure = Failure::Mismatch;
         for of_operation in [false, true] {
@@ -368,6 +369,7 @@ impl<L: Link> ManifestService<L> {
                     self.application(&wanted.query.application).ok_or(Failure::UnknownApplication)?;
                 let found = self.store.put(answers, wanted, answer, of_operation, &application).await?;
                 if let Some(found) = found {
+                    self.check_integrity(wanted, &found.rendered)?;
                     return Ok(found);
                 }
             }

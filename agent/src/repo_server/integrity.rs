@@ -1,8 +1,6 @@
 //! Withholds the manifests that the application controller would deploy without the signature check that their AppProject
 //! requires. An older principal sends such manifests, and an older agent may have stored them.
 
-use tiphys_core::model::argocd::project_of;
-use tiphys_core::model::{Kind, ResourceKey};
 use tiphys_manifests::integrity::Demand;
 use tiphys_proto::manifests::Rendered;
 use tonic::Code;
@@ -16,9 +14,7 @@ impl<L: Link> ManifestService<L> {
     /// Fails if the application controller would take `rendered` for verified, although no signature has been checked.
     pub(super) fn check_integrity(&self, wanted: &Wanted, rendered: &Rendered) -> Result<(), Failure> {
         let application = self.application(&wanted.query.application).ok_or(Failure::UnknownApplication)?;
-        let key =
-            ResourceKey::new(Kind::AppProject, self.principal.namespaces().own(), project_of(&application));
-        let project = self.reconciler.stores.of(Kind::AppProject).get(&key);
+        let project = self.project(&wanted.query.application);
         let demand = Demand { query: &wanted.query, application: &application, project: project.as_deref() };
         demand
             .check(rendered)

@@ -269,6 +269,15 @@ mod tests {
     }
 
     #[test]
+    fn rendering_moves_under_the_key_of_its_signature_policy() {
+        let mut source = git("shop", ".");
+        source.request.source_integrity = Some("policies".into());
+        let known = cached(std::slice::from_ref(&source), &query(&[&commit('1')])).remove(0).unwrap();
+        let request = known.move_request(&source, &source.request, &commit('2')).unwrap();
+        assert_eq!(request.source_integrity, source.request.source_integrity);
+    }
+
+    #[test]
     fn chart_moves_with_the_commit_of_its_values() {
         let [first, second] = ['1', '2'].map(commit);
         let mut chart =

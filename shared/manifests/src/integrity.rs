@@ -127,7 +127,7 @@ impl Requirement {
 /// or one of several sources that has no path, and so is not rendered.
 fn verifiable_url<'a>(source: &'a Source, rendered: &Rendered) -> Option<&'a str> {
     // An empty list of manifests proves nothing, because a commit that deletes all files would prune the workload.
-    let is_rendered = source.has_path() || !rendered.source_type.is_empty();
+    let is_rendered = !source.path().is_empty() || !rendered.source_type.is_empty();
     if is_rendered { source.git_url() } else { None }
 }
 

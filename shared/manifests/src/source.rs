@@ -159,10 +159,6 @@ impl Source {
         (!self.rest.contains_key("chart") && !url.starts_with("oci://")).then_some(url)
     }
 
-    pub(crate) fn has_path(&self) -> bool {
-        self.rest.contains_key("path")
-    }
-
     /// Returns the source's `ref`: the name by which other sources refer to its files, without the `$`. Returns `None` if it has
     /// none.
     pub fn reference(&self) -> Option<&str> {
