@@ -209,7 +209,12 @@ impl<L: Link> ManifestService<L> {
         let Comparison { wanted, last } = comparison;
         let wanted = Arc::new(wanted);
         let count = |label: &str| self.metrics.manifest_requests.with_label_values(&[label]).inc();
-        let (found, origin) = self.select(&wanted, time_limit).await.inspect_err(|_| count("error"))?;
+        let (found, origin) = match self.select(&wanted, time_limit).await.inspect_err(|_| count("error")) {
+            Ok(selected) => selected,
+            // The next call shows the failure. Only that call tells of a hard refresh, which clears a cached error or result.
+            Err(failure) if failure.is_of_application() => return Ok(paths::changed()),
+            Err(failure) => return Err(failure),
+        };
         count(origin.label());
         let last = self.find_stored(&self.store.of(&wanted.query.application), &last);
         Ok(paths::compare(&found, last.as_ref()))

@@ -3,6 +3,7 @@
 
 use tiphys_core::model::Mode;
 use tiphys_proto::manifests::{Query, Verification};
+use tiphys_test::repo_server::monorepo::compare;
 
 use super::*;
 
@@ -77,6 +78,17 @@ async fn source_integrity_needs_new_controller_and_repo_server() {
 
     stage.git.set(APP, Behaviour::ChecksIntegrity);
     until_served(stage.port(), verifying(at(&commit(0))), 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hard_refresh_with_paths_passes_a_failed_rendering() {
+    let stage = Stage::start().await;
+    stage.require(signature_keys()).await;
+    stage.git.set(APP, Behaviour::Fails(Code::Unknown, "a cached error".to_owned()));
+    let hard = ManifestRequest { no_cache: true, ..refreshed(APP) };
+    let error = compare(stage.port(), hard, &commit(0), TIME_LIMIT).await.unwrap_err();
+    assert!(error.to_string().contains("a cached error"), "{error}");
+    assert!(stage.git.repository.requests.lock()[APP].no_cache);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
