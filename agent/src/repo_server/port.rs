@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::stream;
 use tiphys_core::model::argocd::ProjectSpec;
+use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::process::clock;
 use tiphys_core::process::options::Problem;
 use tiphys_core::security::pki::Ca;
@@ -96,6 +97,10 @@ impl<L: Link> RepoServerService for Calls<L> {
     ) -> Result<Response<PathsResponse>, Status> {
         let time_limit = time_limit(&request);
         let request = request.into_inner();
+        // The controller asks for the hooks of a deletion without verification, whatever the AppProject requires.
+        if self.0.application(&request.application).is_some_and(|application| application.is_deleting()) {
+            return Ok(Response::new(paths::changed()));
+        }
         // Without the AppProject, only `GenerateManifest` tells which verification the manifests need.
         let Some(project) = self.0.project(&request.application) else {
             return Ok(Response::new(paths::changed()));

@@ -1,6 +1,7 @@
 //! Manifests that a cluster without Git access must not get, Applications that it cannot have, and Secrets that must not be
 //! used for it.
 
+use kube::api::DeleteParams;
 use tiphys_core::model::Mode;
 use tiphys_proto::manifests::{Query, Verification};
 use tiphys_test::repo_server::monorepo::compare;
@@ -89,6 +90,23 @@ async fn hard_refresh_with_paths_passes_a_failed_rendering() {
     let error = compare(stage.port(), hard, &commit(0), TIME_LIMIT).await.unwrap_err();
     assert!(error.to_string().contains("a cached error"), "{error}");
     assert!(stage.git.repository.requests.lock()[APP].no_cache);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deletion_hooks_with_paths_get_the_verified_manifests() {
+    let mut stage = Stage::start().await;
+    stage.require(signature_keys()).await;
+    stage.git.set(APP, Behaviour::FindsSignature);
+    until_served(stage.port(), verifying(polled(APP)), 0).await;
+
+    stage.fleet.kill_principal();
+    let begin_deletion = async |stage: &Stage| {
+        merge(&stage.copies(), APP, json!({"metadata": {"finalizers": ["example.com/hooks"]}})).await;
+        stage.copies().delete(APP, &DeleteParams::default()).await.unwrap();
+    };
+    stage.restart_agent(begin_deletion).await;
+    let compared = compare(stage.port(), polled(APP), &commit(0), TIME_LIMIT).await.unwrap();
+    assert_eq!(compared.revision, commit(0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
