@@ -1,5 +1,6 @@
 //! Views of an Application's status, and the functions that write its conditions.
 
+use std::borrow::Cow;
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
@@ -89,21 +90,42 @@ impl<'a> Status<'a> {
     }
 
     /// Returns all fields as one text, except for the times that Argo CD renews even if a comparison finds nothing.
-    ///
-    /// These are `reconciledAt` and the times of conditions. Of several conditions with the same type, such as those about shared
-    /// or excluded resources, Argo CD recognises only the first, and gives all others the time of each comparison.
     pub fn text_without_times(&self) -> String {
         let mut text = String::new();
-        for (name, value) in self.fields() {
-            match name.as_str() {
-                field::RECONCILED_AT => {}
-                field::CONDITIONS => {
-                    text.extend([name.as_str(), ":", self.conditions_without_times().as_str(), ","]);
-                }
-                _ => text.extend([name.as_str(), ":", value.get(), ","]),
-            }
+        for (name, value) in self.fields_without_times() {
+            text.extend([name, ":", &*value, ","]);
         }
         text
+    }
+
+    /// Returns true if two statuses differ at most in the times and the revisions of their comparisons. A commit that changes
+    /// none of an Application's manifests has that effect.
+    pub fn is_same_but_for_revision(&self, other: &Self) -> bool {
+        self.fields_without_times_and_revisions() == other.fields_without_times_and_revisions()
+    }
+
+    /// Returns the text of each field, without `reconciledAt` and the times of conditions.
+    ///
+    /// Of several conditions with the same type, such as those about shared or excluded resources, Argo CD recognises only the
+    /// first, and gives all others the time of each comparison.
+    fn fields_without_times(&self) -> BTreeMap<&str, Cow<'_, str>> {
+        let mut fields = BTreeMap::new();
+        for (name, text) in self.fields() {
+            fields.insert(name.as_str(), Cow::Borrowed(text.get()));
+        }
+        fields.remove(field::RECONCILED_AT);
+        if let Some(conditions) = fields.get_mut(field::CONDITIONS) {
+            *conditions = Cow::Owned(self.conditions_without_times());
+        }
+        fields
+    }
+
+    fn fields_without_times_and_revisions(&self) -> BTreeMap<&str, Cow<'_, str>> {
+        let mut fields = self.fields_without_times();
+        if let Some(comparison) = fields.get_mut(field::SYNC) {
+            *comparison = Cow::Owned(self.comparison_without_revisions());
+        }
+        fields
     }
 
     fn conditions_without_times(&self) -> String {
@@ -116,26 +138,13 @@ impl<'a> Status<'a> {
         go_json::to_string(&conditions)
     }
 
-    /// Returns true if two statuses differ at most in the revisions and the time of their comparisons. A commit that changes
-    /// none of an Application's manifests has that effect.
-    pub fn is_same_but_for_revision(&self, other: &Self) -> bool {
-        self.fields_besides_comparison().eq(other.fields_besides_comparison())
-            && self.conditions_without_times() == other.conditions_without_times()
-            && self.comparison_without_revisions() == other.comparison_without_revisions()
-    }
-
-    fn fields_besides_comparison(&self) -> impl Iterator<Item = (&str, &str)> {
-        let fields = self.fields().iter().map(|(name, text)| (name.as_str(), text.get()));
-        fields.filter(|(name, _)| !matches!(*name, field::SYNC | field::RECONCILED_AT | field::CONDITIONS))
-    }
-
-    fn comparison_without_revisions(&self) -> Value {
+    fn comparison_without_revisions(&self) -> String {
         let mut comparison = self.parse(field::SYNC);
         if let Value::Object(fields) = &mut comparison {
             fields.remove("revision");
             fields.remove("revisions");
         }
-        comparison
+        go_json::to_string(&comparison)
     }
 
     fn fields(&self) -> &BTreeMap<String, Box<RawValue>> {
