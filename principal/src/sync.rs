@@ -26,6 +26,7 @@ mod resync_messages;
 pub(crate) mod settings;
 mod shared_branches;
 mod sources;
+mod unwritten_statuses;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -24,6 +24,7 @@ use super::resync::Resync;
 use super::settings::SyncSettings;
 use super::shared_branches::SharedBranches;
 use super::sources::{ClusterWatch, ResourceWatch, SettingsWatch};
+use super::unwritten_statuses::UnwrittenStatuses;
 use crate::component::Component;
 use crate::metrics::Metrics;
 use crate::registry::AgentRegistry;
@@ -56,9 +57,14 @@ impl Synchronization {
             metrics.clone(),
         ));
         let foreign_writes = Arc::new(ForeignWrites::new(inventory.clone()));
-        let quiet = Arc::new(QuietStatuses::new(inventory.clone(), settings.unchanged_status_interval));
+        let unwritten = Arc::new(UnwrittenStatuses::default());
+        let quiet = Arc::new(QuietStatuses::new(
+            inventory.clone(),
+            unwritten.clone(),
+            settings.unchanged_status_interval,
+        ));
         let mirrors = Arc::new(Mirrors::new(outbound.clone(), foreign_writes.clone()));
-        let backlog = Arc::new(Backlog::new(inventory.clone(), metrics.clone()));
+        let backlog = Arc::new(Backlog::new(inventory.clone(), unwritten.clone(), metrics.clone()));
         let requests = Arc::new(Requests::new(outbound.clone()));
         let outages = Arc::new(Outages::new(inventory.clone(), registry.clone(), settings));
         let synchronizer = Synchronizer {
@@ -70,7 +76,7 @@ impl Synchronization {
             requests: requests.clone(),
             outages: outages.clone(),
             quiet: quiet.clone(),
-            resync: Resync::new(outbound.clone(), quiet.clone(), backlog.clone()),
+            resync: Resync::new(outbound.clone(), unwritten),
             shared_branches: SharedBranches::new(inventory.clone(), registry.clone()),
             principal_uid: principal_uid.clone(),
             resync_interval: settings.resync_interval,

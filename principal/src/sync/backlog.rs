@@ -19,6 +19,7 @@ use tiphys_kube::write_result::WriteResult;
 use tiphys_sync::backend::Error;
 use tiphys_sync::protocol::deferral;
 use tiphys_sync::protocol::ownership::Decision;
+use tiphys_sync::protocol::resync::digest::{self, Scope};
 use tiphys_sync::reconciler::Cause;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
@@ -30,11 +31,13 @@ use crate::agents::Agent;
 use crate::component::Component;
 use crate::metrics::Metrics;
 use crate::sync::inventory::Inventory;
+use crate::sync::unwritten_statuses::{Unwritten, UnwrittenStatuses};
 
 /// The component that keeps the deferred statuses of all agents, at most one for each Application, and writes them.
 #[derive(Debug)]
 pub(crate) struct Backlog {
     inventory: Arc<Inventory>,
+    unwritten: Arc<UnwrittenStatuses>,
     metrics: Arc<Metrics>,
     state: Mutex<State>,
     /// Notified when a deferred status may be able to start.
@@ -126,24 +129,17 @@ impl Component for Backlog {
 }
 
 impl Backlog {
-    pub(crate) fn new(inventory: Arc<Inventory>, metrics: Arc<Metrics>) -> Self {
-        Self { inventory, metrics, state: Mutex::default(), changed: Notify::new() }
+    pub(crate) fn new(
+        inventory: Arc<Inventory>,
+        unwritten: Arc<UnwrittenStatuses>,
+        metrics: Arc<Metrics>,
+    ) -> Self {
+        Self { inventory, unwritten, metrics, state: Mutex::default(), changed: Notify::new() }
     }
 
     /// Returns the gate for the write of one event from an agent. Keep it until that write has ended.
     pub(crate) fn gate<'a>(&'a self, agent: &'a Arc<Agent>, key: &'a ResourceKey) -> Gate<'a> {
         Gate { backlog: self, agent, key, attempts: Mutex::default() }
-    }
-
-    /// Returns a managed agent's Application as it will be once its deferred status is written, if it has one. A resync compares
-    /// this form, or it would have all deferred statuses sent again.
-    pub(crate) fn with_deferred_status(&self, stored: Arc<Object>) -> Arc<Object> {
-        let deferred = self.state.lock().statuses.get(&stored.key(Kind::Application)).cloned();
-        let Some(deferred) = deferred.filter(|deferred| deferred.applies_to(&stored)) else { return stored };
-        let mut next = deferred.written_to(&stored);
-        // Digests are cached by resource version, so this form needs one of its own.
-        next.metadata.resource_version = Some(format!("{}+{}", stored.resource_version(), deferred.number));
-        Arc::new(next)
     }
 
     fn next_turn(&self, now: Instant) -> Option<Turn> {
@@ -163,7 +159,11 @@ impl Backlog {
 
     /// Keeps the status of `next` for later, in the place of an older one of the same Application.
     fn defer(&self, agent: &Arc<Agent>, key: &ResourceKey, stored: &Object, next: &Object) {
+        let unwritten = self.digests(agent, stored, next);
         let mut state = self.state.lock();
+        if let Some(unwritten) = unwritten {
+            self.unwritten.insert(key.clone(), unwritten);
+        }
         state.last_number += 1;
         let deferred = DeferredStatus {
             number: state.last_number,
@@ -178,8 +178,22 @@ impl Backlog {
         self.changed.notify_one();
     }
 
+    /// Returns the digests by which a resync counts the status of `next` as stored, or `None` if it does so without them.
+    fn digests(&self, agent: &Agent, stored: &Object, next: &Object) -> Option<Unwritten> {
+        let form = agent.features().status_form();
+        match agent.mode {
+            Mode::Managed => Some(Unwritten {
+                stored: self.inventory.status_digest(form, stored),
+                reported: digest::digest_in(form, Kind::Application, Scope::Status, next),
+            }),
+            // A resync compares the mirror, which has the status already.
+            Mode::Autonomous => None,
+        }
+    }
+
     fn remove(&self, state: &mut State, key: &ResourceKey) {
         if state.statuses.remove(key).is_some() {
+            self.unwritten.remove(key);
             self.metrics.set_deferred_statuses(state.statuses.len());
         }
     }

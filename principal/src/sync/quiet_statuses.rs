@@ -2,21 +2,20 @@
 //! Tiphys. Other agents hold such statuses back themselves, by the same [`Filter`].
 
 use std::borrow::Cow;
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tiphys_core::model::argocd::annotation;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object, ResourceKey};
 use tiphys_kube::informer::Change;
 use tiphys_sync::protocol::quiet::{Filter, StatusForm};
-use tiphys_sync::protocol::resync::digest::{self, Digest, Scope};
+use tiphys_sync::protocol::resync::digest::{self, Scope};
 use tiphys_sync::session::features::{Feature, Features};
 
 use crate::component::{Component, ResourceChange};
 use crate::sync::inventory::Inventory;
+use crate::sync::unwritten_statuses::{Unwritten, UnwrittenStatuses};
 
 /// The component that replaces a needless status by the stored one, so that handling its event finds nothing to write.
 #[derive(Debug)]
@@ -24,16 +23,7 @@ pub(crate) struct QuietStatuses {
     inventory: Arc<Inventory>,
     /// With `None`, every status is written.
     filter: Option<Filter>,
-    /// The Applications whose last status was not written, if their agent resyncs by hash trees.
-    skipped: Mutex<HashMap<ResourceKey, Skipped>>,
-}
-
-/// The exact digests of an Application whose last status was not written. Its agent compares the times, too, and would send the
-/// status again at each resync if the control plane's tree had the stored digest.
-#[derive(Debug)]
-struct Skipped {
-    stored: Digest,
-    reported: Digest,
+    unwritten: Arc<UnwrittenStatuses>,
 }
 
 impl Component for QuietStatuses {
@@ -43,15 +33,19 @@ impl Component for QuietStatuses {
         {
             let key = last.key(Kind::Application);
             filter.forget(&key);
-            self.skipped.lock().remove(&key);
+            self.unwritten.remove(&key);
         }
     }
 }
 
 impl QuietStatuses {
     /// Creates the component, which lets one status of each Application pass in every `interval`, or all of them with `None`.
-    pub(crate) fn new(inventory: Arc<Inventory>, interval: Option<Duration>) -> Self {
-        Self { inventory, filter: interval.map(Filter::new), skipped: Mutex::default() }
+    pub(crate) fn new(
+        inventory: Arc<Inventory>,
+        unwritten: Arc<UnwrittenStatuses>,
+        interval: Option<Duration>,
+    ) -> Self {
+        Self { inventory, filter: interval.map(Filter::new), unwritten }
     }
 
     /// Returns a managed agent's copy of the original at `key`. It has the original's status if its own need not be written.
@@ -65,7 +59,7 @@ impl QuietStatuses {
         if features.has(Feature::Resync) {
             let stored = self.inventory.status_digest(StatusForm::Exact, &original);
             let reported = digest::digest(Kind::Application, Scope::Status, &incoming);
-            self.skipped.lock().insert(key.clone(), Skipped { stored, reported });
+            self.unwritten.insert(key.clone(), Unwritten { stored, reported });
         }
         incoming.to_mut().status.clone_from(&original.status);
         incoming
@@ -85,17 +79,9 @@ impl QuietStatuses {
         };
         if features.has(Feature::Resync) {
             let reported = digest::digest(Kind::Application, Scope::Whole, original);
-            self.skipped.lock().insert(key, Skipped { stored, reported });
+            self.unwritten.insert(key, Unwritten { stored, reported });
         }
         kept
-    }
-
-    /// Returns the digest that a resource has in the hash tree. That is the `stored` one, unless a later status was not written.
-    pub(super) fn as_reported(&self, key: &ResourceKey, stored: Digest) -> Digest {
-        match self.skipped.lock().get(key) {
-            Some(skipped) if skipped.stored == stored => skipped.reported,
-            Some(_) | None => stored,
-        }
     }
 
     /// Returns the stored Application if its status can stay in the place of that of `incoming`. In any case, it forgets that an
@@ -107,7 +93,7 @@ impl QuietStatuses {
         incoming: &Object,
     ) -> Option<Arc<Object>> {
         let filter = self.filter.as_ref()?;
-        self.skipped.lock().remove(key);
+        self.unwritten.remove(key);
         if features.has(Feature::QuietStatuses) {
             return None;
         }

@@ -16,15 +16,14 @@ use tiphys_sync::protocol::resync::tree::{Leaf, LeafName, Prefix, Tree};
 use tiphys_sync::protocol::{annotations, checksum};
 use tiphys_sync::session::features::{Feature, Features};
 
-use super::backlog::Backlog;
 use super::outbound::{Outbound, SendAs};
 use crate::agents::Agent;
 use crate::sync::SyncState;
 use crate::sync::inventory::Inventory;
 use crate::sync::mirror_location::MirrorLocation;
-use crate::sync::quiet_statuses::QuietStatuses;
 use crate::sync::removals::Removals;
 use crate::sync::resync_messages::{request_update, send_document, send_report, send_request};
+use crate::sync::unwritten_statuses::UnwrittenStatuses;
 
 /// Compares an agent's resources with the control plane's, and queues the messages that repair the differences.
 #[derive(Debug)]
@@ -32,18 +31,16 @@ pub(crate) struct Resync {
     inventory: Arc<Inventory>,
     removals: Arc<Removals>,
     outbound: Arc<Outbound>,
-    quiet: Arc<QuietStatuses>,
-    backlog: Arc<Backlog>,
+    unwritten: Arc<UnwrittenStatuses>,
 }
 
 impl Resync {
-    pub(crate) fn new(outbound: Arc<Outbound>, quiet: Arc<QuietStatuses>, backlog: Arc<Backlog>) -> Self {
+    pub(crate) fn new(outbound: Arc<Outbound>, unwritten: Arc<UnwrittenStatuses>) -> Self {
         Self {
             inventory: Arc::clone(&outbound.inventory),
             removals: Arc::clone(&outbound.removals),
             outbound,
-            quiet,
-            backlog,
+            unwritten,
         }
     }
 
@@ -103,9 +100,8 @@ impl Resync {
         let originals = self.inventory.originals_of_kind(Kind::Application, &agent.name);
         let mut leaves = self.removals.held_leaves(&agent.name, Scope::Status);
         for original in originals {
-            let original = self.backlog.with_deferred_status(original);
             let stored = self.inventory.status_digest(form, &original);
-            let digest = self.quiet.as_reported(&original.key(Kind::Application), stored);
+            let digest = self.unwritten.as_reported(&original.key(Kind::Application), stored);
             leaves.push(self.inventory.leaf(Kind::Application, &original, digest));
         }
         leaves.into_iter().collect()
@@ -134,7 +130,7 @@ impl Resync {
                 let Some(mut leaf) = mirror.leaf(key, |object| location.name(object, key.kind)) else {
                     continue;
                 };
-                leaf.digest = self.quiet.as_reported(key, leaf.digest);
+                leaf.digest = self.unwritten.as_reported(key, leaf.digest);
                 let has_request = key.kind == Kind::Application && with_requests.contains(&key.name);
                 if !up_to_date.contains(key) || held.contains(key) || has_request {
                     leaf.digest = Digest::default();
