@@ -11,12 +11,12 @@ use tiphys_core::model::event::{Failure, Payload};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Event, EventId, EventKind, Kind, Mode, Object, ResourceKey, SourceUid};
 use tiphys_kube::informer::Change;
-use tiphys_sync::protocol::annotations;
 use tiphys_sync::protocol::mirror::Desired;
 use tiphys_sync::protocol::outbox::{Acked, Item, Key};
 use tiphys_sync::protocol::quiet::{Filter, StatusForm};
 use tiphys_sync::protocol::resync::cache::DigestCache;
 use tiphys_sync::protocol::resync::digest::{self, Digest, Scope};
+use tiphys_sync::protocol::{annotations, finalizers};
 use tiphys_sync::reconciler::Reconciler;
 use tiphys_sync::session::pump::{Outgoing, resource_ids};
 use tiphys_sync::session::topic::Renderer;
@@ -505,6 +505,7 @@ pub(super) fn has_reportable_change(old: Option<&Object>, new: &Object) -> bool 
     old.status != new.status
         || Application::of(old).operation() != Application::of(new).operation()
         || annotations::requests(old) != annotations::requests(new)
+        || finalizers::hooks(old) != finalizers::hooks(new)
         || old.source_uid() != new.source_uid()
 }
 

@@ -14,7 +14,7 @@ use tiphys_core::model::{Kind, Mode, Object, ResourceKey};
 use tiphys_core::process::rate_limiter::RateLimiter;
 use tiphys_core::process::work_queue::WorkQueue;
 use tiphys_kube::informer::Change;
-use tiphys_sync::protocol::operations;
+use tiphys_sync::protocol::{finalizers, operations};
 use tiphys_sync::session::features::Feature;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -101,7 +101,8 @@ impl ForeignWrites {
         }
     }
 
-    /// Asks a managed agent about an Application whose status has changed at the control plane.
+    /// Asks a managed agent about an Application whose status has changed at the control plane, or which has lost the finalizer
+    /// of a hook there.
     ///
     /// Users change the status when they start, withdraw or terminate an operation. That needs no check, because the agent
     /// then reports the operation's progress. argocd-agent cannot be asked. A status that the control plane's own application
@@ -112,7 +113,7 @@ impl ForeignWrites {
         }
         let has_lost_operation =
             Application::of(old).has_operation() && !Application::of(new).has_operation();
-        let is_changed = has_lost_operation || old.status != new.status;
+        let is_changed = has_lost_operation || old.status != new.status || has_lost_hook(old, new);
         let is_withdrawn = agent.outbox.read(|outbox| outbox.is_withdrawing(&new.key(Kind::Application)));
         let is_by_user =
             operations::is_requested(new) || operations::is_termination(old, new) || is_withdrawn;
@@ -120,4 +121,11 @@ impl ForeignWrites {
             self.check(Arc::clone(agent), Kind::Application, new);
         }
     }
+}
+
+/// Returns true if a write has removed the finalizer of a delete hook, as `argocd app create --upsert` does. Only a status brings
+/// it back, and a resync does not compare it. An Application that is being deleted cannot get it back.
+fn has_lost_hook(old: &Object, new: &Object) -> bool {
+    let remaining = finalizers::hooks(new);
+    !new.is_deleting() && finalizers::hooks(old).iter().any(|hook| !remaining.contains(hook))
 }

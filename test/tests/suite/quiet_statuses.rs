@@ -192,6 +192,23 @@ async fn earlier_autonomous_agent_gets_only_awaited_times_written() {
     only_awaited_times_are_written(Mode::Autonomous, of_earlier_release()).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hook_finalizer_is_shown_without_a_new_status() {
+    const HOOK: &str = "post-delete-finalizer.argocd.argoproj.io";
+    let stage = Stage::start(Mode::Managed, Features::all(), NEVER).await;
+    let agent = stage.start_agent(NEVER).await;
+    stage.compare(1).await;
+    stage.until_shown(1).await;
+    let has_hook = |it: &DynamicObject| it.finalizers() == [HOOK];
+    merge(&stage.at_cluster, NAME, json!({"metadata": {"finalizers": [HOOK]}})).await;
+    Fleet::until_is(&stage.at_control, NAME, "the finalizer", has_hook).await;
+
+    // `argocd app create --upsert` replaces all finalizers.
+    merge(&stage.at_control, NAME, json!({"metadata": {"finalizers": null}})).await;
+    Fleet::until_is(&stage.at_control, NAME, "the restored finalizer", has_hook).await;
+    agent.task.stop().await.unwrap();
+}
+
 /// A principal with the interval zero does not confirm the feature, so to its agents it is like one of an earlier release.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn interval_of_zero_on_either_side_writes_every_time() {

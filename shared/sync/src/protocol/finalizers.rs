@@ -40,6 +40,11 @@ pub fn cascade(object: &Object) -> Vec<String> {
     object.metadata.finalizers.iter().flatten().filter(|finalizer| is_cascade(finalizer)).cloned().collect()
 }
 
+/// Returns those finalizers of an object with which Argo CD runs its delete hooks.
+pub fn hooks(object: &Object) -> Vec<&String> {
+    object.metadata.finalizers.iter().flatten().filter(|finalizer| is_hook(finalizer)).collect()
+}
+
 pub fn retain(object: &mut Object, keep: impl Fn(&str) -> bool) {
     if let Some(finalizers) = &mut object.metadata.finalizers {
         finalizers.retain(|finalizer| keep(finalizer));
