@@ -332,7 +332,10 @@ impl Outages {
         if let Some(outage) = outage
             && (is_outdated || grace.must_mark(existing, &outage, now))
         {
-            let kind = if matches!(outage.cause, Cause::Stalled(_)) { STALLED } else { UNREACHABLE };
+            let kind = match outage.cause {
+                Cause::Stalled(_) => STALLED,
+                Cause::Disconnected(_) | Cause::ApiServer(_) | Cause::Silent => UNREACHABLE,
+            };
             let cause = outage.describe(agent);
             next = mark::mark(existing, kind, &cause, time);
             if is_outdated {

@@ -41,6 +41,15 @@ fn application() -> Object {
 }
 
 #[test]
+fn each_published_kind_has_a_prefix() {
+    let agent = agent();
+    let prefixes = place(&agent).prefixes();
+    for kind in Kind::ALL {
+        assert_eq!(prefixes.iter().any(|prefix| prefix.kind == kind), kind.is_published(), "{kind}");
+    }
+}
+
+#[test]
 fn key_of_each_copy_starts_with_a_prefix() {
     let agent = agent();
     let location = place(&agent);

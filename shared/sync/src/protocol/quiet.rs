@@ -34,10 +34,12 @@ impl StatusForm {
     /// Returns the text of an object's status that its digest is made of. Peers and stored annotations depend on the exact text.
     pub(super) fn text(self, object: &Object) -> String {
         let status = Application::of(object).status();
-        if self == Self::Quiet && settled_at(&status).is_some() {
-            return status.text_without_times();
+        match self {
+            Self::Quiet if settled_at(&status).is_some() => status.text_without_times(),
+            Self::Quiet | Self::Exact => {
+                object.status.as_ref().map_or_else(|| "null".to_owned(), PackedJson::text)
+            }
         }
-        object.status.as_ref().map_or_else(|| "null".to_owned(), PackedJson::text)
     }
 }
 
