@@ -1,26 +1,35 @@
 //! Fetches the resource trees of changed Applications before Argo CD asks for them.
 //!
 //! For each event of a watch, such as that of the list page, Argo CD's server reads the Application's tree, and only then turns to
-//! the next event. Each event would cost a round trip to a cluster. So while the server reads trees, those of changed Applications
-//! are fetched concurrently. While it reads none, nothing is fetched.
+//! the next event. Each event would cost a round trip to a cluster. So while the server goes from one Application to the next, the
+//! trees of changed ones are fetched concurrently, in the order of their changes.
+//!
+//! A watch can be limited to one Application, to some projects, or by the user's permissions, and the reads do not tell how.
+//! Therefore each step to another Application allows only a few fetches, and the page of a single Application allows none.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
+use parking_lot::Mutex;
 use tiphys_core::model::ResourceKey;
 use tiphys_core::model::argocd::Application;
 use tiphys_core::model::cache_key::CacheKey;
 use tokio::sync::broadcast::error::RecvError;
-use tokio::sync::{Semaphore, broadcast, watch};
-use tokio::time::{Instant, timeout};
+use tokio::sync::{Semaphore, broadcast};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::trees::Trees;
 use crate::agents::Agent;
 use crate::servers::Principal;
 
-/// A tree is fetched if Argo CD reads any tree within this time before or after the change. It covers one read that times out.
+/// The longest time between the two reads of a step, and between a step and a change whose tree it allows to fetch.
 const READER_WINDOW: Duration = Duration::from_secs(3);
+/// The number of trees that one step allows to fetch. Reads of those are steps, too, so a list page catches up in a few round trips.
+const FETCHES_PER_STEP: usize = 16;
+/// A return to one of this many Applications that were read last is no step, because a few people may each look at one.
+const REMEMBERED: usize = 4;
 /// Limit on the changes that wait for a reader or for their tree. Argo CD's server queues about as many events for each watch.
 const MAX_CHANGES: usize = 1024;
 /// Limit on the trees that are fetched from one agent at a time. It leaves room for readers in the agent's queue.
@@ -28,35 +37,83 @@ const MAX_PER_AGENT: usize = 64;
 /// A tree is not fetched if its agent has had no free slot for this long, so that a slow cluster does not hold up the others.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Argo CD's latest read of a resource tree.
-struct Read {
+/// A read with which Argo CD has gone on to the tree of another Application.
+struct Step {
     at: Instant,
     /// The key that was read, which shows the version and the compression in the keys of this Argo CD.
     key: String,
 }
 
-/// Tells whether Argo CD is reading resource trees.
+/// Argo CD's latest reads of resource trees.
 #[derive(Default)]
+struct Reads {
+    /// The channels of the trees that were read last, the latest first. All shards of a tree have the same channel.
+    channels: VecDeque<String>,
+    last_read: Option<Instant>,
+    last_step: Option<Step>,
+}
+
+impl Reads {
+    /// Records a read of `key`, and returns true if it is a step. Other keys than those of trees do not count.
+    fn record(&mut self, key: &str, now: Instant) -> bool {
+        let Some(channel) = CacheKey::parse(key).and_then(|parsed| parsed.tree_channel()) else {
+            return false;
+        };
+        let follows_a_read = self.last_read.is_some_and(|last| now < last + READER_WINDOW);
+        let is_step = follows_a_read && !self.channels.contains(&channel);
+
+        self.channels.retain(|known| *known != channel);
+        self.channels.push_front(channel);
+        self.channels.truncate(REMEMBERED);
+        self.last_read = Some(now);
+        if is_step {
+            self.last_step = Some(Step { at: now, key: key.to_owned() });
+        }
+        is_step
+    }
+
+    /// Returns the key of the last step, unless that is older than [`READER_WINDOW`].
+    fn key_of_recent_step(&self, now: Instant) -> Option<String> {
+        let step = self.last_step.as_ref()?;
+        (now < step.at + READER_WINDOW).then(|| step.key.clone())
+    }
+}
+
+/// Decides from Argo CD's reads how many trees may be fetched.
 pub(super) struct Readers {
-    latest: watch::Sender<Option<Read>>,
+    reads: Mutex<Reads>,
+    /// A permit for each fetch that is allowed. The change that has waited longest gets the next one.
+    fetches: Semaphore,
+}
+
+impl Default for Readers {
+    fn default() -> Self {
+        Self { reads: Mutex::default(), fetches: Semaphore::new(0) }
+    }
 }
 
 impl Readers {
-    /// Records that Argo CD reads `key` from a cluster. Other keys than those of trees do not count.
+    /// Records that Argo CD reads `key` from a cluster.
     pub(super) fn record(&self, key: &str) {
-        if CacheKey::parse(key).is_some_and(|parsed| parsed.tree_channel().is_some()) {
-            self.latest.send_replace(Some(Read { at: Instant::now(), key: key.to_owned() }));
+        let is_step = self.reads.lock().record(key, Instant::now());
+        if is_step && self.fetches.available_permits() < MAX_CHANGES {
+            self.fetches.add_permits(FETCHES_PER_STEP);
         }
     }
 
-    /// Returns the key of a tree that was read within [`READER_WINDOW`] before now, or waits as long for the next read. Returns
-    /// `None` if none comes.
-    async fn wait_for_read(&self) -> Option<String> {
-        let mut latest = self.latest.subscribe();
-        let is_recent =
-            |read: &Option<Read>| read.as_ref().is_some_and(|read| read.at.elapsed() < READER_WINDOW);
-        let read = timeout(READER_WINDOW, latest.wait_for(is_recent)).await.ok()?.ok()?;
-        read.as_ref().map(|read| read.key.clone())
+    /// Waits until one more tree may be fetched, and returns the key of a tree that Argo CD has read. Returns `None` if that takes
+    /// longer than [`READER_WINDOW`].
+    async fn wait_for_turn(&self) -> Option<String> {
+        let deadline = Instant::now() + READER_WINDOW;
+        loop {
+            let permit = timeout_at(deadline, self.fetches.acquire()).await.ok()?.ok()?;
+            permit.forget();
+            // Without a recent step, the permit was left over from a reader that has stopped.
+            let key = self.reads.lock().key_of_recent_step(Instant::now());
+            if key.is_some() {
+                return key;
+            }
+        }
     }
 }
 
@@ -90,9 +147,9 @@ async fn next_change(
 
 /// Fetches the tree of one changed Application, if Argo CD is likely to read it.
 async fn prefetch(principal: &Principal, trees: &Arc<Trees>, readers: &Readers, changed: ResourceKey) {
-    let Some(read_key) = readers.wait_for_read().await else { return };
-    let Some(read_key) = CacheKey::parse(&read_key) else { return };
     let Some(agent) = agent_with_tree(principal, &changed) else { return };
+    let Some(read_key) = readers.wait_for_turn().await else { return };
+    let Some(read_key) = CacheKey::parse(&read_key) else { return };
     let is_beside_argocd = changed.namespace == principal.applications.mapping.namespace;
     let namespace = if is_beside_argocd { None } else { Some(changed.namespace.as_str()) };
     let key = read_key.tree_of(namespace, &changed.name);
@@ -113,32 +170,61 @@ fn agent_with_tree(principal: &Principal, key: &ResourceKey) -> Option<Arc<Agent
 
 #[cfg(test)]
 mod tests {
+    use futures::future::join_all;
     use tokio::time::sleep;
 
     use super::*;
 
-    const TREE: &str = "app|resources-tree|edge_shop|1.8.3.gz";
+    fn tree(name: char) -> String {
+        format!("app|resources-tree|edge_{name}|1.8.3.gz")
+    }
 
-    /// Returns true if a change at the second 10 is fetched, when Argo CD reads `key` at this second.
-    async fn is_fetched(key: &str, second: u64) -> bool {
+    #[test]
+    fn only_a_prompt_read_of_another_application_is_a_step() {
+        // Each letter is a read of that Application's tree.
+        let cases =
+            [("aaaa", 1, 0), ("abababab", 1, 1), ("abcdabcd", 1, 3), ("abcdeabcde", 1, 9), ("abcde", 3, 0)];
+        for (names, seconds_apart, expected) in cases {
+            let mut reads = Reads::default();
+            let mut now = Instant::now();
+            let mut steps = 0;
+            for name in names.chars() {
+                now += Duration::from_secs(seconds_apart);
+                steps += usize::from(reads.record(&tree(name), now));
+            }
+            assert_eq!(steps, expected, "{names}");
+        }
+    }
+
+    #[test]
+    fn shards_and_other_keys_are_no_steps() {
+        let mut reads = Reads::default();
+        let now = Instant::now();
+        reads.record(&tree('a'), now);
+        assert!(!reads.record("app|resources-tree|edge_a|1|1.8.3.gz", now));
+        assert!(!reads.record("app|managed-resources|edge_b|1.8.3.gz", now));
+    }
+
+    /// Returns how many of 100 changes at the second 10 are fetched, when Argo CD makes one step at this second.
+    async fn fetched(second: u64) -> usize {
         let readers = Readers::default();
         let reading = async {
             sleep(Duration::from_secs(second)).await;
-            readers.record(key);
+            readers.record(&tree('a'));
+            readers.record(&tree('b'));
         };
         let changing = async {
             sleep(Duration::from_secs(10)).await;
-            readers.wait_for_read().await
+            join_all((0..100).map(|_| readers.wait_for_turn())).await
         };
-        let ((), read) = tokio::join!(reading, changing);
-        read.is_some()
+        let ((), turns) = tokio::join!(reading, changing);
+        turns.into_iter().flatten().count()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn change_is_fetched_only_near_the_read_of_a_tree() {
-        for (second, expected) in [(6, false), (8, true), (10, true), (12, true), (14, false)] {
-            assert_eq!(is_fetched(TREE, second).await, expected, "{second}");
+    async fn step_allows_a_few_fetches_near_its_time() {
+        for (second, expected) in [(6, 0), (8, FETCHES_PER_STEP), (12, FETCHES_PER_STEP), (14, 0)] {
+            assert_eq!(fetched(second).await, expected, "{second}");
         }
-        assert!(!is_fetched("app|managed-resources|edge_shop|1.8.3.gz", 10).await);
     }
 }

@@ -73,18 +73,35 @@ impl Stage {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn trees_are_prefetched_only_while_others_are_read() {
-    let stage = Stage::managed().await;
-    stage.create("shop").await;
-    stage.create("cart").await;
-    stage.compare("cart", "unread").await;
-    stage.fleet.until_quiet().await;
-    assert_eq!(stage.cluster.reads(), 0);
+/// The Applications of a list page. They are more than the principal takes for the pages of single Applications.
+const LISTED: [&str; 5] = ["shop", "search", "login", "mail", "stock"];
 
-    stage.cluster.keep(&tree("shop"), b"shop".into());
+async fn read_listed_trees(connection: &mut MultiplexedConnection) {
+    for name in LISTED {
+        let _: String = connection.get(tree(&format!("edge_{name}"))).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn trees_are_prefetched_only_while_several_are_read() {
+    let stage = Stage::managed().await;
+    stage.create("cart").await;
+    for name in LISTED {
+        stage.create(name).await;
+        stage.cluster.keep(&tree(name), name.into());
+    }
     let mut connection = stage.connection().await;
     stage.until_kept(&mut connection, &tree("edge_shop"), b"shop").await;
+
+    let reads = stage.cluster.reads();
+    stage.compare("cart", "unread").await;
+    let _: String = connection.get(tree("edge_shop")).await.unwrap();
+    stage.fleet.until_quiet().await;
+    assert_eq!(stage.cluster.reads(), reads);
+
+    for name in LISTED {
+        stage.until_kept(&mut connection, &tree(&format!("edge_{name}")), name.as_bytes()).await;
+    }
 
     // A slow machine may miss the seconds in which a prefetched tree counts, so each attempt has an Application of its own.
     let mut attempts = 0;
@@ -93,10 +110,10 @@ async fn trees_are_prefetched_only_while_others_are_read() {
         let name = format!("new-{attempts}");
         stage.create(&name).await;
         for turn in ["first", "second"] {
-            let _: String = connection.get(tree("edge_shop")).await.unwrap();
+            read_listed_trees(&mut connection).await;
             let before = stage.cluster.reads();
             stage.compare(&name, turn).await;
-            let _: String = connection.get(tree("edge_shop")).await.unwrap();
+            read_listed_trees(&mut connection).await;
             Fleet::until("the prefetch", async || (stage.cluster.reads() > before).then_some(())).await;
             let value: String = connection.get(tree(&format!("edge_{name}"))).await.unwrap();
             if value != turn || stage.cluster.reads() != before + 1 {
