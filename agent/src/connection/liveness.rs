@@ -1,5 +1,6 @@
-//! The intervals of the agent's periodic traffic. They all follow `--liveness-interval`, so that one option suits an agent to a
-//! metered link.
+//! The intervals that follow `--liveness-interval`, so that one option suits an agent to a metered link.
+//!
+//! The visits to a standby and the probes over NATS do not follow it, because the other side relies on their pace.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
