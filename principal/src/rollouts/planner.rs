@@ -26,8 +26,14 @@ const GAP_FACTOR: u32 = 4;
 /// How often the planner runs without being woken while a rollout is busy. It has to poll, because nothing wakes it
 /// when a soak time or a pause ends, or an agent connects to another principal.
 const TICK: Duration = Duration::from_millis(500);
-/// How often the planner runs without being woken while no rollout is busy.
+/// How often the planner runs without being woken while no rollout is busy, unless they are at rest.
 const IDLE_TICK: Duration = Duration::from_secs(5);
+/// The rollouts are *at rest* once they have had nothing to do for this long. The deadlines that follow a step have passed by then.
+const REST_AFTER: Duration = Duration::from_mins(6);
+/// At rest, the planner waits one [`IDLE_TICK`] for each this many Applications, because a pass reads all of them.
+const APPLICATIONS_PER_TICK: usize = 1000;
+/// The longest time between two passes while rollouts are in use.
+const MAX_TICK: Duration = Duration::from_mins(1);
 /// How long a request to the API waits for one pass of the planner.
 pub(super) const MAX_WAIT: Duration = Duration::from_millis(700);
 
@@ -44,6 +50,7 @@ impl Rollouts {
         let mut writer = Writer::new(self);
         let mut published = Published::new();
         let mut tick = Duration::ZERO;
+        let mut last_work = Instant::now();
         loop {
             self.wait_for_next_pass(tick).await;
             if !self.is_read() {
@@ -62,6 +69,9 @@ impl Rollouts {
             let is_busy = reports
                 .iter()
                 .any(|report| report.state == Stage::Progressing || report.waiting_for.is_some());
+            if is_busy || plans.iter().any(has_steps) {
+                last_work = began;
+            }
             if agents.has_lowest_address() {
                 self.publish_votes(&stored.records, &reports, &mut published);
             }
@@ -74,7 +84,13 @@ impl Rollouts {
             if !has_written && agents.has_lowest_address() {
                 has_written = writer.write(&stored, plans).await;
             }
-            tick = if is_busy || has_written { TICK } else { IDLE_TICK };
+            tick = if is_busy || has_written {
+                TICK
+            } else if writer.has_failures() {
+                IDLE_TICK
+            } else {
+                idle_tick(last_work.elapsed(), self.applications.store.len())
+            };
             sleep(gap.saturating_sub(began.elapsed())).await;
         }
     }
@@ -157,5 +173,36 @@ impl Rollouts {
         let is_stalled = connected.as_ref().is_some_and(|agent| agent.stall().is_some());
         let is_connected = connected.is_some_and(|agent| agent.cluster_problem().is_none());
         Agent { labels: self.applications.mapping.clusters.labels(name), is_connected, is_stalled, is_paused }
+    }
+}
+
+fn has_steps(plan: &Plan) -> bool {
+    plan.state.is_some() || !plan.edits.is_empty() || !plan.requests.is_empty()
+}
+
+/// Returns how long the planner waits to be woken, if the rollouts have had nothing to do for `idle_for`, and the control plane has
+/// this many Applications.
+fn idle_tick(idle_for: Duration, applications: usize) -> Duration {
+    if idle_for < REST_AFTER {
+        return IDLE_TICK;
+    }
+    let ticks = u32::try_from(applications / APPLICATIONS_PER_TICK).unwrap_or(u32::MAX);
+    IDLE_TICK.saturating_mul(ticks).clamp(IDLE_TICK, MAX_TICK)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_fleet_at_rest_is_planned_less_often() {
+        for (idle_for, applications, expected) in [
+            (REST_AFTER / 2, 20_000, IDLE_TICK),
+            (REST_AFTER, 10, IDLE_TICK),
+            (REST_AFTER, 4000, IDLE_TICK * 4),
+            (REST_AFTER, 20_000, MAX_TICK),
+        ] {
+            assert_eq!(idle_tick(idle_for, applications), expected, "{applications} after {idle_for:?}");
+        }
     }
 }

@@ -173,6 +173,11 @@ impl<'a> Writer<'a> {
         batch
     }
 
+    /// Returns true if a write has failed recently, and has not succeeded since.
+    pub(super) fn has_failures(&self) -> bool {
+        !self.failures.is_empty()
+    }
+
     /// Returns true unless a write of the object with this name has failed within the last [`RETRY_DELAY`].
     pub(super) fn may_try(&self, name: &str) -> bool {
         self.failures.get(name).is_none_or(|failure| failure.time.elapsed() >= RETRY_DELAY)
