@@ -38,7 +38,7 @@ use tiphys_kube::compare_and_swap;
 use tiphys_kube::reflector::{ReadStatus, Reflector, Select};
 use tiphys_sync::session::features::Feature;
 use tiphys_sync::session::topic::{Outcome, Topic};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -56,7 +56,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const BACKOFF: Schedule = Schedule::between(Duration::from_millis(500), Duration::from_secs(30));
 /// The number of agents whose ConfigMaps may be read or written at the same time.
 const MAX_CONCURRENT_WRITES: usize = 16;
-/// How often the principal checks for agents that have been disconnected for too long.
+/// How often the principal checks for agents that have been disconnected for too long, while any exporter is disconnected.
 const OUTAGE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The delay after the annotation for a disconnected agent could not be written to its ConfigMap.
 const MARK_RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -69,6 +69,8 @@ pub(crate) struct Catalog {
     tasks: Tasks,
     metrics: Arc<CatalogMetrics>,
     stored: Mutex<BTreeMap<AgentName, StoredExports>>,
+    /// Notified after each change of `stored`.
+    stored_changed: Notify,
     /// Tells whether the watch has read the ConfigMaps.
     status: ReadStatus,
 }
@@ -132,6 +134,7 @@ impl Component for Catalog {
                     Some(stored) => self.stored.lock().insert(name, stored),
                     None => self.stored.lock().remove(&name),
                 };
+                self.stored_changed.notify_one();
             }
         }
     }
@@ -168,6 +171,7 @@ impl Catalog {
             tasks,
             metrics,
             stored: Mutex::default(),
+            stored_changed: Notify::new(),
             status: ReadStatus::default(),
         }
     }
@@ -197,9 +201,12 @@ impl Catalog {
     /// Nothing is marked while the control plane itself may be cut off, nor for an agent that waits out a shutdown of the fleet.
     async fn mark_lost_agents(&self) {
         let mut outages = Outages::new(Instant::now());
+        let mut sessions = self.agents.routing_changes();
         loop {
             sleep(OUTAGE_CHECK_INTERVAL).await;
-            if self.may_be_cut_off() {
+            sessions.mark_unchanged();
+            let may_be_cut_off = self.may_be_cut_off();
+            if may_be_cut_off {
                 outages.forget(Instant::now());
             }
 
@@ -228,6 +235,17 @@ impl Catalog {
                     break;
                 }
                 tracing::warn!(%agent, "the exported services of a disconnected agent count as critical");
+            }
+
+            // While all exporters are connected, no grace period runs, and only a change can start one.
+            if !may_be_cut_off && exporters.keys().all(|name| self.agents.get_connected(name).is_some()) {
+                tokio::select! {
+                    biased;
+                    // This cannot fail, because the sender belongs to `self.agents`.
+                    _ = sessions.changed() => {}
+                    () = self.stored_changed.notified() => {}
+                }
+                outages.extend_connections(Instant::now());
             }
         }
     }

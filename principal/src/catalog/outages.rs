@@ -36,6 +36,13 @@ impl Outages {
         *self = Self::new(now);
     }
 
+    /// Records that the agents of the last [`Self::observe`], which were all connected, have stayed so until now.
+    pub(super) fn extend_connections(&mut self, now: Instant) {
+        for last_connected in self.last_connected.values_mut() {
+            *last_connected = now;
+        }
+    }
+
     /// Records which agents are connected now, and returns those whose grace period has run out, each with the time for
     /// which it has not been seen. `exporters` says for each agent whether it is connected.
     pub(super) fn observe(
@@ -65,6 +72,19 @@ impl Outages {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn grace_period_counts_from_the_end_of_a_quiet_time() {
+        let start = Instant::now();
+        let exporters = |is_connected| BTreeMap::from([(AgentName::new("a").unwrap(), is_connected)]);
+        let mut outages = Outages::new(start);
+        assert!(outages.observe(&exporters(true), start).is_empty());
+
+        let left = start + Duration::from_hours(1);
+        outages.extend_connections(left);
+        assert!(outages.observe(&exporters(false), left + GRACE / 2).is_empty());
+        assert_eq!(outages.observe(&exporters(false), left + GRACE).len(), 1);
+    }
 
     #[test]
     fn agents_get_more_time_after_an_outage_of_the_principal() {
