@@ -47,7 +47,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
 
 pub(crate) use self::calls::Caller;
-use self::calls::{Calls, Roster};
+use self::calls::{Calls, OwnRoster, Roster};
 use self::link::Link;
 use self::metrics::SiteMetrics;
 pub(crate) use self::replication::replicate;
@@ -122,6 +122,8 @@ pub struct Site {
     status: Mutex<Status>,
     /// The registry of the agents that this site serves. It is set when an active site has read its control plane.
     served: OnceLock<Arc<AgentRegistry>>,
+    /// The last result of [`Self::roster`].
+    own_roster: Mutex<Option<Arc<OwnRoster>>>,
     /// The agents that the other site had when it was last seen active.
     others_roster: Mutex<Option<KnownRoster>>,
     /// The agents' recent attempts to connect to this site while it is the standby.
@@ -160,6 +162,7 @@ impl Site {
             record: watch::Sender::default(),
             status: Mutex::new(Status { other_address, ..Status::default() }),
             served: OnceLock::new(),
+            own_roster: Mutex::default(),
             others_roster: Mutex::default(),
             calls: Mutex::default(),
             control_plane: OnceLock::new(),

@@ -2,6 +2,7 @@
 //! and whether they have lost the active site.
 
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use serde_json::json;
 use tiphys_admin::site_record::{self, AgentSample, NOTICE_TIME, Role, Status};
 use tiphys_core::model::AgentName;
 use tiphys_core::process::clock;
+use tokio::time::Instant;
 
 use super::Site;
 use crate::registry::AgentRegistry;
@@ -22,9 +24,36 @@ use crate::registry::AgentRegistry;
 const CALL_AGE: Duration = Duration::from_secs(45);
 /// The key in the site's ConfigMap under which the replicas of the principal share their [`Calls`].
 const ENTRY: &str = "calls";
+/// An active site lists its agents anew after this time even if no session and no cluster Secret has changed, because the registry
+/// also lists agents by its entries, and by the age of their last session.
+const MAX_ROSTER_AGE: Duration = Duration::from_secs(30);
 
 /// The registered agents of an active site, each with whether it is connected.
 pub(super) type Roster = BTreeMap<AgentName, bool>;
+
+/// The roster of this site while it is active. It is kept, because both sites need it every second.
+pub(super) struct OwnRoster {
+    pub(super) agents: Roster,
+    /// The number of `agents` that are connected.
+    pub(super) connected: usize,
+    /// The other site fetches the roster again when this changes.
+    pub(super) digest: u64,
+    /// The count of [`crate::agents::Agents::routing_changes`] from before the agents were listed.
+    changes: u64,
+    listed_at: Instant,
+}
+
+impl OwnRoster {
+    fn new(agents: Roster, changes: u64, now: Instant) -> Self {
+        let connected = agents.values().filter(|is_connected| **is_connected).count();
+        let digest = BuildHasherDefault::<DefaultHasher>::default().hash_one(&agents);
+        Self { agents, connected, digest, changes, listed_at: now }
+    }
+
+    fn is_current(&self, changes: u64, now: Instant) -> bool {
+        self.changes == changes && now - self.listed_at < MAX_ROSTER_AGE
+    }
+}
 
 /// The situation of an agent that tries to connect to the standby: the active site serves it, or it has lost that site. The
 /// second case is separate for argocd-agent, which tries less often.
@@ -127,16 +156,25 @@ impl Site {
     }
 
     /// Returns the registered agents, each with whether it is connected, or `None` unless this site is serving agents.
-    pub(super) fn roster(&self) -> Option<Roster> {
+    pub(super) fn roster(&self) -> Option<Arc<OwnRoster>> {
         let registry = self.served.get()?;
         if self.role() != Role::Active {
             return None;
         }
-        let mut roster = Roster::new();
+        let changes = *registry.agents().routing_changes().borrow();
+        let now = Instant::now();
+        let kept = self.own_roster.lock().clone();
+        if let Some(kept) = kept.filter(|kept| kept.is_current(changes, now)) {
+            return Some(kept);
+        }
+
+        let mut agents = Roster::new();
         for name in registry.listed().into_keys() {
             let is_connected = registry.agents().get_connected(&name).is_some();
-            roster.insert(name, is_connected);
+            agents.insert(name, is_connected);
         }
+        let roster = Arc::new(OwnRoster::new(agents, changes, now));
+        *self.own_roster.lock() = Some(Arc::clone(&roster));
         Some(roster)
     }
 }
@@ -151,6 +189,16 @@ mod tests {
 
     fn at(second: i64) -> Timestamp {
         Timestamp::from_second(second).unwrap()
+    }
+
+    #[test]
+    fn own_roster_is_kept_until_a_change_or_its_age_limit() {
+        let start = Instant::now();
+        let roster = OwnRoster::new(Roster::from([(name("a"), true), (name("b"), false)]), 7, start);
+        assert_eq!(roster.connected, 1);
+        assert!(roster.is_current(7, start + MAX_ROSTER_AGE / 2));
+        assert!(!roster.is_current(8, start));
+        assert!(!roster.is_current(7, start + MAX_ROSTER_AGE));
     }
 
     #[test]

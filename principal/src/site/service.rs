@@ -1,7 +1,6 @@
 //! The gRPC service at which the other site asks for the status of this one, and reads from its API server.
 
 use std::convert::Infallible;
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -61,7 +60,7 @@ impl SiteService {
     async fn answer(&self, request: Request<Incoming>) -> Result<Response<Body>, Refusal> {
         match request.uri().host() {
             Some(STATUS_HOST) => json(&describe(&self.site)),
-            Some(ROSTER_HOST) => json(&self.site.roster()),
+            Some(ROSTER_HOST) => json(&self.site.roster().as_ref().map(|roster| &roster.agents)),
             Some(API_HOST) if request.method() == Method::GET => self.read(&request).await,
             _ => Err(Refusal::new(StatusCode::FORBIDDEN, "site", "the other site may only read")),
         }
@@ -97,14 +96,14 @@ fn describe(site: &Site) -> OtherSite {
     OtherSite {
         role: record.role,
         term: record.term,
-        agents: roster.iter().flatten().filter(|(_, is_connected)| **is_connected).count(),
+        agents: roster.as_ref().map_or(0, |roster| roster.connected),
         namespace: site.config.namespace.clone(),
         since: record.since,
         in_sync: record.in_sync,
         control_plane: site.control_plane.get().cloned().unwrap_or_default(),
         copies_of: record.copies_of.clone(),
         newest_term: record.term.max(status.others_term()),
-        roster_digest: roster.map(|roster| BuildHasherDefault::<DefaultHasher>::default().hash_one(roster)),
+        roster_digest: roster.map(|roster| roster.digest),
         unreached: status.unreached.clone(),
         takes_over: site.config.auto_promote.is_some(),
         withdraws: (record.role == Role::Active).then(|| site.withdraws(&record, &status)),

@@ -4,6 +4,7 @@
 //! stops serving. It does so first, because it needs at most 50 seconds to notice the loss of its agents and 20 to be sure,
 //! whereas the standby needs 20 seconds without an answer and then waits for 60 more.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use tiphys_admin::site_record::{NOTICE_TIME, Record, Role, Status};
@@ -51,10 +52,11 @@ impl Site {
         let mut last_safe = Instant::now();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let Some(roster) = self.roster_with_dormant_agents() else {
+            let Some(own) = self.roster() else {
                 last_safe = Instant::now();
                 continue;
             };
+            let roster = self.with_dormant_agents(&own.agents);
             let status = {
                 let mut status = self.status.lock();
                 status.registered_agents = roster.len();
@@ -80,12 +82,13 @@ impl Site {
 
     /// Returns the roster of an active site, in which dormant agents count as connected: they have no session after a
     /// shutdown of the fleet, but they wait at this site.
-    fn roster_with_dormant_agents(&self) -> Option<Roster> {
-        let mut roster = self.roster()?;
-        for agent in self.served.get()?.agents().all_dormant().into_keys() {
-            roster.insert(agent, true);
+    fn with_dormant_agents<'a>(&self, roster: &'a Roster) -> Cow<'a, Roster> {
+        let dormant = self.served.get().map(|registry| registry.agents().all_dormant()).unwrap_or_default();
+        let mut roster = Cow::Borrowed(roster);
+        for agent in dormant.into_keys() {
+            roster.to_mut().insert(agent, true);
         }
-        Some(roster)
+        roster
     }
 
     /// Runs at a standby. Counts the agents that try to connect to it, and makes it active in two cases. Either it has stopped
