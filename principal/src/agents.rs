@@ -314,6 +314,11 @@ impl Agents {
         self.agents.lock().values().cloned().collect()
     }
 
+    /// Returns the number of agents in [`Self::all`].
+    pub(crate) fn count(&self) -> usize {
+        self.agents.lock().len()
+    }
+
     /// Returns a receiver that is notified when an agent connects or disconnects, its cluster Secret changes, or an
     /// Application may belong to another agent than before.
     pub(crate) fn routing_changes(&self) -> watch::Receiver<u64> {

@@ -154,7 +154,7 @@ impl Topology {
         let mut before = Vec::new();
         loop {
             tokio::time::sleep(LOG_INTERVAL).await;
-            if agents.all().len() > MAX_LOGGED {
+            if agents.count() > MAX_LOGGED {
                 before.clear();
                 continue;
             }
