@@ -106,7 +106,7 @@ pub enum Trigger {
 /// A program whose principal is measured.
 #[derive(Clone, Copy)]
 struct Candidate<'a> {
-    /// Its name in the report.
+    /// The name that the report gives this program.
     name: &'static str,
     program: &'a Path,
 }
@@ -115,7 +115,7 @@ impl Plan {
     fn check(&self) -> anyhow::Result<()> {
         let Size { agents, applications, projects } = self.size;
         ensure!(agents > 0 && projects > 0, "a fleet needs at least one agent and one AppProject");
-        ensure!((2..=200_000).contains(&applications), "between 2 and 200000 Applications");
+        ensure!((2..=200_000).contains(&applications), "a fleet needs between 2 and 200000 Applications");
         ensure!(!self.polling.interval.is_zero(), "--poll-interval must be at least 1");
         ensure!(self.rest < self.timeout, "--rest must be shorter than --timeout");
         let limit = program::open_files_limit()?;
@@ -128,8 +128,8 @@ impl Plan {
     }
 }
 
-/// Needs the cluster that `hack/kube.sh` names in `KUBECONFIG`. Calls `print` with each result as soon as it is known. All
-/// processes that it has started end with it, also after Ctrl-C or SIGTERM. Their logs are kept if it fails.
+/// Runs the benchmark on the cluster that `hack/kube.sh` names in `KUBECONFIG`, and calls `print` with each result as soon as it is
+/// known. All processes that it has started end with it, also after Ctrl-C or SIGTERM. Their logs are kept if it fails.
 pub async fn run(plan: &Plan, print: fn(&dyn Display)) -> anyhow::Result<Report> {
     plan.check()?;
     let logs = tempfile::tempdir()?;
@@ -143,7 +143,8 @@ pub async fn run(plan: &Plan, print: fn(&dyn Display)) -> anyhow::Result<Report>
     report.with_context(|| format!("the benchmark has not finished (logs: {})", logs.keep().display()))
 }
 
-/// The baseline comes last, so that its writes do not enlarge etcd and kube-apiserver for the other principal.
+/// Measures all phases with each program. The baseline comes last, so that its writes do not enlarge etcd and kube-apiserver for the
+/// other principal.
 async fn measure(plan: &Plan, logs: &Path, print: fn(&dyn Display)) -> anyhow::Result<Report> {
     let set_up = timeout(plan.timeout, Box::pin(Stage::set_up(plan, logs))).await;
     let stage = set_up.context("the set-up has not ended in time: raise --timeout")??;

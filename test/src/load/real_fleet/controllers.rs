@@ -80,7 +80,7 @@ impl Iterator for Schedule {
 /// The state of one Application, as the watch on its cluster has reported it.
 #[derive(Default)]
 struct OnCluster {
-    /// Its agent has made it a copy of the control plane's Application.
+    /// Whether the agent has made the Application a copy of the control plane's.
     is_copy: AtomicBool,
     /// The user whose operation has arrived last.
     requested_by: watch::Sender<Option<String>>,

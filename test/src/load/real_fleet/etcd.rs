@@ -8,7 +8,7 @@ use tokio::net::UnixStream;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Etcd {
-    /// It grows by one with each write.
+    /// The revision of etcd's store, which grows by one with each write.
     pub(super) revision: u64,
     /// The size of the database, which the quota limits. It does not shrink after a compaction.
     pub(super) bytes: u64,
@@ -17,7 +17,7 @@ pub(super) struct Etcd {
 }
 
 impl Etcd {
-    /// `socket` is the one at which etcd serves its clients.
+    /// Reads the metrics from the `socket` at which etcd serves its clients.
     pub(super) async fn read(socket: &Path) -> anyhow::Result<Self> {
         let connected = UnixStream::connect(socket).await;
         let mut stream = connected.with_context(|| format!("cannot reach etcd at {}", socket.display()))?;

@@ -81,14 +81,8 @@ impl<'a> Stage<'a> {
             let before = self.read().await?;
             let details = self.run(candidate, phase).await?;
             let after = self.read().await?;
-            anyhow::Ok(Measurement::between(
-                candidate.name,
-                phase,
-                self.plan.size.agents,
-                &before,
-                &after,
-                details,
-            ))
+            let agents = self.plan.size.agents;
+            anyhow::Ok(Measurement::between(candidate.name, phase, agents, &before, &after, details))
         };
         self.supervise(&step, work).await
     }
@@ -213,7 +207,7 @@ impl<'a> Stage<'a> {
         outcome.with_context(|| step.to_owned())
     }
 
-    /// Returns only with an error.
+    /// Prints the progress of `step` until a process or a task ends, or the time is up. It returns only with an error.
     async fn watch_over(&self, step: &str) -> anyhow::Result<()> {
         let start = Instant::now();
         let first_writes = self.originals.writes();
@@ -247,7 +241,7 @@ impl<'a> Stage<'a> {
     }
 }
 
-/// Waits without a time limit, which [`Stage::supervise`] sets.
+/// Waits until a condition holds. The time limit is that of [`Stage::supervise`].
 async fn wait_until(is_so: impl Fn() -> bool) {
     while !is_so() {
         sleep(CHECK_INTERVAL).await;
