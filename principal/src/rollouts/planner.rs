@@ -26,9 +26,9 @@ const GAP_FACTOR: u32 = 4;
 /// How often the planner runs without being woken while a rollout is busy. It has to poll, because nothing wakes it
 /// when a soak time or a pause ends, or an agent connects to another principal.
 const TICK: Duration = Duration::from_millis(500);
-/// How often the planner runs without being woken while no rollout is busy, unless they are at rest.
+/// How often the planner runs without being woken while the rollouts are neither busy nor at rest.
 const IDLE_TICK: Duration = Duration::from_secs(5);
-/// The rollouts are *at rest* once they have had nothing to do for this long. The deadlines that follow a step have passed by then.
+/// The rollouts are *at rest* once they have had nothing to do for this long, which outlasts the time limit of a rollback.
 const REST_AFTER: Duration = Duration::from_mins(6);
 /// At rest, the planner waits one [`IDLE_TICK`] for each this many Applications, because a pass reads all of them.
 const APPLICATIONS_PER_TICK: usize = 1000;
