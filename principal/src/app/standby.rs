@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::{Extension, Router};
-use prometheus::{IntCounterVec, IntGauge, Opts};
+use prometheus::{IntCounterVec, IntGaugeVec, Opts, Registry};
 use tiphys_admin::site_record::Role;
+use tiphys_core::process::metrics::{Error as MetricsError, register};
 use tiphys_core::process::readiness::Readiness;
 use tiphys_core::process::tasks::{self, Tasks};
 use tiphys_net::http::pages::TrustedClients;
@@ -20,6 +21,7 @@ use tonic::service::Routes;
 use super::agent_port::WEBSOCKET_QUEUE;
 use super::site_login::SiteLogin;
 use crate::agents::authenticator::Authenticator;
+use crate::metrics::Metrics;
 use crate::onboarding::login::AuthService;
 use crate::site::SharedSite;
 use crate::site::routes::SiteParts;
@@ -59,17 +61,22 @@ pub async fn stand_by(
     let stop = cancel.child_token();
     let _guard = stop.clone().drop_guard();
     let recipient = watch::Sender::new(bus_recipient(site));
+    // Of the active principal's metrics, a standby exports only this one.
+    let registry = &config.control_plane.registry;
+    let broker_up = register(registry, Metrics::new(&Registry::new())?.broker_up)?;
     tokio::select! {
         biased;
         () = cancel.cancelled() => {}
         () = site.until(Role::Active) => {}
-        () = serve(listener, config, site, recipient.subscribe(), &stop)? => {}
+        () = serve(listener, config, site, recipient.subscribe(), &broker_up, &stop)? => {}
         () = update_recipient(site, &recipient) => {}
         () = site.follow() => {}
         () = crate::site::replicate(site) => {}
         () = site.report() => {}
         () = site.watch_agents() => {}
     }
+    // The active principal registers a gauge of the same name.
+    registry.unregister(Box::new(broker_up)).map_err(MetricsError::from)?;
     Ok(())
 }
 
@@ -97,6 +104,7 @@ fn serve(
     config: &Config,
     site: &SharedSite,
     recipient: watch::Receiver<Recipient>,
+    broker_up: &IntGaugeVec,
     stop: &CancellationToken,
 ) -> Result<impl Future<Output = ()>, Error> {
     let port = &config.agents;
@@ -106,7 +114,7 @@ fn serve(
             issuer: config.issuer.clone(),
             rule: port.auth.clone(),
             match_subject: port.client_cert_subject_match,
-            refusals: refusals.map_err(tiphys_core::process::metrics::Error::from)?,
+            refusals: refusals.map_err(MetricsError::from)?,
         },
         passwords: port.passwords.clone(),
         svids: port.svids.clone(),
@@ -119,8 +127,7 @@ fn serve(
     let routes = routes.routes();
     let mut incoming = transport::listen(listener, port.tls.clone(), Limits::default());
     if let Some(broker) = port.connections.bus.clone() {
-        let is_listening = IntGauge::new("listening", "Not exported");
-        let is_listening = is_listening.map_err(tiphys_core::process::metrics::Error::from)?;
+        let is_listening = broker_up.with_label_values(&["nats"]);
         incoming = incoming.with_bus(bus::Listener::start_as(broker, recipient, is_listening));
     }
     if port.connections.websocket {

@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Client;
 use kube::api::{Api, PostParams};
 use kube::core::{ApiResource, DynamicObject, GroupVersionKind};
+use parking_lot::Mutex;
 use prometheus::Registry;
 use serde_json::{Value, json};
 use tiphys_admin::site_record::{self, Record, Role};
@@ -38,6 +39,8 @@ pub(crate) struct Place {
     pub(crate) auto_promote: Option<u16>,
     pub(crate) has_peers: bool,
     pub(crate) bus: Option<Bus>,
+    /// The metrics of the principal that was started last, in its present role.
+    pub(crate) figures: Arc<Mutex<Registry>>,
     /// Maps Applications to agents by their destination.
     pub(crate) by_destination: bool,
     pub(crate) repo_server: Option<tiphys_principal::RepoServerConfig>,
@@ -61,6 +64,7 @@ impl Place {
             auto_promote: None,
             has_peers: false,
             bus: None,
+            figures: Arc::default(),
             by_destination: false,
             repo_server: None,
             lifetime: DAY,
@@ -155,6 +159,7 @@ impl Place {
         process.handle.spawn(async move {
             while !stop.is_cancelled() {
                 let config = place.config();
+                *place.figures.lock() = config.control_plane.registry.clone();
                 tiphys_principal::stand_by(&config, &Readiness::new(), &stop).await.unwrap();
                 if !stop.is_cancelled() {
                     Principal::start(config, stop.clone()).await.unwrap().task.join().await.unwrap();

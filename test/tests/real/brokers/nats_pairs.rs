@@ -19,7 +19,7 @@ use tiphys_net::transport::{self, DialOptions};
 use tiphys_principal::RepoServerConfig;
 use tiphys_sync::pause::{Command, Record};
 use tiphys_test::brokers::Nats;
-use tiphys_test::installation::{TIMEOUT, resources};
+use tiphys_test::installation::{TIMEOUT, figure, resources};
 use tiphys_test::repo_server::{self, RepoServer, Repository};
 use tiphys_test::rollouts::{NAME, commit, install_crds};
 
@@ -52,6 +52,12 @@ fn is_reached_by_all(status: &Status) -> bool {
         && status.unreached.as_ref().is_some_and(|unreached| unreached.count == 0)
 }
 
+/// Waits until the principal of a site reports that it listens on the broker.
+async fn until_broker_is_up(site: &Place) {
+    let up = || figure(&site.figures.lock(), "tiphys_principal_broker_up", &[("broker", "nats")]);
+    Fleet::until("the gauge of the broker", async || (up() > 0.0).then_some(())).await;
+}
+
 /// The fleet has destination-based mapping and an autonomous agent, and is paused during the failover. The broker grants only
 /// the permissions in the manual.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -71,6 +77,7 @@ async fn planned_failover_needs_no_force() {
     let _first = first.start();
     let second_process = second.start();
     second.until("the copy to begin", |record, _| record.copies_of.is_some()).await;
+    until_broker_is_up(&second).await;
 
     let [managed_dial, autonomous_dial] = [MANAGED, AUTONOMOUS]
         .map(|name| DialOptions { bus: as_user(&nats, logins.path(), name), ..fleet.dial(name) });
