@@ -8,6 +8,7 @@ mod guestbook;
 mod hybrid;
 mod links;
 mod modes;
+mod nights;
 mod operations;
 mod pace;
 mod pauses;
@@ -24,7 +25,6 @@ use anyhow::ensure;
 use serde_json::{Value, json};
 use tiphys_test::TOOLS_IMAGE;
 
-pub(crate) use self::links::rounds;
 use super::journey::{CASCADE, Journey};
 use super::place::{ALONE, AUTONOMOUS, BY_DESTINATION, BY_NAMESPACE, MANAGED, WITHOUT_GIT};
 
@@ -63,7 +63,7 @@ journeys! {
     COMPARED => sets: sets, counted;
     RENDERED => repositories: private;
     &[ALONE, WITHOUT_GIT] => without_git: tools, large, monorepo;
-    &[WITHOUT_GIT] => without_git: offline, confined;
+    &[WITHOUT_GIT] => without_git: offline, confined, unrendered;
     &[BY_NAMESPACE, BY_DESTINATION] => links: busy;
     &[BY_DESTINATION] => links: canary, overnight;
     &[BY_DESTINATION, WITHOUT_GIT] => rollouts: gated, ranged;
@@ -94,6 +94,16 @@ pub(crate) const EXCLUSIVE: [&str; 12] = [
     "hybrid",
     "doubled",
 ];
+
+/// Returns `TIPHYS_ROUNDS`, which enlarges the journeys that print figures. Without it, they have the size that CI can afford.
+fn rounds() -> Option<u32> {
+    std::env::var("TIPHYS_ROUNDS").ok()?.parse().ok()
+}
+
+/// Returns the time limit of a journey. Streams and commands have none of their own.
+pub(crate) fn time_limit() -> Duration {
+    Duration::from_mins(12) + rounds().unwrap_or(0) * Duration::from_secs(90)
+}
 
 /// Two controllers that revert each other's changes show within this time.
 const CALM: Duration = Duration::from_secs(15);

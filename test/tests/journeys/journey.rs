@@ -298,6 +298,22 @@ impl<'a> Journey<'a> {
         self.until_seen(what, async |place| view::application(place, application).await, is_so).await
     }
 
+    /// Like [`Self::until`], and prints for each place how long that has taken `since` its cause.
+    pub(crate) async fn until_timed(
+        &self,
+        since: Instant,
+        application: &str,
+        what: &str,
+        is_so: impl Fn(&Value) -> bool,
+    ) -> anyhow::Result<()> {
+        self.each(async |place| {
+            wait(what, async || view::application(place, application).await, &is_so).await?;
+            println!("  {}: {what} is shown after {:.1?}", place.name, since.elapsed());
+            Ok(())
+        })
+        .await
+    }
+
     /// Refreshes the Application until it is so. Argo CD may compare before it has seen a change of the project.
     pub(crate) async fn refresh_until(
         &self,

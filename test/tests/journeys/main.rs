@@ -14,7 +14,6 @@ mod view;
 
 use std::path::Path;
 use std::process::ExitCode;
-use std::time::Duration;
 
 use anyhow::{anyhow, ensure};
 use clap::Parser;
@@ -25,9 +24,6 @@ use tokio::time::{Instant, timeout};
 
 use self::journey::Journey;
 use self::place::{Place, STAGES};
-
-/// Time limit of a journey. Streams and commands have none of their own.
-const TIMEOUT: Duration = Duration::from_mins(10);
 
 /// Walks journeys with Argo CD alone and with Tiphys, and compares what people see.
 #[derive(Parser)]
@@ -80,7 +76,7 @@ async fn walk_stage(
             (Instant::now(), places.iter().filter(|it| wanted.contains(&it.name)).collect());
         let outcome = match Journey::start(name, places, folder).await {
             Ok(journey) => {
-                let limit = TIMEOUT + cases::rounds() * Duration::from_secs(15);
+                let limit = cases::time_limit();
                 let outcome = timeout(limit, cases::walk(&journey)).await;
                 journey.end(outcome.unwrap_or_else(|_| Err(anyhow!("it has not ended in {limit:?}"))))
             }

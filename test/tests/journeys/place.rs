@@ -1,5 +1,6 @@
 //! The places where a journey is walked: Argo CD alone, and with Tiphys between it and the cluster.
 
+mod controller;
 mod on_node;
 mod without_git;
 

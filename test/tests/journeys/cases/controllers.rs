@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use serde_json::{Value, json};
 use tiphys_test::installation::realm::ARGOCD;
+use tokio::time::Instant;
 
 use super::super::journey::{Journey, wait};
 use super::super::place::{SERVER, project};
@@ -40,8 +41,9 @@ pub(super) async fn stalled(on: &Journey<'_>) -> anyhow::Result<()> {
 
     on.each(async |place| place.set_controller_frozen(true).await).await?;
     let while_frozen = async {
+        let refreshed = Instant::now();
         on.refresh(on.name).await?;
-        on.until(on.name, "the stall", |it| is_marked(it) && !is_compared(it)).await
+        on.until_timed(refreshed, on.name, "the stall", |it| is_marked(it) && !is_compared(it)).await
     };
     let outcome = while_frozen.await;
     on.each(async |place| place.set_controller_frozen(false).await).await?;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use kube::api::ListParams;
 use serde_json::{Value, json};
 use tiphys_core::model::argocd::label::{DISCONNECT_GRACE_PERIOD, QUEUE_SYNCS_FOR};
 use tiphys_test::chaos::proxy::Order;
@@ -11,15 +12,14 @@ use tokio::time::sleep;
 use super::super::journey::{Journey, wait};
 use super::super::place::{self, EDGE, Place, SECOND};
 use super::super::view;
-use super::{automated, config_map, has_condition, has_ended, is_compared, is_synced_to, phase, stays, text};
-
-/// Number of commits in [`busy`]. Each is a refresh and a sync in each place. `paced` takes a sixth of them.
-pub(crate) fn rounds() -> u32 {
-    std::env::var("TIPHYS_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(6)
-}
+use super::{
+    automated, config_map, has_condition, has_ended, is_compared, is_synced_to, nights, phase, rounds, stays,
+    text,
+};
 
 /// A pipeline refreshes and syncs good and bad commits in turn, over round trips of 0 to 1 s, while statuses keep coming.
 pub(super) async fn busy(on: &Journey<'_>) -> anyhow::Result<()> {
+    let commits = rounds().unwrap_or(6);
     let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "busy"}});
     on.git.commit(std::slice::from_ref(&secret)).await?;
     on.create(on.application(on.name, json!({}))).await?;
@@ -28,7 +28,7 @@ pub(super) async fn busy(on: &Journey<'_>) -> anyhow::Result<()> {
         async |time| on.all(async |place| Ok(place.link().map(|(link, _)| link.set_round_trip(time)))).await;
     let pipeline = async {
         let mut wrong = Vec::new();
-        for round in 1..=rounds() {
+        for round in 1..=commits {
             let (is_good, round_trip) =
                 (round % 2 == 0, Duration::from_millis([300, 1000, 0, 100, 600][round as usize % 5]));
             set_round_trip(round_trip).await?;
@@ -41,11 +41,7 @@ pub(super) async fn busy(on: &Journey<'_>) -> anyhow::Result<()> {
             };
             on.until(on.name, "the end of the sync", has_synced).await?;
         }
-        println!(
-            "  wrong answers to {} refreshes and as many syncs in each place: {}",
-            rounds(),
-            wrong.len()
-        );
+        println!("  wrong answers to {commits} refreshes and as many syncs in each place: {}", wrong.len());
         ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
         Ok(())
     };
@@ -80,39 +76,96 @@ async fn deploy(place: &Place, name: &str, commit: &str, is_good: bool) -> anyho
     Ok(faults.into_iter().flatten().map(|fault| format!("{}: {fault}", place.name)).collect())
 }
 
-/// A commit arrives while the first cluster of a progressive sync is off. The second one waits for it.
+const CANARY_RINGS: [&str; 2] = ["ring-canary", "ring-prod"];
+
+/// The way in which the canary of a progressive sync is away.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outage {
+    LinkCut,
+    ControllerFrozen,
+}
+
+impl Outage {
+    async fn set(self, on: &Journey<'_>, is_away: bool) -> anyhow::Result<()> {
+        match self {
+            Self::LinkCut => set_power(on, !is_away).await,
+            Self::ControllerFrozen => on.each(async |place| place.set_controller_frozen(is_away).await).await,
+        }
+    }
+
+    /// Returns the type of the condition that the canary gets.
+    fn condition(self) -> &'static str {
+        match self {
+            Self::LinkCut => "ClusterUnreachableError",
+            Self::ControllerFrozen => "ControllerStalledError",
+        }
+    }
+}
+
+/// A commit arrives while the first cluster of a progressive sync is away. The second one waits for it.
 pub(super) async fn canary(on: &Journey<'_>) -> anyhow::Result<()> {
-    const RINGS: [&str; 2] = ["ring-canary", "ring-prod"];
-    let first = on.git.commit(&[config_map("one", "1")]).await?;
-    create_rolling_set(on, RINGS, "x", &first).await?;
-    set_power(on, false).await?;
-    let while_off = async {
-        let second = on.git.commit(&[config_map("one", "2")]).await?;
-        // As Git's webhook does.
-        on.refresh(RINGS[0]).await?;
-        on.until(RINGS[0], "the outage", |it| {
-            !is_compared(it) && has_condition("ClusterUnreachableError")(it)
-        })
-        .await?;
-        on.refresh(RINGS[1]).await?;
-        on.until(RINGS[1], "the second commit", |it| text(it, "/status/sync/revision") == second).await?;
-        sleep(super::CALM).await;
-        on.each(async |place| {
-            let production =
-                place::workloads(place.second.as_ref().context("no second cluster")?, "ConfigMap", on.name);
-            ensure!(production.get("one").await?.data["data"]["a"] == "1", "production did not wait");
-            Ok(())
-        })
-        .await?;
-        anyhow::Ok(second)
+    let first = on.git.commit(&[config_map("one", "first")]).await?;
+    create_rolling_set(on, CANARY_RINGS, "x", &first).await?;
+    let trials = rounds().unwrap_or(1);
+    let mut passes = 0;
+    for trial in 0..trials {
+        let outage = if trial % 2 == 0 { Outage::LinkCut } else { Outage::ControllerFrozen };
+        let moment = Duration::from_secs([0, 1, 2, 4, 8][trial as usize / 2 % 5]);
+        until_rolled_out(on, on.name).await?;
+        outage.set(on, true).await?;
+        let while_away = async {
+            sleep(moment).await;
+            let commit = on.git.commit(&[config_map("one", &trial.to_string())]).await?;
+            announce_in_outage(on, &commit, outage, moment).await?;
+            sleep(super::CALM).await;
+            let has_passed = has_production(on, &trial.to_string()).await?;
+            anyhow::Ok((commit, has_passed))
+        };
+        let outcome = while_away.await;
+        outage.set(on, false).await?;
+        let (commit, has_passed) = outcome?;
+        println!("  {outage:?}, a commit {moment:?} later: production has passed: {has_passed}");
+        passes += u32::from(has_passed);
+        on.until(CANARY_RINGS[1], "the next rollout", is_synced_to(&commit)).await?;
+    }
+    println!("  production has passed a canary that was away in {passes} of {trials} trials");
+    ensure!(passes == 0, "production did not wait");
+    Ok(())
+}
+
+/// Refreshes both steps, as Git's webhook does. Returns when the canary shows the outage, and production has compared the commit.
+async fn announce_in_outage(
+    on: &Journey<'_>,
+    commit: &str,
+    outage: Outage,
+    moment: Duration,
+) -> anyhow::Result<()> {
+    let [canary, production] = CANARY_RINGS;
+    let shows_outage = |it: &Value| !is_compared(it) && has_condition(outage.condition())(it);
+    on.refresh(canary).await?;
+    // Production may pass until the principal knows of the loss, or the controller has missed the refresh.
+    let is_known = outage == Outage::LinkCut && !moment.is_zero();
+    if !is_known {
+        on.until(canary, "the outage", shows_outage).await?;
+    }
+    on.refresh(production).await?;
+    on.until(canary, "the outage", shows_outage).await?;
+    on.until(production, "the next commit", |it| text(it, "/status/sync/revision") == commit).await
+}
+
+/// Returns true if the ConfigMap `one` has this value on [`SECOND`] in any place.
+async fn has_production(on: &Journey<'_>, value: &str) -> anyhow::Result<bool> {
+    let has_value = async |place: &Place| {
+        let cluster = place.second.as_ref().context("no second cluster")?;
+        let deployed = view::workloads(cluster, "ConfigMap", on.name).await?;
+        Ok(text(&deployed, "/one/a") == value)
     };
-    let second = while_off.await;
-    set_power(on, true).await?;
-    on.until(RINGS[1], "the second rollout", is_synced_to(&second?)).await
+    Ok(on.all(has_value).await?.contains(&true))
 }
 
 /// The link is down while users request syncs, and the cluster deploys a newer commit by itself. When it returns, no sync rolls
-/// the cluster back, and a progressive sync has not synced for the outage's sake.
+/// the cluster back, and a progressive sync has not synced for the outage's sake. With `TIPHYS_ROUNDS`, the
+/// [`nights`] of that many progressive syncs follow.
 pub(super) async fn overnight(on: &Journey<'_>) -> anyhow::Result<()> {
     const RINGS: [&str; 2] = ["night-canary", "night-prod"];
     on.git.commit(&[config_map("one", "1")]).await?;
@@ -128,24 +181,54 @@ pub(super) async fn overnight(on: &Journey<'_>) -> anyhow::Result<()> {
     };
     let before = last_sync_of_canary().await?;
 
-    let set_grace_period = async |period: Value| {
-        let patch = json!({"metadata": {"labels": {DISCONNECT_GRACE_PERIOD: period}}});
-        on.change("Secret", &format!("cluster-{EDGE}"), patch).await
+    let while_off = async {
+        request_syncs_while_off(on, RINGS[0]).await?;
+        workload_versions(on).await
     };
-    set_grace_period(json!("2s")).await?;
-    set_power(on, false).await?;
-    let while_off = request_syncs_while_off(on, RINGS[0]).await;
-    set_power(on, true).await?;
-    set_grace_period(Value::Null).await?;
-    while_off?;
+    let versions = during_night(on, while_off).await?;
 
     let is_dropped = |it: &Value| has_ended(it) && sync_message(it).contains("would undo");
     on.until(on.name, "the end of the queued sync", is_dropped).await?;
     let is_back = |it: &Value| text(it, "/status/sync/status") == "Synced" && has_ended(it);
     on.until(RINGS[0], "the canary's return", is_back).await?;
     stays(on, &json!({"one": {"a": "2"}, "claim": {"a": "1"}, "ring": {"a": "1"}})).await?;
-    ensure!(last_sync_of_canary().await? == before, "the outage has caused a sync");
-    Ok(())
+    let later_versions = workload_versions(on).await?;
+    let changed = versions.iter().filter(|version| !later_versions.contains(version)).count();
+    println!("  workloads changed or deleted after the link's return: {changed} of {}", versions.len());
+    let has_synced = last_sync_of_canary().await? != before;
+    println!("  syncs caused by the canary's outage: {}", u32::from(has_synced));
+    ensure!(changed == 0, "the link's return has changed a workload");
+    ensure!(!has_synced, "the outage has caused a sync");
+
+    let Some(sets) = rounds() else { return Ok(()) };
+    Box::pin(nights::production_is_off(on, sets)).await
+}
+
+/// Takes steps while the link of [`EDGE`] is cut, and its grace period is short.
+pub(super) async fn during_night<T>(
+    on: &Journey<'_>,
+    steps: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    let set_grace_period = async |period: Value| {
+        let patch = json!({"metadata": {"labels": {DISCONNECT_GRACE_PERIOD: period}}});
+        on.change("Secret", &format!("cluster-{EDGE}"), patch).await
+    };
+    set_grace_period(json!("2s")).await?;
+    set_power(on, false).await?;
+    let outcome = steps.await;
+    set_power(on, true).await?;
+    set_grace_period(Value::Null).await?;
+    outcome
+}
+
+/// Returns name and resource version of each of the journey's ConfigMaps on [`EDGE`].
+async fn workload_versions(on: &Journey<'_>) -> anyhow::Result<Vec<Value>> {
+    let versions = async |place: &Place| {
+        let api = place::workloads(&place.cluster, "ConfigMap", on.name);
+        let maps = api.list(&ListParams::default()).await?;
+        Ok(Vec::from_iter(maps.iter().map(|map| json!([map.metadata.name, map.metadata.resource_version]))))
+    };
+    Ok(on.all(versions).await?.concat())
 }
 
 /// Requests a sync that fails, queues one and terminates it, and queues another. Then the cluster deploys a newer commit.
@@ -185,27 +268,42 @@ pub(super) async fn create_rolling_set(
     path: &str,
     first: &str,
 ) -> anyhow::Result<()> {
+    on.create(rolling_set(on, on.name, rings, [EDGE, SECOND], path)).await?;
+    on.until(rings[1], "the first rollout", is_synced_to(first)).await?;
+    until_rolled_out(on, on.name).await
+}
+
+/// Returns an `ApplicationSet` that syncs the Applications `rings` one after the other, each on its cluster.
+pub(super) fn rolling_set(
+    on: &Journey<'_>,
+    name: &str,
+    rings: [&str; 2],
+    clusters: [&str; 2],
+    path: &str,
+) -> Value {
     let mut spec = on.application(on.name, json!({}))["spec"].take();
     spec["destination"]["name"] = json!("{{.cluster}}");
     spec["source"]["path"] = json!(path);
-    let elements = json!([{"ring": rings[0], "cluster": EDGE}, {"ring": rings[1], "cluster": SECOND}]);
+    let elements = [0, 1].map(|step| json!({"ring": rings[step], "cluster": clusters[step]}));
     let steps =
         rings.map(|ring| json!({"matchExpressions": [{"key": "ring", "operator": "In", "values": [ring]}]}));
-    on.create(json!({
-        "apiVersion": "argoproj.io/v1alpha1", "kind": "ApplicationSet", "metadata": {"name": on.name, "namespace": EDGE},
+    json!({
+        "apiVersion": "argoproj.io/v1alpha1", "kind": "ApplicationSet", "metadata": {"name": name, "namespace": EDGE},
         "spec": {
             "goTemplate": true, "generators": [{"list": {"elements": elements}}],
             "strategy": {"type": "RollingSync", "rollingSync": {"steps": steps}},
             "template": {"metadata": {"name": "{{.ring}}", "labels": {"ring": "{{.ring}}"}}, "spec": spec},
         },
-    }))
-    .await?;
-    on.until(rings[1], "the first rollout", is_synced_to(first)).await?;
+    })
+}
+
+/// Waits until both steps of an `ApplicationSet` are healthy.
+pub(super) async fn until_rolled_out(on: &Journey<'_>, name: &str) -> anyhow::Result<()> {
     on.each(async |place| {
-        let look = async || Ok(place.api("ApplicationSet").get(on.name).await?.data);
+        let look = async || Ok(place.api("ApplicationSet").get(name).await?.data);
         let is_done =
             |set: &Value| (0..2).all(|step| set["status"]["applicationStatus"][step]["status"] == "Healthy");
-        wait("the end of the first rollout", look, is_done).await.map(drop)
+        wait("the end of the rollout", look, is_done).await.map(drop)
     })
     .await
 }

@@ -25,7 +25,7 @@ pub(super) async fn paced(on: &Journey<'_>) -> anyhow::Result<()> {
     let first = on.git.commit(&[config_map("one", "0")]).await?;
     let pair = Pair::held(on, json!({})).await?;
     create_rolling_set(on, RINGS, "set", &first).await?;
-    for round in 1..=(rounds() / 6).max(1) {
+    for round in 1..=(rounds().unwrap_or(0) / 6).max(1) {
         on.git.commit_to("set", &[config_map("two", &round.to_string())]).await?;
         let commit = on.git.commit(&[config_map("one", &round.to_string())]).await?;
         let is_healthy = |it: &Value| {

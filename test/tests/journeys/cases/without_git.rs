@@ -2,18 +2,19 @@
 
 use anyhow::ensure;
 use serde_json::{Value, json};
-use tiphys_core::model::argocd::{STALE_WARNING, annotation, label};
+use tiphys_core::model::argocd::{CHILD_WARNING, STALE_WARNING, annotation, label};
 use tiphys_manifests::packed;
 use tiphys_proto::manifests::Query;
 use tiphys_test::installation::realm::ARGOCD;
+use tokio::time::Instant;
 
 use super::super::journey::{Journey, wait};
-use super::super::place::{self, ALONE, EDGE, SECOND};
+use super::super::place::{self, ALONE, EDGE, SECOND, WITHOUT_GIT};
 use super::charts::Charts;
 use super::links::set_power;
 use super::{
     annotated, automated, config_map, config_maps, has_condition, has_ended, is_out_of_sync, is_synced_to,
-    phase, stays, text,
+    phase, rounds, stays, text,
 };
 
 fn says(words: &str) -> impl Fn(&Value) -> bool {
@@ -112,7 +113,9 @@ pub(super) async fn tools(on: &Journey<'_>) -> anyhow::Result<()> {
 pub(super) async fn monorepo(on: &Journey<'_>) -> anyhow::Result<()> {
     const SHOP: &str = "monorepo-shop";
     const RELEASED: &str = "monorepo-released";
-    const RELEASES: usize = 5;
+    let commits = rounds().unwrap_or(3);
+    // Argo CD keeps ten entries of the history.
+    let releases = commits.clamp(5, 10);
     // Argo CD 3.4 compares paths only if a Secret gives the repository its type. The principal needs none.
     let repository = json!({
         "apiVersion": "v1", "kind": "Secret", "stringData": {"url": on.git.url(), "type": "git"},
@@ -140,7 +143,7 @@ pub(super) async fn monorepo(on: &Journey<'_>) -> anyhow::Result<()> {
         application["metadata"]["annotations"] = json!({annotation::GENERATE_PATHS: "."});
         on.create(application).await?;
     }
-    for number in 0..RELEASES {
+    for number in 0..releases {
         let helm = json!({"parameters": [{"name": "release", "value": number.to_string()}]});
         on.change("Application", RELEASED, json!({"spec": {"source": {"helm": helm}}})).await?;
         on.until(RELEASED, "the new parameter", |it| {
@@ -155,7 +158,7 @@ pub(super) async fn monorepo(on: &Journey<'_>) -> anyhow::Result<()> {
     on.until(SHOP, "the hotfix", is_out_of_sync).await?;
 
     let mut before = on.deployed("ConfigMap").await?;
-    for number in 0..3 {
+    for number in 0..commits {
         let commit = on.git.commit_to("docs", &[json!(number)]).await?;
         for name in [on.name, SHOP, RELEASED] {
             on.refresh_until(name, "the commit", |it| {
@@ -166,24 +169,49 @@ pub(super) async fn monorepo(on: &Journey<'_>) -> anyhow::Result<()> {
     }
     on.until(on.name, "the same manifests", is_synced).await?;
     let after = on.deployed("ConfigMap").await?;
+    for (place, (before, after)) in [ALONE, WITHOUT_GIT].iter().zip(before.iter().zip(&after)) {
+        let hooks = count_hooks(after).saturating_sub(count_hooks(before));
+        let [passwords, hotfixes] = ["password", "shop"].map(|name| u32::from(before[name] != after[name]));
+        println!(
+            "  {place}, {commits} commits to another directory: {hooks} hooks, {passwords} changed passwords, {hotfixes} reverted hotfixes"
+        );
+    }
     // Argo CD 3.5 reverts the hotfix with its own repo-server, too.
     for deployed in &mut before {
         deployed["shop"] = after[0]["shop"].clone();
     }
     ensure!(before == after, "{before:?} has become {after:?}");
 
-    for id in 0..RELEASES {
+    for id in 0..releases {
         on.ask("POST", RELEASED, "/rollback", json!({"id": id})).await?;
         on.until(RELEASED, "the rollback", |it| {
-            it["status"]["history"][RELEASES + id].is_object() && has_ended(it)
+            let mut history = it["status"]["history"].as_array().into_iter().flatten();
+            history.any(|entry| entry["id"] == releases + id) && has_ended(it)
         })
         .await?;
         let deployed = on.deployed("ConfigMap").await?;
         ensure!(deployed.iter().all(|it| text(it, "/released/a") == id.to_string()), "{id}: {deployed:?}");
     }
+    println!("  rollbacks that work after those commits, in each place: {releases} of {releases}");
 
     let commit = on.git.commit_to("shop", &[config_map("shop", "2")]).await?;
     on.refresh_until(SHOP, "its own commit", is_synced_to(&commit)).await
+}
+
+/// Returns how often the hook of [`monorepo`] has run, by the cluster's ConfigMaps.
+fn count_hooks(deployed: &Value) -> usize {
+    deployed.as_object().into_iter().flatten().filter(|(name, _)| name.starts_with("migration-")).count()
+}
+
+/// The parent of an app of apps shows that the cluster gets no manifests for its child, without waiting for a poll.
+pub(super) async fn unrendered(on: &Journey<'_>) -> anyhow::Result<()> {
+    let mut child = on.application("unrendered-child", json!({}));
+    child["metadata"]["namespace"] = json!(ARGOCD);
+    child["spec"]["destination"]["name"] = json!("in-cluster");
+    on.git.commit(&[child]).await?;
+    let created = Instant::now();
+    on.create(on.application(on.name, automated())).await?;
+    on.until_timed(created, on.name, "the broken child", has_condition(CHILD_WARNING)).await
 }
 
 async fn commit_chart(on: &Journey<'_>, name: &str, templates: &[Value]) -> anyhow::Result<()> {
@@ -247,9 +275,10 @@ pub(super) async fn offline(on: &Journey<'_>) -> anyhow::Result<()> {
     on.each(async |place| place.set_repo_server(false).await).await?;
     let while_down = async {
         let third = on.git.commit(&[config_map("one", "3")]).await?;
+        let polled = Instant::now();
         on.change_on_cluster("Application", EDGE, on.name, json!({"status": {"reconciledAt": null}})).await?;
-        on.until(on.name, "the stale manifests", |it| is_synced(it) && has_condition(STALE_WARNING)(it))
-            .await?;
+        let is_stale = |it: &Value| is_synced(it) && has_condition(STALE_WARNING)(it);
+        on.until_timed(polled, on.name, "the repo-server's outage", is_stale).await?;
         on.change_workload("ConfigMap", "one", json!({"data": {"a": "by hand"}})).await?;
         on.until_deployed("ConfigMap", config_maps(&["one", "three"])).await?;
         on.refresh_until(on.name, "the cause", says("the control plane's repo-server is unavailable"))

@@ -113,14 +113,6 @@ impl Place {
         self.node()?.agent.lock().await.start()
     }
 
-    /// Stops all threads of the cluster's application controller, or lets them go on.
-    pub(crate) async fn set_controller_frozen(&self, is_frozen: bool) -> anyhow::Result<()> {
-        let processes = &mut self.components.lock().await[1].processes;
-        let controller = processes.iter_mut().find(|process| process.name == "argocd-application-controller");
-        let controller = controller.context("the cluster has no application controller")?;
-        if is_frozen { controller.freeze() } else { controller.thaw() }
-    }
-
     /// Runs a script in a pod, without Tiphys.
     pub(crate) async fn exec(&self, namespace: &str, pod: &str, script: &str) -> anyhow::Result<String> {
         let mut kubectl = Command::new("kubectl");
