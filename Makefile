@@ -7,7 +7,7 @@ SHELL := bash
 .PHONY: compile ignored-tests small-benchmarks tidy format scripts deployment-files dependencies clippy rustdoc
 .PHONY: conformance manifest-check catalog-clients quick-start journeys small-fleet on-nodes first-cluster direct-clusters
 .PHONY: build-distributed docker-up run-distributed
-.PHONY: nightly simulate mutants chaos fuzz rules without-kafka providers spire advisories
+.PHONY: nightly simulate mutants chaos long-journeys fuzz rules without-kafka providers spire advisories
 
 export CARGO_TARGET_DIR ?= $(CURDIR)/target
 # Of the programs in the image.
@@ -163,7 +163,7 @@ bench: ## Builds target/release/tiphys and target/release/bench
 	cargo build --release -p tiphys
 	cargo build --release -p tiphys-test
 
-nightly: simulate mutants chaos fuzz rules without-kafka providers spire advisories ## The next eight tasks, and advisories of dependencies
+nightly: simulate mutants chaos long-journeys fuzz rules without-kafka providers spire advisories ## The next nine tasks, and advisories of dependencies
 
 simulate: bench ## 5,000 fresh seeds of the simulation, each twice, and 500 with rollouts
 	$(CARGO_TARGET_DIR)/release/bench simulate --first $$(date +%s)0000 --seeds 5000 --twice
@@ -179,6 +179,9 @@ mutants: ## Breaks the rules of deletion, ownership, pause and outbox, and expec
 
 chaos: bench ## 20 minutes of kills and broken links
 	$(CARGO_TARGET_DIR)/release/bench chaos --minutes 20
+
+long-journeys: ## The journeys that `make argocd` leaves out: Applications at rest, and alarms about a stalled controller
+	$(MAKE) journeys JOURNEYS='quiet alarms'
 
 fuzz: ## Two minutes for each decoder
 	cargo fuzz --version || cargo install --locked cargo-fuzz@0.13.2

@@ -15,6 +15,7 @@ jobs:
           - simulate
           - mutants
           - chaos
+          - long-journeys
           - fuzz
           - rules
           - without-kafka

@@ -1,5 +1,6 @@
 //! The journeys, by their names on the command line.
 
+mod alarms;
 mod charts;
 mod controllers;
 mod deletions;
@@ -13,6 +14,7 @@ mod operations;
 mod pace;
 mod pauses;
 mod projects;
+mod quiet;
 mod repositories;
 mod resources;
 mod rollouts;
@@ -26,7 +28,7 @@ use serde_json::{Value, json};
 use tiphys_test::TOOLS_IMAGE;
 
 use super::journey::{CASCADE, Journey};
-use super::place::{ALONE, AUTONOMOUS, BY_DESTINATION, BY_NAMESPACE, MANAGED, WITHOUT_GIT};
+use super::place::{ALONE, APART, AUTONOMOUS, BY_DESTINATION, BY_NAMESPACE, MANAGED, WITHOUT_GIT};
 
 /// Names all journeys with their places, and calls the function of a journey by its name.
 macro_rules! journeys {
@@ -77,10 +79,16 @@ journeys! {
     &[MANAGED] => deletions: propagated;
     &[MANAGED] => projects: retained;
     &[MANAGED] => sets: generated;
+    // These two are walked only when they are named: see `LONG`.
+    &[MANAGED, AUTONOMOUS] => quiet: quiet;
+    &[APART] => alarms: alarms;
 }
 
+/// Journeys that are too long for CI. They are walked only when they are named, as `make long-journeys` does.
+pub(crate) const LONG: [&str; 2] = ["quiet", "alarms"];
+
 /// Journeys that would disturb others, and so are walked one at a time.
-pub(crate) const EXCLUSIVE: [&str; 12] = [
+pub(crate) const EXCLUSIVE: [&str; 13] = [
     "offline",
     "large",
     "paused",
@@ -93,6 +101,7 @@ pub(crate) const EXCLUSIVE: [&str; 12] = [
     "powerless",
     "hybrid",
     "doubled",
+    "quiet",
 ];
 
 /// Returns `TIPHYS_ROUNDS`, which enlarges the journeys that print figures. Without it, they have the size that CI can afford.
@@ -101,7 +110,10 @@ fn rounds() -> Option<u32> {
 }
 
 /// Returns the time limit of a journey. Streams and commands have none of their own.
-pub(crate) fn time_limit() -> Duration {
+pub(crate) fn time_limit(name: &str) -> Duration {
+    if LONG.contains(&name) {
+        return Duration::from_hours(1);
+    }
     Duration::from_mins(12) + rounds().unwrap_or(0) * Duration::from_secs(90)
 }
 

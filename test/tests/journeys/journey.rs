@@ -410,7 +410,18 @@ pub(crate) async fn wait(
     look: impl AsyncFn() -> anyhow::Result<Value>,
     is_so: impl Fn(&Value) -> bool,
 ) -> anyhow::Result<Value> {
-    let deadline = Instant::now() + TIMEOUT;
+    wait_within(TIMEOUT, what, look, is_so).await
+}
+
+/// The same with another time limit. A longer wait looks less often.
+pub(crate) async fn wait_within(
+    limit: Duration,
+    what: &str,
+    look: impl AsyncFn() -> anyhow::Result<Value>,
+    is_so: impl Fn(&Value) -> bool,
+) -> anyhow::Result<Value> {
+    let deadline = Instant::now() + limit;
+    let pause = LOOK.mul_f64(limit.div_duration_f64(TIMEOUT));
     loop {
         let seen = look().await?;
         if is_so(&seen) {
@@ -419,6 +430,6 @@ pub(crate) async fn wait(
         if Instant::now() > deadline {
             bail!("it never came: {what}; last seen: {seen}");
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(pause).await;
     }
 }

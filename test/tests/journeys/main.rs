@@ -28,7 +28,7 @@ use self::place::{Place, STAGES};
 /// Walks journeys with Argo CD alone and with Tiphys, and compares what people see.
 #[derive(Parser)]
 struct Options {
-    /// Journeys to walk (default: all)
+    /// Journeys to walk (default: all but quiet and alarms, which are too long for CI)
     journeys: Vec<String>,
     /// Journeys at a time
     #[arg(long, value_name = "NUMBER", default_value_t = 6)]
@@ -43,7 +43,10 @@ async fn walk(options: Options) -> anyhow::Result<()> {
     let names: Vec<&str> = cases::ALL.iter().map(|(name, _)| *name).collect();
     let unknown: Vec<&String> = options.journeys.iter().filter(|it| !names.contains(&it.as_str())).collect();
     ensure!(unknown.is_empty(), "no journeys are called {unknown:?}; there are {names:?}");
-    let is_wanted = |name: &str| options.journeys.is_empty() || options.journeys.iter().any(|it| it == name);
+    let is_wanted = |name: &str| {
+        let is_named = options.journeys.iter().any(|it| it == name);
+        is_named || (options.journeys.is_empty() && !cases::LONG.contains(&name))
+    };
 
     let (folder, mut failures) = (tempfile::tempdir()?, Vec::new());
     git::configure(folder.path())?;
@@ -76,7 +79,7 @@ async fn walk_stage(
             (Instant::now(), places.iter().filter(|it| wanted.contains(&it.name)).collect());
         let outcome = match Journey::start(name, places, folder).await {
             Ok(journey) => {
-                let limit = cases::time_limit();
+                let limit = cases::time_limit(name);
                 let outcome = timeout(limit, cases::walk(&journey)).await;
                 journey.end(outcome.unwrap_or_else(|_| Err(anyhow!("it has not ended in {limit:?}"))))
             }

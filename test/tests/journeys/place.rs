@@ -26,6 +26,7 @@ use tokio::net::TcpSocket;
 use tokio::process::Command;
 use tokio::sync::Mutex;
 
+pub(crate) use self::controller::Polling;
 use self::on_node::OnNode;
 use super::argocd::{ArgoCd, REDIS_PASSWORD};
 
@@ -35,9 +36,11 @@ pub(crate) const BY_DESTINATION: &str = "mapped by destination";
 pub(crate) const WITHOUT_GIT: &str = "without Git";
 pub(crate) const MANAGED: &str = "managed, on a node";
 pub(crate) const AUTONOMOUS: &str = "autonomous, on a node";
-/// Places that run at the same time: those with embedded API servers, and those with real ones.
-pub(crate) const STAGES: [&[&str]; 2] =
-    [&[ALONE, BY_NAMESPACE, BY_DESTINATION, WITHOUT_GIT], &[MANAGED, AUTONOMOUS]];
+/// Like [`BY_DESTINATION`], for a journey that needs empty clusters and leaves them broken.
+pub(crate) const APART: &str = "apart";
+/// Places that run at the same time: those with embedded API servers, those with real ones, and the one that stands apart.
+pub(crate) const STAGES: [&[&str]; 3] =
+    [&[ALONE, BY_NAMESPACE, BY_DESTINATION, WITHOUT_GIT], &[MANAGED, AUTONOMOUS], &[APART]];
 
 /// The cluster's name in Argo CD, and the namespace of the Applications.
 pub(crate) const EDGE: &str = "edge-0";
@@ -125,7 +128,9 @@ impl Place {
         let place = match name {
             ALONE => Self::alone(root).await,
             BY_NAMESPACE => Self::with_tiphys(name, root, &[], &[]).await,
-            BY_DESTINATION => Self::with_tiphys(name, root, &by_destination[..1], &by_destination).await,
+            BY_DESTINATION | APART => {
+                Self::with_tiphys(name, root, &by_destination[..1], &by_destination).await
+            }
             WITHOUT_GIT => Self::without_git(root, &by_destination).await,
             MANAGED => Self::on_node(name, Mode::Managed, 0, root).await,
             AUTONOMOUS => Self::on_node(name, Mode::Autonomous, 2, root).await,
