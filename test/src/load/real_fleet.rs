@@ -68,6 +68,8 @@ pub enum Phase {
     WarmUp,
     /// Argo CD's comparisons find nothing
     Rest,
+    /// The same, while the AppProjects have plain names in the place of globs
+    PlainRest,
     /// A commit gives all Applications a new revision, while a person requests syncs
     Commit,
     /// The principal restarts
@@ -80,6 +82,7 @@ impl Phase {
             Self::Start => "start",
             Self::WarmUp => "warm-up",
             Self::Rest => "rest",
+            Self::PlainRest => "plain-rest",
             Self::Commit => "commit",
             Self::Restart => "restart",
         }
@@ -89,7 +92,7 @@ impl Phase {
     fn ends_calm(self) -> bool {
         match self {
             Self::Start | Self::WarmUp | Self::Restart => true,
-            Self::Rest | Self::Commit => false,
+            Self::Rest | Self::PlainRest | Self::Commit => false,
         }
     }
 }

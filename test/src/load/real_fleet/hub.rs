@@ -10,7 +10,7 @@ use anyhow::{Context as _, ensure};
 use k8s_openapi::api::authentication::v1::{TokenRequest, TokenRequestSpec};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret, ServiceAccount};
 use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
-use kube::api::PostParams;
+use kube::api::{Patch, PatchParams, PostParams};
 use kube::{Api, Client};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -136,6 +136,17 @@ impl Hub {
     pub(super) fn api_of(&self, application: usize) -> Api<Object> {
         let namespace = self.size.agent_name(self.size.agent_of(application));
         kinds::api(&self.control.client(), Kind::Application, Some(&namespace))
+    }
+
+    /// Gives each AppProject the spec of the one that `project` returns for its number.
+    pub(super) async fn rewrite_projects(&self, project: impl Fn(usize) -> Value) -> anyhow::Result<()> {
+        let projects = kinds::api(&self.control.client(), Kind::AppProject, Some(ARGOCD));
+        for wanted in (0..self.size.projects).map(project) {
+            let name = wanted["metadata"]["name"].as_str().context("an AppProject has no name")?;
+            let patch = Patch::Merge(json!({"spec": wanted["spec"]}));
+            projects.patch(name, &PatchParams::default(), &patch).await?;
+        }
+        Ok(())
     }
 
     /// Starts a principal, and does not wait for it. `name` names its log.

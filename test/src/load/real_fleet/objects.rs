@@ -75,6 +75,17 @@ pub(super) fn project(number: usize) -> Value {
     })
 }
 
+/// Returns the AppProject of a team with the same clusters as in [`project`], each by its plain name.
+pub(super) fn plain_project(size: Size, number: usize) -> Value {
+    let mut clusters = vec![format!("{}-lab", project_name(number))];
+    clusters.extend((number..size.agents).step_by(size.projects).map(|agent| size.agent_name(agent)));
+    let mut plain = project(number);
+    plain["spec"]["destinations"] =
+        clusters.iter().map(|name| json!({"name": name, "namespace": "*"})).collect();
+    plain["spec"]["sourceNamespaces"] = json!(clusters);
+    plain
+}
+
 #[cfg(test)]
 mod tests {
     use tiphys_core::process::options::glob_matches;
@@ -88,6 +99,14 @@ mod tests {
         let bytes = SIZE.application(0).to_string().len();
         assert!((12_000..14_000).contains(&bytes), "{bytes}");
         assert_ne!(SIZE.application(0)["status"]["resources"], SIZE.application(1)["status"]["resources"]);
+    }
+
+    #[test]
+    fn plain_project_names_each_cluster_of_its_team() {
+        let edges = [1, 201, 401, 601, 801].map(|agent| format!("team-1-edge-{agent}"));
+        let plain = plain_project(SIZE, 1);
+        assert_eq!(plain["spec"]["sourceNamespaces"].as_array().unwrap()[1..], edges.map(Value::from));
+        assert_eq!(plain["spec"]["destinations"][2]["name"], "team-1-edge-201");
     }
 
     #[test]

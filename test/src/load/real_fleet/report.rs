@@ -155,7 +155,7 @@ impl fmt::Display for Measurement {
             "  {comparisons} comparisons, {writes} writes, {application_writes} of them of Applications"
         )?;
         write!(f, "  links: {:.2} MB", megabytes(self.link_bytes))?;
-        if self.phase == Phase::Rest {
+        if matches!(self.phase, Phase::Rest | Phase::PlainRest) {
             write!(f, " = {:.1} MB a day for each agent", self.link_mb_per_agent_and_day)?;
         }
         writeln!(f, "; {sessions} new sessions; {unacknowledged} messages unacknowledged at the end")?;
@@ -237,6 +237,17 @@ impl Report {
         let application_bytes = size.application(0).to_string().len();
         Self { size, application_bytes, measurements: Vec::new(), ratios: Vec::new() }
     }
+
+    /// Returns the first principal's CPU time at rest with globs, divided by that with plain names. Returns `None` unless both
+    /// were measured, and the divisor is above zero.
+    fn cost_of_globs(&self) -> Option<f64> {
+        let cpu_s = |phase: Phase| {
+            let measurement = self.measurements.iter().find(|measurement| measurement.phase == phase)?;
+            Some(measurement.processes.principal.cpu_s)
+        };
+        let plain = cpu_s(Phase::PlainRest).filter(|plain| *plain > 0.0)?;
+        Some(cpu_s(Phase::Rest)? / plain)
+    }
 }
 
 impl fmt::Display for Report {
@@ -244,6 +255,9 @@ impl fmt::Display for Report {
         let Size { agents, applications, projects } = self.size;
         let bytes = self.application_bytes;
         write!(f, "{agents} agents, {applications} Applications of {bytes} bytes, {projects} AppProjects")?;
+        if let Some(ratio) = self.cost_of_globs() {
+            write!(f, "\nglobs / plain names, at rest: {ratio:.2} × CPU time of the principal")?;
+        }
         for ratios in &self.ratios {
             write!(f, "\n{ratios}")?;
         }
@@ -287,6 +301,15 @@ mod tests {
         let before = reading(start, 0, 0, 0);
         let after = reading(start + Duration::from_secs(10), writes, cpu_s, 60);
         Measurement::between("a", Phase::Rest, 1, &before, &after, Details::default())
+    }
+
+    #[test]
+    fn cost_of_globs_needs_both_phases_at_rest() {
+        let mut report = Report::new(Size { agents: 1, applications: 2, projects: 1 });
+        report.measurements.push(at_rest(0, 3));
+        assert_eq!(report.cost_of_globs(), None);
+        report.measurements.push(Measurement { phase: Phase::PlainRest, ..at_rest(0, 2) });
+        assert_eq!(report.cost_of_globs(), Some(1.5));
     }
 
     #[test]

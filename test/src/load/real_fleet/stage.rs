@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::agents::Agents;
 use super::controllers::Controllers;
 use super::hub::Hub;
-use super::objects::Size;
+use super::objects::{self, Size};
 use super::originals::Originals;
 use super::person::Person;
 use super::report::{Details, Measurement, Reading, seconds};
@@ -27,6 +27,8 @@ use crate::load::application::{create, each};
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The fleet is calm once no Application has been written for this long.
 const CALM: Duration = Duration::from_secs(2);
+/// The time that all sides get for a change of all AppProjects, before or after a phase.
+const PROJECTS_SETTLE: Duration = Duration::from_secs(15);
 /// The number of seconds between two lines of progress.
 const PROGRESS_SECONDS: u64 = 10;
 
@@ -78,9 +80,17 @@ impl<'a> Stage<'a> {
                 self.hub.stop_principal().await?;
                 wait_until(|| self.agents.connected() == 0).await;
             }
+            if phase == Phase::PlainRest {
+                self.hub.rewrite_projects(|number| objects::plain_project(self.plan.size, number)).await?;
+                sleep(PROJECTS_SETTLE).await;
+            }
             let before = self.read().await?;
             let details = self.run(candidate, phase).await?;
             let after = self.read().await?;
+            if phase == Phase::PlainRest {
+                self.hub.rewrite_projects(objects::project).await?;
+                sleep(PROJECTS_SETTLE).await;
+            }
             let agents = self.plan.size.agents;
             anyhow::Ok(Measurement::between(candidate.name, phase, agents, &before, &after, details))
         };
@@ -109,7 +119,7 @@ impl<'a> Stage<'a> {
                 self.until_calm().await;
                 Ok(Details::default())
             }
-            Phase::Rest => {
+            Phase::Rest | Phase::PlainRest => {
                 self.while_polling(sleep(self.plan.rest)).await?;
                 Ok(Details::default())
             }
