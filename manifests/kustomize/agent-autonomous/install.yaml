@@ -581,6 +581,9 @@ spec:
             - name: TIPHYS_BUS_CREDENTIALS
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.bus-credentials, optional: true}
+            - name: TIPHYS_BUS_TLS_FIRST
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: agent.bus-tls-first, optional: true}
             - name: TIPHYS_BUS_NAME
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: agent.bus-name, optional: true}

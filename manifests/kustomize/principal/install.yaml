@@ -133,7 +133,7 @@ rules:
   # Detects a deleted CRD. Without this, the first Applications that vanish with it can be taken for deletions by users.
   - apiGroups: [apiextensions.k8s.io]
     resources: [customresourcedefinitions]
-    resourceNames: [appprojects.argoproj.io, applications.argoproj.io, applicationsets.argoproj.io]
+    resourceNames: [appprojects.argoproj.io, applications.argoproj.io, applicationsets.argoproj.io, progressiverollouts.tiphys.io, rolloutrecords.tiphys.io]
     verbs: [get]
 ---
 # The principal writes the status of managed agents' Applications, and copies of autonomous agents' Applications.
@@ -802,6 +802,9 @@ spec:
             - name: TIPHYS_PRINCIPAL_REPO_SERVER_CA_PATH
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.repo-server-ca-path, optional: true}
+            - name: TIPHYS_PRINCIPAL_REPO_SERVER_CLIENT_SECRET_NAME
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: principal.repo-server-client-secret-name, optional: true}
             - name: TIPHYS_PRINCIPAL_WEB_PORT
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.web-port, optional: true}
@@ -880,6 +883,9 @@ spec:
             - name: TIPHYS_BUS_CREDENTIALS
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.bus-credentials, optional: true}
+            - name: TIPHYS_BUS_TLS_FIRST
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: principal.bus-tls-first, optional: true}
             - name: TIPHYS_PRINCIPAL_THREADS
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.threads, optional: true}

@@ -233,6 +233,9 @@
 - name: TIPHYS_PRINCIPAL_REPO_SERVER_CA_PATH
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: principal.repo-server-ca-path, optional: true}
+- name: TIPHYS_PRINCIPAL_REPO_SERVER_CLIENT_SECRET_NAME
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: principal.repo-server-client-secret-name, optional: true}
 - name: TIPHYS_PRINCIPAL_WEB_PORT
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: principal.web-port, optional: true}
@@ -311,6 +314,9 @@
 - name: TIPHYS_BUS_CREDENTIALS
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: principal.bus-credentials, optional: true}
+- name: TIPHYS_BUS_TLS_FIRST
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: principal.bus-tls-first, optional: true}
 - name: TIPHYS_PRINCIPAL_THREADS
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: principal.threads, optional: true}
