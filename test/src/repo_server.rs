@@ -116,7 +116,7 @@ impl RepoServerService for Repository {
             Behaviour::Renders | Behaviour::Hangs => {}
             Behaviour::FindsSignature => checked.verify_result = "gpg: Signature made".to_owned(),
             Behaviour::ChecksIntegrity => {
-                checked.integrity_result = Some(Bytes::from_static(b"\n\x09\n\x07GIT/GPG"))
+                checked.integrity_result = Some(Bytes::from_static(b"\n\x09\n\x07GIT/GPG"));
             }
             Behaviour::Pads(bytes) => {
                 let mut padding = vec![0; bytes];
