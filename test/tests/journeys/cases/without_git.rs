@@ -281,8 +281,10 @@ pub(super) async fn offline(on: &Journey<'_>) -> anyhow::Result<()> {
         on.until_timed(polled, on.name, "the repo-server's outage", is_stale).await?;
         on.change_workload("ConfigMap", "one", json!({"data": {"a": "by hand"}})).await?;
         on.until_deployed("ConfigMap", config_maps(&["one", "three"])).await?;
-        on.refresh_until(on.name, "the cause", says("the control plane's repo-server is unavailable"))
-            .await?;
+        // The warning names the cause too, so only the error shows that the refresh has arrived.
+        let names_cause = says("the control plane's repo-server is unavailable");
+        let has_failed = |it: &Value| has_condition("ComparisonError")(it) && names_cause(it);
+        on.refresh_until(on.name, "the cause", has_failed).await?;
         stays(on, &config_maps(&["one", "three"])).await.map(|()| third)
     };
     let third = while_down.await;
