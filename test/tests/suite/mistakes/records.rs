@@ -79,6 +79,8 @@ async fn start_waits_for_unavailable_term_and_held_list() {
     for part in ["tiphys-site", "configmaps/tiphys-held-deletions"] {
         let gate = Gate::failing(part);
         stage.fleet.kill_principal();
+        // The term is stored only together with other news, and a complete record would give the next principal none.
+        maps.delete(KNOWN_ORIGINALS, &Default::default()).await.unwrap();
         stage.fleet.as_principal = Some(gate.connect(&stage.fleet.control));
         let start = async {
             stage.fleet.start_principal().await;
