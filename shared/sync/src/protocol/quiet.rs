@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use tiphys_core::model::argocd::{Application, Status};
+use tiphys_core::model::argocd::{Application, Status, time_text};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::packed_json::PackedJson;
 use tiphys_core::model::{Kind, Object, ResourceKey};
@@ -25,8 +25,8 @@ pub const DEFAULT_INTERVAL: Duration = Duration::from_hours(6);
 pub enum StatusForm {
     /// Every field counts.
     Exact,
-    /// The times of a settled status do not count. Those of any other status do, so that a resync brings the comparison for which
-    /// a reader waits, even if no process has seen it happen.
+    /// The times of conditions do not count, nor does `reconciledAt` of a settled status. That of any other status does, so that a
+    /// resync brings the comparison for which a reader waits, even if no process has seen it happen.
     Quiet,
 }
 
@@ -36,6 +36,10 @@ impl StatusForm {
         let status = Application::of(object).status();
         match self {
             Self::Quiet if settled_at(&status).is_some() => status.text_without_times(),
+            Self::Quiet if status.conditions().next().is_some() => {
+                let compared_at = status.reconciled_at().map(time_text).unwrap_or_default();
+                format!("{}{compared_at}", status.text_without_times())
+            }
             Self::Quiet | Self::Exact => {
                 object.status.as_ref().map_or_else(|| "null".to_owned(), PackedJson::text)
             }
@@ -81,8 +85,14 @@ impl Filter {
     /// Returns true if `new` has another status than `old`, and the control plane can do with that of `old`.
     ///
     /// Of the comparisons that find nothing, the first after a change of the spec passes, and so does the first in each interval.
-    /// Call this once for each change, because it remembers the spec.
+    /// New times of conditions alone do not pass. Call this once for each change, because it remembers the spec.
     pub fn holds_back(&self, key: &ResourceKey, old: &Object, new: &Object) -> bool {
+        if old.status == new.status || has_request(old) || has_request(new) {
+            return false;
+        }
+        if differs_only_in_times_of_conditions(old, new) {
+            return true;
+        }
         let Some(comparison) = EmptyComparison::between(old, new) else { return false };
         let spec = spec_digest(new);
         let has_same_spec = self.specs.lock().insert(key.clone(), spec) == Some(spec);
@@ -107,9 +117,6 @@ struct EmptyComparison {
 impl EmptyComparison {
     /// Returns `None` unless both statuses are settled, and differ only in their times.
     fn between(old: &Object, new: &Object) -> Option<Self> {
-        if old.status == new.status || has_request(old) || has_request(new) {
-            return None;
-        }
         let before = Application::of(old).status();
         let previous = settled_at(&before)?;
         // Rollouts take a status from before the Application's creation for one that was copied with its manifest.
@@ -121,6 +128,13 @@ impl EmptyComparison {
         let is_empty = latest >= previous && before.text_without_times() == after.text_without_times();
         is_empty.then_some(Self { previous, latest })
     }
+}
+
+/// Returns true if two statuses are equal apart from the times of their conditions. Argo CD renews those without a comparison
+/// whenever it finds the spec of an Application invalid for several reasons.
+fn differs_only_in_times_of_conditions(old: &Object, new: &Object) -> bool {
+    let compared_at = |application: &Object| Application::of(application).status().reconciled_at();
+    compared_at(old) == compared_at(new) && StatusForm::Quiet.text(old) == StatusForm::Quiet.text(new)
 }
 
 /// Returns true if an Application has an operation, or an annotation that requests a refresh or a hydration.

@@ -131,7 +131,25 @@ fn quiet_digest_ignores_times_only_of_settled_status() {
         assert_eq!(digest(StatusForm::Quiet, 101), digest(StatusForm::Quiet, 300));
         assert_ne!(digest(StatusForm::Exact, 101), digest(StatusForm::Exact, 300));
         assert_ne!(digest(StatusForm::Quiet, FINISHED), digest(StatusForm::Quiet, 101));
-        assert_eq!(digest(StatusForm::Quiet, FINISHED), digest(StatusForm::Exact, FINISHED));
+        assert_ne!(digest(StatusForm::Quiet, FINISHED - 1), digest(StatusForm::Quiet, FINISHED));
+    }
+}
+
+#[test]
+fn new_times_of_conditions_alone_are_no_difference() {
+    for reconciled_at in [Value::Null, json!(time(FINISHED)), json!(time(150))] {
+        let attempt = |second| with_status(compared_at(second), "reconciledAt", reconciled_at.clone());
+        let other_error = with_status(attempt(300), "conditions", json!([{"type": "InvalidSpecError"}]));
+        let filter = Filter::new(NEVER);
+        assert!(filter.holds_back(&key(), &attempt(200), &attempt(300)), "{reconciled_at}");
+        assert!(!filter.holds_back(&key(), &attempt(200), &other_error));
+        assert!(!filter.holds_back(&key(), &with_refresh(attempt(200)), &attempt(300)));
+        for scope in [Scope::Status, Scope::Whole] {
+            let digest =
+                |state: &Object| digest::digest_in(StatusForm::Quiet, Kind::Application, scope, state);
+            assert_eq!(digest(&attempt(200)), digest(&attempt(300)), "{reconciled_at}");
+            assert_ne!(digest(&attempt(300)), digest(&other_error));
+        }
     }
 }
 
