@@ -2,7 +2,8 @@
 //!
 //! Such a comparison happens every few minutes, and renews only times in the status. The readers of `reconciledAt` at the
 //! control plane request a refresh, or wait until the time has passed the end of an operation or the Application's creation.
-//! Once it has passed the end of the last operation, a status is *settled*, and its times are of no further use to them.
+//! Terraform's provider waits for any new time after an update. Once the time has passed the end of the last operation, a status
+//! is *settled*, and its times are of no further use to these readers until the spec changes.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -142,8 +143,11 @@ pub(super) fn has_request(application: &Object) -> bool {
     Application::of(application).has_operation() || !annotations::requests(application).is_empty()
 }
 
+/// Returns the digest of the spec and the metadata. For an unedited managed copy, it is that of the original, which also changes
+/// with the fields that the agent rewrites, such as the destination.
 fn spec_digest(application: &Object) -> Digest {
-    digest::digest(Kind::Application, Scope::Spec, application)
+    let of_original = digest::original_digest(Kind::Application, Scope::Spec, application);
+    of_original.unwrap_or_else(|| digest::digest(Kind::Application, Scope::Spec, application))
 }
 
 #[cfg(test)]

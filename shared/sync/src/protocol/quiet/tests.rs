@@ -106,6 +106,22 @@ fn first_empty_comparison_of_each_spec_passes() {
 }
 
 #[test]
+fn first_comparison_after_update_of_managed_original_passes() {
+    // The checksums of an autonomous agent's copy change with each status, and so tell nothing about the spec.
+    for (scope, is_held_back) in [(Scope::Spec, false), (Scope::Whole, true)] {
+        let copy = |original: u128, second: i64| {
+            let mut copy = compared_at(second);
+            digest::write_checksums(Kind::Application, scope, &mut copy, Digest(original));
+            copy
+        };
+        let filter = Filter::new(NEVER);
+        filter.assume_compared(&key(), &copy(1, 200));
+        assert_eq!(filter.holds_back(&key(), &copy(2, 200), &copy(2, 201)), is_held_back, "{scope:?}");
+        assert!(filter.holds_back(&key(), &copy(2, 201), &copy(2, 202)), "{scope:?}");
+    }
+}
+
+#[test]
 fn one_status_passes_in_each_interval_at_its_own_time() {
     let mut first_passes = BTreeSet::new();
     for uid in 0..20 {
