@@ -124,7 +124,7 @@ impl ForeignWrites {
 }
 
 /// Returns true if a write has removed the finalizer of a delete hook, as `argocd app create --upsert` does. Only a status brings
-/// it back, and a resync does not compare it. An Application that is being deleted cannot get it back.
+/// it back, and a resync compares only those of post-delete hooks. An Application that is being deleted cannot get it back.
 fn has_lost_hook(old: &Object, new: &Object) -> bool {
     let remaining = finalizers::hooks(new);
     !new.is_deleting() && finalizers::hooks(old).iter().any(|hook| !remaining.contains(hook))

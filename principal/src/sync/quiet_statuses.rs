@@ -9,6 +9,7 @@ use tiphys_core::model::argocd::annotation;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object, ResourceKey};
 use tiphys_kube::informer::Change;
+use tiphys_sync::protocol::finalizers;
 use tiphys_sync::protocol::quiet::{Filter, StatusForm};
 use tiphys_sync::protocol::resync::digest::{self, Scope};
 use tiphys_sync::session::features::{Feature, Features};
@@ -55,7 +56,10 @@ impl QuietStatuses {
         key: &ResourceKey,
         mut incoming: Cow<'a, Object>,
     ) -> Cow<'a, Object> {
-        let Some(original) = self.stored_if_sufficient(features, key, &incoming) else { return incoming };
+        let Some(original) = self.stored_if_sufficient(features, key, &incoming) else {
+            self.count_hooks_as_shown(features, key, &incoming);
+            return incoming;
+        };
         if features.has(Feature::Resync) {
             let stored = self.inventory.status_digest(StatusForm::Exact, &original);
             let reported = digest::digest(Kind::Application, Scope::Status, &incoming);
@@ -63,6 +67,21 @@ impl QuietStatuses {
         }
         incoming.to_mut().status.clone_from(&original.status);
         incoming
+    }
+
+    /// Lets a resync count the hook finalizers of `copy` as shown if its original is being deleted. Such an original keeps the
+    /// ones that it has, so each resync would otherwise find the same difference.
+    fn count_hooks_as_shown(&self, features: &Features, key: &ResourceKey, copy: &Object) {
+        let Some(original) = self.inventory.application_store().get(key) else { return };
+        let form = features.status_form();
+        let has_other_hooks = finalizers::has_post_delete(&original) != finalizers::has_post_delete(copy);
+        if form == StatusForm::Quiet && original.is_deleting() && has_other_hooks {
+            let mut shown = Object::clone(&original);
+            shown.metadata.finalizers.clone_from(&copy.metadata.finalizers);
+            let stored = self.inventory.status_digest(form, &original);
+            let reported = digest::digest_in(form, Kind::Application, Scope::Status, &shown);
+            self.unwritten.insert(key.clone(), Unwritten { stored, reported });
+        }
     }
 
     /// Returns the desired state for `copy`, which was built from an autonomous agent's `original`. It has the status and the

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kube::ResourceExt as _;
-use kube::api::{Api, PostParams};
+use kube::api::{Api, DeleteParams, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
 use tiphys_agent::connection::{Error, Grpc, Link, OpenStream};
@@ -195,7 +195,8 @@ async fn earlier_autonomous_agent_gets_only_awaited_times_written() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hook_finalizer_is_shown_without_a_new_status() {
     const HOOK: &str = "post-delete-finalizer.argocd.argoproj.io";
-    let stage = Stage::start(Mode::Managed, Features::all(), NEVER).await;
+    const OTHER: &str = "example.com/theirs";
+    let mut stage = Stage::start(Mode::Managed, Features::all(), NEVER).await;
     let agent = stage.start_agent(NEVER).await;
     stage.compare(1).await;
     stage.until_shown(1).await;
@@ -206,6 +207,21 @@ async fn hook_finalizer_is_shown_without_a_new_status() {
     // `argocd app create --upsert` replaces all finalizers.
     merge(&stage.at_control, NAME, json!({"metadata": {"finalizers": null}})).await;
     Fleet::until_is(&stage.at_control, NAME, "the restored finalizer", has_hook).await;
+
+    // A resync restores a finalizer that was removed while the agent was away.
+    agent.task.stop().await.unwrap();
+    stage.fleet.kill_principal();
+    merge(&stage.at_control, NAME, json!({"metadata": {"finalizers": null}})).await;
+    stage.fleet.start_principal().await;
+    let agent = stage.start_agent(NEVER).await;
+    Fleet::until_is(&stage.at_control, NAME, "the finalizer after a resync", has_hook).await;
+
+    // A deleted original keeps its finalizer when the copy loses its own, which is no lasting difference.
+    merge(&stage.at_cluster, NAME, json!({"metadata": {"finalizers": [HOOK, OTHER]}})).await;
+    stage.at_control.delete(NAME, &DeleteParams::default()).await.unwrap();
+    stage.until_on_both_sides("the deletion", |it| it.metadata.deletion_timestamp.is_some()).await;
+    merge(&stage.at_cluster, NAME, json!({"metadata": {"finalizers": [OTHER]}})).await;
+    stage.version_at_rest(&agent).await;
     agent.task.stop().await.unwrap();
 }
 

@@ -45,6 +45,11 @@ pub fn hooks(object: &Object) -> Vec<&String> {
     object.metadata.finalizers.iter().flatten().filter(|finalizer| is_hook(finalizer)).collect()
 }
 
+/// Returns true if an object has a finalizer of post-delete hooks, which [`show_hooks`] also gives to a generated original.
+pub fn has_post_delete(object: &Object) -> bool {
+    hooks(object).iter().any(|hook| hook.starts_with(POST_DELETE))
+}
+
 pub fn retain(object: &mut Object, keep: impl Fn(&str) -> bool) {
     if let Some(finalizers) = &mut object.metadata.finalizers {
         finalizers.retain(|finalizer| keep(finalizer));

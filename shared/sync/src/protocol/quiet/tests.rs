@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 use tiphys_core::model::argocd::{annotation, time_text};
 
 use super::*;
+use crate::protocol::finalizers;
 
 /// No test reaches the end of this interval.
 const NEVER: Duration = Duration::from_hours(1 << 30);
@@ -166,6 +167,23 @@ fn new_times_of_conditions_alone_are_no_difference() {
             assert_eq!(digest(&attempt(200)), digest(&attempt(300)), "{reconciled_at}");
             assert_ne!(digest(&attempt(300)), digest(&other_error));
         }
+    }
+}
+
+#[test]
+fn quiet_digest_differs_only_until_hooks_are_shown() {
+    let digest = |form, state: &Object| digest::digest_in(form, Kind::Application, Scope::Status, state);
+    let mut copy = compared_at(200);
+    let hooks = ["pre", "post"].map(|stage| format!("{stage}-delete-finalizer.argocd.argoproj.io"));
+    copy.metadata.finalizers = Some(hooks.to_vec());
+    let set = json!({"apiVersion": "v1", "kind": "ApplicationSet", "name": "set", "uid": "u"});
+    for owners in [Value::Null, json!([set])] {
+        let mut original = compared_at(200);
+        original.metadata.owner_references = serde_json::from_value(owners).unwrap();
+        assert_eq!(digest(StatusForm::Exact, &original), digest(StatusForm::Exact, &copy));
+        assert_ne!(digest(StatusForm::Quiet, &original), digest(StatusForm::Quiet, &copy));
+        finalizers::show_hooks(&mut original, &copy);
+        assert_eq!(digest(StatusForm::Quiet, &original), digest(StatusForm::Quiet, &copy));
     }
 }
 

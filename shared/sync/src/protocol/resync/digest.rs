@@ -150,6 +150,11 @@ fn digest_with(
         let has_operation = Application::of(object).has_operation();
         let has_requests = !annotations::requests(object).is_empty();
         write_text(&format!("({has_operation}, {has_requests})"), &mut text);
+        // In the quiet form, no periodic status restores a finalizer that the original has lost. Those of pre-delete hooks cannot
+        // count, because a generated original lacks them, and a copy does not tell whether its original is generated.
+        if form == StatusForm::Quiet && finalizers::has_post_delete(object) {
+            write_text("post-delete", &mut text);
+        }
     }
     Digest::of(&[text.as_bytes()])
 }
