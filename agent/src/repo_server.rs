@@ -216,8 +216,13 @@ impl<L: Link> ManifestService<L> {
             Err(failure) => return Err(failure),
         };
         count(origin.label());
-        let last = self.find_stored(&self.store.of(&wanted.query.application), &last);
-        Ok(paths::compare(&found, last.as_ref()))
+
+        let name = &wanted.query.application;
+        let application = self.application(name).ok_or(Failure::UnknownApplication)?;
+        let answers = self.store.of(name);
+        let last = self.find_stored(&answers, &last);
+        let synced = answers.slots.lock().synced(&found, &application);
+        Ok(paths::compare(&found, last.as_ref(), synced.as_ref()))
     }
 
     /// Answers a request of the application controller with manifests, and counts it in the metric. `time_limit` is the longest

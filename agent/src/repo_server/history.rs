@@ -26,10 +26,14 @@ impl<'a> Deployment<'a> {
         for entry in status.history() {
             all.push(Self::new(entry.revisions(), entry.sources()));
         }
-        if let Some(result) = status.operation_state().and_then(|state| state.sync_result()) {
-            all.push(Self::new(result.revisions(), result.sources()));
-        }
+        all.extend(Self::last_sync(status));
         all
+    }
+
+    /// Returns the last sync, even if it has failed or is still running.
+    pub(super) fn last_sync(status: &'a Status<'_>) -> Option<Self> {
+        let result = status.operation_state()?.sync_result()?;
+        Some(Self::new(result.revisions(), result.sources()))
     }
 
     fn new(revisions: Revisions<'a>, sources: Sources<'_>) -> Self {

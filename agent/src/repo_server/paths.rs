@@ -7,7 +7,7 @@
 use tiphys_manifests::schema;
 use tiphys_proto::repository::{ManifestRequest, PathsRequest, PathsResponse};
 
-use super::slots::Found;
+use super::slots::{Found, Synced};
 use super::wanted::{Call, Wanted};
 
 /// The two renderings of a source that the application controller wants compared.
@@ -57,12 +57,20 @@ pub(super) fn changed() -> PathsResponse {
 
 /// Compares the wanted manifests with the stored ones of the controller's `last` comparison. In doubt the source has changed,
 /// because automated sync would otherwise skip a commit.
-pub(super) fn compare(wanted: &Found, last: Option<&Found>) -> PathsResponse {
+///
+/// The controller cannot act on a change during a pause or a running sync. So the source also counts as changed until a sync has
+/// attempted that change, unless a user has chosen the `synced` manifests. The controller never repeats a sync of the same commit.
+pub(super) fn compare(wanted: &Found, last: Option<&Found>, synced: Option<&Synced>) -> PathsResponse {
     let last_change = &wanted.rendered.last_change;
+    // The digest alone also differs after a hard refresh, and the last change alone after a commit without effect.
+    let is_behind = |synced: &Synced| {
+        synced.rendered.last_change != *last_change && synced.rendered.digest != wanted.rendered.digest
+    };
+    let is_pending = synced.is_some_and(|synced| !synced.is_chosen && is_behind(synced));
     // After an error, the status names the branch instead of a commit.
     let is_untouched = !last_change.is_empty()
         && last.is_some_and(|last| last.is_commit && last.rendered.last_change == *last_change);
-    if !is_untouched {
+    if is_pending || !is_untouched {
         return changed();
     }
     // The controller then asks for this very commit, and cannot get a later one that has changes.
@@ -72,6 +80,8 @@ pub(super) fn compare(wanted: &Found, last: Option<&Found>) -> PathsResponse {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use serde_json::json;
+    use tiphys_core::model::Object;
     use tokio::time::Instant;
 
     use super::super::history::sources;
@@ -89,7 +99,8 @@ mod tests {
         Comparison::decode(request, false).unwrap()
     }
 
-    /// Slots with an answer for each revision and last change, the newest first.
+    /// Slots with an answer for each revision and last change, the newest first. The manifests depend on the first character of
+    /// the last change. All were written a minute after the start of 1970.
     fn slots(answers: &[[&str; 2]]) -> Slots {
         let wanted = comparison("").wanted;
         let mut slots = Slots::default();
@@ -97,7 +108,10 @@ mod tests {
             let mut answer = stored("shop", revision);
             answer.cluster = wanted.cluster.clone();
             answer.tracking.clone_from(&wanted.query.tracking);
-            answer.answer.as_mut().unwrap().sources[0].last_change = (*last_change).to_owned();
+            answer.written = 60_000;
+            let rendered = &mut answer.answer.as_mut().unwrap().sources[0];
+            rendered.last_change = (*last_change).to_owned();
+            rendered.digest = last_change.bytes().take(1).collect();
             slots.set(number, Some(Slot::new(answer, true)));
         }
         slots
@@ -116,9 +130,47 @@ mod tests {
             (&of_older_principal, "4", ""),
         ] {
             let Comparison { wanted, last } = comparison(revision);
-            let response = compare(&slots.find(&wanted).unwrap(), slots.find(&last).as_ref());
+            let response = compare(&slots.find(&wanted).unwrap(), slots.find(&last).as_ref(), None);
             assert_eq!(response.revision, expected, "since {revision}");
             assert_eq!(response.may_have_changed, expected.is_empty());
+        }
+    }
+
+    /// An Application whose last sync, of `revision`, has begun at this minute of 1970.
+    fn synced_to(revision: &str, minute: u8, initiator: &str) -> Object {
+        let state = json!({
+            "operation": {"initiatedBy": {"automated": initiator == "automated"}},
+            "startedAt": format!("1970-01-01T00:{minute:02}:00Z"),
+            "syncResult": {"source": {"path": "shop"}, "revision": revision},
+        });
+        serde_json::from_value(json!({"metadata": {"name": "a"}, "status": {"operationState": state}}))
+            .unwrap()
+    }
+
+    fn has_changed(slots: &Slots, since: &str, application: &Object) -> bool {
+        let Comparison { wanted, last } = comparison(since);
+        let found = slots.find(&wanted).unwrap();
+        let synced = slots.synced(&found, application);
+        compare(&found, slots.find(&last).as_ref(), synced.as_ref()).may_have_changed
+    }
+
+    #[test]
+    fn change_stays_until_a_sync_has_attempted_it() {
+        let mut slots = slots(&[["5", "b2"], ["4", "b2"], ["3", "b1"], ["2", "a"]]);
+        let mut of_operation = stored("shop", "1");
+        of_operation.answer.as_mut().unwrap().sources[0].named = "1".to_owned();
+        slots.set(4, Some(Slot::new(of_operation, true)));
+        for (case, application, expected) in [
+            ("a commit after an automated sync", synced_to("2", 0, "automated"), true),
+            ("a commit before an automated sync began", synced_to("2", 2, "automated"), true),
+            ("a commit after a manual sync", synced_to("2", 0, "user"), true),
+            ("a rollback", synced_to("2", 2, "user"), false),
+            ("a sync of another revision", synced_to("1", 0, "user"), false),
+            ("a commit without effect", synced_to("3", 0, "automated"), false),
+            ("an attempted change", synced_to("4", 0, "automated"), false),
+            ("a sync that is not stored", synced_to("0", 0, "automated"), false),
+        ] {
+            assert_eq!(has_changed(&slots, "5", &application), expected, "{case}");
         }
     }
 

@@ -112,6 +112,14 @@ impl Found {
     }
 }
 
+/// The stored manifests of one source at the revisions of the Application's last sync.
+#[derive(Debug)]
+pub(super) struct Synced {
+    pub(super) rendered: Rendered,
+    /// A user has chosen these manifests over those of the branch, as in a rollback.
+    pub(super) is_chosen: bool,
+}
+
 /// The rank of a slot when a new answer needs room. The first of these variants is overwritten first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Eviction {
@@ -287,11 +295,31 @@ impl Slots {
         let status = Application::of(application).status();
         let mut numbers = BTreeSet::new();
         for deployment in Deployment::all(&status) {
-            let matching = self.filled().filter(|(_, slot)| deployment.is_in(&slot.stored));
-            let last = matching.max_by_key(|(_, slot)| slot.stored.written);
-            numbers.extend(last.map(|(number, _)| number));
+            numbers.extend(self.number_of(&deployment));
         }
         numbers
+    }
+
+    /// Returns the number of the slot that was written last with the manifests of a deployment.
+    fn number_of(&self, deployment: &Deployment<'_>) -> Option<usize> {
+        let matching = self.filled().filter(|(_, slot)| deployment.is_in(&slot.stored));
+        matching.max_by_key(|(_, slot)| slot.stored.written).map(|(number, _)| number)
+    }
+
+    /// Returns the manifests that the last sync had for the source of `found`, or `None` if they are not stored.
+    pub(super) fn synced(&self, found: &Found, application: &Object) -> Option<Synced> {
+        let status = Application::of(application).status();
+        let state = status.operation_state()?;
+        let number = self.number_of(&Deployment::last_sync(&status)?)?;
+        let stored = &self.get(number)?.stored;
+        let rendered = sources(stored).nth(found.step.source)?;
+
+        // An answer is written to another slot at the moment when a newer one takes its place.
+        let is_after_writing = |time: Timestamp| time.as_millisecond().unsigned_abs() > stored.written;
+        let was_outdated = number != NEWEST && state.started_at().parse().is_ok_and(is_after_writing);
+        let is_other_revision = rendered.named != found.rendered.named;
+        let is_chosen = !state.operation().is_automated() && (was_outdated || is_other_revision);
+        Some(Synced { rendered: rendered.clone(), is_chosen })
     }
 
     /// Returns true if the newest stored answer is outdated for the wanted branch: since it was written, Argo CD has compared
