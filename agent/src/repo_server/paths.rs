@@ -67,10 +67,12 @@ pub(super) fn compare(wanted: &Found, last: Option<&Found>, synced: Option<&Sync
         synced.rendered.last_change != *last_change && synced.rendered.digest != wanted.rendered.digest
     };
     let is_pending = synced.is_some_and(|synced| !synced.is_chosen && is_behind(synced));
-    // After an error, the status names the branch instead of a commit.
-    let is_untouched = !last_change.is_empty()
-        && last.is_some_and(|last| last.is_commit && last.rendered.last_change == *last_change);
-    if is_pending || !is_untouched {
+    let is_untouched = match last {
+        Some(last) if last.is_commit => last.rendered.last_change == *last_change,
+        // After an error, the status names the branch instead of a commit, and only the last sync is left to compare with.
+        Some(_) | None => synced.is_some_and(|synced| !is_behind(synced)),
+    };
+    if last_change.is_empty() || is_pending || !is_untouched {
         return changed();
     }
     // The controller then asks for this very commit, and cannot get a later one that has changes.
@@ -171,6 +173,15 @@ mod tests {
             ("a sync that is not stored", synced_to("0", 0, "automated"), false),
         ] {
             assert_eq!(has_changed(&slots, "5", &application), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn comparison_after_an_error_is_with_the_last_sync() {
+        let slots = slots(&[["4", "b"], ["3", "b"], ["2", "a"]]);
+        for (revision, expected) in [("4", false), ("3", false), ("2", true), ("not stored", true)] {
+            let application = synced_to(revision, 0, "automated");
+            assert_eq!(has_changed(&slots, "main", &application), expected, "synced to {revision}");
         }
     }
 
