@@ -290,6 +290,16 @@ impl Slots {
         (NEWEST + 1..SLOTS).min_by_key(eviction).unwrap_or(SLOTS - 1)
     }
 
+    /// Returns the numbers of the slots that no deployment needs, except for the [`SPARE`] most recent ones. A lower
+    /// `revisionHistoryLimit` leaves such slots behind.
+    pub(super) fn surplus(&self, application: &Object) -> Vec<usize> {
+        let deployed = self.deployed(application);
+        let mut spare: Vec<_> =
+            self.filled().filter(|(number, _)| *number != NEWEST && !deployed.contains(number)).collect();
+        spare.sort_by_key(|(_, slot)| Reverse(slot.stored.written));
+        spare.into_iter().skip(SPARE).map(|(number, _)| number).collect()
+    }
+
     /// Returns the numbers of the slots that the Application's deployments need: for each, the last one written with its manifests.
     fn deployed(&self, application: &Object) -> BTreeSet<usize> {
         let status = Application::of(application).status();
@@ -375,5 +385,18 @@ mod tests {
 
         let shortened = with_history(&history[1..]);
         assert_eq!(add(&mut slots, stored("next", "first"), &shortened), 1, "the oldest entry has left");
+    }
+
+    #[test]
+    fn shorter_history_makes_the_oldest_answers_surplus() {
+        let history = ["a", "b", "c", "d", "e", "f"].map(|path| [path, "first"]);
+        let application = with_history(&history);
+        let mut slots = Slots::default();
+        slots.set(NEWEST, Some(Slot::new(stored("newest", "first"), true)));
+        for [path, revision] in history {
+            add(&mut slots, stored(path, revision), &application);
+        }
+        assert!(slots.surplus(&application).is_empty());
+        assert_eq!(slots.surplus(&with_history(&history[..1])), [4, 3, 2]);
     }
 }

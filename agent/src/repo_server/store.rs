@@ -181,11 +181,24 @@ impl Store {
         next.written = former.as_ref().map_or(0, |former| former.written);
         if former.as_deref() != Some(&next) {
             self.write(answers, number, next).await?;
+            self.remove_surplus(&wanted.query.application, answers, application).await;
         }
 
         let mut slots = answers.slots.lock();
         slots.set_checked(number, Instant::now());
         Ok(slots.find_at(number, wanted, Lookup::CommitOrName))
+    }
+
+    /// Deletes the answers that the Application does not need. After a failure, the rest stays until the next answer is stored.
+    async fn remove_surplus(&self, name: &str, answers: &ApplicationAnswers, application: &Object) {
+        let surplus = answers.slots.lock().surplus(application);
+        for number in surplus {
+            if let Err(error) = self.delete(name, number).await {
+                tracing::warn!(application = name, %error, "unneeded manifests stay stored");
+                return;
+            }
+            answers.slots.lock().set(number, None);
+        }
     }
 
     /// Puts an answer into the slot `number` and into that slot's Secret.
