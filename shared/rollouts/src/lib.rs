@@ -2,14 +2,13 @@
 //!
 //! A cluster gets only the spec that its [`record::Entry`] holds, with exact revisions. One cluster of the first wave, the scout,
 //! follows the branches. When they or the originals move, [`plan::plan`] captures that as a change, and gives it to one wave after
-//! the other:
+//! the other. The module [`plan`] describes the states and the rules.
 //!
-//! ```text
-//! difference ─▶ Capturing ─▶ Open: wave 1 ─▶ … ─▶ wave n ─▶ Accepted
-//!                              └────────────┴───────┴─────▶ Rejected ─▶ RolledBack
-//! ```
+//! [`spec`] pins Applications, and [`status`] says whether one is ready at a spec. These two know nothing of rollouts.
 
 pub mod command;
+pub mod comparison;
+mod evidence;
 pub mod plan;
 pub mod policy;
 pub mod record;

@@ -1,13 +1,41 @@
 //! Decides the next steps of all rollouts from a snapshot of the control plane.
 //!
-//! Each write is meant as a compare-and-swap against that snapshot. A principal with an old one can then only write late what was
-//! right before, so two that plan at once do no harm.
+//! # States
+//!
+//! A rollout that holds its Applications has at most one newest change, whose [`Phase`] is the state:
+//!
+//! ```text
+//!                 a difference in manifests            all waves pass, or a hotfix
+//! (any end) ───────────────────────────▶ Capturing ─▶ Open ───────────────────────▶ Accepted
+//!                                                      │ a no, or a newer commit       │ a user goes back
+//!                                                      ▼                               ▼
+//!                                                   Rejected ─────── rollback ────▶ RolledBack
+//! ```
+//!
+//! # Rules
+//!
+//! 1. **Evidence must hold now.** A cluster gets a change only while every earlier wave has its quorum of clusters that are
+//!    Synced and Healthy at that change. The modules `evidence` and `poll` have this rule.
+//! 2. **Every cluster gets a change under the same limits.** The open change and the accepted one each have a poll, and one
+//!    function admits clusters to both. Only a hotfix, going back and a release bypass it.
+//! 3. **A change is a difference in manifests,** and a user's no holds until they differ. The module `changes` has this rule.
+//! 4. **A fix can always get in.** A scout looks for newer commits during a change, and they replace one that is stuck.
+//!
+//! # Writes
+//!
+//! Each step edits drafts of the records, and the plan is the difference between the drafts and the snapshot. Each write is meant
+//! as a compare-and-swap against that snapshot. A principal with an old one can then only write late what was right before, so
+//! two that plan at once do no harm.
 
-mod capture;
+mod changes;
 mod entries;
-mod readiness;
+mod latecomers;
+mod members;
+mod mistakes;
+mod poll;
 mod scouts;
 mod show;
+mod syncs;
 #[cfg(test)]
 mod tests;
 mod waves;
@@ -20,8 +48,10 @@ use tiphys_core::model::argocd;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Object};
 
+use self::members::{Cluster, Held, Members, Orphan};
+use crate::comparison::{Comparisons, Question};
 use crate::policy::{Labels, Policy, Rollout};
-use crate::record::{At, Change, Entries, Entry, Mode, Phase, State};
+use crate::record::{At, Entries, Entry, Mode, Phase, State};
 use crate::report::{Problem, Report};
 use crate::spec::{Revisions, Spec};
 use crate::status::Status;
@@ -124,7 +154,9 @@ pub struct Snapshot<'a> {
     pub applications: &'a BTreeMap<String, (Option<AgentName>, Arc<Application>)>,
     pub agent: &'a dyn Fn(&AgentName) -> Agent,
     pub confirm: &'a Confirm<'a>,
-    /// Why the agents or Applications may be outdated. No change is captured then, and no wave decided.
+    /// The answers to the [`Plan::questions`] of earlier plans.
+    pub comparisons: &'a Comparisons,
+    /// Why the agents or Applications may be outdated. No change is captured or given then, and no wave decided.
     pub doubt: Option<&'a str>,
     pub now: Timestamp,
 }
@@ -136,8 +168,8 @@ pub struct Memory(BTreeMap<String, RolloutMemory>);
 #[derive(Debug, Default)]
 struct RolloutMemory {
     scouts: scouts::Memory,
-    capture: capture::Memory,
-    waves: waves::Memory,
+    changes: changes::Memory,
+    observations: poll::Observations,
 }
 
 #[derive(Debug)]
@@ -147,6 +179,8 @@ pub struct Plan {
     /// The most urgent first.
     pub edits: Vec<Edit>,
     pub requests: Vec<Request>,
+    /// The comparisons of manifests that this plan depends on, with or without an answer. Other answers can be forgotten.
+    pub questions: Vec<Question>,
     pub report: Report,
 }
 
@@ -174,247 +208,156 @@ pub enum Action {
 
 /// Returns a plan for each rollout that exists or has left something behind, by name.
 pub fn plan(snapshot: &Snapshot<'_>, memory: &mut Memory) -> Vec<Plan> {
-    let records = snapshot.records;
     let unstarted = State::default();
-    let members = members(snapshot);
-    memory.0.retain(|name, _| members.contains_key(name.as_str()));
-    let plan = |(name, members): (&str, Members<'_>)| {
-        let rollout = records.rollouts.get(name).map(Arc::as_ref);
+    let all = members::by_rollout(snapshot);
+    memory.0.retain(|name, _| all.contains_key(name.as_str()));
+    let mut plans = Vec::new();
+    for (name, members) in all {
+        let state = snapshot.records.states.get(name).map_or(&unstarted, Arc::as_ref);
+        let planner = Planner::new(name, state, members, snapshot);
+        plans.push(planner.plan(memory.0.entry(name.to_owned()).or_default()));
+    }
+    plans
+}
+
+/// One rollout in one snapshot, with the drafts of its records.
+struct Planner<'a> {
+    name: &'a str,
+    /// The rollout is `None` if it is deleted.
+    rollout: Option<&'a Rollout>,
+    /// The policy is `None` if the rollout is deleted or invalid.
+    policy: Option<&'a Policy>,
+    snapshot: &'a Snapshot<'a>,
+    now: Timestamp,
+    /// The stored state. All decisions read this one, because only a stored step may be acted on.
+    state: &'a State,
+    /// The draft of the next state.
+    next: State,
+    clusters: Vec<Cluster<'a>>,
+    /// The Applications that the rollout holds, but no longer selects.
+    unselected: Vec<Held<'a>>,
+    orphans: Vec<Orphan<'a>>,
+    /// The new entries, and the edits of orphans. Those of held Applications follow from their drafts.
+    edits: Vec<Edit>,
+    questions: Vec<Question>,
+    notes: Notes,
+}
+
+/// The explanations that the steps leave for the report.
+#[derive(Default)]
+struct Notes {
+    /// Why the change does not go on, or the next one has not begun.
+    waiting_for: Option<String>,
+    /// The commit or edit that is newer than the change, and why it waits.
+    newer: Option<String>,
+    /// Why latecomers that are available do not get the accepted change.
+    latecomers_wait_for: Option<String>,
+    /// The wave whose clusters keep the open change from going on.
+    blocking_wave: Option<usize>,
+}
+
+impl<'a> Planner<'a> {
+    fn new(name: &'a str, state: &'a State, members: Members<'a>, snapshot: &'a Snapshot<'a>) -> Self {
+        let rollout = snapshot.records.rollouts.get(name).map(Arc::as_ref);
         let policy = rollout.and_then(|rollout| rollout.policy.as_ref().ok());
-        let cluster = |(name, members)| {
-            let Agent { labels, is_connected, is_stalled, is_paused } = (snapshot.agent)(name);
-            let wave = policy.and_then(|policy| policy.wave_of(name, &labels));
-            Cluster { name, wave, is_connected, is_stalled, is_paused, members }
-        };
-        let step = Step {
+        let cluster = |(agent, members)| Cluster::new(agent, (snapshot.agent)(agent), members, name, policy);
+        Self {
             name,
             rollout,
-            state: records.states.get(name).map_or(&unstarted, Arc::as_ref),
+            policy,
+            snapshot,
+            now: snapshot.now,
+            state,
+            next: state.clone(),
             clusters: members.selected.into_iter().map(cluster).collect(),
             unselected: members.unselected,
             orphans: members.orphans,
-            snapshot,
-            now: snapshot.now,
-        };
-        step.plan(memory.0.entry(name.to_owned()).or_default())
-    };
-    members.into_iter().map(plan).collect()
-}
-
-#[derive(Default)]
-struct Members<'a> {
-    selected: BTreeMap<&'a AgentName, Vec<Member<'a>>>,
-    unselected: Vec<Member<'a>>,
-    orphans: Vec<Orphan<'a>>,
-}
-
-/// An entry whose Application is deleted, or belongs to another agent.
-struct Orphan<'a> {
-    agent: &'a AgentName,
-    key: &'a str,
-    entry: &'a Entry,
-    /// An Application that is none of its rollout's has the name.
-    is_replaced: bool,
-}
-
-fn members<'a>(snapshot: &Snapshot<'a>) -> BTreeMap<&'a str, Members<'a>> {
-    let Snapshot { records, applications, .. } = *snapshot;
-    let started =
-        records.states.iter().filter(|(_, state)| state.mode != Mode::Unstarted).map(|(name, _)| name);
-    let mut all: BTreeMap<_, Members<'_>> =
-        records.rollouts.keys().chain(started).map(|name| (name.as_str(), Members::default())).collect();
-    for (key, (agent, application)) in applications {
-        let Some(agent) = agent else { continue };
-        if application.object.is_deleting() {
-            continue;
-        }
-        let entry = records.entry(agent, &application.object);
-        let member = Member { agent, key, application, entry };
-        let selecting = records.selecting(&application.object, entry);
-        if let Some(name) = selecting {
-            all.entry(name).or_default().selected.entry(agent).or_default().push(member);
-        }
-        if let Some(entry) = entry.filter(|entry| entry.is_held() && selecting != Some(&entry.rollout)) {
-            all.entry(&entry.rollout).or_default().unselected.push(member);
+            edits: Vec::new(),
+            questions: Vec::new(),
+            notes: Notes::default(),
         }
     }
-    for (agent, entries) in &records.entries {
-        for (key, entry) in entries.iter() {
-            let is_replaced = match applications.get(key) {
-                Some((None, application)) => {
-                    let member = Member { agent, key, application, entry: Some(entry) };
-                    if entry.is_held() {
-                        all.entry(&entry.rollout).or_default().unselected.push(member);
-                    }
-                    continue;
-                }
-                Some((Some(owner), application)) if owner == agent => {
-                    match records.entry(agent, &application.object) {
-                        Some(_) => continue,
-                        None => true,
-                    }
-                }
-                Some(_) | None => false,
-            };
-            all.entry(&entry.rollout).or_default().orphans.push(Orphan { agent, key, entry, is_replaced });
-        }
-    }
-    all
-}
 
-#[derive(Clone, Copy)]
-struct Member<'a> {
-    agent: &'a AgentName,
-    key: &'a str,
-    application: &'a Arc<Application>,
-    /// May be released, or of another rollout.
-    entry: Option<&'a Entry>,
-}
-
-impl Member<'_> {
-    fn set(&self, entry: Entry) -> Edit {
-        Edit { agent: self.agent.clone(), key: self.key.to_owned(), entry: Some(entry) }
-    }
-
-    fn request(&self, last_started: &str, action: Action) -> Request {
-        Request { application: Arc::clone(self.application), last_started: last_started.to_owned(), action }
-    }
-}
-
-/// A cluster with selected Applications.
-struct Cluster<'a> {
-    name: &'a AgentName,
-    wave: Option<usize>,
-    is_connected: bool,
-    is_stalled: bool,
-    is_paused: bool,
-    members: Vec<Member<'a>>,
-}
-
-impl Cluster<'_> {
-    /// Returns the word for the reason why the cluster's statuses are outdated, or `None` if they are current.
-    fn outage(&self) -> Option<&'static str> {
-        if !self.is_connected {
-            return Some("disconnected");
-        }
-        self.is_stalled.then_some("stalled")
-    }
-
-    fn is_available(&self) -> bool {
-        self.outage().is_none() && !self.is_paused
-    }
-
-    /// Why it is not available; else empty.
-    fn absence(&self) -> &'static str {
-        if self.is_paused { "paused" } else { self.outage().unwrap_or_default() }
-    }
-}
-
-/// One rollout in one snapshot.
-struct Step<'a> {
-    name: &'a str,
-    /// `None` if it is deleted.
-    rollout: Option<&'a Rollout>,
-    state: &'a State,
-    clusters: Vec<Cluster<'a>>,
-    unselected: Vec<Member<'a>>,
-    orphans: Vec<Orphan<'a>>,
-    snapshot: &'a Snapshot<'a>,
-    now: Timestamp,
-}
-
-/// The steps that the parts of a plan have found so far.
-#[derive(Default)]
-struct Steps {
-    state: Option<State>,
-    edits: Vec<Edit>,
-    requests: Vec<Request>,
-    waiting_for: Option<String>,
-}
-
-impl<'a> Step<'a> {
-    fn plan(&self, memory: &mut RolloutMemory) -> Plan {
-        let mut steps = Steps::default();
+    fn plan(mut self, memory: &mut RolloutMemory) -> Plan {
         let ready = self.check();
-        let votes = self.votes(&mut memory.waves);
+        self.observe(&mut memory.observations);
         let is_over = self.rollout.is_none() && self.unselected.is_empty();
         match self.state.mode {
+            // The entries of a deleted rollout go before its state.
             _ if is_over && !self.orphans.is_empty() => {}
-            Mode::Holding | Mode::Released if is_over => steps.state = Some(State::default()),
-            Mode::Released => self.release(&mut steps),
-            _ if self.state.releases_unselected => self.release_unselected(&mut steps),
-            Mode::Unstarted => {
-                steps.state = ready.is_ok().then(|| State { mode: Mode::Holding, ..State::default() });
-            }
+            Mode::Holding | Mode::Released if is_over => self.next = State::default(),
+            Mode::Released => self.release(),
+            _ if self.state.releases_unselected => self.release_unselected(),
+            Mode::Unstarted if ready.is_ok() => self.next = State { mode: Mode::Holding, ..State::default() },
+            Mode::Unstarted => {}
             Mode::Holding => {
-                // Going back is safe whatever is wrong with the rollout.
-                self.roll_back(&mut steps);
-                self.hold_new(&mut steps);
+                // Decisions that are stored already are carried out, whatever is wrong with the rollout.
+                self.settle_entries();
+                self.hold_new();
                 match ready {
-                    Ok(policy) => self.advance(policy, &votes, memory, &mut steps),
-                    Err(_) => self.recall_scouts(&mut steps),
+                    Ok(policy) => self.step(policy, memory),
+                    Err(_) => self.recall_scouts(),
                 }
             }
         }
-        self.keep_orphans(is_over, &mut steps);
-        let Steps { state, edits, requests, waiting_for } = steps;
-        let is_blind = self.is_blind(&mut memory.scouts);
-        let problem = match (ready, &waiting_for) {
-            (Err(problem), _) => Some(problem),
-            (Ok(_), Some(why)) if is_blind => {
-                Some(Problem { reason: "ScoutError".to_owned(), message: format!("{why}; push a fix") })
-            }
-            (Ok(_), _) => None,
-        };
-        Plan { state, edits, requests, report: self.report(problem, &votes, waiting_for) }
+        self.keep_orphans(is_over);
+
+        let problem: Option<Problem> = ready.err().or_else(|| self.scout_problem(&mut memory.scouts));
+        let report = self.report(problem, &memory.observations);
+        let requests = self.requests(&memory.observations);
+        let mut edits = self.edits_of_drafts();
+        edits.append(&mut self.edits);
+        let state = (self.next != *self.state).then_some(self.next);
+        Plan { state, edits, requests, questions: self.questions, report }
     }
 
-    fn advance(&self, policy: &Policy, votes: &waves::Votes, memory: &mut RolloutMemory, steps: &mut Steps) {
+    /// Takes the next step of a rollout that is ready.
+    fn step(&mut self, policy: &Policy, memory: &mut RolloutMemory) {
+        self.expire_hotfix();
         match &self.state.change {
-            Some(change) if change.phase == Phase::Open => {
-                self.run_waves(policy, change, votes, &memory.waves, steps);
-            }
-            Some(change) if change.phase == Phase::Capturing && memory.capture.has(change) => {
-                self.capture(change, &memory.capture, steps);
+            Some(change) if change.phase == Phase::Open => self.run_waves(policy, change, memory),
+            Some(change) if change.phase == Phase::Capturing && memory.changes.is_capturing(change) => {
+                self.capture(change, &memory.changes);
             }
             // This includes a capture that another process has begun, whose content is lost with that process.
-            _ => {
-                self.rest(&mut memory.scouts, steps);
-                self.notice(memory, steps);
+            Some(_) | None => {
+                self.post_scouts(&mut memory.scouts);
+                self.notice_change(memory);
             }
         }
+        self.serve_latecomers(policy, &memory.observations);
     }
 
-    /// The Applications of a cluster that this rollout selects and holds.
-    fn held<'b>(&'b self, cluster: &'b Cluster<'a>) -> impl Iterator<Item = (&'b Member<'a>, &'a Entry)> {
-        cluster
-            .members
-            .iter()
-            .filter_map(|member| Some((member, member.entry.filter(|entry| self.holds(entry))?)))
-    }
-
-    fn all_held(&self) -> impl Iterator<Item = (&Member<'a>, &'a Entry)> {
-        self.clusters.iter().flat_map(|cluster| self.held(cluster))
-    }
-
-    fn holds(&self, entry: &Entry) -> bool {
-        entry.is_held() && entry.rollout == self.name
-    }
-
-    fn is_scout(&self, cluster: &Cluster<'a>) -> bool {
-        self.held(cluster).any(|(_, entry)| entry.at != At::Pinned)
-    }
-
-    /// Adds an edit of the entry of an Application that exists, unless it changes nothing.
-    fn edit(&self, (member, entry): (&Member<'a>, &Entry), steps: &mut Steps, edit: impl FnOnce(&mut Entry)) {
-        let next = Entry { gone: None, ..entry.edited(self.now, edit) };
-        if next != *entry {
-            steps.edits.push(member.set(next));
+    /// Returns an edit for each entry whose draft differs from the stored one. Those that a cluster waits for come first.
+    fn edits_of_drafts(&self) -> Vec<Edit> {
+        let selected = self.clusters.iter().flat_map(|it| it.held.iter().map(move |held| (Some(it), held)));
+        let mut edits = Vec::new();
+        for (cluster, held) in selected.chain(self.unselected.iter().map(|held| (None, held))) {
+            if !held.is_edited() {
+                continue;
+            }
+            let entry = held.stored.followed_by(held.entry.clone(), self.now);
+            let is_bookkeeping = entry.version == held.stored.version;
+            let is_absent = !cluster.is_some_and(Cluster::is_available);
+            let wave = cluster.and_then(|cluster| cluster.wave).unwrap_or(usize::MAX);
+            let urgency = (is_bookkeeping, is_absent, wave, held.stored.at == At::Pinned);
+            edits.push((
+                urgency,
+                Edit { agent: held.agent.clone(), key: held.key.to_owned(), entry: Some(entry) },
+            ));
         }
+        edits.sort_by_key(|(urgency, _)| *urgency);
+        edits.into_iter().map(|(_, edit)| edit).collect()
     }
 
-    fn with_change(&self, change: Change) -> State {
-        State { change: Some(change), ..self.state.clone() }
+    /// Returns the Applications that this rollout selects and holds.
+    fn held(&self) -> impl Iterator<Item = &Held<'a>> {
+        self.clusters.iter().flat_map(|cluster| &cluster.held)
+    }
+
+    /// Returns true if an entry of a selected Application has to be written.
+    fn has_edits(&self) -> bool {
+        !self.edits.is_empty() || self.held().any(Held::is_edited)
     }
 
     fn phase(&self) -> Option<Phase> {

@@ -18,6 +18,8 @@ pub type Labels = BTreeMap<String, String>;
 
 /// The percentage of a wave's clusters that must vote yes, if the spec names none.
 const DEFAULT_QUORUM: i64 = 60;
+/// The default of `healthTimeout`, which is also the default progress deadline of a Deployment.
+pub(crate) const DEFAULT_HEALTH_TIMEOUT: SignedDuration = SignedDuration::from_mins(10);
 
 /// A `ProgressiveRollout` as it was read. It exists even if the spec is invalid, and then has the mistake in place of a policy.
 #[derive(Clone, Debug)]
@@ -35,9 +37,10 @@ pub struct Rollout {
 pub struct Policy {
     /// The waves in their order. The list is never empty.
     pub waves: Vec<Wave>,
-    /// Maximum number of clusters that have been given a change and do not vote yes yet. As many no votes reject the change.
-    /// `None` means no limit.
-    pub max_parallel: Option<usize>,
+    /// Limits the clusters that have been given a change and are not healthy with it. As many no votes reject the change.
+    max_parallel: MaxParallel,
+    /// How long a cluster may be unhealthy with a change before it votes no. `None` means no limit.
+    pub health_timeout: Option<SignedDuration>,
     /// How long a wave may take to pass before the change is rejected. Time in which it has no cluster to ask, as when all are
     /// paused, does not count. `None` means no limit.
     pub deadline: Option<SignedDuration>,
@@ -45,6 +48,14 @@ pub struct Policy {
     pub rolls_back: bool,
     /// True for `children: follow`: an app of apps is accepted although its children follow their branches outside the rollout.
     pub lets_children_follow: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum MaxParallel {
+    Unlimited,
+    Clusters(usize),
+    /// A percentage of all clusters of the rollout.
+    Percent(u32),
 }
 
 /// A group of clusters that get a change together, and vote on it.
@@ -59,7 +70,7 @@ pub struct Wave {
     /// The percentage of the wave's clusters that must vote yes, rounded up. Clusters that are disconnected or paused, and have
     /// not been given the change, are not counted.
     pub quorum: usize,
-    /// How long a cluster's vote, a no as well as a yes, must stay the same before it counts.
+    /// How long a cluster must have run a change, since it was first healthy with it, before it votes yes.
     pub soak: SignedDuration,
     /// The names for each of which a user must vote yes before the wave passes.
     pub approvers: BTreeSet<String>,
@@ -73,7 +84,8 @@ struct WrittenSpec {
     waves: Vec<WrittenWave>,
     quorum: Option<i64>,
     soak: Option<String>,
-    max_parallel: Option<i64>,
+    max_parallel: Option<Value>,
+    health_timeout: Option<String>,
     deadline: Option<String>,
     on_reject: Option<OnReject>,
     children: Option<Children>,
@@ -147,6 +159,8 @@ enum Mistake {
     DeadlineTooShort(String),
     #[error("spec.maxParallel is below 1: remove it for no limit")]
     MaxParallel,
+    #[error("spec.maxParallel is {0}: write a number of clusters, or a percentage from 1% to 100%")]
+    MaxParallelForm(Value),
     #[error("{field}: {name:?} is no name: write up to 63 of a-z, 0-9 and -")]
     Name { field: &'static str, name: String },
     #[error("{field} is {number}: write a percentage from 1 to 100")]
@@ -211,18 +225,31 @@ impl WrittenSpec {
         {
             return Err(Mistake::DeadlineTooShort(wave.name.clone()));
         }
-        let max_parallel = match self.max_parallel.map(usize::try_from) {
-            None => None,
-            Some(Ok(0) | Err(_)) => return Err(Mistake::MaxParallel),
-            Some(Ok(number)) => Some(number),
-        };
+        let health_timeout = duration("spec.healthTimeout", self.health_timeout.as_deref())?;
+        let health_timeout = health_timeout.unwrap_or(DEFAULT_HEALTH_TIMEOUT);
         Ok(Policy {
             waves,
-            max_parallel,
+            max_parallel: MaxParallel::read(self.max_parallel)?,
+            health_timeout: health_timeout.is_positive().then_some(health_timeout),
             deadline,
             rolls_back: self.on_reject == Some(OnReject::Rollback),
             lets_children_follow: self.children.is_some(),
         })
+    }
+}
+
+impl MaxParallel {
+    fn read(written: Option<Value>) -> Result<Self, Mistake> {
+        let Some(written) = written else { return Ok(Self::Unlimited) };
+        if let Some(number) = written.as_i64() {
+            let clusters = usize::try_from(number).ok().filter(|clusters| *clusters > 0);
+            return clusters.map(Self::Clusters).ok_or(Mistake::MaxParallel);
+        }
+        let percent = written.as_str().and_then(|text| text.strip_suffix('%')?.parse().ok());
+        match percent {
+            Some(percent @ 1..=100) => Ok(Self::Percent(percent)),
+            Some(_) | None => Err(Mistake::MaxParallelForm(written)),
+        }
     }
 }
 
@@ -301,8 +328,17 @@ impl LabelSelector {
 }
 
 impl Policy {
+    /// Returns `maxParallel` for a rollout with this many clusters. A percentage is rounded down, but never to zero.
+    pub fn max_parallel(&self, clusters: usize) -> usize {
+        match self.max_parallel {
+            MaxParallel::Unlimited => usize::MAX,
+            MaxParallel::Clusters(limit) => limit,
+            MaxParallel::Percent(percent) => (clusters * percent as usize / 100).max(1),
+        }
+    }
+
     /// Returns the index of the first wave whose selector and percentage both take a cluster. Returns `None` if no wave does;
-    /// that cluster gets a change only after all waves have accepted it.
+    /// that cluster gets a change as a latecomer, after all waves have accepted it.
     pub fn wave_of(&self, agent: &AgentName, labels: &Labels) -> Option<usize> {
         self.waves.iter().position(|wave| {
             wave.agents.as_ref().is_none_or(|selector| selector.matches(labels))
@@ -316,9 +352,15 @@ fn percent(field: &'static str, number: i64) -> Result<u32, Mistake> {
     valid.ok_or(Mistake::Percentage { field, number })
 }
 
+/// Parses a duration in Go's notation, which may begin with whole days of 24 hours, as in `1d` or `2d12h`.
 fn duration(field: &str, text: Option<&str>) -> Result<Option<SignedDuration>, Mistake> {
     let Some(text) = text else { return Ok(None) };
-    let parsed = value::duration(text).map_err(|error| Mistake::unreadable(field, error))?;
+    let with_days = text.split_once('d').and_then(|(days, rest)| Some((days.parse::<u32>().ok()?, rest)));
+    let in_hours = match with_days {
+        Some((days, rest)) => format!("{}h{rest}", 24 * u64::from(days)),
+        None => text.to_owned(),
+    };
+    let parsed = value::duration(&in_hours).map_err(|error| Mistake::unreadable(field, error))?;
     Ok(Some(parsed.try_into().unwrap_or(SignedDuration::MAX)))
 }
 
@@ -341,6 +383,21 @@ mod tests {
     }
 
     #[test]
+    fn max_parallel_as_a_percentage_is_at_least_one() {
+        for (written, clusters, limit) in [(json!("10%"), 259, 25), (json!("10%"), 3, 1), (json!(7), 3, 7)] {
+            assert_eq!(read("maxParallel", written).policy.unwrap().max_parallel(clusters), limit);
+        }
+    }
+
+    #[test]
+    fn duration_may_begin_with_days() {
+        for (written, hours) in [("1d", 24), ("2d12h", 60), ("3h", 3)] {
+            let policy = read("soak", json!(written)).policy.unwrap();
+            assert_eq!(policy.waves[0].soak, SignedDuration::from_hours(hours));
+        }
+    }
+
+    #[test]
     fn mistake_is_named_and_leaves_the_selector() {
         for (field, value, cause) in [
             ("quorom", json!(50), "unknown field `quorom`"),
@@ -348,6 +405,9 @@ mod tests {
             ("quorum", json!(0), "spec.quorum is 0"),
             ("soak", json!("10 min"), "spec.soak: \"10 min\" is not a duration"),
             ("maxParallel", json!(0), "spec.maxParallel is below 1"),
+            ("maxParallel", json!("0%"), "spec.maxParallel is \"0%\": write a number"),
+            ("maxParallel", json!("ten"), "spec.maxParallel is \"ten\": write a number"),
+            ("healthTimeout", json!("1day"), "spec.healthTimeout: "),
             ("onReject", json!("revert"), "unknown variant `revert`"),
             ("waves", json!([]), "spec.waves is empty"),
             ("waves", json!([{"name": "a", "approver": ["qa"]}]), "unknown field `approver`"),

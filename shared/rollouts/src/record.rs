@@ -1,15 +1,27 @@
 //! The content of `RolloutRecord`s: one for each agent with its [`Entries`], and one for each rollout with its [`State`].
+//!
+//! Principals of different releases share these records. So new fields have defaults, no enum gets new variants, and the spec
+//! that a cluster gets follows from `at`, `trial` and `accepted` alone.
 
 use std::collections::BTreeMap;
 
 use jiff::{SignedDuration, Timestamp};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tiphys_core::model::Object;
 use tiphys_core::model::argocd::Application;
+use tiphys_core::model::event::random_uuid;
 use tiphys_sync::protocol::rollout_mark::Mark;
 
-use crate::spec::{Revisions, Spec};
+use crate::spec::{Revisions, Spec, is_named};
 use crate::status;
+
+/// The number of accepted changes that can be undone. Each costs room in every entry.
+pub const MAX_UNDONE: usize = 5;
+/// The number of earlier changes in a rollout's history.
+const MAX_HISTORY: usize = 20;
+/// The most entries of [`Change::exact_revisions`] that the history keeps for one change.
+const MAX_PAST_REVISIONS: usize = 10;
 
 /// The entries of one agent, by `NAMESPACE/NAME` of the Application at the control plane.
 pub type Entries = BTreeMap<String, Entry>;
@@ -27,19 +39,25 @@ pub struct Entry {
     /// When `version` last increased.
     pub since: Timestamp,
     pub at: At,
-    /// The spec of the last accepted change or, before any, the one with which the rollout took the Application over. A rollback
-    /// returns to it.
+    /// The spec of the last accepted change that the cluster has got or, before any, the one with which the rollout took the
+    /// Application over. A rollback returns to it.
     pub accepted: Spec,
     /// True if the accepted spec comes from the cluster's own report, so that nobody may ever have written it at the control plane.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_reported: bool,
-    /// The spec of an unaccepted change, which the cluster has in place of the accepted one. It is `None` if the cluster has not
-    /// been given such a change, or was rolled back.
+    /// The spec that the cluster has in place of the accepted one, and that a rollback takes away: that of an unaccepted
+    /// change, or the `late` one until the cluster has voted yes on it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trial: Option<Spec>,
     /// The spec that the last captured change has for this Application, or `None` if it has none or that was accepted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<Next>,
+    /// The spec of the newest accepted change, if that was accepted without this cluster. The cluster is a latecomer then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub late: Option<Spec>,
+    /// The specs that the last accepted changes have replaced, the oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub formers: Vec<Former>,
     /// Since when the Application has been missing at the control plane, or `None` while it exists. The entry is kept for a day,
     /// and an Application that is created again in that time goes on with it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -55,14 +73,15 @@ pub enum At {
     Pinned,
     /// The cluster gets the original spec and follows its branches, so that the rollout notices new commits.
     Scout,
-    /// The cluster gets the original spec without automated sync. That is how a scout looks for commits after a rollback.
+    /// The cluster gets the original spec without automated sync. That is how a scout looks for commits without deploying
+    /// them: after a rollback, and for a moment at a time during a change.
     Preview,
     /// The rollout no longer holds the Application, and the cluster gets the original spec.
     Released,
 }
 
 /// The spec that the last captured change has for one Application. Storing it deploys nothing: the cluster gets it as a trial
-/// when its wave's turn comes, or when the change is accepted.
+/// when its turn comes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Next {
@@ -78,11 +97,35 @@ pub struct Next {
     /// The start time of a failed sync that does not count as a no, because a user has asked for another try.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overruled: Option<String>,
+    /// True if the Application has been Synced at this spec, so that OutOfSync means drift. The planner knows that from its
+    /// memory, and stores it here for the case of a restart.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub was_synced: bool,
+}
+
+/// A spec that was accepted until a change replaced it. It returns if a user undoes that change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Former {
+    /// The [`Change::id`] of the change that has replaced the spec.
+    replaced_by: String,
+    /// The `targetRevision` of each source.
+    revisions: Vec<String>,
+    /// The whole spec is stored only if the change has edited more than revisions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    spec: Option<Spec>,
 }
 
 impl Next {
     pub(crate) fn new(change: &Change, spec: Spec) -> Self {
-        Self { change: change.id.clone(), spec, is_given: false, supersedes: false, overruled: None }
+        Self {
+            change: change.id.clone(),
+            spec,
+            is_given: false,
+            supersedes: false,
+            overruled: None,
+            was_synced: false,
+        }
     }
 }
 
@@ -97,6 +140,8 @@ impl Entry {
             is_reported: false,
             trial: None,
             next: None,
+            late: None,
+            formers: Vec::new(),
             gone: None,
         }
     }
@@ -131,13 +176,70 @@ impl Entry {
         self.next.as_ref().filter(|next| next.change == change.id)
     }
 
-    /// Makes the spec that this change has for the Application the accepted one, and ends the trial. Does nothing if the entry
-    /// has no spec of this change.
+    /// Returns the spec of the newest accepted change, whether the cluster has got it or not.
+    pub fn newest_accepted(&self) -> &Spec {
+        self.late.as_ref().unwrap_or(&self.accepted)
+    }
+
+    /// Returns true if the cluster is a latecomer that has been given the accepted change, and has not voted yes yet.
+    pub fn is_catching_up(&self) -> bool {
+        self.late.is_some() && self.trial == self.late
+    }
+
+    /// Gives the cluster this change as its trial. Does nothing if the entry has no spec of this change.
+    pub(crate) fn give(&mut self, change: &Change) {
+        if let Some(next) = self.next.as_mut().filter(|next| next.change == change.id) {
+            next.is_given = true;
+            self.trial = Some(next.spec.clone());
+        }
+    }
+
+    /// Notes that a change is accepted. If the cluster has not been given it, it keeps its spec and becomes a latecomer. Does
+    /// nothing if the entry has no spec of this change.
     pub(crate) fn accept(&mut self, change: &Change) {
-        if let Some(next) = self.next.take_if(|next| next.change == change.id) {
-            self.accepted = next.spec;
+        let Some(next) = self.next.take_if(|next| next.change == change.id) else { return };
+        let replaced = self.newest_accepted().clone();
+        if replaced != next.spec {
+            let revisions = replaced.targets().to_vec();
+            let spec = (!replaced.has_shape_of(&next.spec)).then_some(replaced);
+            self.formers.push(Former { replaced_by: change.id.clone(), revisions, spec });
+            keep_last(&mut self.formers, MAX_UNDONE);
+        }
+        let has_it = *self.pinned() == next.spec;
+        self.late = Some(next.spec);
+        if has_it {
+            self.catch_up();
+        }
+    }
+
+    /// Gives a latecomer the newest accepted spec for good. Does nothing for other entries.
+    pub(crate) fn catch_up(&mut self) {
+        if let Some(late) = self.late.take() {
+            self.accepted = late;
             self.is_reported = false;
             self.trial = None;
+        }
+    }
+
+    /// Returns to the spec that was accepted before this change. Does nothing if the entry is back already, or the change has
+    /// not affected it.
+    pub(crate) fn undo(&mut self, change: &Change, original: Option<&Spec>) {
+        let undone = self.newest_accepted().clone();
+        let former = match self.formers.pop_if(|former| former.replaced_by == change.id) {
+            Some(Former { spec, revisions, .. }) => {
+                Some(spec.unwrap_or_else(|| undone.with_targets(revisions)))
+            }
+            // An entry that is younger than the change has no former spec, but its branches have former revisions.
+            None => original
+                .filter(|original| original.pinned(&change.revisions).as_ref() == Some(&undone))
+                .and_then(|original| original.pinned(&change.replaces.as_ref()?.revisions)),
+        };
+        let Some(former) = former.filter(|former| *former != undone) else { return };
+        self.withdraw();
+        if self.late.is_some() {
+            self.late = (former != self.accepted).then_some(former);
+        } else {
+            self.accepted = former;
         }
     }
 
@@ -149,11 +251,8 @@ impl Entry {
         self.trial.take().is_some()
     }
 
-    /// Returns a copy of the entry after `edit`. Its version increases only if the pinned spec that the cluster gets, `at` or the
-    /// rollout has changed.
-    pub(crate) fn edited(&self, now: Timestamp, edit: impl FnOnce(&mut Self)) -> Self {
-        let mut next = self.clone();
-        edit(&mut next);
+    /// Returns `next` as the successor of this entry, with a higher version if the cluster has to be told of it.
+    pub(crate) fn followed_by(&self, mut next: Self, now: Timestamp) -> Self {
         let has_other_spec = next.at == At::Pinned && next.pinned() != self.pinned();
         if has_other_spec || next.at != self.at || next.rollout != self.rollout {
             next.version = self.version.saturating_add(1);
@@ -171,7 +270,7 @@ impl Entry {
         if !mark.refuses(known.map(Self::mark).as_ref()) {
             return None;
         }
-        let running = running_spec(copy);
+        let running = running_spec(copy, known);
         let mut entry = Self::new(&mark.rollout, running.clone(), now);
         entry.version = mark.version.saturating_add(1);
         entry.is_reported = true;
@@ -183,12 +282,16 @@ impl Entry {
                 // The cluster has not been given the current change.
                 entry.is_reported = known.is_reported;
                 entry.next = known.next.clone().map(|next| Next { is_given: false, ..next });
+                entry.late = known.late.clone();
+                entry.formers = known.formers.clone();
             } else if let Some(next) = known.next.as_ref().filter(|next| next.spec == running) {
                 // The cluster runs the current change as a trial, and can be rolled back.
                 entry.is_reported = known.is_reported;
                 entry.accepted = known.accepted.clone();
                 entry.trial = Some(running);
                 entry.next = Some(Next { is_given: true, ..next.clone() });
+                entry.late = known.late.clone();
+                entry.formers = known.formers.clone();
             }
         }
         Some(entry)
@@ -197,12 +300,22 @@ impl Entry {
 
 /// Returns a spec with which the cluster of this copy stays as it is. Branches are pinned to the deployed revisions. If those are
 /// unknown, automated sync is turned off instead.
-fn running_spec(copy: &Object) -> Spec {
+fn running_spec(copy: &Object, known: Option<&Entry>) -> Spec {
     let written = Spec::of(Application::of(copy).spec().json());
     if !written.floats() {
         return written;
     }
-    status::deployed(copy, &written).unwrap_or_else(|| written.without_automated_sync())
+    let Some(deployed) = status::deployed(copy, &written) else { return written.without_automated_sync() };
+    // A scout lacks automated sync only while it looks for commits. A rollback to a spec without it would deploy nothing.
+    match known.filter(|known| known.accepted.without_automated_sync().has_shape_of(&deployed)) {
+        Some(known) => known.accepted.with_targets(deployed.targets().to_vec()),
+        None => deployed,
+    }
+}
+
+/// Removes the oldest items, which are the first, until at most `limit` are left.
+pub(crate) fn keep_last<T>(items: &mut Vec<T>, limit: usize) {
+    items.drain(..items.len().saturating_sub(limit));
 }
 
 /// The stored state of one rollout as a whole: whether it controls its Applications, the accepted revisions, its newest change,
@@ -219,6 +332,126 @@ pub struct State {
     pub is_proposed: bool,
     /// True from `tiphys rollout release --unselected` until the entries of those Applications are released.
     pub releases_unselected: bool,
+    /// A user's request for a hotfix, until a change fulfils it or it expires.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hotfix: Option<Hotfix>,
+    /// Why no further latecomer gets the accepted change. The next accepted change or `tiphys rollout propose` ends that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub halt: Option<String>,
+    /// The last revisions that have not become changes, because their manifests were the same. The oldest is first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unchanged: Vec<Unchanged>,
+    /// The changes before the newest one, the oldest first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub history: Vec<Change>,
+}
+
+/// Says who has decided something, when and why.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Decision {
+    pub user: String,
+    pub time: Timestamp,
+    /// The user's own words, which may be empty.
+    #[serde(default)]
+    pub reason: String,
+}
+
+/// A request to give one change to all clusters at once.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hotfix {
+    pub of: Subject,
+    pub decision: Decision,
+}
+
+/// The way in which a user names a change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Subject {
+    /// The change with this number.
+    Change(u64),
+    /// The change that deploys this commit, digest or version. It may not have begun yet.
+    Revision(String),
+}
+
+/// A revision whose manifests are those of an earlier change, and which therefore shares that change's fate.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Unchanged {
+    pub revision: String,
+    /// The number of that change, or 0 for the specs with which the rollout has begun.
+    pub change: u64,
+}
+
+/// The accepted change at one time.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Baseline {
+    /// The number of the change, or 0 for the specs from before the first accepted change in the history.
+    pub number: u64,
+    /// The accepted revision of each branch.
+    pub revisions: Revisions,
+}
+
+impl State {
+    /// Returns the changes of the history and the newest one, the oldest first.
+    pub fn changes(&self) -> impl DoubleEndedIterator<Item = &Change> {
+        self.history.iter().chain(&self.change)
+    }
+
+    pub(crate) fn changes_mut(&mut self) -> impl DoubleEndedIterator<Item = &mut Change> {
+        self.history.iter_mut().chain(&mut self.change)
+    }
+
+    /// Returns the newest change that is accepted, and not undone.
+    pub fn accepted(&self) -> Option<&Change> {
+        self.changes().rfind(|change| change.phase == Phase::Accepted)
+    }
+
+    pub(crate) fn accepted_number(&self) -> u64 {
+        self.accepted().map_or(0, |change| change.number)
+    }
+
+    /// Returns the numbers of the earlier changes to which a user can go back, the newest first.
+    pub fn earlier_accepted(&self) -> Vec<u64> {
+        let accepted = self.changes().rev().filter(|change| change.phase == Phase::Accepted);
+        accepted.map_while(|change| Some(change.replaces.as_ref()?.number)).collect()
+    }
+
+    /// Returns the changes that a user has undone since the last acceptance, the newest first.
+    pub(crate) fn undone(&self) -> impl Iterator<Item = &Change> {
+        let since_acceptance = self.changes().rev().take_while(|change| change.phase != Phase::Accepted);
+        since_acceptance.filter(|change| change.replaces.is_some())
+    }
+
+    /// Makes `change` the newest one. The one before it goes into the history, unless it was never completely captured.
+    pub(crate) fn begin(&mut self, change: Change) {
+        self.is_proposed = false;
+        let Some(mut ended) = self.change.replace(change).filter(|it| it.phase != Phase::Capturing) else {
+            return;
+        };
+        ended.exact_revisions = ended.exact_revisions.into_iter().take(MAX_PAST_REVISIONS).collect();
+        ended.seen = Revisions::new();
+        self.history.push(ended);
+        if self.history.len() > MAX_HISTORY {
+            // A long row of rejections must not push out the changes to which users can go back.
+            let oldest =
+                self.history.iter().position(|it| it.phase != Phase::Accepted || it.replaces.is_none());
+            self.history.remove(oldest.unwrap_or_default());
+        }
+    }
+
+    /// Accepts the newest change.
+    pub(crate) fn accept(&mut self, now: Timestamp) {
+        let replaces = Baseline { number: self.accepted_number(), revisions: self.revisions.clone() };
+        let Some(change) = &mut self.change else { return };
+        change.phase = Phase::Accepted;
+        change.since = now;
+        change.replaces = Some(replaces);
+        self.revisions = change.revisions.clone();
+        self.halt = None;
+        // The entries no longer have the specs that older changes have replaced.
+        for old in self.changes_mut().rev().filter(|it| it.phase == Phase::Accepted).skip(MAX_UNDONE) {
+            old.replaces = None;
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -259,6 +492,24 @@ pub struct Change {
     /// One proposal for each wave that was opened. Only the last one can be undecided.
     #[serde(default)]
     pub proposals: Vec<Proposal>,
+    /// When the change was captured. Earlier releases have not recorded that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub began: Option<Timestamp>,
+    /// The newest revisions that a scout has seen while this change was open, for the branches that have moved on.
+    #[serde(default, skip_serializing_if = "Revisions::is_empty")]
+    pub seen: Revisions,
+    /// The change that was accepted before this one. It is set from this change's acceptance for as long as that can be undone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaces: Option<Baseline>,
+    /// A user's no. It holds for later commits too, until their manifests differ or a user proposes them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub veto: Option<Decision>,
+    /// A user's decision to give this change to all clusters at once.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hotfix: Option<Decision>,
+    /// True if the change was rejected only to make way for a newer one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_superseded: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -268,10 +519,11 @@ pub enum Phase {
     Capturing,
     /// The waves get the change one after the other, and vote on it.
     Open,
+    /// All waves have passed, or a user has made the change a hotfix. Clusters that lack it get it as latecomers.
     Accepted,
     /// The change goes no further, and the clusters that have it keep it.
     Rejected,
-    /// The change was rejected, and the clusters that have it return to their accepted specs.
+    /// The change was rejected, or undone after its acceptance. The clusters that have it return to their accepted specs.
     RolledBack,
 }
 
@@ -287,9 +539,18 @@ pub struct Proposal {
     /// The approvals so far: for each of the wave's `approvers` that has a yes, the user who gave it.
     #[serde(default)]
     pub approvals: BTreeMap<String, String>,
+    /// The time of each approval. Earlier releases have not recorded it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub approved_at: BTreeMap<String, Timestamp>,
     /// True once the wave has accepted the change, by its votes or by a user's override.
     #[serde(default)]
     pub is_passed: bool,
+    /// When the wave has passed, or was overridden. Earlier releases have not recorded it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub passed_at: Option<Timestamp>,
+    /// True if the wave has passed without votes, because all its clusters were offline.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_passed_over: bool,
     /// The user who has passed the wave by hand. The votes of its clusters no longer count then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overridden_by: Option<String>,
@@ -302,7 +563,60 @@ pub struct Proposal {
     pub asked_for: SignedDuration,
 }
 
+impl Proposal {
+    pub(crate) fn new(wave: &str, now: Timestamp) -> Self {
+        Self {
+            id: random_uuid(),
+            wave: wave.to_owned(),
+            since: now,
+            approvals: BTreeMap::new(),
+            approved_at: BTreeMap::new(),
+            is_passed: false,
+            passed_at: None,
+            is_passed_over: false,
+            overridden_by: None,
+            asked_since: None,
+            asked_for: SignedDuration::ZERO,
+        }
+    }
+
+    pub(crate) fn pass(&mut self, now: Timestamp) {
+        self.is_passed = true;
+        self.passed_at = Some(now);
+    }
+
+    pub(crate) fn override_by(&mut self, user: &str, now: Timestamp) {
+        self.pass(now);
+        self.overridden_by = Some(user.to_owned());
+    }
+
+    /// Returns the time that counts towards the wave's deadline.
+    pub(crate) fn time_asked(&self, now: Timestamp) -> SignedDuration {
+        let running = self.asked_since.map(|since| now.duration_since(since));
+        self.asked_for.saturating_add(running.unwrap_or_default())
+    }
+}
+
 impl Change {
+    /// Returns the exact revisions that the change deploys: those of its branches, and those that its Applications name.
+    pub fn all_revisions(&self) -> impl Iterator<Item = &String> {
+        self.revisions.values().chain(self.exact_revisions.values())
+    }
+
+    /// Returns true if a user means this change by `subject`.
+    pub fn is(&self, subject: &Subject) -> bool {
+        match subject {
+            Subject::Change(number) => *number == self.number,
+            Subject::Revision(name) => self.all_revisions().any(|revision| is_named(revision, name)),
+        }
+    }
+
+    /// Ends the change so that a newer one can begin. Its clusters keep it until they get that one.
+    pub(crate) fn supersede(&mut self, reason: String, now: Timestamp) {
+        self.reject(reason, false, now);
+        self.is_superseded = true;
+    }
+
     pub fn is_in_progress(&self) -> bool {
         matches!(self.phase, Phase::Capturing | Phase::Open)
     }

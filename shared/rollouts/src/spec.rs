@@ -208,6 +208,11 @@ impl Spec {
             && self.targets.iter().zip(&pinned.targets).all(|(own, other)| own == other || !is_exact(own))
     }
 
+    /// Returns this spec with other revisions, one for each source.
+    pub(crate) fn with_targets(&self, targets: Vec<String>) -> Self {
+        Self { shape: Arc::clone(&self.shape), targets }
+    }
+
     /// Returns this spec with automated sync turned off. Argo CD then compares the sources, but deploys nothing by itself.
     pub fn without_automated_sync(&self) -> Self {
         let mut spec = self.to_value();
@@ -320,6 +325,12 @@ pub(crate) fn short(revision: &str) -> String {
         _ if bare.len() >= 40 && is_hex(bare) => bare[..7].to_owned(),
         _ => bare.chars().filter(|c| !c.is_control()).take(40).collect(),
     }
+}
+
+/// Returns true if a user means this exact revision by `name`: its full text, or at least seven digits of a commit or digest.
+pub fn is_named(revision: &str, name: &str) -> bool {
+    let hash = revision.strip_prefix("sha256:").unwrap_or(revision);
+    revision == name || (is_short_commit(name) && hash.starts_with(name))
 }
 
 /// Returns true if a `targetRevision` cannot move: it is a full commit, a digest, or a version with three numbers.

@@ -1,28 +1,21 @@
-//! Turns the status of an Application into its vote on a spec.
+//! Reads from the status of an Application whether it is ready at a spec. This module knows neither rollouts nor time.
 
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use tiphys_core::model::Object;
 use tiphys_core::model::argocd::{
     self, Application, HealthStatus, OperationPhase, OperationState, ResourceStatus, SyncStatus, annotation,
 };
 use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::text::is_treacherous;
+use tiphys_core::text::{is_treacherous, with_cause};
 
-use crate::report::Vote;
 use crate::spec::{Digest, Revisions, SourcesFingerprint, Spec};
 
-/// How long the vote of an Application that stays out of sync after a successful sync must be the same before it counts. Argo
-/// CD's times have whole seconds, so its health may be from before the end of the sync.
-const AMBIGUOUS_FOR: SignedDuration = SignedDuration::from_secs(5);
-/// How long an Application's sync status must stay `Unknown`, as when its manifests cannot be rendered, before its no counts. A
-/// short outage of Git must not reject a change.
-const UNRENDERED_FOR: SignedDuration = SignedDuration::from_mins(5);
-/// A sync that is retried without a limit is a no after as many retries as Argo CD makes by default.
+/// A sync that is retried without a limit has failed after as many retries as Argo CD makes by default.
 const DEFAULT_RETRIES: u64 = 5;
 /// The number of characters to which `line` cuts a text from a cluster or a user.
 const MAX_MESSAGE: usize = 300;
 
-/// The parts of an Application's status that its vote depends on.
+/// The parts of an Application's status that its readiness depends on.
 #[derive(Clone, Debug, Default)]
 pub struct Status {
     /// The spec that Argo CD has last compared the cluster with, or `None` if the status names none.
@@ -37,7 +30,7 @@ pub struct Status {
     /// When Argo CD has last compared the Application with the newest revisions.
     reconciled: Option<Timestamp>,
     /// True if the Application has the refresh annotation, so that Argo CD is about to replace this status.
-    is_refreshing: bool,
+    pub(crate) is_refreshing: bool,
     /// True if the Application deploys other Applications.
     pub(crate) has_children: bool,
     /// The message of the Application's first condition that is an error.
@@ -79,21 +72,39 @@ struct Operation {
     message: String,
 }
 
-/// The vote of an Application or a cluster on a change (yes, no or wait), with its reason and how long it must stay the same
-/// before it counts.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Verdict {
-    pub(crate) vote: Vote,
-    pub(crate) reason: String,
-    /// The vote counts only when it has been the same for this long, even if the wave has no soak time.
-    pub(crate) min_age: SignedDuration,
-    /// True if the rollout has to request a sync, because Argo CD will not try again by itself.
-    pub(crate) needs_sync: bool,
+/// The condition of an Application at one spec and one moment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Readiness {
+    /// The spec is deployed and Healthy.
+    Ready,
+    /// The spec is not deployed yet, its health is not known yet, or its workload is suspended on purpose.
+    Pending,
+    /// The spec has automated sync, but an earlier sync has failed, and Argo CD will not start another by itself.
+    NeedsSync,
+    /// The spec is deployed, and its workload is not Healthy. Argo CD says `Progressing` for pods that start, for pods that an
+    /// autoscaler adds, and for pods that crash for ever, so only time can tell these apart.
+    Unhealthy,
+    Degraded,
+    /// The sync of the spec has failed after its retries.
+    SyncFailed,
+    /// Argo CD cannot compare the cluster with the spec, for example because its manifests cannot be rendered.
+    Unrendered,
 }
 
-impl Verdict {
-    pub(crate) fn new(vote: Vote, reason: impl Into<String>) -> Self {
-        Self { vote, reason: reason.into(), min_age: SignedDuration::ZERO, needs_sync: false }
+/// The readiness of an Application, with the words that explain it to users.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Assessment {
+    pub readiness: Readiness,
+    /// The reason is empty for an Application that is ready.
+    pub reason: String,
+    /// True if the Application is Synced at the spec. It can be ready without that, because some Applications stay OutOfSync
+    /// after each successful sync. One that has been Synced before has drifted instead, which only its observer can know.
+    pub is_synced: bool,
+}
+
+impl Assessment {
+    pub(crate) fn new(readiness: Readiness, reason: impl Into<String>) -> Self {
+        Self { readiness, reason: reason.into(), is_synced: false }
     }
 }
 
@@ -186,79 +197,78 @@ impl Status {
         self.failed_operation().map(|operation| operation.started.as_str())
     }
 
-    /// Returns the Application's vote on `spec`: yes if that is deployed and healthy; no if its sync has failed, it is degraded,
-    /// or Argo CD cannot compare it; and otherwise wait, also while the status is still about an earlier spec.
+    /// Returns the Application's readiness at `spec`. A status that is about another spec is pending.
     ///
     /// `overruled` is the start time of a failed operation that does not count, because a user has asked for another try.
-    pub(crate) fn vote(&self, spec: &Spec, overruled: Option<&str>) -> Verdict {
-        let wait = |reason: &str| Verdict::new(Vote::Wait, reason);
+    pub fn assess(&self, spec: &Spec, overruled: Option<&str>) -> Assessment {
+        let pending = |reason: &str| Assessment::new(Readiness::Pending, reason);
         if !self.is_about(spec) {
-            return wait(self.error.as_deref().unwrap_or("Argo CD has not seen the change yet"));
+            return pending(self.error.as_deref().unwrap_or("Argo CD has not seen the change yet"));
         }
         if self.has_open_operation {
-            return self.vote_while_syncing(spec);
+            return self.assess_running_sync(spec);
         }
         if self.sync == Comparison::Unknown {
             let reason = self.error.as_deref().unwrap_or("the sync status is Unknown");
-            return Verdict { min_age: UNRENDERED_FOR, ..Verdict::new(Vote::No, reason) };
+            return Assessment::new(Readiness::Unrendered, reason);
         }
 
+        let is_synced = self.is_synced(spec);
         let sync_of_spec = self.operation_for(spec);
         if let Some(failed) = self.failed_operation() {
             if sync_of_spec.is_some() && overruled != Some(&failed.started) {
-                return Verdict::new(Vote::No, &failed.message);
+                return Assessment::new(Readiness::SyncFailed, &failed.message);
             }
             // Hooks make nothing out of sync. Without a new sync, any later commit would get past a failed test.
-            if sync_of_spec.is_some() || self.is_synced(spec) {
-                return Verdict {
-                    needs_sync: spec.is_automated(),
-                    ..wait("its last sync failed; it needs another")
-                };
+            if sync_of_spec.is_some() || is_synced {
+                let readiness = if spec.is_automated() { Readiness::NeedsSync } else { Readiness::Pending };
+                return Assessment::new(readiness, "its last sync failed; it needs another");
             }
         }
         // The health is from before the end of the last sync.
         if self.last_operation.as_ref().is_some_and(|operation| self.reconciled < operation.finished) {
-            return wait("syncing");
+            return Assessment { is_synced, ..pending("syncing") };
         }
         // Some Applications stay out of sync after a successful sync. They count as deployed.
-        if !self.is_synced(spec) && !sync_of_spec.is_some_and(Operation::has_deployed_everything) {
+        if !is_synced && !sync_of_spec.is_some_and(Operation::has_deployed_everything) {
             let reason = if spec.is_automated() {
                 SyncStatus::OutOfSync.as_str()
             } else {
                 "OutOfSync, and without automated sync"
             };
-            return wait(reason);
+            return pending(reason);
         }
 
-        let min_age = if self.is_synced(spec) { SignedDuration::ZERO } else { AMBIGUOUS_FOR };
-        match &self.health {
-            Some(HealthStatus::Healthy) => Verdict { min_age, ..Verdict::new(Vote::Yes, "") },
-            Some(health @ HealthStatus::Degraded) => {
-                Verdict { min_age, ..Verdict::new(Vote::No, health.as_str()) }
-            }
-            Some(other) => wait(other.as_str()),
-            None => wait(""),
-        }
+        let assessment = match &self.health {
+            Some(HealthStatus::Healthy) => Assessment::new(Readiness::Ready, ""),
+            Some(health @ HealthStatus::Degraded) => Assessment::new(Readiness::Degraded, health.as_str()),
+            Some(health @ HealthStatus::Suspended) => pending(health.as_str()),
+            Some(other) => Assessment::new(Readiness::Unhealthy, other.as_str()),
+            None => pending(""),
+        };
+        Assessment { is_synced, ..assessment }
     }
 
-    /// Returns the vote while an operation is requested or running. It is wait, except that a sync of `spec` is a no once it has
-    /// been retried five times and has no retry limit, because it might never end.
-    fn vote_while_syncing(&self, spec: &Spec) -> Verdict {
-        let running = self.last_operation.as_ref().filter(|operation| !operation.has_ended());
-        match running.filter(|operation| !operation.message.is_empty()) {
-            Some(running) if running.fails_for_ever && self.operation_for(spec).is_some() => {
-                Verdict::new(Vote::No, &running.message)
-            }
-            Some(running) => Verdict::new(Vote::Wait, format!("syncing: {}", running.message)),
-            None => Verdict::new(Vote::Wait, "syncing"),
+    /// Returns the readiness while an operation is requested or running. Two kinds of sync might never end: one that is
+    /// retried without a limit, and one that waits for the health of pods that crash.
+    fn assess_running_sync(&self, spec: &Spec) -> Assessment {
+        let Some(running) = self.last_operation.as_ref().filter(|operation| !operation.has_ended()) else {
+            return Assessment::new(Readiness::Pending, "syncing");
+        };
+        let deploys_spec = self.operation_for(spec).is_some();
+        if deploys_spec && running.fails_for_ever {
+            return Assessment::new(Readiness::SyncFailed, &running.message);
         }
+        let is_unhealthy = deploys_spec && self.health == Some(HealthStatus::Progressing);
+        let readiness = if is_unhealthy { Readiness::Unhealthy } else { Readiness::Pending };
+        Assessment::new(readiness, with_cause("syncing", &running.message))
     }
 
     /// Returns the revisions that Argo CD has found for the branches of `original`, and the time at which it looked.
     ///
     /// # Errors
     /// The reason for which the revisions are not known.
-    pub(crate) fn resolved(&self, original: &Spec) -> Result<(Revisions, Option<Timestamp>), &str> {
+    pub fn resolved(&self, original: &Spec) -> Result<(Revisions, Option<Timestamp>), &str> {
         let is_current = self.is_about(original) && self.sync != Comparison::Unknown && !self.is_refreshing;
         if is_current && let Some(revisions) = original.resolve(&self.revisions) {
             return Ok((revisions, self.reconciled));
@@ -392,6 +402,7 @@ fn without_credentials(after_scheme: &str) -> &str {
 mod tests {
     use serde_json::{Value, json};
 
+    use super::Readiness::{Degraded, NeedsSync, Pending, Ready, SyncFailed, Unhealthy, Unrendered};
     use super::*;
 
     const OLD: &str = "1111111111111111111111111111111111111111";
@@ -419,29 +430,29 @@ mod tests {
         serde_json::from_value(json!({"metadata": {}, "status": status})).unwrap()
     }
 
-    fn verdict(application: &Object) -> (Vote, i64, bool) {
-        let verdict = Status::of(application).vote(&spec(NEW), None);
-        (verdict.vote, verdict.min_age.as_secs(), verdict.needs_sync)
+    fn readiness(application: &Object) -> Readiness {
+        Status::of(application).assess(&spec(NEW), None).readiness
     }
 
     #[test]
     fn status_counts_only_for_the_spec_it_deployed() {
         for (sync, health, phase, synced, expected) in [
-            ("Synced", "Healthy", "Succeeded", NEW, (Vote::Yes, 0, false)),
-            ("Synced", "Healthy", "Succeeded", OLD, (Vote::Yes, 0, false)),
-            ("OutOfSync", "Healthy", "Succeeded", NEW, (Vote::Yes, 5, false)),
-            ("Synced", "Degraded", "Succeeded", NEW, (Vote::No, 0, false)),
-            ("Synced", "Healthy", "Failed", NEW, (Vote::No, 0, false)),
-            ("OutOfSync", "Healthy", "Error", NEW, (Vote::No, 0, false)),
-            ("Unknown", "Healthy", "Succeeded", OLD, (Vote::No, 300, false)),
-            ("Synced", "Progressing", "Succeeded", NEW, (Vote::Wait, 0, false)),
-            ("OutOfSync", "Healthy", "Succeeded", OLD, (Vote::Wait, 0, false)),
-            ("OutOfSync", "Degraded", "Failed", OLD, (Vote::Wait, 0, false)),
-            ("Synced", "Healthy", "Failed", OLD, (Vote::Wait, 0, true)),
+            ("Synced", "Healthy", "Succeeded", NEW, Ready),
+            ("Synced", "Healthy", "Succeeded", OLD, Ready),
+            ("OutOfSync", "Healthy", "Succeeded", NEW, Ready),
+            ("Synced", "Degraded", "Succeeded", NEW, Degraded),
+            ("Synced", "Healthy", "Failed", NEW, SyncFailed),
+            ("OutOfSync", "Healthy", "Error", NEW, SyncFailed),
+            ("Unknown", "Healthy", "Succeeded", OLD, Unrendered),
+            ("Synced", "Progressing", "Succeeded", NEW, Unhealthy),
+            ("Synced", "Suspended", "Succeeded", NEW, Pending),
+            ("OutOfSync", "Healthy", "Succeeded", OLD, Pending),
+            ("OutOfSync", "Degraded", "Failed", OLD, Pending),
+            ("Synced", "Healthy", "Failed", OLD, NeedsSync),
         ] {
             let application = application(sync, health, phase, synced);
-            assert_eq!(verdict(&application), expected, "{sync}, {health}, {phase} at {synced}");
-            assert_eq!(Status::of(&application).vote(&spec(OLD), None).vote, Vote::Wait);
+            assert_eq!(readiness(&application), expected, "{sync}, {health}, {phase} at {synced}");
+            assert_eq!(Status::of(&application).assess(&spec(OLD), None).readiness, Pending);
         }
     }
 
@@ -451,38 +462,46 @@ mod tests {
         early.edit_status(|status| status["reconciledAt"] = json!("2026-01-01T00:00:08Z"));
         let mut open = application("Synced", "Healthy", "Succeeded", NEW);
         open.set_field("operation", Some(json!({"sync": {}})));
-        assert_eq!([early, open].map(|it| verdict(&it).0), [Vote::Wait; 2]);
+        assert_eq!([early, open].map(|it| readiness(&it)), [Pending; 2]);
+    }
+
+    #[test]
+    fn sync_that_waits_for_its_pods_is_unhealthy() {
+        for (health, synced, expected) in
+            [("Progressing", NEW, Unhealthy), ("Progressing", OLD, Pending), ("Missing", NEW, Pending)]
+        {
+            let mut application = application("Synced", health, "Running", synced);
+            application.set_field("operation", Some(json!({"sync": {}})));
+            assert_eq!(readiness(&application), expected, "{health} at {synced}");
+        }
     }
 
     #[test]
     fn dry_run_and_selective_sync_deploy_nothing() {
         let some = json!({"resources": [{"kind": "ConfigMap", "name": "web"}]});
-        for (asked, vote) in [
-            (json!({"sync": {"dryRun": true}}), Vote::Wait),
-            (json!({"sync": some}), Vote::Wait),
-            (json!({"sync": some, "initiatedBy": {"automated": true}}), Vote::Yes),
+        for (asked, expected) in [
+            (json!({"sync": {"dryRun": true}}), Pending),
+            (json!({"sync": some}), Pending),
+            (json!({"sync": some, "initiatedBy": {"automated": true}}), Ready),
         ] {
             let mut application = application("OutOfSync", "Healthy", "Succeeded", NEW);
             application.edit_status(|status| status["operationState"]["operation"] = asked.clone());
-            assert_eq!(verdict(&application).0, vote, "{asked}");
+            assert_eq!(readiness(&application), expected, "{asked}");
         }
     }
 
     #[test]
-    fn sync_that_is_retried_without_a_limit_becomes_a_no() {
-        for (limit, retries, synced, vote) in [
-            (-1, 4, NEW, Vote::Wait),
-            (-1, 5, NEW, Vote::No),
-            (-1, 5, OLD, Vote::Wait),
-            (10, 5, NEW, Vote::Wait),
-        ] {
+    fn sync_that_is_retried_without_a_limit_fails() {
+        for (limit, retries, synced, expected) in
+            [(-1, 4, NEW, Pending), (-1, 5, NEW, SyncFailed), (-1, 5, OLD, Pending), (10, 5, NEW, Pending)]
+        {
             let mut application = application("OutOfSync", "Healthy", "Running", synced);
             application.set_field("operation", Some(json!({"sync": {}})));
             application.edit_status(|status| {
                 status["operationState"]["operation"] = json!({"retry": {"limit": limit}});
                 status["operationState"]["retryCount"] = json!(retries);
             });
-            assert_eq!(verdict(&application).0, vote, "{retries} of {limit} at {synced}");
+            assert_eq!(readiness(&application), expected, "{retries} of {limit} at {synced}");
         }
     }
 
@@ -491,14 +510,15 @@ mod tests {
         let mut application = application("OutOfSync", "Healthy", "Succeeded", OLD);
         let resources = json!([{"status": "Synced"}, {"status": "OutOfSync", "requiresPruning": true}]);
         application.edit_status(|status| status["resources"] = resources);
-        assert_eq!(verdict(&application), (Vote::Yes, 0, false));
+        let assessment = Status::of(&application).assess(&spec(NEW), None);
+        assert_eq!((assessment.readiness, assessment.is_synced), (Ready, true));
     }
 
     #[test]
     fn overruled_failure_asks_for_another_sync() {
         let status = Status::of(&application("OutOfSync", "Healthy", "Failed", NEW));
-        assert_eq!(status.vote(&spec(NEW), Some("earlier")).reason, "hook failed");
-        assert!(status.vote(&spec(NEW), status.failure()).needs_sync);
+        assert_eq!(status.assess(&spec(NEW), Some("earlier")).reason, "hook failed");
+        assert_eq!(status.assess(&spec(NEW), status.failure()).readiness, NeedsSync);
     }
 
     #[test]

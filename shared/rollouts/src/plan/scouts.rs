@@ -1,166 +1,252 @@
-//! Between changes: gives all clusters the accepted change, and lets scouts follow the branches.
+//! Lets clusters of the first wave find new commits, because the principal does not read Git.
+//!
+//! | the newest change is | the scout |
+//! |---|---|
+//! | none, accepted or rejected | follows the branches, and deploys their commits |
+//! | rolled back | follows them without automated sync, and is pinned now and then, so that it heals itself |
+//! | open | is pinned, and follows them without automated sync for a moment now and then |
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::{SignedDuration, Timestamp};
 use tiphys_core::model::AgentName;
 
-use super::{Cluster, Step, Steps};
-use crate::record::{At, Phase};
+use super::Planner;
+use super::members::{Cluster, Held};
+use crate::record::{At, Change, Mode, Phase};
+use crate::report::Problem;
 use crate::spec::Revisions;
 
 /// Another cluster takes over from a scout that is disconnected or paused for this long.
 const TAKEOVER: SignedDuration = SignedDuration::from_mins(1);
-/// A status may be from before the trial for this long after a rollback.
-const MIN_ROLLBACK_TIME: SignedDuration = SignedDuration::from_secs(5);
+/// A status may be from before the pin for this long.
+const MIN_PIN_TIME: SignedDuration = SignedDuration::from_secs(5);
 /// After this time a scout looks for the next commit, even if its rollback is stuck.
 const MAX_ROLLBACK_TIME: SignedDuration = SignedDuration::from_mins(5);
-/// A scout that cannot render its manifests for this long is reported. Git is often away for a moment.
+/// After a rollback, a scout is without automated sync for at most this long at a time.
+const MAX_PREVIEW_TIME: SignedDuration = SignedDuration::from_mins(5);
+/// During a change, a scout that has found no revisions in this time is pinned again, because it cannot vote meanwhile.
+const MAX_LOOK_TIME: SignedDuration = SignedDuration::from_secs(30);
+/// The lack of a working scout is a problem after this time. Git and agents are often away for a moment.
 const MAX_BLIND_TIME: SignedDuration = SignedDuration::from_mins(2);
 
 #[derive(Debug, Default)]
 pub(super) struct Memory {
+    /// Since when each scout that is not available has been so.
     unavailable_since: BTreeMap<AgentName, Timestamp>,
+    /// Since when the rollout has lacked a working scout.
     blind_since: Option<Timestamp>,
 }
 
-impl<'a> Step<'a> {
-    pub(super) fn rest(&self, memory: &mut Memory, steps: &mut Steps) {
-        // Two edits of one entry would undo each other.
-        let edited: BTreeSet<_> = steps.edits.iter().map(|edit| edit.agent.clone()).collect();
+/// How well a cluster of the first wave is suited as a scout, the best first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    Scout,
+    BrieflyAbsentScout,
+    Available,
+    /// A scout deploys the newest commit, so this cluster would bypass the limits for latecomers.
+    Latecomer,
+    AbsentScout,
+}
+
+impl<'a> Planner<'a> {
+    /// Decides which clusters are scouts while no change is open, and pins all others.
+    pub(super) fn post_scouts(&mut self, memory: &mut Memory) {
         let scouts = self.choose_scouts(memory);
-        let accepted = self.state.change.as_ref().filter(|change| change.phase == Phase::Accepted);
-        let mut clusters: Vec<_> = self.clusters.iter().filter(|it| !edited.contains(it.name)).collect();
-        clusters.sort_by_key(|cluster| (!cluster.is_available(), cluster.wave.is_none(), cluster.wave));
-        for cluster in clusters {
-            let at = match self.phase() {
-                _ if !scouts.contains(cluster.name) => At::Pinned,
-                Some(Phase::RolledBack) if self.is_rolled_back(cluster) => At::Preview,
-                Some(Phase::RolledBack) => At::Pinned,
-                // The capture may be that of the commit which was rolled back.
-                Some(Phase::Capturing) => At::Preview,
-                Some(Phase::Open | Phase::Accepted | Phase::Rejected) | None => At::Scout,
-            };
-            for (member, entry) in self.held(cluster) {
-                let is_kept =
-                    self.phase() == Some(Phase::Capturing) && at == At::Preview && entry.at == At::Scout;
+        let phase = self.phase();
+        let change = self.state.change.as_ref();
+        for cluster in &mut self.clusters {
+            let is_scout = scouts.contains(cluster.name);
+            let may_preview = is_scout && may_preview(cluster, self.now);
+            let is_available = cluster.is_available();
+            for held in &mut cluster.held {
                 // The principal may have taken the cluster for connected when it gave it the change.
-                let has_missed_it = self.phase() == Some(Phase::Rejected)
-                    && !cluster.is_available()
-                    && entry.at == At::Pinned
-                    && !member.application.status.is_about(entry.pinned());
-                self.edit((member, entry), steps, |entry| {
-                    if has_missed_it {
-                        entry.withdraw();
+                let has_missed_it = phase == Some(Phase::Rejected)
+                    && change.is_some_and(|change| !change.is_superseded)
+                    && !is_available
+                    && held.entry.at == At::Pinned
+                    && !held.entry.is_catching_up()
+                    && !held.application.status.is_about(held.entry.pinned());
+                if has_missed_it {
+                    held.entry.withdraw();
+                }
+                held.entry.at = match phase {
+                    _ if !is_scout || !held.application.original.floats() => At::Pinned,
+                    Some(Phase::RolledBack) if may_preview => At::Preview,
+                    Some(Phase::RolledBack) => At::Pinned,
+                    // The capture may be that of the commit which was rolled back.
+                    Some(Phase::Capturing) if held.entry.at != At::Scout => At::Preview,
+                    Some(Phase::Capturing | Phase::Open | Phase::Accepted | Phase::Rejected) | None => {
+                        At::Scout
                     }
-                    if let Some(change) = accepted {
-                        entry.accept(change);
-                    }
-                    if !is_kept {
-                        entry.at = if member.application.original.floats() { at } else { At::Pinned };
-                    }
-                });
+                };
+                if held.entry.at == At::Scout {
+                    held.entry.catch_up();
+                }
             }
         }
     }
 
-    /// While the rollout is not ready, a cluster that has left the first wave must not go on following the branches.
-    pub(super) fn recall_scouts(&self, steps: &mut Steps) {
-        let has_waves = self.rollout.is_some_and(|rollout| rollout.policy.is_ok());
-        for cluster in self.clusters.iter().filter(|cluster| has_waves && cluster.wave != Some(0)) {
-            for held in self.held(cluster) {
-                self.edit(held, steps, |entry| entry.at = At::Pinned);
+    /// Lets the scouts look for newer commits during an open change, each time that they have been pinned for `interval`, or
+    /// Argo CD is asked for a refresh, as by a webhook. Returns the revisions if they have just found them.
+    pub(super) fn look(
+        &mut self,
+        change: &Change,
+        interval: SignedDuration,
+        memory: &mut Memory,
+    ) -> Option<Revisions> {
+        let scouts = self.choose_scouts(memory);
+        let found = self.resolve().ok();
+        for cluster in &mut self.clusters {
+            let is_scout = scouts.contains(cluster.name) && cluster.is_available();
+            for held in &mut cluster.held {
+                let status = &held.application.status;
+                let age = self.now.duration_since(held.stored.since);
+                let is_looking = match held.stored.at {
+                    At::Preview => {
+                        held.stored.since >= change.since && found.is_none() && age < MAX_LOOK_TIME
+                    }
+                    At::Pinned => {
+                        let is_due = age >= interval || (status.is_refreshing && age >= MIN_PIN_TIME);
+                        is_due && status.is_about(held.entry.pinned()) && held.application.original.floats()
+                    }
+                    At::Scout | At::Released => false,
+                };
+                held.entry.at = if is_scout && is_looking { At::Preview } else { At::Pinned };
+            }
+        }
+        found
+    }
+
+    /// While the rollout is not ready, a cluster that has left the first wave must not go on following the branches, and one
+    /// that looks for commits during a change must not stay without automated sync.
+    pub(super) fn recall_scouts(&mut self) {
+        let is_open = self.phase() == Some(Phase::Open);
+        for cluster in &mut self.clusters {
+            let has_left = self.policy.is_some() && cluster.wave != Some(0);
+            for held in
+                cluster.held.iter_mut().filter(|held| has_left || (is_open && held.entry.at == At::Preview))
+            {
+                held.entry.at = At::Pinned;
             }
         }
     }
 
-    /// Clusters of the first wave that have all branches: usually one.
+    /// Returns clusters of the first wave that together have all branches. That is usually one.
     fn choose_scouts(&self, memory: &mut Memory) -> BTreeSet<&'a AgentName> {
-        let mut candidates = Vec::new();
         let known = std::mem::take(&mut memory.unavailable_since);
+        let mut candidates = Vec::new();
         for cluster in self.clusters.iter().filter(|cluster| cluster.wave == Some(0)) {
-            let rank = match (self.is_scout(cluster), cluster.is_available()) {
-                (true, true) => 0,
+            let rank = match (cluster.is_scout(), cluster.is_available()) {
+                (true, true) => Rank::Scout,
                 (true, false) => {
                     let since = known.get(cluster.name).copied().unwrap_or(self.now);
                     memory.unavailable_since.insert(cluster.name.clone(), since);
-                    if self.now.duration_since(since) < TAKEOVER { 1 } else { 3 }
+                    let is_brief = self.now.duration_since(since) < TAKEOVER;
+                    if is_brief { Rank::BrieflyAbsentScout } else { Rank::AbsentScout }
                 }
-                (false, true) => 2,
+                (false, true) if cluster.held.iter().any(|held| held.entry.late.is_some()) => Rank::Latecomer,
+                (false, true) => Rank::Available,
                 (false, false) => continue,
             };
             candidates.push((rank, cluster));
         }
-        candidates.sort_by_key(|(rank, _)| *rank);
+        candidates.sort_by(|(one, _), (other, _)| one.cmp(other));
+
         let mut covered = BTreeSet::new();
-        let mut covers_more = |cluster: &Cluster<'a>| {
+        let mut scouts = BTreeSet::new();
+        for (_, cluster) in candidates {
             let before = covered.len();
-            covered
-                .extend(cluster.members.iter().flat_map(|it| it.application.original.branches()).flatten());
-            covered.len() > before
-        };
-        candidates
-            .into_iter()
-            .filter(|(_, cluster)| covers_more(cluster))
-            .map(|(_, cluster)| cluster.name)
-            .collect()
+            covered.extend(cluster.branches());
+            if covered.len() > before {
+                scouts.insert(cluster.name);
+            }
+        }
+        scouts
     }
 
-    /// Returns true if a scout's rollback has ended, or has taken too long. If it lost its automated sync before that, the
-    /// cluster would keep the rejected change.
-    fn is_rolled_back(&self, cluster: &Cluster<'a>) -> bool {
-        self.held(cluster).all(|(member, entry)| {
-            let age = self.now.duration_since(entry.since);
-            let is_done = member.application.status.is_done_with(&entry.accepted) && age >= MIN_ROLLBACK_TIME;
-            entry.at == At::Preview || (cluster.is_available() && (is_done || age >= MAX_ROLLBACK_TIME))
+    /// Returns the problem of a rollout that has long been unable to start a change: no cluster of its first wave is connected,
+    /// or a scout cannot render its manifests.
+    pub(super) fn scout_problem(&self, memory: &mut Memory) -> Option<Problem> {
+        let is_past_first_wave = self.state.change.as_ref().is_some_and(|change| {
+            change.phase == Phase::Open && change.proposals.iter().any(|proposal| proposal.is_passed)
+        });
+        let mut first_wave = self.clusters.iter().filter(|cluster| cluster.wave == Some(0));
+        let has_no_canary = !is_past_first_wave && first_wave.all(|cluster| cluster.outage.is_some());
+        let cannot_render = self.phase() != Some(Phase::Open)
+            && self
+                .held()
+                .any(|held| held.stored.at != At::Pinned && held.application.status.is_unrendered());
+        let is_blind = self.state.mode == Mode::Holding && (has_no_canary || cannot_render);
+        memory.blind_since = is_blind.then(|| memory.blind_since.unwrap_or(self.now));
+
+        if self.now.duration_since(memory.blind_since?) < MAX_BLIND_TIME {
+            return None;
+        }
+        // A rollout that waits for nothing needs no canary.
+        let why = self.notes.waiting_for.as_ref()?;
+        Some(if has_no_canary {
+            let message = format!(
+                "no cluster of the first wave, {}, is connected, and that wave is never passed over: connect one, or label \
+                 another cluster for it",
+                self.wave_name(0)
+            );
+            Problem { reason: "NoCanary".to_owned(), message }
+        } else {
+            Problem { reason: "ScoutError".to_owned(), message: format!("{why}; push a fix") }
         })
     }
 
-    /// True if a scout has not been able to render its manifests for long. Such a commit never becomes a change.
-    pub(super) fn is_blind(&self, memory: &mut Memory) -> bool {
-        let fails = self
-            .all_held()
-            .any(|(it, entry)| entry.at != At::Pinned && it.application.status.is_unrendered());
-        memory.blind_since = fails.then(|| memory.blind_since.unwrap_or(self.now));
-        memory.blind_since.is_some_and(|since| self.now.duration_since(since) >= MAX_BLIND_TIME)
-    }
-
-    /// The revisions of all branches. If two Applications disagree, the one that has looked later is right.
+    /// Returns the revisions of the branches that the scouts follow. If two Applications disagree, the one that has looked later
+    /// is right.
     ///
     /// # Errors
     /// Why some are not known.
     pub(super) fn resolve(&self) -> Result<Revisions, String> {
+        let known = self.state.change.as_ref().map_or(&self.state.revisions, |change| &change.revisions);
         let mut newest = BTreeMap::new();
         for cluster in &self.clusters {
-            for (member, _) in self.held(cluster).filter(|(_, entry)| entry.at != At::Pinned) {
-                let scout = cluster.name;
+            let scout = cluster.name;
+            for held in cluster.held.iter().filter(|held| held.stored.at != At::Pinned) {
                 if !cluster.is_available() {
                     return Err(format!("the scout {scout} is {}", cluster.absence()));
                 }
-                let resolved = member.application.status.resolved(&member.application.original);
-                let (revisions, looked) = resolved
-                    .map_err(|why| format!("the scout {scout} has no revision for {}: {why}", member.key))?;
-                if revisions.iter().any(|(branch, it)| self.known_revisions().get(branch) != Some(it)) {
-                    (self.snapshot.confirm)(scout, &member.application.object, &revisions).map_err(
-                        |why| {
-                            format!(
-                                "the revision that the scout {scout} reports for {} is not confirmed: {why}",
-                                member.key
-                            )
-                        },
-                    )?;
+                let key = held.key;
+                let resolved = held.application.status.resolved(&held.application.original);
+                let (revisions, looked) =
+                    resolved.map_err(|why| format!("the scout {scout} has no revision for {key}: {why}"))?;
+                if revisions.iter().any(|(branch, revision)| known.get(branch) != Some(revision)) {
+                    (self.snapshot.confirm)(scout, &held.application.object, &revisions).map_err(|why| {
+                        format!(
+                            "the revision that the scout {scout} reports for {key} is not confirmed: {why}"
+                        )
+                    })?;
                 }
                 for (branch, revision) in revisions {
-                    let is_new = self.known_revisions().get(&branch) != Some(&revision);
-                    let known = newest.entry(branch).or_default();
-                    *known = std::cmp::max(std::mem::take(known), (looked, is_new, revision));
+                    let is_new = known.get(&branch) != Some(&revision);
+                    let best = newest.entry(branch).or_default();
+                    *best = std::cmp::max(std::mem::take(best), (looked, is_new, revision));
                 }
             }
         }
         Ok(newest.into_iter().map(|(branch, (_, _, revision))| (branch, revision)).collect())
     }
+}
 
-    fn known_revisions(&self) -> &Revisions {
-        self.state.change.as_ref().map_or(&self.state.revisions, |change| &change.revisions)
-    }
+/// Returns true if a scout may be without automated sync after a rollback. It must have returned to its accepted specs first, or
+/// the cluster would keep the rejected change. It returns to them again after a while, which undoes drift and users' syncs.
+fn may_preview(cluster: &Cluster<'_>, now: Timestamp) -> bool {
+    cluster.held.iter().all(|held: &Held<'_>| {
+        let age = now.duration_since(held.stored.since);
+        match held.entry.at {
+            At::Preview => age < MAX_PREVIEW_TIME || !cluster.is_available(),
+            // The rollback begins with this plan.
+            _ if held.is_edited() => false,
+            At::Pinned | At::Scout | At::Released => {
+                let is_done =
+                    held.application.status.is_done_with(held.entry.pinned()) && age >= MIN_PIN_TIME;
+                cluster.is_available() && (is_done || age >= MAX_ROLLBACK_TIME)
+            }
+        }
+    })
 }

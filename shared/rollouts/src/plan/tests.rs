@@ -2,6 +2,7 @@
 
 mod examples;
 mod orders;
+mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use tiphys_sync::protocol::rollout_mark::refusal;
 
 use super::{Agent, Application, Edit, Memory, Plan, Records, Snapshot, key_of, plan};
 use crate::command::{Command, Refusal};
+use crate::comparison::{Answer, Comparisons, Question};
 use crate::policy::Rollout;
 use crate::record::Entry;
 use crate::report::{Report, Stage};
@@ -54,12 +56,19 @@ struct Fleet {
     /// Commits that have been Healthy in a wave.
     proven: BTreeSet<(usize, u32)>,
     doubt: Option<&'static str>,
+    comparisons: Comparisons,
+    /// Commits that have the manifests of the commit before them.
+    unrelated: BTreeSet<u32>,
     memory: Memory,
     now: Timestamp,
 }
 
 fn commit(number: u32) -> String {
     format!("{number:07}{}", "c".repeat(33))
+}
+
+fn rollback() -> Command {
+    Command::Rollback { change: None, reason: String::new() }
 }
 
 impl Fleet {
@@ -90,6 +99,8 @@ impl Fleet {
             bad: BTreeMap::new(),
             proven: BTreeSet::new(),
             doubt: None,
+            comparisons: Comparisons::NotConfigured,
+            unrelated: BTreeSet::new(),
             memory: Memory::default(),
             now: Timestamp::from_second(1_800_000_000).unwrap(),
         };
@@ -169,9 +180,20 @@ impl Fleet {
         let agent = &|name: &AgentName| self.sites.iter().find(|it| it.name == *name).unwrap().agent.clone();
         let Stored { records, applications } = view;
         let confirm = &|_: &_, _: &_, _: &_| Ok(());
-        plan(&Snapshot { records, applications, agent, confirm, doubt: self.doubt, now: self.now }, memory)
-            .into_iter()
-            .find(|it| it.report.name == NAME)
+        plan(
+            &Snapshot {
+                records,
+                applications,
+                agent,
+                confirm,
+                comparisons: &self.comparisons,
+                doubt: self.doubt,
+                now: self.now,
+            },
+            memory,
+        )
+        .into_iter()
+        .find(|it| it.report.name == NAME)
     }
 
     /// Writes the state, or else the first edits, unless their records have changed since `view`.
@@ -198,8 +220,22 @@ impl Fleet {
         let plan = self.plan_from(&view, &mut memory);
         self.memory = memory;
         let report = plan.as_ref()?.report.clone();
+        self.answer(&plan.as_ref()?.questions);
         self.write(&view, plan?, edits);
         Some(report)
+    }
+
+    /// The repo-server, if there is one, compares manifests.
+    fn answer(&mut self, questions: &[Question]) {
+        let Comparisons::Answered(answers) = &mut self.comparisons else { return };
+        let content = |spec: &Spec| {
+            let commit: u32 = spec.targets()[0][..7].parse().unwrap();
+            (0..=commit).rfind(|commit| !self.unrelated.contains(commit))
+        };
+        for question in questions {
+            let is_same = content(&question.old) == content(&question.new);
+            answers.insert(question.clone(), if is_same { Answer::Same } else { Answer::Different });
+        }
     }
 
     /// The principal sends the Application, and the agent takes it unless its copy has a newer mark.

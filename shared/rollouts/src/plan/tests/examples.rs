@@ -63,12 +63,12 @@ fn after_a_rollback_the_scout_looks_and_deploys_nothing() {
 #[test]
 fn people_roll_back_and_try_again() {
     let mut fleet = Fleet::new(&[1, 1], &json!({}));
-    assert_eq!(fleet.command(&Command::Rollback), Err(Refusal::NothingToRollBack));
+    assert_eq!(fleet.command(&rollback()), Err(Refusal::NothingToRollBack));
     assert_eq!(fleet.command(&Command::Propose), Err(Refusal::NothingRejected));
     fleet.sites[0].health = DEGRADED;
     fleet.push(None);
     assert_eq!(fleet.after(ENOUGH), (Rejected, vec![1, 0]));
-    fleet.command(&Command::Rollback).unwrap();
+    fleet.command(&rollback()).unwrap();
     fleet.sites[0].health = None;
     fleet.pass(usize::MAX);
     let canary = |fleet: &mut Fleet| fleet.status().waves.remove(0).clusters.remove(0).reason;
@@ -435,7 +435,7 @@ fn wave_with_approvers_is_not_skipped_for_lack_of_clusters() {
 }
 
 #[test]
-fn lost_canary_of_a_passed_wave_takes_no_place() {
+fn canary_that_has_left_unhealthy_keeps_its_place() {
     let mut fleet = Fleet::new(&[2, 1], &json!({"quorum": 50, "maxParallel": 2}));
     fleet.sites[1].health = PROGRESSING;
     fleet.sites[2].agent.is_paused = true;
@@ -444,6 +444,10 @@ fn lost_canary_of_a_passed_wave_takes_no_place() {
     fleet.spec["maxParallel"] = json!(1);
     fleet.apply();
     (fleet.sites[1].agent.is_connected, fleet.sites[2].agent.is_paused) = (false, false);
+    assert_eq!(fleet.after(ENOUGH), (Progressing, vec![1, 1, 0]));
+    let wave = Some("w0".to_owned());
+    let named = command::Vote { is_yes: true, change: Some(1), wave, ..Default::default() };
+    fleet.command(&Command::Vote(named)).unwrap();
     assert_eq!(fleet.after(ENOUGH), (Accepted, vec![1, 1, 1]));
 }
 
@@ -472,7 +476,7 @@ fn second_rollback_undoes_a_sync_of_the_scout() {
     fleet.run(2 * ENOUGH);
     fleet.sites[0].deployed.push(1);
     assert_eq!(fleet.after(ENOUGH), (RolledBack, vec![1, 0]));
-    fleet.command(&Command::Rollback).unwrap();
+    fleet.command(&rollback()).unwrap();
     assert_eq!(fleet.after(ENOUGH), (RolledBack, vec![0, 0]));
     assert!(fleet.status().waves[0].clusters[0].is_scout);
 }

@@ -21,6 +21,7 @@ enum Event {
     Wait(i64),
     Connect(usize, bool),
     Pause(usize, bool),
+    Health(usize, Option<&'static str>),
     Give(Command),
     /// A second principal reads the control plane, and plans from that later.
     Read,
@@ -51,7 +52,7 @@ fn event() -> impl Strategy<Value = Event> {
         4 => (1..70i64).prop_map(Event::Wait),
         4 => (site(), prop::bool::weighted(0.7)).prop_map(|(site, is)| Event::Connect(site, is)),
         2 => (site(), prop::bool::weighted(0.3)).prop_map(|(site, is)| Event::Pause(site, is)),
-        2 => prop::sample::select(vec![no, Command::Rollback, Command::Propose]).prop_map(Event::Give),
+        2 => prop::sample::select(vec![no, rollback(), Command::Propose]).prop_map(Event::Give),
         12 => prop::sample::select(plain.to_vec()),
         1 => prop::sample::select(vec![Event::DeleteRollout, Event::LoseState]),
         1 => site().prop_map(Event::LoseEntries),
@@ -79,6 +80,7 @@ impl Run {
             Event::Wait(seconds) => fleet.wait(seconds),
             Event::Connect(site, is_connected) => fleet.sites[site].agent.is_connected = is_connected,
             Event::Pause(site, is_paused) => fleet.sites[site].agent.is_paused = is_paused,
+            Event::Health(site, health) => fleet.sites[site].health = health,
             // A refusal is as good as the command.
             Event::Give(command) => _ = fleet.command(&command),
             Event::Read => self.second.0 = fleet.stored.clone(),
@@ -135,9 +137,86 @@ fn check(rolls_back: bool, events: Vec<Event>) -> Result<(), TestCaseError> {
     Ok(())
 }
 
+/// Runs events without restores, and checks each step at which the planner gives a commit to a cluster.
+fn check_limits(rolls_back: bool, events: Vec<Event>) -> Result<(), TestCaseError> {
+    const LIMIT: usize = 2;
+    let on_reject = if rolls_back { "rollback" } else { "keep" };
+    let fleet = Fleet::new(&[1, 4, 3], &json!({"maxParallel": LIMIT, "quorum": 50, "onReject": on_reject}));
+    let second = (fleet.stored.clone(), Memory::default());
+    let mut run = Run { backup: fleet.stored.clone(), fleet, second };
+    let given = |fleet: &Fleet, site: usize| -> u32 {
+        fleet.entry(site).unwrap().pinned().targets()[0][..7].parse().unwrap()
+    };
+    let is_healthy = |site: &Site, commit: u32| {
+        let health = &site.copy.as_ref().unwrap().field("status").unwrap()["health"]["status"];
+        site.deployed.last() == Some(&commit) && health == "Healthy"
+    };
+    for event in events {
+        let Event::Run(seconds) = event else {
+            run.take(event);
+            continue;
+        };
+        let fleet = &mut run.fleet;
+        for _ in 0..seconds {
+            for site in 0..fleet.sites.len() {
+                fleet.reconcile(site);
+                fleet.report(site);
+            }
+            let before: Vec<u32> = (0..fleet.sites.len()).map(|site| given(fleet, site)).collect();
+            fleet.pass(usize::MAX);
+            for (index, site) in fleet.sites.iter().enumerate().filter(|(_, site)| site.wave > 0) {
+                let commit = given(fleet, index);
+                if commit <= before[index] {
+                    continue;
+                }
+                let having = (0..fleet.sites.len())
+                    .filter(|it| given(fleet, *it) == commit)
+                    .map(|it| &fleet.sites[it]);
+                let online = having.filter(|it| {
+                    it.agent.is_connected
+                        && it.copy.as_ref().unwrap().data["spec"]["source"]["targetRevision"] != BRANCH
+                });
+                for wave in 0..site.wave {
+                    let asked = online.clone().filter(|it| it.wave == wave);
+                    let healthy = asked.clone().filter(|it| is_healthy(it, commit)).count();
+                    prop_assert!(
+                        2 * healthy >= asked.count(),
+                        "{} gets {commit} without wave {wave}",
+                        site.name
+                    );
+                }
+                let unhealthy = online.filter(|it| !is_healthy(it, commit)).count();
+                prop_assert!(unhealthy <= LIMIT, "{unhealthy} clusters are unhealthy with {commit}");
+            }
+            for site in 0..fleet.sites.len() {
+                fleet.deliver(site);
+            }
+            fleet.wait(1);
+        }
+    }
+    Ok(())
+}
+
+fn event_of_limits() -> impl Strategy<Value = Event> {
+    let site = || 0..8usize;
+    let health = prop::sample::select(vec![None, None, Some("Progressing"), Some("Degraded")]);
+    prop_oneof![
+        2 => prop::option::weighted(0.3, 0..3usize).prop_map(Event::Push),
+        8 => (1..25usize).prop_map(Event::Run),
+        4 => (site(), prop::bool::weighted(0.6)).prop_map(|(site, is)| Event::Connect(site, is)),
+        2 => (site(), prop::bool::weighted(0.4)).prop_map(|(site, is)| Event::Pause(site, is)),
+        2 => (site(), health).prop_map(|(site, health)| Event::Health(site, health)),
+    ]
+}
+
 proptest! {
     // For a long run, set PROPTEST_CASES.
     #![proptest_config(ProptestConfig::with_cases(24))]
+
+    #[test]
+    fn every_cluster_gets_a_change_within_the_limits(rolls_back: bool, events in prop::collection::vec(event_of_limits(), 0..60)) {
+        check_limits(rolls_back, events)?;
+    }
 
     #[test]
     fn later_waves_deploy_only_proven_commits(rolls_back: bool, events in prop::collection::vec(event(), 0..120)) {

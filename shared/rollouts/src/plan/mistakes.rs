@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use super::{Cluster, Step};
+use super::Planner;
+use super::members::Cluster;
 use crate::policy::Policy;
 use crate::record::Mode;
 use crate::report::Problem;
 
-impl<'a> Step<'a> {
+impl<'a> Planner<'a> {
+    /// Returns the policy of a rollout that is ready, or else its first mistake.
     pub(super) fn check(&self) -> Result<&'a Policy, Problem> {
         let name = self.name;
         let fail = |reason: &str, message: String| Err(Problem { reason: reason.to_owned(), message });
@@ -42,20 +44,17 @@ impl<'a> Step<'a> {
                 return fail("EmptyWave", message);
             }
         }
-        let members = |cluster: &'_ Cluster<'a>| cluster.members.clone();
-        let first = self.clusters.iter().filter(|cluster| cluster.wave == Some(0)).flat_map(members);
-        let seen: BTreeSet<String> =
-            first.flat_map(|it| it.application.original.branches()).flatten().collect();
-        for member in self.clusters.iter().flat_map(|cluster| &cluster.members) {
-            let key = member.key;
-            let original = &member.application.original;
+        let first_wave = self.clusters.iter().filter(|cluster| cluster.wave == Some(0));
+        let seen: BTreeSet<String> = first_wave.flat_map(Cluster::branches).collect();
+        for (key, application) in self.clusters.iter().flat_map(Cluster::applications) {
+            let original = &application.original;
             if original.is_hydrated() {
                 return fail(
                     "SourceHydrator",
                     format!("{key} uses the source hydrator, which cannot be pinned: do not select it"),
                 );
             }
-            if member.application.status.has_children
+            if application.status.has_children
                 && !policy.lets_children_follow
                 && !original.passes_revision_on()
             {
