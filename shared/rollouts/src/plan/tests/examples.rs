@@ -359,7 +359,7 @@ fn restored_control_plane_takes_no_cluster_back() {
 
 #[test]
 fn outdated_view_captures_and_decides_nothing() {
-    let mut fleet = Fleet::new(&[1, 1], &json!({"soak": "30s"}));
+    let mut fleet = Fleet::new(&[1, 1], &json!({"soak": "90s"}));
     fleet.doubt = Some("why");
     fleet.push(None);
     assert_eq!(fleet.after(ENOUGH), (Idle, vec![1, 0]));

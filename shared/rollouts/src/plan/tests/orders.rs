@@ -1,4 +1,4 @@
-//! In any order of events, a wave deploys only what was healthy in all waves before it.
+//! In any order of events, a wave deploys only commits that were healthy in the waves before it, and within the limits.
 
 use proptest::prelude::*;
 
@@ -114,7 +114,10 @@ fn check(rolls_back: bool, events: Vec<Event>) -> Result<(), TestCaseError> {
     let mut run = Run { fleet, backup, second };
     let mend = (0..SITES)
         .flat_map(|it| [Event::Connect(it, true), Event::Pause(it, false), Event::CreateApplication(it)]);
-    let end = [Event::Run(2 * ENOUGH), Event::Push(None), Event::Run(2 * ENOUGH)];
+    // A user's no holds until a proposal.
+    let end =
+        [Event::Run(2 * ENOUGH), Event::Push(None), Event::Give(Command::Propose), Event::Run(2 * ENOUGH)];
+    let mut was_offline = false;
     for event in events.into_iter().chain([Event::Apply]).chain(mend).chain(end) {
         run.take(event);
         let Fleet { sites, proven, stored, .. } = &run.fleet;
@@ -122,8 +125,11 @@ fn check(rolls_back: bool, events: Vec<Event>) -> Result<(), TestCaseError> {
         if stored.records.rollouts.is_empty() && sites.iter().any(|site| site.copy.is_none()) {
             return Ok(());
         }
+        // The middle wave is passed over while all its clusters are offline.
+        was_offline |= sites.iter().all(|site| site.wave != 1 || !site.agent.is_connected);
         for site in sites {
-            let is_proven = |commit: &u32| (0..site.wave).all(|wave| proven.contains(&(wave, *commit)));
+            let waves = if was_offline { site.wave.min(1) } else { site.wave };
+            let is_proven = |commit: &u32| (0..waves).all(|wave| proven.contains(&(wave, *commit)));
             prop_assert!(
                 site.deployed.iter().all(is_proven),
                 "{} has deployed {:?}",
