@@ -226,11 +226,16 @@ impl Rollouts {
         let revisions = entry.pinned().short_revisions();
         let spec = match (entry.at, &entry.trial) {
             (At::Released, _) => return None,
+            (At::Pinned, None) if entry.late.is_some() => {
+                format!("an earlier accepted spec until its turn as a latecomer, at {revisions}")
+            }
+            (At::Pinned, Some(_)) if entry.is_catching_up() => format!("the accepted spec, at {revisions}"),
             (At::Pinned, None) => format!("the accepted spec, at {revisions}"),
             (At::Pinned, Some(_)) => format!("a change that is not accepted, at {revisions}"),
             (At::Scout, _) => "the Application's own spec, as the scout".to_owned(),
             (At::Preview, _) => {
-                "the Application's own spec without automated sync, as the scout after a rollback".to_owned()
+                "the Application's own spec without automated sync, as the scout that looks for commits"
+                    .to_owned()
             }
         };
         Some(format!(

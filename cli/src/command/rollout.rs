@@ -46,13 +46,58 @@ pub(super) enum Verb {
         /// Timeout
         #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = options::duration)]
         timeout: Duration,
+        /// Wait for the change that deploys this commit, digest or chart version, whatever happens to others
+        #[arg(long, value_name = "REVISION")]
+        revision: Option<String>,
+    },
+    /// Show the last changes, and who has approved or rejected them
+    History {
+        #[command(flatten)]
+        rollout: Named,
+        #[command(flatten)]
+        output: Output,
     },
     /// Vote as an approver of the open wave; without --as, pass or reject the wave whatever its votes
     Vote(Vote),
     /// Retry a rejected change, or pin the clusters again after a release
-    Propose(Named),
+    Propose {
+        #[command(flatten)]
+        rollout: Named,
+        /// Propose only if the rejected change has this number
+        #[arg(long, value_name = "NUMBER")]
+        change: Option<u64>,
+        /// End the change in progress that has this number, so that the newest commit begins
+        #[arg(long, value_name = "NUMBER", conflicts_with = "change")]
+        replace: Option<u64>,
+    },
     /// Reject the change, and return all clusters to the last accepted one
-    Rollback(Named),
+    Rollback {
+        #[command(flatten)]
+        rollout: Named,
+        /// Roll back only if the newest change has this number
+        #[arg(long, value_name = "NUMBER")]
+        change: Option<u64>,
+        /// Undo all changes after the accepted one with this number, on all clusters at once
+        #[arg(long, value_name = "NUMBER", conflicts_with = "change")]
+        to: Option<u64>,
+        /// The reason, which the history keeps
+        #[arg(long, value_name = "TEXT")]
+        reason: Option<String>,
+    },
+    /// Give a change to all clusters at once, without waves and votes
+    Hotfix {
+        #[command(flatten)]
+        rollout: Named,
+        /// The commit, digest or chart version to deploy, which must be the newest of its branch
+        #[arg(long, value_name = "REVISION", required_unless_present = "change")]
+        revision: Option<String>,
+        /// The number of the open or accepted change to deploy
+        #[arg(long, value_name = "NUMBER", conflicts_with = "revision")]
+        change: Option<u64>,
+        /// The reason, which the history keeps
+        #[arg(long, value_name = "TEXT")]
+        reason: String,
+    },
     /// Unpin: all clusters get their Applications' own specs and branches at once
     Release {
         #[command(flatten)]
@@ -81,6 +126,9 @@ pub(super) struct Vote {
     /// The approver, as the wave lists it
     #[arg(long = "as", value_name = "APPROVER", value_parser = approver)]
     approver: Option<String>,
+    /// Vote only on the change with this number, so that the vote cannot release a newer one
+    #[arg(long, value_name = "NUMBER")]
+    change: Option<u64>,
     /// Vote only if this wave is open, so that a repeated command does not pass the next one
     #[arg(long, value_name = "NAME")]
     wave: Option<String>,
@@ -142,6 +190,15 @@ impl RolloutClient<'_> {
     }
 }
 
+/// Returns the parameters that have a value. A principal of an earlier release refuses those that it does not know.
+fn with_values<'a>(parameters: &'a [(&'a str, Option<String>)]) -> Vec<(&'a str, &'a str)> {
+    parameters.iter().filter_map(|(name, value)| Some((*name, value.as_deref()?))).collect()
+}
+
+fn as_text(number: Option<u64>) -> Option<String> {
+    number.map(|number| number.to_string())
+}
+
 async fn find_principals(targets: &Targets) -> Result<ApiClient, Failure> {
     Ok(ApiClient::of_principals(&targets.control_plane().await?).await?.with_long_timeout())
 }
@@ -161,17 +218,30 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
         Verb::Status { rollout, output: Output { output } } => {
             show::status(&client(&rollout, principals).status().await?, output)
         }
-        Verb::Wait { rollout, timeout } => wait(client(&rollout, principals), timeout).await,
+        Verb::Wait { rollout, timeout, revision } => {
+            wait(client(&rollout, principals), timeout, revision.as_deref()).await
+        }
+        Verb::History { rollout, output: Output { output } } => {
+            show::history(&client(&rollout, principals).status().await?, output)
+        }
         Verb::Vote(given) => {
             let report = vote(&client(&given.rollout, principals), given).await?;
             show::status(&report, Format::Table)
         }
-        Verb::Propose(rollout) => {
-            client(&rollout, principals).post("propose", &[]).await?;
+        Verb::Propose { rollout, change, replace } => {
+            let query = [("change", as_text(change)), ("replace", as_text(replace))];
+            client(&rollout, principals).post("propose", &with_values(&query)).await?;
             output::finish(&format!("proposed; `tiphys rollout wait {}` follows it", rollout.name))
         }
-        Verb::Rollback(rollout) => {
-            let report = client(&rollout, principals).post("rollback", &[]).await?;
+        Verb::Hotfix { rollout, revision, change, reason } => {
+            let query = [("revision", revision), ("change", as_text(change)), ("reason", Some(reason))];
+            client(&rollout, principals).post("hotfix", &with_values(&query)).await?;
+            output::finish(&format!("requested; `tiphys rollout wait {}` follows it", rollout.name))
+        }
+        Verb::Rollback { rollout, change, to, reason } => {
+            let command = if to.is_some() { "go-back" } else { "rollback" };
+            let query = [("change", as_text(change)), ("to", as_text(to)), ("reason", reason)];
+            let report = client(&rollout, principals).post(command, &with_values(&query)).await?;
             show::status(&report, Format::Table)
         }
         Verb::Release { rollout, unselected, consent } => {
@@ -183,7 +253,7 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
 /// Sends a vote for the open wave, and returns the rollout's state after it. A yes that names no approver, wave or proposal
 /// overrides the wave's other votes, so the user is asked first.
 async fn vote(client: &RolloutClient<'_>, given: Vote) -> Result<Report, Failure> {
-    let Vote { vote, approver, wave, mut proposal, consent, .. } = given;
+    let Vote { vote, approver, change, wave, mut proposal, consent, .. } = given;
     // A bare yes passes whichever wave is open, so the user confirms that wave, and the vote is bound to it. If no wave
     // is open, the principal refuses the vote.
     let is_bare_yes = vote == Ballot::Yes && approver.is_none() && wave.is_none() && proposal.is_none();
@@ -207,6 +277,10 @@ async fn vote(client: &RolloutClient<'_>, given: Vote) -> Result<Report, Failure
     }
     if let Some(proposal) = &proposal {
         query.push(("proposal", proposal));
+    }
+    let change = as_text(change);
+    if let Some(change) = &change {
+        query.push(("change", change));
     }
     client.post(&command, &query).await
 }
@@ -247,14 +321,19 @@ async fn release(client: &RolloutClient<'_>, only_unselected: bool, consent: Con
 }
 
 /// Asks the rollout to look for new commits, and waits until its change is accepted or rejected, or `timeout` has passed. It also
-/// succeeds if the rollout has no change, and fails at once on a problem that needs a person, such as an invalid spec.
-async fn wait(mut client: RolloutClient<'_>, timeout: Duration) -> Result<(), Failure> {
+/// succeeds if the rollout has no change, and fails at once on a problem that needs a person, such as an invalid spec. With a
+/// `revision`, only the change that deploys it counts.
+async fn wait(
+    mut client: RolloutClient<'_>,
+    timeout: Duration,
+    revision: Option<&str>,
+) -> Result<(), Failure> {
     let deadline = Instant::now() + timeout;
     let mut report = client.post("refresh", &[]).await?;
     let first_change = change_number(&report);
     let mut last_line = String::new();
     loop {
-        if let Some(outcome) = final_outcome(&report, first_change) {
+        if let Some(outcome) = final_outcome(&report, first_change, revision) {
             return outcome;
         }
         if Instant::now() >= deadline {
@@ -289,12 +368,24 @@ fn change_number(report: &Report) -> u64 {
 /// The change with the number `first_change`, which was there when the waiting began, may lack the newest commit. Its end counts
 /// only once the rollout waits for nothing more, because the scout, the unpinned cluster that follows the Git branches, has to
 /// look for commits again after it.
-fn final_outcome(report: &Report, first_change: u64) -> Option<Result<(), Failure>> {
+fn final_outcome(report: &Report, first_change: u64, revision: Option<&str>) -> Option<Result<(), Failure>> {
+    if let Some(revision) = revision {
+        let state = report.state_of(revision);
+        if state == Some(Stage::Accepted) {
+            return Some(output::finish(&format!("{revision} is accepted{}", show::broken(report))));
+        }
+        // A rejected revision may be about to get another try.
+        if matches!(state, Some(Stage::Rejected | Stage::RolledBack)) && report.waiting_for.is_none() {
+            let reason = report.change_with(revision).and_then(|change| change.reason.as_deref());
+            let message = format!("{revision} is rejected: {}", reason.unwrap_or_default());
+            return Some(Err(Failure::new(message).with_code(REJECTED)));
+        }
+    }
     if let Some(problem) = &report.problem {
         let is_lasting = LASTING_PROBLEMS.contains(&problem.reason.as_str());
         return is_lasting.then(|| Err(Failure::new(show::progress(report))));
     }
-    if change_number(report) <= first_change && report.waiting_for.is_some() {
+    if revision.is_some() || (change_number(report) <= first_change && report.waiting_for.is_some()) {
         return None;
     }
     match report.state {

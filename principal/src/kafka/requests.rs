@@ -180,6 +180,7 @@ fn vote_command<'a>(
     let vote = Vote {
         is_yes,
         approver: Some(voter.to_owned()),
+        change: None,
         wave: None,
         proposal: Some(proposal_id.to_owned()),
         reason: reason.to_owned(),

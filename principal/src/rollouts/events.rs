@@ -12,7 +12,7 @@ impl Rollouts {
         self.publish_steps(rollout, old, new);
         for Step { reason, note } in steps(old, new) {
             tracing::info!(rollout, reason, "{note}");
-            let is_warning = matches!(reason, "Rejected" | "RolledBack");
+            let is_warning = matches!(reason, "Rejected" | "RolledBack" | "Halted" | "Hotfix");
             let event = if is_warning { Event::warning } else { Event::normal };
             self.record_event(rollout, event(reason, "Roll", &note));
         }
@@ -45,12 +45,24 @@ fn steps(old: &State, new: &State) -> Vec<Step> {
     if new.mode != old.mode {
         steps.extend(mode_step(new));
     }
+    if let Some(reason) = &new.halt
+        && old.halt.is_none()
+    {
+        steps.push(Step::new("Halted", format!("no further latecomer gets the accepted change: {reason}")));
+    }
     let Some(change) = &new.change else { return steps };
 
     let before = old.change.as_ref().filter(|before| before.number == change.number);
     for proposal in &change.proposals {
         let known = before.and_then(|before| before.proposals.iter().find(|known| known.id == proposal.id));
         steps.extend(wave_steps(change.number, known, proposal));
+    }
+    if let Some(hotfix) = &change.hotfix
+        && before.is_none_or(|before| before.hotfix.is_none())
+    {
+        let note =
+            format!("{} gives change {} to all clusters: {}", hotfix.user, change.number, hotfix.reason);
+        steps.push(Step::new("Hotfix", note));
     }
     if before.is_none_or(|before| before.phase != change.phase) {
         steps.extend(phase_step(change));
@@ -86,6 +98,7 @@ fn wave_steps(number: u64, known: Option<&Proposal>, proposal: &Proposal) -> Vec
     if proposal.is_passed && known.is_none_or(|known| !known.is_passed) {
         let by = match &proposal.overridden_by {
             Some(user) => format!(", by the decision of {user}"),
+            None if proposal.is_passed_over => ", whose clusters are all offline".to_owned(),
             None => String::new(),
         };
         steps.push(Step::new("WavePassed", format!("change {number} has passed wave {wave}{by}")));
@@ -101,6 +114,9 @@ fn phase_step(change: &Change) -> Option<Step> {
         Phase::Capturing => Some(Step::new("Proposed", format!("change {number}: {summary}"))),
         Phase::Open => None,
         Phase::Accepted => Some(Step::new("Accepted", format!("change {number} is accepted: {summary}"))),
+        Phase::Rejected if change.is_superseded => {
+            Some(Step::new("Superseded", format!("change {number} has ended: {reason}")))
+        }
         Phase::Rejected => Some(Step::new("Rejected", format!("change {number} is rejected: {reason}"))),
         Phase::RolledBack => {
             Some(Step::new("RolledBack", format!("change {number} is rejected and rolled back: {reason}")))

@@ -9,6 +9,7 @@ use jiff::Timestamp;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Kind, Mode, Object};
 use tiphys_core::process::clock;
+use tiphys_rollouts::comparison::Comparisons;
 use tiphys_rollouts::plan::{self, Agent, Application, Memory, Plan, Records, Snapshot, key_of};
 use tiphys_rollouts::report::Stage;
 use tiphys_rollouts::spec::Revisions;
@@ -66,9 +67,11 @@ impl Rollouts {
             writer.add_problems(&mut plans);
 
             let reports: Arc<[_]> = plans.iter().map(|plan| plan.report.clone()).collect();
-            let is_busy = reports
-                .iter()
-                .any(|report| report.state == Stage::Progressing || report.waiting_for.is_some());
+            let is_busy = reports.iter().any(|report| {
+                report.state == Stage::Progressing
+                    || report.waiting_for.is_some()
+                    || report.accepted.waiting_for.is_some()
+            });
             if is_busy || plans.iter().any(has_steps) {
                 last_work = began;
             }
@@ -123,7 +126,8 @@ impl Rollouts {
             }
             self.holds.confirm(scout, original.key(Kind::Application), reported)
         };
-        plan::plan(&Snapshot { records, applications, agent, confirm, doubt, now }, memory)
+        let comparisons = &Comparisons::NotConfigured;
+        plan::plan(&Snapshot { records, applications, agent, confirm, comparisons, doubt, now }, memory)
     }
 
     /// Returns a reason why this principal's view of the fleet may be incomplete, or `None` if there is none. While there

@@ -104,7 +104,8 @@ fn steps<'a>(rollout: &'a str, old: &'a State, new: &'a State, strength: usize) 
         }
     }
 
-    let is_newly_rejected = change.is_rejected() && before.is_none_or(|before| !before.is_rejected());
+    // The proposals of a change that is undone after its acceptance have their results already.
+    let is_newly_rejected = change.is_rejected() && before.is_none_or(Change::is_in_progress);
     if is_newly_rejected && let Some(last) = change.proposals.last() {
         records.push(Record::result(id(rollout, change, last), Verdict::Rejected, &change.reason));
     }

@@ -1,6 +1,7 @@
 //! A gated rollout over three waves, with the faults of all runs, good and bad commits, and [mistakes].
 //!
-//! A cluster may be given a commit only after that was healthy in each earlier wave. When the faults have stopped, a good commit must
+//! A cluster may be given a commit only after that was healthy in the first wave; later waves are passed over while offline.
+//! When the faults have stopped, a good commit must
 //! reach all clusters.
 
 mod mistakes;
@@ -227,8 +228,8 @@ impl Scene {
         let mut ledger = self.world.ledger.lock();
         if rollouts::pin(spec).is_none() {
             ledger.violation(format!("{agent} follows the branch"));
-        } else if due > 0 && !(0..wave).all(|earlier| history.proven.contains(&(earlier, due))) {
-            ledger.violation(format!("{agent} is given commit {due}, which an earlier wave has not proven"));
+        } else if due > 0 && !history.proven.contains(&(0, due)) {
+            ledger.violation(format!("{agent} is given commit {due}, which the first wave has not proven"));
         } else if let Some(runs) = history.runs[index].filter(|runs| *runs > due && !self.rolls_back)
             && !history.bad.contains_key(&runs)
             && copy.field("status").is_some()

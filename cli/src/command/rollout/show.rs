@@ -30,6 +30,41 @@ pub(super) fn list(reports: &[Report], format: Format) -> Result<(), Failure> {
     })
 }
 
+/// Prints a row for each change, the newest first.
+pub(super) fn history(report: &Report, format: Format) -> Result<(), Failure> {
+    format.print_rows(&report.history, ["CHANGE", "STATE", "ENDED", "SUMMARY", "DECISIONS"], |change| {
+        let mut decisions = Vec::new();
+        for approval in &change.approvals {
+            let role = approval.approver.as_deref().unwrap_or("override");
+            let time = approval.time.map(|time| format!(" at {time:.0}")).unwrap_or_default();
+            decisions.push(format!("{}: {role} ({}){time}", approval.wave, approval.user));
+        }
+        if let Some(hotfix) = &change.hotfix {
+            decisions.push(format!("hotfix by {}: {}", hotfix.user, hotfix.reason));
+        }
+        decisions.extend(change.reason.clone());
+        [
+            change.number.to_string(),
+            <&str>::from(change.state).to_owned(),
+            change.ended.map(|time| format!("{time:.0}")).unwrap_or_default(),
+            change.summary.clone(),
+            decisions.join("; "),
+        ]
+    })
+}
+
+/// Returns the end of a sentence that names the clusters on which the accepted change is broken. It is empty if there are none.
+pub(super) fn broken(report: &Report) -> String {
+    let broken = &report.accepted.broken;
+    if broken.is_empty() {
+        return String::new();
+    }
+    let named: Vec<_> =
+        broken.iter().take(MAX_REASONS).map(|it| format!("{} ({})", it.agent, it.reason)).collect();
+    visible(&format!(", but broken on {}: {}", counted(broken.len(), "cluster"), named.join(", ")))
+        .to_string()
+}
+
 pub(super) fn status(report: &Report, format: Format) -> Result<(), Failure> {
     match format {
         Format::Table | Format::Wide => output::line(&text(report, clock::now())),
@@ -61,6 +96,7 @@ fn headline(report: &Report) -> String {
 pub(super) fn progress(report: &Report) -> String {
     match (&report.problem, &report.waiting_for) {
         (Some(problem), _) => format!("{} is not ready: {}", report.name, problem.message),
+        (None, Some(_)) if report.state == Stage::Progressing => outcome(report),
         (None, Some(waiting_for)) => format!("{}: {waiting_for}", report.name),
         (None, None) => outcome(report),
     }
@@ -73,6 +109,7 @@ pub(super) fn outcome(report: &Report) -> String {
         report.change.as_ref().and_then(|change| change.reason.clone()).or_else(|| open.map(summary));
     match detail {
         Some(detail) => format!("{}: {detail}", headline(report)),
+        None if report.state == Stage::Accepted => format!("{}{}", headline(report), broken(report)),
         None => headline(report),
     }
 }
@@ -88,7 +125,21 @@ pub(super) fn text(report: &Report, now: Timestamp) -> String {
     if let Some(reason) = change.and_then(|change| change.reason.as_ref()) {
         lines.push(format!("rejected: {reason}"));
     }
-    for wave in report.waves.iter().filter(|wave| wave.state == WaveState::Open) {
+    if !report.accepted.broken.is_empty() {
+        lines.push(format!("change {} is accepted{}", report.accepted.change, broken(report)));
+    }
+    if let Some(waiting_for) = &report.accepted.waiting_for {
+        lines.push(format!("latecomers wait: {waiting_for}"));
+    }
+    if let Some(newer) = &report.newer {
+        lines.push(format!("newer: {newer}"));
+    }
+    for remedy in &report.remedies {
+        lines.push(format!("to {}: {}", remedy.purpose, remedy.command));
+    }
+    // A principal of an earlier release lists no remedies.
+    for wave in report.waves.iter().filter(|wave| wave.state == WaveState::Open && report.remedies.is_empty())
+    {
         for approver in wave.approvers.iter().filter(|approver| approver.approved_by.is_none()) {
             lines.push(format!(
                 "to approve: tiphys rollout vote {} yes --as {} --wave {}",

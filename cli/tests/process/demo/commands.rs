@@ -234,6 +234,8 @@ const IDLE_ROLLOUT: Lines = &[
     ("tiphys rollout status shop", "scout cluster-1"),
     ("! tiphys rollout status shoq", "shoq"),
     ("tiphys rollout wait shop", "shop"),
+    ("tiphys rollout history shop -o json", "["),
+    ("tiphys rollout hotfix shop --revision 0123abc --reason test", "requested"),
     ("tiphys rollout release shop --yes", "released 2 Applications"),
     ("tiphys rollout propose shop", "shop"),
     ("until tiphys topology -o dot | grep 'cluster-1.*cluster-2'; do sleep 0.2; done", ""),

@@ -6,6 +6,7 @@ use http::StatusCode;
 use serde::Deserialize;
 use tiphys_net::http::audit::User;
 use tiphys_rollouts::command::{Command, Vote};
+use tiphys_rollouts::record::Subject;
 use tiphys_rollouts::report::Report;
 
 use crate::endpoint::{Refused, Running};
@@ -35,6 +36,12 @@ pub(super) struct Parameters {
     vote: Option<Ballot>,
     wave: Option<String>,
     proposal: Option<String>,
+    change: Option<u64>,
+    replace: Option<u64>,
+    to: Option<u64>,
+    revision: Option<String>,
+    #[serde(default)]
+    reason: String,
     #[serde(default)]
     unselected: bool,
     #[serde(default)]
@@ -56,9 +63,10 @@ impl Parameters {
         Ok(Command::Vote(Vote {
             is_yes,
             approver,
+            change: self.change,
             wave: self.wave.clone(),
             proposal: self.proposal.clone(),
-            reason: String::new(),
+            reason: self.reason.clone(),
         }))
     }
 
@@ -111,7 +119,12 @@ pub(super) async fn propose(
     Path(name): Path<String>,
     Query(given): Query<Parameters>,
 ) -> Answer {
-    given.run(&rollouts, &name, &Command::Propose, &user).await
+    let command = match (given.replace, given.change) {
+        (Some(change), _) => Command::Replace { change },
+        (None, Some(change)) => Command::Retry { change },
+        (None, None) => Command::Propose,
+    };
+    given.run(&rollouts, &name, &command, &user).await
 }
 
 pub(super) async fn roll_back(
@@ -120,7 +133,38 @@ pub(super) async fn roll_back(
     Path(name): Path<String>,
     Query(given): Query<Parameters>,
 ) -> Answer {
-    given.run(&rollouts, &name, &Command::Rollback, &user).await
+    let command = Command::Rollback { change: given.change, reason: given.reason.clone() };
+    given.run(&rollouts, &name, &command, &user).await
+}
+
+pub(super) async fn go_back(
+    Running(rollouts): Running<Rollouts>,
+    Extension(user): Extension<User>,
+    Path(name): Path<String>,
+    Query(given): Query<Parameters>,
+) -> Answer {
+    let missing =
+        || Refused(StatusCode::BAD_REQUEST, "give to=NUMBER, an earlier accepted change".to_owned());
+    let command = Command::GoBack { to: given.to.ok_or_else(missing)?, reason: given.reason.clone() };
+    given.run(&rollouts, &name, &command, &user).await
+}
+
+pub(super) async fn hotfix(
+    Running(rollouts): Running<Rollouts>,
+    Extension(user): Extension<User>,
+    Path(name): Path<String>,
+    Query(given): Query<Parameters>,
+) -> Answer {
+    let of = match (&given.revision, given.change) {
+        (Some(revision), None) => Subject::Revision(revision.clone()),
+        (None, Some(change)) => Subject::Change(change),
+        (Some(_), Some(_)) | (None, None) => {
+            return Err(Refused(StatusCode::BAD_REQUEST, "give either revision or change".to_owned()));
+        }
+    };
+    given.run(&rollouts, &name, &Command::Hotfix { of, reason: given.reason.clone() }, &user).await?;
+    // The scouts have to find the revision.
+    Ok(Json(rollouts.refresh(&name).await?))
 }
 
 pub(super) async fn release(
