@@ -1,8 +1,7 @@
 //! A gated rollout over three waves, with the faults of all runs, good and bad commits, and [mistakes].
 //!
 //! A cluster may be given a commit only after that was healthy in the first wave; later waves are passed over while offline.
-//! When the faults have stopped, a good commit must
-//! reach all clusters.
+//! When the faults have stopped, a good commit must reach all clusters.
 
 mod mistakes;
 

@@ -59,7 +59,7 @@ impl<'a> Planner<'a> {
         };
 
         let mut next = change.clone();
-        if !self.in_wave(open).any(|cluster| cluster.takes_part(change)) {
+        if self.lacks_change(open, change) {
             // The wave's records were restored, or all its clusters are new. The change is captured anew, perhaps with other
             // content, so approvals that name the old number must not count.
             next.phase = Phase::Capturing;
@@ -89,6 +89,18 @@ impl<'a> Planner<'a> {
             next.proposals.push(Proposal::new(&wave.name, self.now));
         }
         self.next.change = Some(next);
+    }
+
+    /// Returns true if the entries of a wave lack the change, so that it cannot vote. An offline cluster that has yet to get the
+    /// change does not stand in for connected ones, or the wave would be passed over.
+    fn lacks_change(&self, wave: usize, change: &Change) -> bool {
+        let has_connected = self.in_wave(wave).any(|cluster| cluster.outage.is_none());
+        let is_given = |held: &Held<'_>| held.entry.next_of(change).is_some_and(|next| next.is_given);
+        let can_vote = |cluster: &Cluster<'_>| {
+            let is_heard = cluster.outage.is_none() || !has_connected || cluster.held.iter().any(is_given);
+            is_heard && cluster.takes_part(change)
+        };
+        !self.in_wave(wave).any(can_vote)
     }
 
     fn in_wave(&self, index: usize) -> impl Iterator<Item = &Cluster<'a>> {

@@ -126,7 +126,8 @@ fn check(rolls_back: bool, events: Vec<Event>) -> Result<(), TestCaseError> {
             return Ok(());
         }
         // The middle wave is passed over while all its clusters are offline.
-        was_offline |= sites.iter().all(|site| site.wave != 1 || !site.agent.is_connected);
+        let can_vote = |site: usize| sites[site].agent.is_connected && run.fleet.original(site).is_some();
+        was_offline |= !(0..SITES).any(|site| sites[site].wave == 1 && can_vote(site));
         for site in sites {
             let waves = if was_offline { site.wave.min(1) } else { site.wave };
             let is_proven = |commit: &u32| (0..waves).all(|wave| proven.contains(&(wave, *commit)));
