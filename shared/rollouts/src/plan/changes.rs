@@ -11,7 +11,7 @@ use super::members::Held;
 use super::waves::Stuck;
 use super::{Planner, RolloutMemory};
 use crate::comparison::{Answer, Comparisons, Question};
-use crate::record::{Change, Next, Phase, Subject, Unchanged, keep_last};
+use crate::record::{Change, Hotfix, Next, Phase, Subject, Unchanged, keep_last};
 use crate::spec::{Revisions, Spec, is_named, short};
 
 /// A change is captured when the originals have been still for this long: an ApplicationSet updates them one by one, and the first
@@ -162,7 +162,7 @@ impl<'a> Planner<'a> {
     /// Looks for commits and edits that are newer than the open change, of which `next` is the draft. They replace it if it is
     /// stuck, or if a user has asked for them as a hotfix. Otherwise they wait, and the report says so.
     pub(super) fn look_ahead(&mut self, next: &mut Change, stuck: Option<Stuck>, memory: &mut RolloutMemory) {
-        let expects_fix = stuck == Some(Stuck::Unhealthy) || self.state.hotfix.is_some();
+        let expects_fix = stuck == Some(Stuck::Unhealthy) || self.requested_hotfix().is_some();
         let interval = if expects_fix { URGENT_LOOK_INTERVAL } else { LOOK_INTERVAL };
         if next.phase != Phase::Open {
             return;
@@ -387,7 +387,7 @@ impl<'a> Planner<'a> {
 
     /// Returns true if a user has asked for this candidate as a hotfix, and no change fulfils that request yet.
     fn is_hotfix(&self, candidate: &Candidate) -> bool {
-        let Some(hotfix) = &self.state.hotfix else { return false };
+        let Some(hotfix) = self.requested_hotfix() else { return false };
         let is_fulfilled = |change: &Change| !change.is_rejected() && change.is(&hotfix.of);
         let is_new =
             || self.held().zip(&candidate.specs).any(|(held, spec)| held.entry.newest_accepted() != spec);
@@ -401,7 +401,7 @@ impl<'a> Planner<'a> {
 
     /// Makes the newest change a hotfix, if a user has asked for that. Returns true if it has done so.
     pub(super) fn take_hotfix(&mut self, change: &Change) -> bool {
-        let Some(hotfix) = self.state.hotfix.as_ref().filter(|hotfix| change.is(&hotfix.of)) else {
+        let Some(hotfix) = self.requested_hotfix().filter(|hotfix| change.is(&hotfix.of)) else {
             return false;
         };
         let Some(next) = self.next.change.as_mut().filter(|next| next.id == change.id) else { return false };
@@ -413,8 +413,17 @@ impl<'a> Planner<'a> {
         true
     }
 
+    /// Returns the stored request for a hotfix, unless it has expired. A request stays stored for as long as no principal runs,
+    /// or the rollout is not ready.
+    pub(super) fn requested_hotfix(&self) -> Option<&'a Hotfix> {
+        let stored = self.state.hotfix.as_ref();
+        stored.filter(|hotfix| self.now.duration_since(hotfix.decision.time) < HOTFIX_LIFETIME)
+    }
+
     pub(super) fn expire_hotfix(&mut self) {
-        self.next.hotfix.take_if(|hotfix| self.now.duration_since(hotfix.decision.time) >= HOTFIX_LIFETIME);
+        if self.requested_hotfix().is_none() {
+            self.next.hotfix = None;
+        }
     }
 
     /// Returns the exact revisions in the originals of those Applications that the candidate concerns.

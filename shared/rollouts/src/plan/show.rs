@@ -71,7 +71,7 @@ impl<'a> Planner<'a> {
     }
 
     fn awaited_hotfix(&self) -> Option<String> {
-        let hotfix = self.state.hotfix.as_ref()?;
+        let hotfix = self.requested_hotfix()?;
         let user = &hotfix.decision.user;
         Some(match &hotfix.of {
             Subject::Revision(name) => {

@@ -273,6 +273,17 @@ fn hotfix_replaces_the_open_change_on_all_clusters() {
 }
 
 #[test]
+fn hotfix_that_expired_between_plans_is_not_carried_out() {
+    let mut fleet = Fleet::new(&[1, 1], &json!({})).with_approver();
+    fleet.push(None);
+    fleet.run(ENOUGH);
+    fleet.command(&Command::Hotfix { of: Subject::Change(1), reason: "CVE".into() }).unwrap();
+    fleet.wait(3600);
+    assert_eq!(fleet.after(ENOUGH), (Progressing, vec![1, 0]));
+    assert_eq!(fleet.stored.records.states[NAME].hotfix, None);
+}
+
+#[test]
 fn records_of_the_first_release_go_on_in_mid_change() {
     let mut fleet = Fleet::new(&[1, 1], &json!({})).with_approver();
     let since = "2027-01-15T08:00:00Z";
