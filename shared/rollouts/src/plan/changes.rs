@@ -126,7 +126,8 @@ impl<'a> Planner<'a> {
                     return;
                 }
                 self.notes.waiting_for = Some(format!("a change begins: {summary}"));
-                if is_still || is_requested {
+                // A hotfix must not miss the Applications that an ApplicationSet updates last.
+                if is_still || self.state.is_proposed || (is_requested && !self.has_edited_originals()) {
                     self.begin(candidate, summary, memory);
                 }
             }
@@ -249,6 +250,11 @@ impl<'a> Planner<'a> {
 
     fn differs(&self, held: &Held<'a>, spec: &Spec) -> bool {
         self.reference(held) != spec || self.has_stray_trial(held)
+    }
+
+    /// Returns true if an original differs from its reference by more than the revisions of its branches.
+    fn has_edited_originals(&self) -> bool {
+        self.held().any(|held| !held.application.original.is_pinned_as(self.reference(held)))
     }
 
     /// Returns true if a cluster has a trial that belongs to no change, as after a restore. Only a new change can settle it.

@@ -284,6 +284,20 @@ fn hotfix_that_expired_between_plans_is_not_carried_out() {
 }
 
 #[test]
+fn hotfix_of_a_version_waits_for_all_edited_originals() {
+    let mut fleet = Fleet::new(&[1, 2], &json!({})).with_approver();
+    fleet.command(&Command::Hotfix { of: Subject::Revision(commit(2)), reason: "CVE".into() }).unwrap();
+    for site in [2, 1, 0] {
+        let mut original = fleet.original(site).unwrap();
+        original.data["spec"]["source"]["targetRevision"] = json!(commit(2));
+        fleet.store(site, original);
+        fleet.run(3);
+    }
+    assert_eq!(fleet.after(ENOUGH), (Accepted, vec![2, 2, 2]));
+    assert_eq!(fleet.status().change.unwrap().number, 1);
+}
+
+#[test]
 fn records_of_the_first_release_go_on_in_mid_change() {
     let mut fleet = Fleet::new(&[1, 1], &json!({})).with_approver();
     let since = "2027-01-15T08:00:00Z";
