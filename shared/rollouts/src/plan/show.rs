@@ -58,7 +58,7 @@ impl<'a> Planner<'a> {
             state,
             problem,
             change: change.map(|change| show_change(change, 100 * yes / self.clusters.len().max(1))),
-            waiting_for: self.notes.waiting_for.clone().or_else(|| self.awaited_hotfix()),
+            waiting_for: self.waiting_for(),
             waves,
             applications: self.held().count() + self.unselected.len(),
             unselected: self.unselected.len(),
@@ -68,6 +68,16 @@ impl<'a> Planner<'a> {
             history: self.state.changes().rev().map(show_past_change).collect(),
             unchanged: self.state.unchanged.clone(),
         }
+    }
+
+    /// Says why the rollout takes no step. An open wave can wait for hours, and must not hide a hotfix that is not found.
+    fn waiting_for(&self) -> Option<String> {
+        let hotfix = self.awaited_hotfix();
+        let Some(step) = &self.notes.waiting_for else { return hotfix };
+        Some(match hotfix {
+            Some(hotfix) if self.phase() == Some(Phase::Open) => format!("{step}; {hotfix}"),
+            Some(_) | None => step.clone(),
+        })
     }
 
     fn awaited_hotfix(&self) -> Option<String> {

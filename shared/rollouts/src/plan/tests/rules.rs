@@ -298,6 +298,16 @@ fn hotfix_of_a_version_waits_for_all_edited_originals() {
 }
 
 #[test]
+fn hotfix_that_is_not_found_shows_during_a_change() {
+    let mut fleet = Fleet::new(&[1, 1], &json!({})).with_approver();
+    fleet.push(None);
+    fleet.run(ENOUGH);
+    fleet.command(&Command::Hotfix { of: Subject::Revision("1.2.3".into()), reason: "CVE".into() }).unwrap();
+    let waiting_for = fleet.status().waiting_for.unwrap();
+    assert!(waiting_for.contains("; ada has asked for 1.2.3 as a hotfix"), "{waiting_for}");
+}
+
+#[test]
 fn records_of_the_first_release_go_on_in_mid_change() {
     let mut fleet = Fleet::new(&[1, 1], &json!({})).with_approver();
     let since = "2027-01-15T08:00:00Z";
