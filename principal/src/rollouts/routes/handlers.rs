@@ -162,7 +162,8 @@ pub(super) async fn hotfix(
             return Err(Refused(StatusCode::BAD_REQUEST, "give either revision or change".to_owned()));
         }
     };
-    given.run(&rollouts, &name, &Command::Hotfix { of, reason: given.reason.clone() }, &user).await?;
+    let command = Command::Hotfix { of, reason: given.reason.clone() };
+    let _before_refresh = given.run(&rollouts, &name, &command, &user).await?;
     // The scouts have to find the revision.
     Ok(Json(rollouts.refresh(&name).await?))
 }
