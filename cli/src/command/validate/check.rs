@@ -112,6 +112,8 @@ pub(in crate::command) enum Check {
     DestinationIgnored,
     /// Several clusters use one branch of the source hydrator.
     SharedHydratorBranch,
+    /// A ProgressiveRollout is outside the principal's namespace, so it gates nothing. This needs permission to list those of all namespaces.
+    RolloutNamespace,
     /// Deletions are waiting for confirmation.
     DeletionsHeld,
     /// Argo CD's `application.namespaces` excludes the namespaces of Applications.

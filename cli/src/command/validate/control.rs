@@ -58,6 +58,7 @@ pub(super) fn check(control: &ControlPlane, now: Timestamp) -> Vec<Finding> {
     controller::check(&mut findings, control);
     without_git::check_apps_of_apps(&mut findings, control);
     check_repositories(&mut findings, control);
+    check_rollouts(&mut findings);
     check_held_deletions(&mut findings);
     findings.all
 }
@@ -528,6 +529,23 @@ fn check_hydrated_branches(findings: &mut Findings<'_>, control: &ControlPlane) 
                 branch.name
             ),
             "give each cluster a branch of its own in spec.sourceHydrator",
+        );
+    }
+}
+
+/// Warns of each rollout that the principal does not see. It is no error, because another principal may run in its namespace.
+fn check_rollouts(findings: &mut Findings<'_>) {
+    let facts = findings.facts;
+    let own = facts.namespace.as_str();
+    for rollout in facts.rollouts.iter().filter(|rollout| rollout.namespace() != own) {
+        findings.warn(
+            Check::RolloutNamespace,
+            format!(
+                "ProgressiveRollout {}/{} gates nothing, because the principal reads only those in namespace {own}",
+                rollout.namespace(),
+                rollout.name()
+            ),
+            format!("create it in namespace {own}, from where it selects the Applications of all agents, and delete this one"),
         );
     }
 }

@@ -27,6 +27,7 @@ use tiphys_net::transport::bus::{Bus, BusOptions};
 use tiphys_net::transport::{self, DialOptions};
 use tiphys_principal::options as principal_options;
 use tiphys_principal::routing::restrict;
+use tiphys_rollouts::ROLLOUTS;
 
 use super::snapshot::{ControlPlane, Edge, Facts, PrincipalOptions};
 use super::{options, permissions};
@@ -54,6 +55,12 @@ pub(super) async fn control_plane(site: &Site, own: &OwnOptions) -> Result<Contr
         None if facts.is_deployed == Some(true) => unvalidated_options(site, &installation),
         None => options::unknown(),
     };
+
+    // Rollouts are optional, and an API server refuses the list even if it lacks their CRD. So a refusal is no finding.
+    let rollouts = Api::<Object>::all_with(site.client.clone(), &kinds::resource(ROLLOUTS));
+    let rollouts =
+        list_custom("the ProgressiveRollouts of all namespaces", &rollouts, &mut Vec::new()).await?;
+    facts.rollouts = rollouts.unwrap_or_default();
 
     let mut control = ControlPlane { facts, options };
     let mut needs = permissions::of_principal(&site.namespace, control.agents().into_iter());

@@ -35,6 +35,9 @@ pub(super) struct Facts {
     /// The AppProjects of the namespace, with the restrictions of their global projects, or `None` if their CRD is missing. If
     /// the user may not list them, the list is empty.
     pub(super) projects: Option<Vec<Object>>,
+    /// The ProgressiveRollouts of all namespaces at a control plane. The list is empty if their CRD is missing, or if the user may
+    /// not list them.
+    pub(super) rollouts: Vec<Object>,
     /// The components of Argo CD in the namespace that are not scaled to 0, such as `server`, each with its workload as
     /// KIND/NAME. It is `None` if the user may not list Deployments or StatefulSets.
     pub(super) components: Option<BTreeMap<String, String>>,

@@ -9,6 +9,7 @@ mod permissions;
 mod pod_files;
 mod pods;
 mod remedies;
+mod rollouts;
 mod without_git;
 
 use std::sync::LazyLock;
