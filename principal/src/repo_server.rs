@@ -295,7 +295,13 @@ impl RepoServer {
     /// Builds the repo-server requests that answer an agent's query, for the spec that a rollout, if any, gives the cluster.
     /// Fails if that spec is known only from a cluster's report.
     fn plan(&self, agent: &AgentName, original: &Object, query: &Query) -> Result<Plan, Error> {
-        let hold = self.originals.holds.without_hearsay(agent, original).ok_or(Error::Held(
+        let holds = &self.originals.holds;
+        let hold = if query.of_operation {
+            holds.of_sync(agent, original)
+        } else {
+            holds.without_hearsay(agent, original)
+        };
+        let hold = hold.ok_or(Error::Held(
             "a rollout holds this Application at a spec that only a cluster has reported; stored manifests serve it until the \
              rollout's next change",
         ))?;

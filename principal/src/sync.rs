@@ -23,6 +23,7 @@ mod renderer;
 mod requests;
 mod resync;
 mod resync_messages;
+mod rollout_notices;
 pub(crate) mod settings;
 mod shared_branches;
 mod sources;

@@ -9,7 +9,9 @@ use parking_lot::{Mutex, RwLock};
 use tiphys_core::model::{AgentName, Kind, Object, ResourceKey};
 use tiphys_core::process::work_queue::WorkQueue;
 use tiphys_rollouts::plan::{Records, key_of};
+use tiphys_rollouts::record::{At, Entry};
 use tiphys_rollouts::spec::{Revisions, Spec};
+use tiphys_rollouts::user_syncs;
 use tiphys_sync::protocol::rollout_mark::Mark;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -125,6 +127,24 @@ impl Holds for HoldState {
             }
             other @ (Hold::Free | Hold::Awaited) => Some(other),
         }
+    }
+
+    fn of_sync(&self, agent: &AgentName, original: &Object) -> Option<Hold> {
+        match self.without_hearsay(agent, original)? {
+            Hold::By(entry) if entry.at == At::Preview => {
+                let pinned = Entry { at: At::Pinned, ..Entry::clone(&entry) };
+                let trusted = self.stored.read().records.without_hearsay(&pinned, original)?;
+                Some(Hold::By(trusted.into()))
+            }
+            other => Some(other),
+        }
+    }
+
+    fn sync_refusal(&self, agent: &AgentName, original: &Object) -> Option<String> {
+        let records = &self.stored.read().records;
+        let entry = records.entry(agent, original)?;
+        let state = records.states.get(&entry.rollout).cloned().unwrap_or_default();
+        user_syncs::refusal(original, entry, &state)
     }
 
     fn withhold(&self, agent: &AgentName, application: &ResourceKey) {

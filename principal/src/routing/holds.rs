@@ -25,6 +25,14 @@ pub(crate) trait Holds: Debug + Send + Sync {
     /// cluster's report. The control plane must not render manifests for such a spec.
     fn without_hearsay(&self, agent: &AgentName, original: &Object) -> Option<Hold>;
 
+    /// Like [`Self::without_hearsay`], for the spec that a requested sync deploys. That is the pinned one even on a scout that
+    /// looks for commits.
+    fn of_sync(&self, agent: &AgentName, original: &Object) -> Option<Hold>;
+
+    /// Returns the message with which the sync that is requested on an Application must fail, because it asks for something
+    /// else than the pinned spec. Returns `None` if the sync may be sent.
+    fn sync_refusal(&self, agent: &AgentName, original: &Object) -> Option<String>;
+
     /// Notes that an Application was not sent to the agent because its hold is [`Hold::Awaited`]. When that wait ends,
     /// the components' `on_hold` is called.
     fn withhold(&self, agent: &AgentName, application: &ResourceKey);
@@ -83,10 +91,23 @@ impl Hold {
         seen.annotate(annotation::ROLLOUT, entry.mark().to_string());
     }
 
-    /// Changes a requested sync of a pinned Application so that it deploys the pinned spec, whichever revision it names.
+    /// Returns the name of the rollout that holds the Application, unless that has released it.
+    pub(crate) fn rollout(&self) -> Option<&str> {
+        match self {
+            Self::By(entry) => entry.is_held().then_some(entry.rollout.as_str()),
+            Self::Free | Self::Awaited => None,
+        }
+    }
+
+    /// Changes a requested sync so that it deploys the pinned spec, whichever revision it names. A sync stays as it is if the
+    /// cluster follows the original.
     pub(crate) fn confine(&self, operation: &mut serde_json::Value) {
-        if matches!(self, Self::By(entry) if entry.at == At::Pinned) {
-            spec::confine(operation);
+        let Self::By(entry) = self else { return };
+        match entry.at {
+            At::Pinned => spec::confine(operation),
+            // The cluster's spec follows the branches, which may have a rejected commit.
+            At::Preview => entry.pinned().write_into(operation),
+            At::Scout | At::Released => {}
         }
     }
 }

@@ -21,6 +21,7 @@ use super::quiet_statuses::QuietStatuses;
 use super::removals::Removals;
 use super::requests::Requests;
 use super::resync::Resync;
+use super::rollout_notices::RolloutNotices;
 use super::settings::SyncSettings;
 use super::shared_branches::SharedBranches;
 use super::sources::{ClusterWatch, ResourceWatch, SettingsWatch};
@@ -96,6 +97,7 @@ impl Synchronization {
             foreign_writes,
             requests,
             outages,
+            Arc::new(RolloutNotices::new(inventory.clone())),
             Arc::new(ProjectFinalizer::new(client.clone(), inventory.clone())),
             Arc::new(synchronizer),
         ];

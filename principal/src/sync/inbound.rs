@@ -25,7 +25,7 @@ use tiphys_sync::reconciler::WRITE_TIMEOUT;
 use tiphys_sync::session::features::{Feature, Features};
 use tiphys_sync::session::topic::{Outcome, Renderer, SYNC_TARGETS, Topic};
 
-use crate::sync::{SyncState, SyncTopic};
+use crate::sync::{SyncState, SyncTopic, rollout_notices};
 
 impl SyncTopic {
     /// Handles the messages of a resync by hash trees, and passes all other events to the handler for the agent's mode.
@@ -96,13 +96,18 @@ impl SyncTopic {
     }
 
     /// Returns an Application from a cluster with the conditions that only the control plane knows: a shared hydrator
-    /// branch, a held deletion, and an outage of the cluster that this status does not end.
+    /// branch, a held deletion, the hold of a rollout, and an outage of the cluster that this status does not end.
     fn with_conditions<'a>(&self, key: &ResourceKey, event: &Event, incoming: &'a Object) -> Cow<'a, Object> {
         let mut incoming = Cow::Borrowed(incoming);
         self.sync.shared_branches.add_condition(&self.agent.name, &mut incoming);
         if let Some(shown) = self.sync.inventory.application_store().get(key) {
             if let Some(held) = self.sync.removals.condition(&self.agent.name, &shown) {
                 argocd::add_condition(incoming.to_mut(), held);
+            }
+            if let Some(rollout) = self.sync.inventory.hold(&self.agent, key.kind, &shown).rollout()
+                && let Some(held) = rollout_notices::with_condition(&incoming, Some(rollout))
+            {
+                incoming = Cow::Owned(held);
             }
             let is_older = || self.sync.requests.may_be_older(&self.agent, key, event, Some(&shown));
             self.sync.outages.keep_mark(&self.agent, &shown, &mut incoming, is_older);

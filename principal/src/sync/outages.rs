@@ -186,6 +186,13 @@ impl Outages {
         }
     }
 
+    /// Fails the sync that is requested on an Application with this message, unless its cluster has started it.
+    /// [`Self::admit_sync`] refuses it from now on.
+    pub(super) fn fail_sync(&self, application: &Object, why: &str) {
+        self.syncs.lock().note_failure(application, why);
+        self.urgent.enqueue_now(application.key(Kind::Application), ());
+    }
+
     /// Decides whether the sync that is requested on an Application is sent to its agent, which is connected.
     pub(super) fn admit_sync(&self, application: &Object) -> bool {
         self.syncs.lock().admit(application, clock::now())

@@ -107,8 +107,8 @@ impl Renderer for SyncTopic {
 }
 
 impl SyncTopic {
-    /// Gives up an item that would start or terminate an operation which users do not mean any more, and returns true then.
-    /// `queued` is the Application as it was when the item entered the outbox, which may be days ago.
+    /// Gives up an item that would start or terminate an operation which users do not mean any more, or which a rollout refuses,
+    /// and returns true then. `queued` is the Application as it was when the item entered the outbox, which may be days ago.
     fn drop_if_too_late(&self, key: &ResourceKey, item: &Item<Outgoing>, queued: &Object) -> bool {
         let present = || self.sync.inventory.application_store().get(key);
         match item {
@@ -116,6 +116,11 @@ impl SyncTopic {
                 let Some(present) = present() else { return true };
                 if operations::requested(&present) != operations::requested(queued) {
                     return true;
+                }
+                if self.agent.mode == Mode::Managed
+                    && let Some(why) = self.sync.inventory.holds().sync_refusal(&self.agent.name, &present)
+                {
+                    self.sync.outages.fail_sync(&present, &why);
                 }
                 let is_obsolete = !self.sync.outages.admit_sync(&present);
                 if is_obsolete {

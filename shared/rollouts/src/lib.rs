@@ -15,6 +15,7 @@ pub mod record;
 pub mod report;
 pub mod spec;
 pub mod status;
+pub mod user_syncs;
 
 use tiphys_core::model::resource::ApiNames;
 

@@ -174,6 +174,12 @@ impl Spec {
         !self.targets.iter().all(|target| is_exact(target))
     }
 
+    /// Returns true if the source with this index follows the branch, tag or range `name`.
+    pub(crate) fn follows(&self, index: usize, name: &str) -> bool {
+        let is_followed = |target: &String| target == name || (target.is_empty() && name == "HEAD");
+        !is_exact(name) && self.targets.get(index).is_some_and(is_followed)
+    }
+
     /// Returns this spec with each branch replaced by its exact revision, or `None` if `revisions` lacks one.
     pub fn pinned(&self, revisions: &Revisions) -> Option<Self> {
         let pin = |(branch, target): (Option<String>, &String)| match branch {
@@ -264,6 +270,12 @@ impl Spec {
         self.shape.prunes
     }
 
+    /// Returns true if automated sync undoes drift. This parses the spec, so it does not suit a scan of the fleet.
+    pub(crate) fn heals_itself(&self) -> bool {
+        let spec = self.to_value();
+        ApplicationSpec::new(&spec).sync_policy().automated().is_some_and(AutomatedSync::heals_itself)
+    }
+
     /// Returns true if the Application uses Argo CD's source hydrator. That writes branches of its own, which cannot be pinned.
     pub fn is_hydrated(&self) -> bool {
         self.shape.is_hydrated
@@ -287,6 +299,21 @@ impl Spec {
             "retry": retry,
             "sync": {"prune": self.shape.prunes, "syncOptions": options},
         })
+    }
+
+    /// Makes a requested sync deploy the sources and revisions of this spec, whichever spec the cluster has.
+    pub fn write_into(&self, operation: &mut Value) {
+        confine(operation);
+        let Some(Value::Object(sync)) = operation.get_mut("sync") else { return };
+        let spec = self.to_value();
+        let sources = Sources::new(&spec);
+        let field = used_field(sources);
+        sync.insert(field.to_owned(), spec[field].clone());
+        if sources.is_multiple() {
+            sync.insert("revisions".to_owned(), json!(self.targets));
+        } else if let Some(target) = self.targets.first() {
+            sync.insert("revision".to_owned(), json!(target));
+        }
     }
 
     /// Returns the revisions of the sources for display, with commits abbreviated.
@@ -337,9 +364,13 @@ pub fn is_named(revision: &str, name: &str) -> bool {
 ///
 /// Such a version stays as it is written even if it is a Git tag, because the tag's commit lacks the tag's signature.
 fn is_exact(target: &str) -> bool {
-    let hash = target.strip_prefix("sha256:").unwrap_or(target);
-    let is_full_hash = [40, 64].contains(&hash.len()) && is_hex(hash);
-    is_full_hash || is_full_version(target)
+    is_full_hash(target) || is_full_version(target)
+}
+
+/// Returns true for a full commit or a digest.
+pub(crate) fn is_full_hash(revision: &str) -> bool {
+    let hash = revision.strip_prefix("sha256:").unwrap_or(revision);
+    [40, 64].contains(&hash.len()) && is_hex(hash)
 }
 
 fn is_full_version(target: &str) -> bool {
@@ -519,6 +550,23 @@ mod tests {
         );
         assert_eq!(serde_json::from_value::<Spec>(json!(pinned)).unwrap(), pinned);
         assert!(original.is_pinned_as(&pinned) && original.pinned(&Revisions::new()).is_none());
+    }
+
+    #[test]
+    fn sync_gets_the_sources_and_revisions_of_a_spec() {
+        let source = json!({"repoURL": "https://git.example.com/a.git", "path": "deploy", TARGET: COMMIT});
+        for (spec, expected) in [
+            (json!({"source": source}), json!({"prune": true, "source": source, "revision": COMMIT})),
+            (
+                json!({"sources": [source]}),
+                json!({"prune": true, "sources": [source], "revisions": [COMMIT]}),
+            ),
+        ] {
+            let mut operation =
+                json!({"sync": {"prune": true, "revision": "main", "source": {"path": "next"}}});
+            Spec::of(&spec).write_into(&mut operation);
+            assert_eq!(operation["sync"], expected);
+        }
     }
 
     #[test]

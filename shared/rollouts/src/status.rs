@@ -14,6 +14,8 @@ use crate::spec::{Digest, Revisions, SourcesFingerprint, Spec};
 const DEFAULT_RETRIES: u64 = 5;
 /// The number of characters to which `line` cuts a text from a cluster or a user.
 const MAX_MESSAGE: usize = 300;
+/// The message of a sync that the control plane has refused because of a pin begins with this text.
+pub(crate) const REFUSED: &str = "this sync was not started, because rollout";
 
 /// The parts of an Application's status that its readiness depends on.
 #[derive(Clone, Debug, Default)]
@@ -174,6 +176,11 @@ impl Status {
         self.compared.as_ref().is_some_and(|compared| compared.matches(spec))
     }
 
+    /// Returns the exact revision of each source of `spec`, or `None` unless Argo CD's last comparison has found them.
+    pub(crate) fn revisions_of(&self, spec: &Spec) -> Option<&[String]> {
+        (self.is_about(spec) && self.sync != Comparison::Unknown).then_some(self.revisions.as_slice())
+    }
+
     fn is_synced(&self, spec: &Spec) -> bool {
         // Argo CD starts no sync for resources that it may not prune.
         self.sync == Comparison::Synced || (self.sync == Comparison::Unpruned && !spec.prunes())
@@ -211,6 +218,11 @@ impl Status {
         if self.sync == Comparison::Unknown {
             let reason = self.error.as_deref().unwrap_or("the sync status is Unknown");
             return Assessment::new(Readiness::Unrendered, reason);
+        }
+
+        // The control plane shows this in the place of the cluster's last sync, which may have failed.
+        if self.last_operation.as_ref().is_some_and(|operation| operation.message.starts_with(REFUSED)) {
+            return pending("a refused sync hides the result of its last one for a moment");
         }
 
         let is_synced = self.is_synced(spec);

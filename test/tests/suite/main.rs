@@ -35,6 +35,7 @@ mod refusals;
 mod restore;
 mod restored;
 mod rollout_stage;
+mod rollout_syncs;
 mod rollouts;
 mod simulation;
 mod site;

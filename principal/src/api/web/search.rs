@@ -11,7 +11,7 @@ use serde::Deserialize;
 use tiphys_admin::applications::{
     ApplicationGroup, ApplicationList, ApplicationRow, DEFAULT_LIMIT, RevisionUse,
 };
-use tiphys_core::model::argocd::{HealthStatus, project_of};
+use tiphys_core::model::argocd::{Application, HELD_BY_ROLLOUT, HealthStatus, project_of};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::selector::Selector;
 use tiphys_core::model::{AgentName, Object};
@@ -151,6 +151,9 @@ impl Match<'_> {
             health: health_status(application).into(),
             revision: revisions(application).join(","),
             error: message(application),
+            hold: Application::of(application)
+                .condition(HELD_BY_ROLLOUT)
+                .map(|held| held.message().to_owned()),
         }
     }
 }

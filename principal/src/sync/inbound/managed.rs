@@ -12,6 +12,7 @@ use super::status;
 use crate::routing::mapping::Rule;
 use crate::sync::SyncTopic;
 use crate::sync::duplicate_controller::keep_condition;
+use crate::sync::rollout_notices::{has_recent_refusal, keep_refusal};
 
 impl SyncTopic {
     /// Handles an event from a managed agent: the status, the deletion or the failure of an Application's copy, or a resync
@@ -81,12 +82,18 @@ impl SyncTopic {
         let incoming = self.with_conditions(&key, event, incoming);
         let incoming = &*self.sync.quiet.filter_status(&self.features, &key, incoming);
         let gate = self.sync.backlog.gate(&self.agent, &key);
+        let now = clock::now();
         let take = |existing: Option<&Object>, may_be_older| {
             // This runs for each attempt to write, because the condition may be added meanwhile.
             let incoming = keep_condition(self.sync.inventory.mapping(), existing, incoming);
+            let incoming = keep_refusal(existing, &incoming, now);
             gate.pass(existing, status::take_status(existing, &incoming, may_be_older))
         };
         let outcome = self.with_requests(&key, event, incoming, take).await;
+        // The cluster has no reason to send the status that ends the display of a refused sync.
+        if self.sync.inventory.application_store().get(&key).is_some_and(|it| has_recent_refusal(&it, now)) {
+            self.sync.requests.crossed(&self.agent, &key);
+        }
 
         if let Some(original) = &original
             && is_ours

@@ -164,6 +164,8 @@ pub const SETTINGS: &str = "argocd-cm";
 pub const AGENT_ERROR: &str = "AgentError";
 /// The type of the condition on an agent's Application that the control plane's own application controller has handled, too.
 pub const DUPLICATE_CONTROLLER: &str = "DuplicateControllerError";
+/// The type of the condition on an Application at the control plane that names the rollout which holds it.
+pub const HELD_BY_ROLLOUT: &str = "HeldByRollout";
 /// The type of the condition that an agent without Git access adds to the status of an Application that gets no new commits.
 pub const STALE_WARNING: &str = "StaleManifestsWarning";
 /// The type of the condition that an agent adds to the status of an app of apps whose children have problems.

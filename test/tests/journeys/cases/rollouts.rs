@@ -112,7 +112,9 @@ pub(super) async fn gated(on: &Journey<'_>) -> anyhow::Result<()> {
     pair.until(2, "rolled-back", "edge-0: Degraded").await?;
     on.until_deployed("ConfigMap", json!({"one": {"a": "2"}})).await?;
     on.until_deployed("Secret", json!({})).await?;
-    on.argocd(&format!("app sync {EDGE}/{}", pair.production)).await?;
+    let sync = format!("app sync {EDGE}/{}", pair.production);
+    ensure!(on.argocd(&sync).await.is_err(), "a sync of the rejected commit has succeeded");
+    on.argocd(&format!("{sync} --info tiphys.io/rollout=pinned")).await?;
     pair.production_has(json!({"a": "2"})).await?;
 
     on.git.commit(&[config_map("one", "4"), hook("test", "PostSync")]).await?;

@@ -93,6 +93,11 @@ impl<'a> SyncOperation<'a> {
         Sources::new(self.0)
     }
 
+    /// Returns true if the sync brings its own manifests, as with `argocd app sync --local`.
+    pub fn has_local_manifests(self) -> bool {
+        !list(&self.0["manifests"]).is_empty()
+    }
+
     pub fn is_dry_run(self) -> bool {
         self.0["dryRun"] == true
     }

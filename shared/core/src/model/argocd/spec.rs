@@ -121,6 +121,11 @@ impl AutomatedSync<'_> {
         self.0["prune"] == true
     }
 
+    /// Returns true if automated sync is set to undo changes that were made on the cluster (`selfHeal`).
+    pub fn heals_itself(self) -> bool {
+        self.0["selfHeal"] == true
+    }
+
     /// Returns true if automated sync may go ahead even if that prunes all resources of the Application (`allowEmpty`).
     pub fn allows_empty(self) -> bool {
         self.0["allowEmpty"] == true

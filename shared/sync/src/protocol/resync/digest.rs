@@ -11,7 +11,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
-use tiphys_core::model::argocd::{Application, annotation};
+use tiphys_core::model::argocd::{self, Application, HELD_BY_ROLLOUT, annotation};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object, go_json};
 
@@ -143,7 +143,7 @@ fn digest_with(
     }
     if scope != Scope::Spec {
         write_text("status", &mut text);
-        text.push_str(&form.text(object));
+        text.push_str(&status_text(form, scope, object));
     }
     if scope == Scope::Status {
         // Requests count, because one side may still show a request that the other has completed.
@@ -157,6 +157,20 @@ fn digest_with(
         }
     }
     Digest::of(&[text.as_bytes()])
+}
+
+/// Returns the compared text of a status. In [`Scope::Status`], it lacks the condition that the control plane adds for as long as
+/// a rollout holds an Application, which would make each resync send that status again.
+fn status_text(form: StatusForm, scope: Scope, object: &Object) -> String {
+    let text = form.text(object);
+    // Searching the text spares all other statuses the parsing.
+    if scope != Scope::Status || !text.contains(HELD_BY_ROLLOUT) {
+        return text;
+    }
+    let mut reported = object.clone();
+    reported
+        .edit_status(|status| argocd::replace_conditions(status, |it| it.kind() == HELD_BY_ROLLOUT, None));
+    form.text(&reported)
 }
 
 /// Writes the checksum annotation: `owner`, which is the digest of the original, and the digest of the copy as it is now.
