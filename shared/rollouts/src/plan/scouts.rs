@@ -25,6 +25,8 @@ const MIN_PIN_TIME: SignedDuration = SignedDuration::from_secs(5);
 const MAX_ROLLBACK_TIME: SignedDuration = SignedDuration::from_mins(5);
 /// After a rollback, a scout is without automated sync for at most this long at a time.
 const MAX_PREVIEW_TIME: SignedDuration = SignedDuration::from_mins(5);
+/// The shorter [`MAX_PREVIEW_TIME`] of an Application with `selfHeal`, which heals itself only while it is pinned.
+const MAX_UNHEALED_TIME: SignedDuration = SignedDuration::from_mins(1);
 /// During a change, a scout that has found no revisions in this time is pinned again, because it cannot vote meanwhile.
 const MAX_LOOK_TIME: SignedDuration = SignedDuration::from_secs(30);
 /// The lack of a working scout is a problem after this time. Git and agents are often away for a moment.
@@ -234,12 +236,16 @@ impl<'a> Planner<'a> {
 }
 
 /// Returns true if a scout may be without automated sync after a rollback. It must have returned to its accepted specs first, or
-/// the cluster would keep the rejected change. It returns to them again after a while, which undoes drift and users' syncs.
+/// the cluster would keep the rejected change. It returns to them again after a while, which undoes drift.
 fn may_preview(cluster: &Cluster<'_>, now: Timestamp) -> bool {
     cluster.held.iter().all(|held: &Held<'_>| {
         let age = now.duration_since(held.stored.since);
         match held.entry.at {
-            At::Preview => age < MAX_PREVIEW_TIME || !cluster.is_available(),
+            At::Preview => {
+                let limit =
+                    if held.entry.pinned().heals_itself() { MAX_UNHEALED_TIME } else { MAX_PREVIEW_TIME };
+                age < limit || !cluster.is_available()
+            }
             // The rollback begins with this plan.
             _ if held.is_edited() => false,
             At::Pinned | At::Scout | At::Released => {

@@ -155,6 +155,21 @@ fn cluster_that_joins_during_an_edit_gets_it_in_its_wave() {
 }
 
 #[test]
+fn scout_with_self_heal_heals_soon_after_a_rollback() {
+    let mut fleet = Fleet::new(&[1, 1], &json!({"onReject": "rollback"}));
+    for site in 0..2 {
+        let mut original = fleet.original(site).unwrap();
+        original.data["spec"]["syncPolicy"]["automated"]["selfHeal"] = json!(true);
+        fleet.store(site, original);
+    }
+    fleet.run(ENOUGH);
+    fleet.push(Some(0));
+    assert_eq!(fleet.after(ENOUGH), (RolledBack, vec![0, 0]));
+    fleet.sites[0].deployed.push(9);
+    assert_eq!(fleet.after(70), (RolledBack, vec![0, 0]));
+}
+
+#[test]
 fn restore_from_before_a_rollback_takes_the_scout_back() {
     let mut fleet = Fleet::new(&[1, 1], &json!({"onReject": "rollback"}));
     let backup = fleet.stored.clone();
