@@ -312,10 +312,12 @@ async fn release(client: &RolloutClient<'_>, only_unselected: bool, consent: Con
         }
         output::say(&format!("{} left", held(&report)));
         sleep(POLL_INTERVAL).await;
-        let all: Vec<Report> = client.principals.get("/api/rollouts").await?;
-        // If the rollout is no longer listed, nothing is left to wait for.
-        let Some(newer) = all.into_iter().find(|rollout| rollout.name == before.name) else { break };
-        report = newer;
+        report = match client.principals.get(&client.path).await {
+            Ok(newer) => newer,
+            // A deleted rollout has a status only as long as it holds Applications.
+            Err(error) if error.is(StatusCode::NOT_FOUND) => break,
+            Err(error) => return Err(error.into()),
+        };
     }
     output::finish(&format!("released {applications}"))
 }

@@ -375,6 +375,11 @@ mod tests {
     /// Serves one request with `body` repeated `times` times, and keeps the connection open. If `ends` is false, the
     /// `content-length` promises more.
     async fn serving(body: &'static [u8], times: usize, ends: bool) -> ApiClient {
+        answering(StatusCode::OK, body, times, ends).await
+    }
+
+    /// Is like [`serving`], with this status.
+    async fn answering(status: StatusCode, body: &'static [u8], times: usize, ends: bool) -> ApiClient {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         tokio::spawn(async move {
@@ -386,7 +391,7 @@ mod tests {
                 asked.extend_from_slice(&bytes[..read]);
             }
             let length = if ends { body.len() * times } else { 1 << 50 };
-            let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {length}\r\n\r\n");
+            let head = format!("HTTP/1.1 {status}\r\ncontent-length: {length}\r\n\r\n");
             stream.write_all(head.as_bytes()).await.unwrap();
             for _ in 0..times {
                 // The client closes the connection at its limit.
@@ -421,6 +426,12 @@ mod tests {
         let said =
             refused(&ApiClient { get_timeout: metrics_port::ANSWER_TIMEOUT * 1000, ..principal }).await;
         assert!(said.contains("cannot be read"), "{said}");
+    }
+
+    #[tokio::test]
+    async fn probe_needs_no_permission_but_skips_a_standby() {
+        assert!(answering(StatusCode::FORBIDDEN, b"{}", 1, true).await.connect().await.is_ok());
+        assert!(answering(StatusCode::SERVICE_UNAVAILABLE, b"{}", 1, true).await.connect().await.is_err());
     }
 
     #[tokio::test]

@@ -30,7 +30,7 @@ rules:
   # `tiphys fleet pause`, `resume`, `shutdown`, `pass` and `undo`.
   - nonResourceURLs: [/tiphys/fleet/*]
     verbs: [post]
-  # Wait for, vote on, roll back and release rollouts.
+  # Wait for, vote on, roll back, hotfix and release rollouts. /tiphys/rollouts/named/shop/* covers only the rollout shop.
   - nonResourceURLs: [/tiphys/rollouts/*]
     verbs: [post]
   # Confirm held deletions.

@@ -1,5 +1,6 @@
 //! Access control of the operator API: authenticates users, and checks their permission for each request.
 
+mod scope;
 mod token;
 
 use std::net::IpAddr;
@@ -17,12 +18,12 @@ use http::uri::Authority;
 use http::{HeaderMap, HeaderValue, StatusCode};
 use ipnet::IpNet;
 use serde::Serialize;
-use tiphys_core::model::agent::is_dns_label;
 use tiphys_core::security::passwords::Passwords;
 use tiphys_net::http::audit::User;
 use tiphys_net::http::pages::TrustedClients;
 use tiphys_net::transport::Peer;
 
+use self::scope::narrower_urls;
 use self::token::Cache;
 pub(crate) use self::token::{Identity, Token};
 
@@ -82,9 +83,9 @@ pub(crate) struct Permission {
     /// The verb that RBAC has to allow the user on the non-resource URL `url`.
     pub(crate) verb: &'static str,
     pub(crate) url: &'static str,
-    /// The position of an agent's or approver's name in the request's path, if a permission for that name alone suffices, too.
-    /// If this is `None`, only the permission on `url` counts.
-    pub(crate) name_at: Option<NameInPath>,
+    /// The request's path with its placeholders. If it names an agent, an approver or a rollout, a permission for that one alone
+    /// suffices, too.
+    pub(crate) route: &'static str,
     /// True if the request needs a login even where the port allows others without one, because its author must be known.
     pub(crate) needs_user: bool,
     /// True if the permission depends on a remote command, so that the handler checks it.
@@ -93,25 +94,9 @@ pub(crate) struct Permission {
     pub(crate) is_web_only: bool,
 }
 
-/// The place of an agent's or approver's name in the path of a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct NameInPath {
-    /// The index of the name among the path's segments.
-    pub(crate) segment: usize,
-    /// The text between the URL and the name in a permission for that name alone, such as `/agents/`.
-    pub(crate) separator: &'static str,
-}
-
 impl Permission {
     fn is_read(&self) -> bool {
         self.verb == "get"
-    }
-
-    /// Returns the URL of the permission for only the agent or approver that `path` names, if it names a valid one.
-    fn narrower_url(&self, path: &str) -> Option<String> {
-        let NameInPath { segment, separator } = self.name_at?;
-        let name = path.split('/').nth(segment).filter(|name| is_dns_label(name))?;
-        Some(format!("{}{separator}{name}", self.url))
     }
 }
 
@@ -204,14 +189,14 @@ impl Access {
 
     /// Checks that a request has `permission`, and returns its user, whose name is empty without a login.
     ///
-    /// `is_trusted` says whether the client is one of the port's trusted ones. `narrower` is the URL of a permission for only
-    /// the agent or approver that the request names, which suffices too.
+    /// `is_trusted` says whether the client is one of the port's trusted ones. `narrower` has the URLs of the permissions
+    /// for only the agent, approver or rollout that the request names, each of which suffices too.
     async fn check(
         &self,
         authorization: Option<&HeaderValue>,
         is_trusted: bool,
         permission: Permission,
-        narrower: Option<&str>,
+        narrower: &[String],
     ) -> Result<User, Refused> {
         let (Some(login), Some(header)) = (&self.login, authorization) else {
             return self.check_without_login(is_trusted, permission);
@@ -317,7 +302,7 @@ impl Credentials {
     /// Checks that the user may also use the request's verb on another non-resource URL.
     pub(crate) async fn require(&self, url: &'static str) -> Result<User, Refused> {
         self.access
-            .check(self.authorization.as_ref(), self.is_trusted, Permission { url, ..self.permission }, None)
+            .check(self.authorization.as_ref(), self.is_trusted, Permission { url, ..self.permission }, &[])
             .await
     }
 }
@@ -348,8 +333,8 @@ pub(crate) async fn require_permission(
             user
         })
     } else {
-        let narrower = permission.narrower_url(request.uri().path());
-        access.check(authorization.as_ref(), is_trusted, permission, narrower.as_deref()).await
+        let narrower = narrower_urls(permission.url, permission.route, request.uri().path());
+        access.check(authorization.as_ref(), is_trusted, permission, &narrower).await
     };
 
     match checked {
@@ -483,19 +468,17 @@ async fn by_password(passwords: &Passwords, proof: &str) -> Result<String, Refus
     Ok(user.to_owned())
 }
 
-/// Asks the API server whether the token's user has the permission, or else the `narrower` one for a single agent or approver.
-async fn by_token(token: &Token, permission: Permission, narrower: Option<&str>) -> Result<User, Refused> {
+/// Asks the API server whether the token's user has the permission, or else one of the `narrower` ones.
+async fn by_token(token: &Token, permission: Permission, narrower: &[String]) -> Result<User, Refused> {
     let user = User(token.identity().await?.unwrap_or_default().name);
-    for url in std::iter::once(permission.url).chain(narrower) {
+    let mut urls = vec![permission.url.to_owned()];
+    urls.extend_from_slice(narrower);
+    for url in &urls {
         if token.may(permission.verb, url).await? {
             return Ok(user);
         }
     }
-    let url = match narrower {
-        Some(narrower) => format!("{} or {narrower}", permission.url),
-        None => permission.url.to_owned(),
-    };
-    Err(Refused::NotAllowed { user, verb: permission.verb, url })
+    Err(Refused::NotAllowed { user, verb: permission.verb, url: urls.join(" or ") })
 }
 
 #[cfg(test)]
@@ -517,7 +500,7 @@ mod tests {
     const VIEW: Permission = Permission {
         verb: "get",
         url: "/tiphys/fleet",
-        name_at: None,
+        route: "/api/fleet",
         needs_user: false,
         is_by_command: false,
         is_web_only: false,
@@ -529,7 +512,7 @@ mod tests {
         header: Option<&HeaderValue>,
         permission: Permission,
     ) -> Result<User, Refused> {
-        access.check(header, false, permission, None).await
+        access.check(header, false, permission, &[]).await
     }
 
     fn basic(text: &str) -> HeaderValue {
@@ -592,10 +575,10 @@ mod tests {
     async fn same_host_needs_no_login_but_a_proven_author() {
         let access = Access::passwords(users()).or_without_login(WithoutLogin::SameHost);
         for permission in [VIEW, PAUSE] {
-            assert!(access.check(None, true, permission, None).await.is_ok());
+            assert!(access.check(None, true, permission, &[]).await.is_ok());
             assert!(matches!(check(&access, None, permission).await, Err(Refused::MissingCredentials)));
             let proven = Permission { needs_user: true, ..permission };
-            assert!(matches!(access.check(None, true, proven, None).await, Err(Refused::MissingCredentials)));
+            assert!(matches!(access.check(None, true, proven, &[]).await, Err(Refused::MissingCredentials)));
         }
         let open = access.or_without_login(WithoutLogin::Reads);
         assert!(check(&open, None, VIEW).await.is_ok());

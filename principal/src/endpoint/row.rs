@@ -8,13 +8,14 @@ use schemars::JsonSchema;
 use tiphys_net::http::audit;
 
 use super::Parts;
-use super::access::{NameInPath, Permission, require_permission};
+use super::access::{Permission, require_permission};
 use super::content::{Content, SchemaFn, Typed};
 
 /// One request of the operator API, with its permission, its description and its handler, which uses the state `S`.
 pub(crate) struct Row<S = Parts> {
     /// The route of the request. If it has the placeholder `{agent}`, the permission on `URL/agents/NAME` suffices for that
-    /// agent. If it has `{approver}`, the permission on `URL/NAME` suffices.
+    /// agent. If it has `{approver}`, the permission on `URL/NAME` suffices. For a route about one rollout, the permission on
+    /// `/tiphys/rollouts/named/NAME/COMMAND` suffices.
     pub(crate) path: &'static str,
     pub(crate) method: Method,
     /// The verb that RBAC has to allow users on the non-resource URL `url`.
@@ -103,15 +104,10 @@ impl<S: Clone + Send + Sync + 'static> Row<S> {
 
     /// Returns the row's handler behind the check of its permission and, if the request is audited, behind the audit log.
     pub(crate) fn guarded(self) -> MethodRouter<S> {
-        let name_at = self.path.split('/').enumerate().find_map(|(segment, part)| match part {
-            "{agent}" => Some(NameInPath { segment, separator: "/agents/" }),
-            "{approver}" => Some(NameInPath { segment, separator: "/" }),
-            _ => None,
-        });
         let permission = Permission {
             verb: self.verb,
             url: self.url,
-            name_at,
+            route: self.path,
             needs_user: self.needs_user,
             is_by_command: self.is_by_command,
             is_web_only: self.is_web_only,

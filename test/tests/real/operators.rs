@@ -60,6 +60,18 @@ async fn only_users_with_path_rights_command_fleet() {
     assert_eq!(ask("forged", "POST", "/api/cluster/pause").await.0, 401);
     let (status, message) = ask(&viewer, "POST", "/api/cluster/pause").await;
     assert!(status == 403 && message.to_string().contains("may not post /tiphys/fleet/pause"), "{message}");
+
+    let rules = json!([{"nonResourceURLs": ["/tiphys/rollouts/named/shop/*"], "verbs": ["get", "post"]}]);
+    let team = runs::user(&control, &namespace, "shop-team", rules).await.unwrap();
+    // The rollout does not exist, so a request that is allowed gets 404.
+    Fleet::until("the permission for one rollout", async || {
+        (ask(&team, "GET", "/api/rollouts/shop").await.0 == 404).then_some(())
+    })
+    .await;
+    assert_eq!(ask(&team, "POST", "/api/rollouts/shop/rollback").await.0, 404);
+    assert_eq!(ask(&team, "POST", "/api/rollouts/shop2/rollback").await.0, 403);
+    assert_eq!(ask(&team, "GET", "/api/rollouts").await.0, 403);
+
     let maps: Api<ConfigMap> = Api::namespaced(control, &namespace);
     assert!(pause_log::list(&maps).await.unwrap().is_empty());
 

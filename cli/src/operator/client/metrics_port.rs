@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use http::{HeaderName, HeaderValue, Method, Uri};
+use http::{HeaderName, HeaderValue, Method, StatusCode, Uri};
 use kube::Config;
 use tiphys_kube::client::client_of_principal;
 use tiphys_kube::pod_status::NotRunning;
@@ -70,10 +70,14 @@ pub(super) async fn find(site: &Site) -> Result<(Vec<Server>, Vec<NotRunning>), 
     Ok((all, pods.stuck))
 }
 
-/// Returns `principal` if it answers a GET of `path` with a success.
+/// Returns `principal` if it answers a GET of `path` with a success, or says that the user lacks the permission for that.
 pub(super) async fn probe(principal: Arc<Server>, path: &str) -> Result<Arc<Server>, ApiError> {
-    principal.read(Method::GET, path, Vec::new(), ANSWER_TIMEOUT).await?;
-    Ok(principal)
+    match principal.read(Method::GET, path, Vec::new(), ANSWER_TIMEOUT).await {
+        Ok(_) => Ok(principal),
+        // A user with permissions for only one rollout may not see the fleet. A standby answers 503 before it checks that.
+        Err(error) if error.is(StatusCode::FORBIDDEN) => Ok(principal),
+        Err(error) => Err(error),
+    }
 }
 
 /// Reads the page at `path` from all principals at once. Fails if none has answered with metrics.
