@@ -288,9 +288,14 @@ impl Status {
         Err(self.error.as_deref().unwrap_or("Argo CD has not looked yet"))
     }
 
+    /// Returns true if the status has an error that no refresh is about to replace.
+    pub(crate) fn has_current_error(&self) -> bool {
+        self.error.is_some() && !self.is_refreshing
+    }
+
     /// Returns true if Argo CD has tried to render the manifests, and has failed.
     pub(crate) fn is_unrendered(&self) -> bool {
-        self.sync == Comparison::Unknown && self.error.is_some() && !self.is_refreshing
+        self.sync == Comparison::Unknown && self.has_current_error()
     }
 
     /// Returns true if Argo CD has compared the cluster with this spec, and no sync is running or will start by itself: the

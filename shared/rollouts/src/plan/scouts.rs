@@ -214,9 +214,14 @@ impl<'a> Planner<'a> {
                     return Err(format!("the scout {scout} is {}", cluster.absence()));
                 }
                 let key = held.key;
-                let resolved = held.application.status.resolved(&held.application.original);
-                let (revisions, looked) =
-                    resolved.map_err(|why| format!("the scout {scout} has no revision for {key}: {why}"))?;
+                let status = &held.application.status;
+                let (revisions, looked) = match status.resolved(&held.application.original) {
+                    Ok(resolved) => resolved,
+                    Err(why) if status.has_current_error() => {
+                        return Err(format!("the scout {scout} has no revision for {key}: {why}"));
+                    }
+                    Err(_) => return Err(format!("the scout {scout} is looking for new commits of {key}")),
+                };
                 if revisions.iter().any(|(branch, revision)| known.get(branch) != Some(revision)) {
                     (self.snapshot.confirm)(scout, &held.application.object, &revisions).map_err(|why| {
                         format!(

@@ -511,6 +511,16 @@ fn workload_that_is_new_to_the_fleet_waits_for_its_wave() {
 }
 
 #[test]
+fn refreshed_scout_is_said_to_be_looking() {
+    let mut fleet = Fleet::new(&[1, 1], &json!({}));
+    let mut original = fleet.original(0).unwrap();
+    original.annotate(annotation::REFRESH, "normal");
+    fleet.store(0, original);
+    let waiting_for = fleet.status().waiting_for.unwrap();
+    assert_eq!(waiting_for, "the scout edge-0 is looking for new commits of edge-0/shop");
+}
+
+#[test]
 fn commit_that_the_scout_cannot_render_is_reported() {
     let mut fleet = Fleet::new(&[1, 1], &json!({}));
     let mut original = fleet.original(0).unwrap();
