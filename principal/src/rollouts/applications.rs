@@ -10,8 +10,8 @@ use tiphys_core::model::{Kind, Object, ResourceKey};
 use tiphys_kube::informer::version;
 use tiphys_kube::write_result::WriteResult;
 use tiphys_rollouts::plan::{Action, Request, key_of};
-use tiphys_rollouts::record::At;
 use tiphys_rollouts::report::Report;
+use tiphys_rollouts::spec::Spec;
 use tiphys_sync::protocol::ownership::Decision;
 use tokio::time::{Instant, sleep};
 
@@ -98,7 +98,7 @@ impl Rollouts {
     /// Asks Argo CD to refresh the rollout's scouts, the Applications that follow Git directly, so that they find new
     /// commits. Returns a report that already shows the rollout as waiting for them.
     pub(crate) async fn refresh(&self, name: &str) -> Result<Report, Error> {
-        let scouts = self.scouts_of(name);
+        let scouts = self.scouts_of(&self.report(name).await?);
         let store = &self.applications.store;
         let deadline = Instant::now() + WATCH_TIMEOUT;
         for key in scouts {
@@ -114,16 +114,20 @@ impl Rollouts {
         self.report(name).await
     }
 
-    /// Returns the Applications that are the scouts of this rollout: those that follow Git directly, to find new commits.
-    fn scouts_of(&self, rollout: &str) -> Vec<ResourceKey> {
+    /// Returns the Applications that follow a branch on the scouts of a rollout. During a change they are pinned, and their
+    /// refresh makes the planner let them look.
+    fn scouts_of(&self, report: &Report) -> Vec<ResourceKey> {
         let records = self.holds.stored.read().records.clone();
+        let clusters = report.waves.iter().flat_map(|wave| &wave.clusters);
+        let entries = clusters.filter(|it| it.is_scout).filter_map(|it| records.entries.get(&it.agent));
         let mut scouts = Vec::new();
-        for (key, entry) in records.entries.values().flat_map(|entries| entries.iter()) {
-            if entry.rollout == rollout
-                && matches!(entry.at, At::Scout | At::Preview)
-                && let Some((namespace, name)) = key.split_once('/')
-            {
-                scouts.push(ResourceKey::new(Kind::Application, namespace, name));
+        for (key, entry) in entries.flat_map(|entries| entries.iter()) {
+            let Some((namespace, name)) = key.split_once('/') else { continue };
+            let key = ResourceKey::new(Kind::Application, namespace, name);
+            let Some(original) = self.applications.store.get(&key) else { continue };
+            let follows_branch = Spec::of(Application::of(&original).spec().json()).floats();
+            if entry.rollout == report.name && entry.is_held() && follows_branch {
+                scouts.push(key);
             }
         }
         scouts

@@ -40,7 +40,7 @@ mod syncs;
 mod tests;
 mod waves;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jiff::Timestamp;
@@ -254,6 +254,8 @@ struct Notes {
     latecomers_wait_for: Option<String>,
     /// The wave whose clusters keep the open change from going on.
     blocking_wave: Option<usize>,
+    /// The clusters that look for newer commits during the open change, also while they are pinned between two looks.
+    scouts: BTreeSet<AgentName>,
 }
 
 impl<'a> Planner<'a> {

@@ -224,7 +224,8 @@ pub struct Cluster {
     pub reason: String,
     /// The revisions that the cluster is given.
     pub revision: String,
-    /// True if the cluster is a scout: it follows the branches, so that the rollout notices new commits.
+    /// True if the cluster is a scout: it follows the branches, so that the rollout notices new commits. During a change, it
+    /// does so only for a moment at a time.
     pub is_scout: bool,
 }
 

@@ -98,6 +98,7 @@ impl<'a> Planner<'a> {
         memory: &mut Memory,
     ) -> Option<Revisions> {
         let scouts = self.choose_scouts(memory);
+        self.notes.scouts = scouts.iter().copied().cloned().collect();
         let found = self.resolve().ok();
         for cluster in &mut self.clusters {
             let is_scout = scouts.contains(cluster.name) && cluster.is_available();

@@ -150,7 +150,7 @@ impl<'a> Planner<'a> {
             vote,
             reason,
             revision: Vec::from_iter(revisions).join(", "),
-            is_scout: cluster.is_scout(),
+            is_scout: cluster.is_scout() || self.notes.scouts.contains(cluster.name),
         }
     }
 

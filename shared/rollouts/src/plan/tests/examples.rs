@@ -511,6 +511,27 @@ fn workload_that_is_new_to_the_fleet_waits_for_its_wave() {
 }
 
 #[test]
+fn refresh_of_the_pinned_scout_finds_a_newer_commit() {
+    let mut fleet = Fleet::new(&[2, 1], &json!({"soak": "1h"}));
+    fleet.push(None);
+    fleet.run(ENOUGH);
+    fleet.push(None);
+    let report = fleet.status();
+    let scouts: Vec<bool> = report.waves[0].clusters.iter().map(|cluster| cluster.is_scout).collect();
+    assert_eq!(scouts, [true, false]);
+    assert_eq!(report.newer, None);
+
+    let mut original = fleet.original(0).unwrap();
+    original.annotate(annotation::REFRESH, "normal");
+    fleet.store(0, original.clone());
+    fleet.pass(usize::MAX);
+    original.metadata.annotations = None;
+    fleet.store(0, original);
+    fleet.run(3);
+    assert_eq!(fleet.status().newer.unwrap(), "0000000 → 0000002 waits for the end of change 1");
+}
+
+#[test]
 fn refreshed_scout_is_said_to_be_looking() {
     let mut fleet = Fleet::new(&[1, 1], &json!({}));
     let mut original = fleet.original(0).unwrap();
