@@ -20,6 +20,7 @@ use http::{Request, Response};
 use kube::Client;
 use kube::client::Body;
 use serde_json::Value;
+use tiphys_rollouts::report::Report;
 use tiphys_sync::pause::Record;
 
 use crate::failure::Failure;
@@ -74,6 +75,16 @@ pub(crate) fn is_own_unmarked_entry(existing: &Value, wanted: &Value) -> bool {
 pub(crate) fn unknown_route(principal: &str, path: &str) -> Failure {
     Failure::new(format!("{principal} does not know {path}"))
         .remedy("upgrade it to the version of this command")
+}
+
+/// Fails if `report` has a change but no history, as those of principals of c79e909e do. Such a report does not say which
+/// revisions a change deploys.
+pub(crate) fn require_rollout_history(report: &Report) -> Result<(), Failure> {
+    if report.change.is_some() && report.history.is_empty() {
+        return Err(Failure::new("the principal reports no history of changes")
+            .remedy("upgrade it to the version of this command"));
+    }
+    Ok(())
 }
 
 /// Returns the error for a `server` that lacks the routes of remote commands, as the principals of c12f8e6 do.

@@ -1,32 +1,29 @@
 //! `rollout`: shows and steers gated rollouts.
 
 mod show;
+mod wait;
 
 use std::time::Duration;
 
 use clap::{ArgAction, Args, Subcommand, ValueEnum};
 use http::StatusCode;
 use tiphys_core::model::agent::is_dns_label;
-use tiphys_core::process::{clock, options};
+use tiphys_core::process::options;
+use tiphys_rollouts::record::Subject;
 use tiphys_rollouts::report::{Change, Report, Stage};
 use tiphys_sync::protocol::rollout_mark::is_rollout_name;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
+use self::wait::Goal;
 use crate::failure::Failure;
 use crate::operator::client::Route;
 use crate::operator::{ApiClient, Consent, Targets, with_query};
 use crate::output::{self, Format, Output, counted};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The reasons why a rollout is not ready that last until a person acts, so that `wait` gives up at once.
-const LASTING_PROBLEMS: [&str; 4] = ["InvalidSpec", "Deleted", "Released", "ScoutError"];
 /// The remedy for a command that the principal refuses without a token.
 const LOGIN: &str = "use a kubeconfig with a token that has the permission, as `kubectl create token NAME` makes one; a principal \
                      outside pods needs --web-port for that. With --metrics-login remote, a principal needs no token";
-/// The exit code of `rollout wait` if the change is rejected or rolled back.
-const REJECTED: u8 = 3;
-/// The exit code of `rollout wait` if the change is neither accepted nor rejected within `--timeout`.
-const TIMED_OUT: u8 = 4;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
@@ -47,7 +44,7 @@ pub(super) enum Verb {
         #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = options::duration)]
         timeout: Duration,
         /// Wait for the change that deploys this commit, digest or chart version, whatever happens to others
-        #[arg(long, value_name = "REVISION")]
+        #[arg(long, value_name = "REVISION", value_parser = revision)]
         revision: Option<String>,
     },
     /// Show the last changes, and who has approved or rejected them
@@ -85,19 +82,7 @@ pub(super) enum Verb {
         reason: Option<String>,
     },
     /// Give a change to all clusters at once, without waves and votes
-    Hotfix {
-        #[command(flatten)]
-        rollout: Named,
-        /// The commit, digest or chart version to deploy, which must be the newest of its branch
-        #[arg(long, value_name = "REVISION", required_unless_present = "change")]
-        revision: Option<String>,
-        /// The number of the open or accepted change to deploy
-        #[arg(long, value_name = "NUMBER", conflicts_with = "revision")]
-        change: Option<u64>,
-        /// The reason, which the history keeps
-        #[arg(long, value_name = "TEXT")]
-        reason: String,
-    },
+    Hotfix(Hotfix),
     /// Unpin: all clusters get their Applications' own specs and branches at once
     Release {
         #[command(flatten)]
@@ -135,6 +120,29 @@ pub(super) struct Vote {
     /// Vote only if the open wave's proposal has this ID, which `status -o json` shows
     #[arg(long, value_name = "ID")]
     proposal: Option<String>,
+    /// The reason for a no, which the history keeps
+    #[arg(long, value_name = "TEXT")]
+    reason: Option<String>,
+    #[command(flatten)]
+    consent: Consent,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Hotfix {
+    #[command(flatten)]
+    rollout: Named,
+    /// The commit, digest or chart version to deploy, which must be the newest of its branch
+    #[arg(long, value_name = "REVISION", value_parser = revision, required_unless_present = "change")]
+    revision: Option<String>,
+    /// The number of the open or accepted change to deploy
+    #[arg(long, value_name = "NUMBER", conflicts_with = "revision")]
+    change: Option<u64>,
+    /// The reason, which the history keeps
+    #[arg(long, value_name = "TEXT")]
+    reason: String,
+    /// How long to wait until the hotfix is accepted; the request itself expires after ten minutes
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = options::duration)]
+    timeout: Duration,
     #[command(flatten)]
     consent: Consent,
 }
@@ -151,6 +159,11 @@ fn name(text: &str) -> Result<String, &'static str> {
 
 fn approver(text: &str) -> Result<String, &'static str> {
     if is_dns_label(text) { Ok(text.to_owned()) } else { Err("an approver has only a-z, 0-9 and -") }
+}
+
+/// Refuses an empty revision, which a pipeline passes if its variable is unset.
+fn revision(text: &str) -> Result<String, &'static str> {
+    if text.is_empty() { Err("give a commit, a digest or a chart version") } else { Ok(text.to_owned()) }
 }
 
 /// Sends requests about one rollout to the principals.
@@ -219,7 +232,9 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
             show::status(&client(&rollout, principals).status().await?, output)
         }
         Verb::Wait { rollout, timeout, revision } => {
-            wait(client(&rollout, principals), timeout, revision.as_deref()).await
+            let client = client(&rollout, principals);
+            let report = client.post("refresh", &[]).await?;
+            wait::until(&revision.map_or(Goal::Newest, Goal::Revision), client, report, timeout).await
         }
         Verb::History { rollout, output: Output { output } } => {
             show::history(&client(&rollout, principals).status().await?, output)
@@ -233,11 +248,7 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
             client(&rollout, principals).post("propose", &with_values(&query)).await?;
             output::finish(&format!("proposed; `tiphys rollout wait {}` follows it", rollout.name))
         }
-        Verb::Hotfix { rollout, revision, change, reason } => {
-            let query = [("revision", revision), ("change", as_text(change)), ("reason", Some(reason))];
-            client(&rollout, principals).post("hotfix", &with_values(&query)).await?;
-            output::finish(&format!("requested; `tiphys rollout wait {}` follows it", rollout.name))
-        }
+        Verb::Hotfix(given) => hotfix(client(&given.rollout, principals), given).await,
         Verb::Rollback { rollout, change, to, reason } => {
             let command = if to.is_some() { "go-back" } else { "rollback" };
             let query = [("change", as_text(change)), ("to", as_text(to)), ("reason", reason)];
@@ -253,7 +264,7 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
 /// Sends a vote for the open wave, and returns the rollout's state after it. A yes that names no approver, wave or proposal
 /// overrides the wave's other votes, so the user is asked first.
 async fn vote(client: &RolloutClient<'_>, given: Vote) -> Result<Report, Failure> {
-    let Vote { vote, approver, change, wave, mut proposal, consent, .. } = given;
+    let Vote { vote, approver, change, wave, mut proposal, reason, consent, .. } = given;
     // A bare yes passes whichever wave is open, so the user confirms that wave, and the vote is bound to it. If no wave
     // is open, the principal refuses the vote.
     let is_bare_yes = vote == Ballot::Yes && approver.is_none() && wave.is_none() && proposal.is_none();
@@ -266,23 +277,50 @@ async fn vote(client: &RolloutClient<'_>, given: Vote) -> Result<Report, Failure
             .await?;
         proposal = Some(id);
     }
+    let is_unbound = vote == Ballot::Yes && change.is_none() && proposal.is_none();
 
     let command = match approver {
         Some(approver) => format!("vote/{approver}"),
         None => "vote".to_owned(),
     };
-    let mut query = vec![("vote", if vote == Ballot::Yes { "yes" } else { "no" })];
-    if let Some(wave) = &wave {
-        query.push(("wave", wave));
+    let ballot = if vote == Ballot::Yes { "yes" } else { "no" };
+    let query = [
+        ("vote", Some(ballot.to_owned())),
+        ("wave", wave),
+        ("proposal", proposal),
+        ("change", as_text(change)),
+        ("reason", reason),
+    ];
+    let report = client.post(&command, &with_values(&query)).await?;
+    if is_unbound {
+        output::say("warning: without --change, a yes counts for whichever change is open");
     }
-    if let Some(proposal) = &proposal {
-        query.push(("proposal", proposal));
-    }
-    let change = as_text(change);
-    if let Some(change) = &change {
-        query.push(("change", change));
-    }
-    client.post(&command, &query).await
+    Ok(report)
+}
+
+/// Requests a hotfix after the user has consented, and waits until the rollout has accepted it.
+async fn hotfix(client: RolloutClient<'_>, given: Hotfix) -> Result<(), Failure> {
+    let Hotfix { rollout, revision, change, reason, timeout, consent } = given;
+    let subject = match change {
+        Some(number) => Subject::Change(number),
+        None => Subject::Revision(revision.clone().unwrap_or_default()),
+    };
+    let content = match &subject {
+        Subject::Change(number) => format!("change {number}"),
+        Subject::Revision(name) => format!("{name}, with all commits and edits that wait or were rejected,"),
+    };
+    // A user who may not follow the hotfix must learn that before it is deployed.
+    let applications = counted(client.status().await?.applications, "Application");
+    consent
+        .obtain(&format!(
+            "this gives {content} to {applications} of {} at once, without waves and approvals",
+            rollout.name
+        ))
+        .await?;
+
+    let query = [("revision", revision), ("change", as_text(change)), ("reason", Some(reason))];
+    let report = client.post("hotfix", &with_values(&query)).await?;
+    wait::until(&Goal::Hotfix(subject), client, report, timeout).await
 }
 
 /// Unpins the rollout's Applications after the user has consented, so that their clusters get the originals' specs at once, and
@@ -320,81 +358,4 @@ async fn release(client: &RolloutClient<'_>, only_unselected: bool, consent: Con
         };
     }
     output::finish(&format!("released {applications}"))
-}
-
-/// Asks the rollout to look for new commits, and waits until its change is accepted or rejected, or `timeout` has passed. It also
-/// succeeds if the rollout has no change, and fails at once on a problem that needs a person, such as an invalid spec. With a
-/// `revision`, only the change that deploys it counts.
-async fn wait(
-    mut client: RolloutClient<'_>,
-    timeout: Duration,
-    revision: Option<&str>,
-) -> Result<(), Failure> {
-    let deadline = Instant::now() + timeout;
-    let mut report = client.post("refresh", &[]).await?;
-    let first_change = change_number(&report);
-    let mut last_line = String::new();
-    loop {
-        if let Some(outcome) = final_outcome(&report, first_change, revision) {
-            return outcome;
-        }
-        if Instant::now() >= deadline {
-            output::say(&show::text(&report, clock::now()));
-            return Err(Failure::new("the time is over, and nothing is decided").with_code(TIMED_OUT));
-        }
-        let line = show::progress(&report);
-        if line != last_line {
-            output::say(&line);
-            last_line = line;
-        }
-
-        sleep(POLL_INTERVAL).await;
-        // A principal may restart during a rollout, so a request without an answer is repeated until the deadline.
-        match client.principals.get(&client.path).await {
-            Ok(newer) => report = newer,
-            Err(error) if error.is_answer() || Instant::now() >= deadline => return Err(error.into()),
-            Err(error) => {
-                tracing::debug!(error = error.failure.what(), "asking again");
-                client.principals = find_principals(client.targets).await.unwrap_or(client.principals);
-            }
-        }
-    }
-}
-
-fn change_number(report: &Report) -> u64 {
-    report.change.as_ref().map_or(0, |change| change.number)
-}
-
-/// Returns the result of `rollout wait` if `report` decides it, and prints a success. Returns `None` to keep waiting.
-///
-/// The change with the number `first_change`, which was there when the waiting began, may lack the newest commit. Its end counts
-/// only once the rollout waits for nothing more, because the scout, the unpinned cluster that follows the Git branches, has to
-/// look for commits again after it.
-fn final_outcome(report: &Report, first_change: u64, revision: Option<&str>) -> Option<Result<(), Failure>> {
-    if let Some(revision) = revision {
-        let state = report.state_of(revision);
-        if state == Some(Stage::Accepted) {
-            return Some(output::finish(&format!("{revision} is accepted{}", show::broken(report))));
-        }
-        // A rejected revision may be about to get another try.
-        if matches!(state, Some(Stage::Rejected | Stage::RolledBack)) && report.waiting_for.is_none() {
-            let reason = report.change_with(revision).and_then(|change| change.reason.as_deref());
-            let message = format!("{revision} is rejected: {}", reason.unwrap_or_default());
-            return Some(Err(Failure::new(message).with_code(REJECTED)));
-        }
-    }
-    if let Some(problem) = &report.problem {
-        let is_lasting = LASTING_PROBLEMS.contains(&problem.reason.as_str());
-        return is_lasting.then(|| Err(Failure::new(show::progress(report))));
-    }
-    if revision.is_some() || (change_number(report) <= first_change && report.waiting_for.is_some()) {
-        return None;
-    }
-    match report.state {
-        Stage::Idle | Stage::Accepted => Some(output::finish(&show::outcome(report))),
-        Stage::Rejected | Stage::RolledBack => {
-            Some(Err(Failure::new(show::outcome(report)).with_code(REJECTED)))
-        }
-        Stage::Pending | Stage::Progressing | Stage::Released => None,
-    }
 }

@@ -4,8 +4,10 @@ use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 use tiphys_core::process::clock;
-use tiphys_rollouts::report::{Cluster, Report, Stage, Vote, Wave, WaveState};
+use tiphys_core::text::with_cause;
+use tiphys_rollouts::report::{Cluster, PastChange, Report, Stage, Vote, Wave, WaveState};
 
+use crate::earlier_releases::require_rollout_history;
 use crate::failure::Failure;
 use crate::output::{self, Format, Table, counted, visible};
 
@@ -17,8 +19,9 @@ pub(super) fn list(reports: &[Report], format: Format) -> Result<(), Failure> {
     if reports.is_empty() && format.is_table() {
         return output::finish("the principal's namespace has no ProgressiveRollout");
     }
-    format.print_rows(reports, ["NAME", "READY", "STATE", "WAVE", "APPS", "CHANGE"], |report| {
+    format.print_rows(reports, ["NAME", "READY", "STATE", "WAVE", "APPS", "CHANGE", "BROKEN"], |report| {
         let change = report.change.as_ref();
+        let broken = report.accepted.broken.len();
         [
             report.name.clone(),
             report.problem.as_ref().map_or_else(|| "yes".to_owned(), |problem| problem.reason.clone()),
@@ -26,43 +29,70 @@ pub(super) fn list(reports: &[Report], format: Format) -> Result<(), Failure> {
             change.and_then(|change| change.wave.clone()).unwrap_or_default(),
             report.applications.to_string(),
             change.map(|change| format!("{}: {}", change.number, change.summary)).unwrap_or_default(),
+            if broken == 0 { String::new() } else { counted(broken, "cluster") },
         ]
     })
 }
 
 /// Prints a row for each change, the newest first.
 pub(super) fn history(report: &Report, format: Format) -> Result<(), Failure> {
+    require_rollout_history(report)?;
+    if report.history.is_empty() && format.is_table() {
+        return output::finish(&headline(report));
+    }
     format.print_rows(&report.history, ["CHANGE", "STATE", "ENDED", "SUMMARY", "DECISIONS"], |change| {
-        let mut decisions = Vec::new();
-        for approval in &change.approvals {
-            let role = approval.approver.as_deref().unwrap_or("override");
-            let time = approval.time.map(|time| format!(" at {time:.0}")).unwrap_or_default();
-            decisions.push(format!("{}: {role} ({}){time}", approval.wave, approval.user));
-        }
-        if let Some(hotfix) = &change.hotfix {
-            decisions.push(format!("hotfix by {}: {}", hotfix.user, hotfix.reason));
-        }
-        decisions.extend(change.reason.clone());
         [
             change.number.to_string(),
             <&str>::from(change.state).to_owned(),
             change.ended.map(|time| format!("{time:.0}")).unwrap_or_default(),
             change.summary.clone(),
-            decisions.join("; "),
+            decisions(change),
         ]
     })
 }
 
+/// Lists who has approved a change, overridden its waves or made it a hotfix, and why it was rejected.
+fn decisions(change: &PastChange) -> String {
+    let mut decisions = Vec::new();
+    for approval in &change.approvals {
+        let role = approval.approver.as_deref().unwrap_or("override");
+        let time = approval.time.map(|time| format!(" at {time:.0}")).unwrap_or_default();
+        decisions.push(format!("{}: {role} ({}){time}", approval.wave, approval.user));
+    }
+    if let Some(hotfix) = &change.hotfix {
+        decisions.push(format!("hotfix by {}: {}", hotfix.user, hotfix.reason));
+    }
+    decisions.extend(change.reason.clone());
+    // If clusters have rejected the change first, its reason does not name the user who has rolled it back.
+    if let Some(veto) = &change.veto
+        && !change.reason.as_ref().is_some_and(|reason| reason.contains(&veto.user))
+    {
+        decisions.push(with_cause(&format!("{} rolled it back", veto.user), &veto.reason));
+    }
+    decisions.join("; ")
+}
+
+/// Returns the end of a sentence about the accepted change, which says where it is broken and how many clusters lack it. It is
+/// empty if the change is on all clusters, and broken on none.
+pub(super) fn reservations(report: &Report) -> String {
+    match report.accepted.late {
+        0 => broken(report),
+        late => format!("{}; it has yet to reach {}", broken(report), counted(late, "cluster")),
+    }
+}
+
 /// Returns the end of a sentence that names the clusters on which the accepted change is broken. It is empty if there are none.
-pub(super) fn broken(report: &Report) -> String {
+fn broken(report: &Report) -> String {
     let broken = &report.accepted.broken;
     if broken.is_empty() {
         return String::new();
     }
-    let named: Vec<_> =
+    let mut named: Vec<_> =
         broken.iter().take(MAX_REASONS).map(|it| format!("{} ({})", it.agent, it.reason)).collect();
-    visible(&format!(", but broken on {}: {}", counted(broken.len(), "cluster"), named.join(", ")))
-        .to_string()
+    if broken.len() > MAX_REASONS {
+        named.push(format!("{} more", broken.len() - MAX_REASONS));
+    }
+    format!(", but broken on {}: {}", counted(broken.len(), "cluster"), named.join(", "))
 }
 
 pub(super) fn status(report: &Report, format: Format) -> Result<(), Failure> {
@@ -102,15 +132,20 @@ pub(super) fn progress(report: &Report) -> String {
     }
 }
 
-/// Describes the rollout's change in one line, with the reason for its rejection or else the votes of its open wave.
+/// Describes the rollout's change in one line, with the reason for its rejection or else the votes of its open wave. A newer
+/// commit that waits or is held follows that.
 pub(super) fn outcome(report: &Report) -> String {
     let open = report.waves.iter().find(|wave| wave.state == WaveState::Open);
     let detail =
         report.change.as_ref().and_then(|change| change.reason.clone()).or_else(|| open.map(summary));
-    match detail {
+    let line = match detail {
         Some(detail) => format!("{}: {detail}", headline(report)),
-        None if report.state == Stage::Accepted => format!("{}{}", headline(report), broken(report)),
+        None if report.state == Stage::Accepted => format!("{}{}", headline(report), reservations(report)),
         None => headline(report),
+    };
+    match &report.newer {
+        Some(newer) => format!("{line}; newer: {newer}"),
+        None => line,
     }
 }
 
@@ -125,8 +160,9 @@ pub(super) fn text(report: &Report, now: Timestamp) -> String {
     if let Some(reason) = change.and_then(|change| change.reason.as_ref()) {
         lines.push(format!("rejected: {reason}"));
     }
-    if !report.accepted.broken.is_empty() {
-        lines.push(format!("change {} is accepted{}", report.accepted.change, broken(report)));
+    let reservations = reservations(report);
+    if !reservations.is_empty() {
+        lines.push(format!("change {} is accepted{reservations}", report.accepted.change));
     }
     if let Some(waiting_for) = &report.accepted.waiting_for {
         lines.push(format!("latecomers wait: {waiting_for}"));
@@ -137,15 +173,8 @@ pub(super) fn text(report: &Report, now: Timestamp) -> String {
     for remedy in &report.remedies {
         lines.push(format!("to {}: {}", remedy.purpose, remedy.command));
     }
-    // A principal of an earlier release lists no remedies.
-    for wave in report.waves.iter().filter(|wave| wave.state == WaveState::Open && report.remedies.is_empty())
-    {
-        for approver in wave.approvers.iter().filter(|approver| approver.approved_by.is_none()) {
-            lines.push(format!(
-                "to approve: tiphys rollout vote {} yes --as {} --wave {}",
-                report.name, approver.name, wave.name
-            ));
-        }
+    if report.remedies.is_empty() {
+        lines.extend(approvals_without_remedies(report));
     }
     if let Some(waiting_for) = &report.waiting_for {
         lines.push(format!("next: {waiting_for}"));
@@ -161,6 +190,22 @@ pub(super) fn text(report: &Report, now: Timestamp) -> String {
         ));
     }
     lines.iter().map(|line| visible(line)).collect::<Vec<_>>().join("\n")
+}
+
+/// Returns the commands for the missing approvals, for a principal that lists no remedies. Such a principal refuses `--change`, so
+/// the commands name the wave's proposal, which belongs to one change.
+fn approvals_without_remedies(report: &Report) -> Vec<String> {
+    let Some(proposal) = report.change.as_ref().and_then(|change| change.proposal.as_ref()) else {
+        return Vec::new();
+    };
+    let name = &report.name;
+    let open = report.waves.iter().filter(|wave| wave.state == WaveState::Open);
+    let missing = open.flat_map(|wave| &wave.approvers).filter(|approver| approver.approved_by.is_none());
+    missing
+        .map(|it| {
+            format!("to approve: tiphys rollout vote {name} yes --as {} --proposal {proposal}", it.name)
+        })
+        .collect()
 }
 
 /// Returns a line for each wave, each followed by the reasons that at most `MAX_REASONS` of its clusters give for their votes,
@@ -219,6 +264,9 @@ fn summary(wave: &Wave) -> String {
             parts.push(format!("waits for {}", approver.name));
         }
     }
+    if wave.is_passed_over {
+        parts.push("passed over while offline".to_owned());
+    }
     if let Some(user) = &wave.overridden_by {
         parts.push(format!("passed by {user}"));
     }
@@ -276,5 +324,63 @@ shop change 12: 4f1c2aa → 9e07b3d   wave half, since 14m
             text(&serde_json::from_value(report).unwrap(), Timestamp::from_second(840).unwrap()),
             expected
         );
+    }
+
+    /// Returns a report of change 3, whose wave `canary` waits for the approval of `qa`. The `fields` replace its own.
+    fn awaiting_approval(fields: &serde_json::Value) -> Report {
+        let canary =
+            json!({"agent": "edge-1", "vote": "yes", "reason": "", "revision": "1.3", "is_scout": true});
+        let mut report = json!({
+            "name": "shop", "state": "progressing", "applications": 3, "unselected": 0,
+            "change": {"number": 3, "summary": "1.2 → 1.3", "since": "1970-01-01T00:00:00Z", "wave": "canary", "proposal": "f00d", "strength": 33},
+            "waves": [{"name": "canary", "state": "open", "quorum": 1, "approvers": [{"name": "qa"}], "clusters": [canary]}],
+        });
+        for (field, value) in fields.as_object().unwrap() {
+            report[field] = value.clone();
+        }
+        serde_json::from_value(report).unwrap()
+    }
+
+    #[test]
+    fn status_names_broken_clusters_newer_commit_and_remedies() {
+        let report = awaiting_approval(&json!({
+            "waiting_for": "wave canary waits for the approval of qa",
+            "newer": "1.2 → 1.4 waits for the end of change 3",
+            "remedies": [{"purpose": "approve", "command": "tiphys rollout vote shop yes --as qa --change 3"}],
+            "accepted": {
+                "change": 2, "revisions": [], "healthy": 0, "pending": 0, "late": 1, "earlier": [1],
+                "broken": [{"agent": "edge-2", "reason": "quota\n"}], "waiting_for": "maxParallel allows no more",
+            },
+        }));
+        let expected = "\
+shop change 3: 1.2 → 1.3   wave canary, since 14m
+  canary  1/1 yes, waits for qa
+change 2 is accepted, but broken on 1 cluster: edge-2 (quota\\n); it has yet to reach 1 cluster
+latecomers wait: maxParallel allows no more
+newer: 1.2 → 1.4 waits for the end of change 3
+to approve: tiphys rollout vote shop yes --as qa --change 3
+next: wave canary waits for the approval of qa";
+        assert_eq!(text(&report, Timestamp::from_second(840).unwrap()), expected);
+    }
+
+    #[test]
+    fn approval_for_an_earlier_principal_names_the_proposal() {
+        let text = text(&awaiting_approval(&json!({})), Timestamp::UNIX_EPOCH);
+        assert!(text.ends_with("to approve: tiphys rollout vote shop yes --as qa --proposal f00d"), "{text}");
+    }
+
+    #[test]
+    fn history_names_each_user_who_has_decided_once() {
+        let time = "2027-01-15T02:20:31.5Z";
+        let mut change: PastChange = serde_json::from_value(json!({
+            "number": 3, "summary": "", "revisions": [], "state": "rolled-back", "reason": "edge-1: Degraded",
+            "approvals": [{"wave": "canary", "approver": "qa", "user": "ada", "time": time}],
+            "veto": {"user": "bob", "time": time, "reason": "INC-1"},
+        }))
+        .unwrap();
+        let approval = "canary: qa (ada) at 2027-01-15T02:20:31Z";
+        assert_eq!(decisions(&change), format!("{approval}; edge-1: Degraded; bob rolled it back: INC-1"));
+        change.reason = Some("bob went back to change 2: INC-1".to_owned());
+        assert_eq!(decisions(&change), format!("{approval}; bob went back to change 2: INC-1"));
     }
 }

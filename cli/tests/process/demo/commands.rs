@@ -235,15 +235,26 @@ const IDLE_ROLLOUT: Lines = &[
     ("! tiphys rollout status shoq", "shoq"),
     ("tiphys rollout wait shop", "shop"),
     ("tiphys rollout history shop -o json", "["),
-    ("tiphys rollout hotfix shop --revision 0123abc --reason test", "requested"),
+    ("! tiphys rollout hotfix shop --revision 0123abc --reason test", "give --yes"),
+    (
+        "tiphys rollout hotfix shop --revision 0123abc --reason test --yes --timeout 1s || test $? = 4",
+        "the hotfix is not accepted",
+    ),
     ("tiphys rollout release shop --yes", "released 2 Applications"),
     ("tiphys rollout propose shop", "shop"),
     ("until tiphys topology -o dot | grep 'cluster-1.*cluster-2'; do sleep 0.2; done", ""),
 ];
 
-/// In a demo with commits. Each line waits for a change that is in progress.
+/// In a demo with commits. The lines with `until` wait for a change that allows their command.
 const BUSY_ROLLOUT: Lines = &[
     ("until tiphys rollout vote shop yes --yes 2>&-; do sleep 0.2; done", "shop"),
+    (
+        "newest() { tiphys rollout history shop | awk 'NR == 2 { print $1 }'; }
+         until tiphys rollout hotfix shop --change $(newest) --reason urgent --yes; do sleep 0.2; done",
+        "is accepted as a hotfix",
+    ),
+    ("tiphys rollout rollback shop --to 0 --reason wrong", "went back to change 0: wrong"),
+    ("tiphys rollout history shop", "urgent"),
     ("until tiphys rollout rollback shop 2>&-; do sleep 0.2; done", "shop"),
 ];
 
