@@ -201,6 +201,26 @@ tests:
           - {labels: '{alertname="TiphysRolloutRejected",rollout="bad"}', value: 1}
           - {labels: '{alertname="TiphysRolloutStuck",rollout="old"}', value: 1}
 
+  - name: an accepted change rings if it is broken or its latecomers stand still
+    interval: 1m
+    input_series:
+      - {series: 'argocd_principal_connected_agents', values: 1x60}
+      - {series: 'tiphys_rollout_accepted_clusters{rollout="sick",state="broken"}', values: 2x60}
+      - {series: 'tiphys_rollout_latecomers_waiting{rollout="halted"}', values: 1x60}
+      - {series: 'tiphys_rollout_accepted_clusters{rollout="halted",state="late"}', values: 40x60}
+      - {series: 'tiphys_rollout_latecomers_waiting{rollout="moving"}', values: 1x60}
+      - {series: 'tiphys_rollout_accepted_clusters{rollout="moving",state="late"}', values: 100-1x60}
+      - {series: 'tiphys_rollout_latecomers_waiting{rollout="asleep"}', values: 0x60}
+      - {series: 'tiphys_rollout_accepted_clusters{rollout="asleep",state="late"}', values: 40x60}
+      - {series: 'tiphys_rollout_accepted_clusters{rollout="asleep",state="broken"}', values: 0x60}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+      - expr: *firing
+        eval_time: 45m
+        exp_samples:
+          - {labels: '{alertname="TiphysRolloutBroken",rollout="sick"}', value: 1}
+          - {labels: '{alertname="TiphysRolloutLatecomersWaiting",rollout="halted"}', value: 1}
+
   - name: a missing principal rings
     interval: 1m
     input_series:

@@ -158,7 +158,9 @@ groups:
           severity: warning
         annotations:
           summary: Rollout {{ $labels.rollout }} takes no steps
-          description: It has a mistake or is deleted. Clusters that it holds get no changes; if it has never been ready, it holds none.
+          description: >-
+            It has a mistake, is deleted, has no connected canary, or its scout cannot render the newest commit. Clusters that it
+            holds get no changes; if it has never been ready, it holds none.
           runbook_url: docs/src/runbooks.md#tiphysrolloutnotready
       - alert: TiphysRolloutRejected
         expr: max by (rollout) (tiphys_rollout_state{state=~"rejected|rolled-back"}) > 0
@@ -178,8 +180,30 @@ groups:
           severity: warning
         annotations:
           summary: A wave of rollout {{ $labels.rollout }} is undecided
-          description: It has been open for {{ $value | humanizeDuration }}, and newer commits wait for it.
+          description: It has been open for {{ $value | humanizeDuration }}. Later waves wait for it, and newer commits may, too.
           runbook_url: docs/src/runbooks.md#tiphysrolloutstuck
+      - alert: TiphysRolloutBroken
+        # A container in a crash loop is ready for a moment after each restart.
+        expr: max by (rollout) (max_over_time(tiphys_rollout_accepted_clusters{state="broken"}[2m])) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: The accepted change of rollout {{ $labels.rollout }} is broken on {{ $value }} of its clusters
+          description: They are Degraded, have failed to sync, or have been unhealthy for healthTimeout. The change stays accepted.
+          runbook_url: docs/src/runbooks.md#tiphysrolloutbroken
+      - alert: TiphysRolloutLatecomersWaiting
+        # Under maxParallel, latecomers wait for their turn, but their number keeps falling.
+        expr: >-
+          max by (rollout) (tiphys_rollout_latecomers_waiting) > 0
+          unless on (rollout) delta(tiphys_rollout_accepted_clusters{state="late"}[30m]) < 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: Rollout {{ $labels.rollout }} keeps its accepted change from clusters that have missed it
+          description: They stay on an older version, because other clusters are not healthy with the change.
+          runbook_url: docs/src/runbooks.md#tiphysrolloutlatecomerswaiting
       - alert: TiphysLoginRefused
         expr: >-
           sum by (cause) (rate(tiphys_principal_authentication_failures_total[10m])) > 0.05

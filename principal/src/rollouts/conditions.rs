@@ -7,11 +7,15 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use tiphys_core::model::argocd::condition;
 use tiphys_core::process::clock;
+use tiphys_core::text::{counted, joined};
 use tiphys_kube::event_recorder::Event;
 use tiphys_rollouts::report::{Report, Stage};
 
 use super::objects::ProgressiveRollout;
 use super::writer::Writer;
+
+/// The most clusters that the condition `Degraded` names.
+const MAX_NAMED: usize = 10;
 
 /// The status of a `ProgressiveRollout`.
 #[derive(Serialize)]
@@ -19,8 +23,8 @@ use super::writer::Writer;
 struct RolloutStatus<'a> {
     observed_generation: i64,
     state: Stage,
-    /// The conditions `Ready` and `Accepted`, in this order.
-    conditions: [Value; 2],
+    /// The conditions `Ready`, `Accepted` and `Degraded`, in this order.
+    conditions: [Value; 3],
     #[serde(skip_serializing_if = "Option::is_none")]
     change: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -78,7 +82,8 @@ fn status(object: &ProgressiveRollout, report: &Report, now: Timestamp) -> Value
         state: report.state,
         conditions: [
             ready_condition(report).to_json(object, now),
-            accepted_condition(report).to_json(object, now)
+            accepted_condition(report).to_json(object, now),
+            degraded_condition(report).to_json(object, now),
         ],
         change: change.map(|change| change.number),
         wave: change.and_then(|change| change.wave.as_deref()),
@@ -110,11 +115,31 @@ fn accepted_condition(report: &Report) -> RolloutCondition<'static> {
         Stage::Released => ("Unknown", "Released", String::new()),
         Stage::Idle => ("True", "NoChange", String::new()),
         Stage::Progressing => ("Unknown", "Progressing", subject),
+        // The number of latecomers is left out, because each of them would cause a write.
+        Stage::Accepted if report.accepted.late > 0 => {
+            ("True", "Accepted", format!("{subject}: some clusters have yet to get it"))
+        }
         Stage::Accepted => ("True", "Accepted", subject),
         Stage::Rejected => ("False", "Rejected", format!("{subject}: {why_rejected}")),
         Stage::RolledBack => ("False", "RolledBack", format!("{subject}: {why_rejected}")),
     };
     RolloutCondition { kind: "Accepted", status, reason, message }
+}
+
+/// Returns the condition `Degraded`, which names the clusters on which the accepted change is broken. Their reasons are left out,
+/// because those can change every second.
+fn degraded_condition(report: &Report) -> RolloutCondition<'static> {
+    let kind = "Degraded";
+    let broken = &report.accepted.broken;
+    if broken.is_empty() {
+        return RolloutCondition { kind, status: "False", reason: "NoBrokenCluster", message: String::new() };
+    }
+    let names = joined(broken.iter().take(MAX_NAMED).map(|cluster| cluster.agent.to_string()), "");
+    let others = if broken.len() > MAX_NAMED { " and others" } else { "" };
+    let clusters = counted(broken.len(), "cluster");
+    let message =
+        format!("change {} is accepted, but broken on {clusters}: {names}{others}", report.accepted.change);
+    RolloutCondition { kind, status: "True", reason: "BrokenClusters", message }
 }
 
 impl RolloutCondition<'_> {
@@ -131,5 +156,38 @@ impl RolloutCondition<'_> {
             next["lastTransitionTime"] = same["lastTransitionTime"].clone();
         }
         next
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn accepted(late: usize, broken: &Value) -> Report {
+        serde_json::from_value(json!({
+            "name": "shop", "state": "accepted", "applications": 6, "unselected": 0, "waves": [],
+            "change": {"number": 2, "summary": "1.1 → 1.2", "since": "1970-01-01T00:00:00Z", "strength": 0},
+            "accepted": {
+                "change": 2, "revisions": [], "healthy": 2, "pending": 0, "late": late, "earlier": [], "broken": broken,
+            },
+        }))
+        .unwrap()
+    }
+
+    #[test]
+    fn accepted_change_with_a_broken_cluster_is_degraded() {
+        assert_eq!(degraded_condition(&accepted(0, &json!([]))).status, "False");
+        let report = accepted(0, &json!([{"agent": "edge-2", "reason": "Degraded; counts in 12s"}]));
+        let degraded = degraded_condition(&report);
+        assert_eq!(degraded.status, "True");
+        assert_eq!(degraded.message, "change 2 is accepted, but broken on 1 cluster: edge-2");
+        assert_eq!(accepted_condition(&report).status, "True");
+    }
+
+    #[test]
+    fn accepted_change_with_latecomers_says_so() {
+        let message = |late| accepted_condition(&accepted(late, &json!([]))).message;
+        assert_eq!(message(0), "change 2: 1.1 → 1.2");
+        assert_eq!(message(3), "change 2: 1.1 → 1.2: some clusters have yet to get it");
     }
 }

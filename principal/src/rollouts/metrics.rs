@@ -5,7 +5,7 @@ use std::sync::Arc;
 use prometheus::{GaugeVec, Opts};
 use tiphys_core::metrics_table;
 use tiphys_core::process::metrics::{Error, Register, ScrapedGauges};
-use tiphys_rollouts::report::{Report, Vote};
+use tiphys_rollouts::report::{Accepted, Report, Vote};
 
 const ROLLOUT: &str = "rollout";
 
@@ -36,7 +36,7 @@ pub(crate) fn register_rollouts(
         )?,
         gauge(
             "tiphys_rollout_ready",
-            "0 while a mistake keeps the rollout from taking steps, else 1",
+            "0 while a mistake, or the lack of a working canary, keeps the rollout from taking steps, else 1",
             &[ROLLOUT],
         )?,
         gauge(
@@ -49,9 +49,19 @@ pub(crate) fn register_rollouts(
             "Number of clusters by their vote on the change (yes, wait or no)",
             &[ROLLOUT, "wave", "vote"],
         )?,
+        gauge(
+            "tiphys_rollout_accepted_clusters",
+            "Number of clusters by their state with the accepted change: healthy, pending (given it, and not healthy yet), broken, or late (not given it). Clusters that are offline with it, or have a newer change, are not counted",
+            &[ROLLOUT, "state"],
+        )?,
+        gauge(
+            "tiphys_rollout_latecomers_waiting",
+            "1 while a quorum, maxParallel or the no votes of other latecomers keep the accepted change from clusters, else 0",
+            &[ROLLOUT],
+        )?,
     ];
     ScrapedGauges::register(registry, gauges, move |gauges| {
-        let [state, ready, step, votes] = gauges else { return };
+        let [state, ready, step, votes, clusters, latecomers_waiting] = gauges else { return };
         for report in reports().iter() {
             let name = report.name.as_str();
             state.with_label_values(&[name, report.state.into()]).set(1.0);
@@ -64,6 +74,45 @@ pub(crate) fn register_rollouts(
                     votes.with_label_values(&[name, &wave.name, vote.into()]).set(wave.count(vote) as f64);
                 }
             }
+
+            let Accepted { healthy, pending, broken, late, waiting_for, .. } = &report.accepted;
+            let counts =
+                [("healthy", *healthy), ("pending", *pending), ("broken", broken.len()), ("late", *late)];
+            for (label, count) in counts {
+                clusters.with_label_values(&[name, label]).set(count as f64);
+            }
+            latecomers_waiting.with_label_values(&[name]).set(f64::from(u8::from(waiting_for.is_some())));
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use prometheus::{Registry, TextEncoder};
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn broken_and_late_clusters_are_exported() {
+        let report: Report = serde_json::from_value(json!({
+            "name": "shop", "state": "accepted", "applications": 6, "unselected": 0, "waves": [],
+            "accepted": {
+                "change": 2, "revisions": [], "healthy": 2, "pending": 0, "late": 3, "earlier": [],
+                "broken": [{"agent": "edge-2", "reason": "Degraded"}], "waiting_for": "maxParallel",
+            },
+        }))
+        .unwrap();
+        let reports: Arc<[Report]> = Arc::new([report]);
+        let registry = Registry::new();
+        register_rollouts(&registry, move || Arc::clone(&reports)).unwrap();
+        let page = TextEncoder::new().encode_to_string(&registry.gather()).unwrap();
+        for sample in [
+            r#"tiphys_rollout_accepted_clusters{rollout="shop",state="broken"} 1"#,
+            r#"tiphys_rollout_accepted_clusters{rollout="shop",state="late"} 3"#,
+            r#"tiphys_rollout_latecomers_waiting{rollout="shop"} 1"#,
+        ] {
+            assert!(page.contains(sample), "{sample} is not in {page}");
+        }
+    }
 }
