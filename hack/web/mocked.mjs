@@ -7,6 +7,7 @@ import { DESKTOP, PHONE } from "./viewer.mjs";
 
 const [CLUSTERS, APPLICATIONS] = [5000, 50_000];
 const MARKUP = '<img id="injected" src="x"> & <b>bold</b>';
+const APPROVAL = "tiphys rollout vote shop yes --as qa --change 7 --wave stores";
 const many = (length, make) => Array.from({ length }, (_, index) => make(index));
 const clusterName = (index) => `store-${String(index % CLUSTERS).padStart(4, "0")}`;
 
@@ -27,12 +28,21 @@ export function largeFleet(template) {
   const group = (index) => ({ name: `app-${index}`, total: CLUSTERS, problems: 2, clusters: CLUSTERS, revisions, totalRevisions: 40 });
   const vote = (index) => ({ agent: clusterName(index), vote: index ? "yes" : "no", reason: index ? "" : MARKUP, revision: "1.2.3", is_scout: false });
   const wave = { name: "stores", state: "open", quorum: CLUSTERS, approvers: [], overridden_by: null, clusters: many(CLUSTERS, vote) };
+  const accepted = { change: 6, late: 40, waiting_for: MARKUP, broken: many(120, (index) => ({ agent: clusterName(index), reason: "Degraded" })) };
+  const pastChange = (index) => ({
+    number: 7 - index, summary: "1.2.2 → 1.2.3", state: index ? "accepted" : "progressing", ended: index ? now : null,
+    approvals: [{ wave: "canary", approver: "qa", user: "ada", time: now }], hotfix: index === 1 ? { user: "bob", time: now, reason: MARKUP } : null,
+  });
+  const rollout = {
+    name: "shop", state: "progressing", change: { number: 7, summary: MARKUP, since: now }, waves: [wave], accepted, history: many(7, pastChange),
+    newer: "1.2.2 → 1.2.4 waits for the end of change 7", remedies: [{ purpose: "approve", command: APPROVAL }],
+  };
   const replica = (name, state) => ({ name, state, address: "10.0.0.1:8444", agents: "2450", started: now });
   const fleet = {
     ...template, principal: { ...template.principal, argocd_url: null }, agents: many(CLUSTERS, agent), has_site: true, has_catalog: true, runs: [],
     history: { interval_seconds: 30, connected: [], lag_seconds: [] },
     problems: [{ agent: null, what: MARKUP, times: 1, last: now }],
-    rollouts: [{ name: "shop", state: "progressing", change: { number: 7, summary: MARKUP, since: now }, waves: [wave] }],
+    rollouts: [rollout],
   };
   return {
     fleet: () => fleet,
@@ -90,6 +100,17 @@ export async function checkMocked(open, template) {
     for (const id of ["problems", "applications", "rollouts"]) assert((await page.locator(`#${id}`).textContent()).includes(MARKUP), id);
     assert.equal(await page.locator("#injected").count(), 0);
     assert.deepEqual(viewer.violations, []);
+  });
+  await check("rollout shows broken clusters, commands and decisions", async () => {
+    await viewer.go("#/rollouts");
+    await page.getByText("Change 6 is accepted, but broken on 120 clusters: store-0000 (Degraded)").waitFor();
+    assert.equal(await page.locator(".remedy code").textContent(), APPROVAL);
+    const text = await page.locator("#rollouts").textContent();
+    for (const part of ["has yet to reach 40 clusters", "Newer: 1.2.2 → 1.2.4", "canary: qa (ada)", "hotfix by bob", "shows all 7"]) {
+      assert(text.includes(part), part);
+    }
+    assert.match(await page.locator("#problems").textContent(), /1 rolloutaccepted, but broken/);
+    await viewer.expectAccessible();
   });
   await check("pages lead through clusters and Applications", async () => {
     await viewer.go("#/applications");

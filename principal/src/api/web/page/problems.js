@@ -51,10 +51,12 @@ export function showProblems(data) {
   const lasting = clusters.filter((it) => it.hasProblem).flatMap(ofCluster);
   const more = lasting.splice(MAX_LISTED).length;
   const failed = fleet.rollouts.filter((it) => it.problem || it.state === "rejected").length;
+  const broken = fleet.rollouts.filter((it) => it.accepted.broken.length > 0).length;
   fillList("problems", [
     ...ofApplications(sumApplications(clusters), address({ view: "applications", show: "problems" })),
     ...ofControlPlane(data),
     failed > 0 && { title: counted(failed, "rollout"), href: "#/rollouts", text: "rejected or not ready", aside: "now", tone: "bad" },
+    broken > 0 && { title: counted(broken, "rollout"), href: "#/rollouts", text: "accepted, but broken on some clusters", aside: "now", tone: "bad" },
     ...lasting,
     more > 0 && { title: `${number(more)} more`, href: address({ show: "problems" }) },
     ...recent(fleet.problems, now),
