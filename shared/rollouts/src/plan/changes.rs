@@ -211,7 +211,7 @@ impl<'a> Planner<'a> {
         let unknown = if has_veto { Difference::Vetoed } else { Difference::Changed };
 
         let mut difference = Difference::None;
-        let mut questions = Vec::new();
+        let mut questions: Vec<Question> = Vec::new();
         let mut is_unanswered = false;
         for (held, spec) in self.held().zip(&candidate.specs).filter(|(held, spec)| self.differs(held, spec))
         {
@@ -226,8 +226,10 @@ impl<'a> Planner<'a> {
                 Some(Answer::Same | Answer::Unknown) | None => unknown,
             });
             if difference == Difference::Changed {
-                // One difference decides, so the other answers are not needed.
-                questions = Vec::from_iter(question);
+                // One difference decides, so the missing answers are not needed. The others stay, or they would be asked anew.
+                questions.retain(|it| self.snapshot.comparisons.answer(it).is_some());
+                questions.extend(question);
+                is_unanswered = answer.is_none();
                 break;
             }
             questions.extend(question);

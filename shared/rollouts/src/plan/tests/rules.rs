@@ -216,6 +216,20 @@ fn unrelated_commits_need_no_gate_and_delay_nothing() {
 }
 
 #[test]
+fn difference_keeps_the_questions_that_have_answers() {
+    use crate::comparison::Answer::{Different, Same};
+
+    let mut fleet = Fleet::new(&[1, 1], &json!({})).with_repo_server();
+    fleet.push_unrelated();
+    fleet.run(10);
+    let mut memory = std::mem::take(&mut fleet.memory);
+    let asked = fleet.plan_from(&fleet.stored, &mut memory).unwrap().questions;
+    assert_eq!(asked.len(), 2);
+    fleet.comparisons = Comparisons::Answered(asked.iter().cloned().zip([Same, Different]).collect());
+    assert_eq!(fleet.plan_from(&fleet.stored, &mut memory).unwrap().questions, asked);
+}
+
+#[test]
 fn approval_counts_only_for_the_change_that_it_names() {
     let mut fleet = Fleet::new(&[1, 1], &json!({})).with_approver();
     fleet.push(None);
