@@ -24,12 +24,13 @@ pub struct Question {
 pub enum Answer {
     Same,
     Different,
-    /// One of the specs could not be rendered. The planner takes that for a change, but not for one that ends a user's no.
+    /// One of the specs could not be rendered, or they differ only in fields that any commit changes. The planner takes that
+    /// for a change, but not for one that ends a user's no.
     Unknown,
 }
 
 /// The answers that the planner can use.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Comparisons {
     /// The principal has no repo-server, so every answer is unknown.
     #[default]

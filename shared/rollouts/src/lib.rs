@@ -8,6 +8,7 @@
 
 pub mod command;
 pub mod comparison;
+pub mod diff;
 mod evidence;
 pub mod plan;
 pub mod policy;

@@ -181,6 +181,12 @@ impl Entry {
         self.late.as_ref().unwrap_or(&self.accepted)
     }
 
+    /// Returns the spec that this change has replaced, if it is the newest accepted one that has affected the entry.
+    pub(crate) fn replaced_by(&self, change: &Change) -> Option<Spec> {
+        let Former { spec, revisions, .. } = self.formers.last().filter(|it| it.replaced_by == change.id)?;
+        Some(spec.clone().unwrap_or_else(|| self.newest_accepted().with_targets(revisions.clone())))
+    }
+
     /// Returns true if the cluster is a latecomer that has been given the accepted change, and has not voted yes yet.
     pub fn is_catching_up(&self) -> bool {
         self.late.is_some() && self.trial == self.late

@@ -76,6 +76,12 @@ impl<'a> Status<'a> {
         self.parse("resourceHealthSource") == "appTree"
     }
 
+    /// Returns true if Argo CD has rendered one of the sources with a config management plugin.
+    pub fn has_plugin(&self) -> bool {
+        let of_several = self.parse("sourceTypes");
+        self.parse("sourceType") == "Plugin" || list(&of_several).iter().any(|kind| kind == "Plugin")
+    }
+
     /// Returns when Argo CD has last compared the Application with the newest revisions.
     pub fn reconciled_at(&self) -> Option<Timestamp> {
         time(&self.parse(field::RECONCILED_AT))
