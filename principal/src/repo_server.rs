@@ -3,8 +3,11 @@
 //! No request of a cluster is forwarded, because requests can name repositories, proxies, binaries and files. An agent sends
 //! the name of an Application, and [`rule`] builds the requests from the control plane's Application. The principal caches
 //! no manifests: the agents store the answers.
+//!
+//! Gated rollouts use the same repo-server to compare the manifests of two specs.
 
 mod client;
+mod comparing;
 mod credentials;
 mod in_use;
 mod integrity;
@@ -54,7 +57,7 @@ const CONCURRENT_RESOLUTIONS: usize = 4;
 #[derive(Clone, Debug)]
 pub struct RepoServerConfig {
     /// Patterns for the names of the agents whose clusters have no Git access. The control plane renders their manifests, and
-    /// sends them no repository Secrets.
+    /// sends them no repository Secrets. The list is empty if only rollouts use the repo-server.
     pub agents: Vec<NamePattern>,
     /// How to connect to the control plane's repo-server.
     pub dial: DialOptions,
@@ -141,7 +144,7 @@ pub(crate) struct Originals {
 /// The component that renders manifests for agents, by calling the control plane's repo-server.
 pub(crate) struct RepoServer {
     kube: kube::Client,
-    /// The client of the repo-server, or `None` if `--repo-server-agents` names no agent.
+    /// The client of the repo-server, or `None` if neither `--repo-server-agents` nor `--compare-rollout-manifests` is set.
     client: Option<Client>,
     originals: Originals,
     /// Argo CD's repository Secrets that match the principal's label selector, or `None` until they have been listed.

@@ -10,7 +10,9 @@
 //! measured. Only the one with the lowest address writes. One round of planning all rollouts is called a *pass*.
 
 mod applications;
+mod comparisons;
 mod conditions;
+mod diff;
 mod events;
 mod holds;
 pub(crate) mod metrics;
@@ -38,6 +40,7 @@ use tiphys_sync::backend::Backend;
 use tokio::sync::watch::Sender;
 use tokio_util::sync::CancellationToken;
 
+use self::comparisons::Comparer;
 pub(crate) use self::holds::HoldState;
 use self::metrics::RolloutMetrics;
 use self::objects::{ProgressiveRollout, RolloutRecord};
@@ -48,6 +51,7 @@ use crate::feed::Feed;
 use crate::routing::applications::AgentApplications;
 use crate::routing::holds::{Hold, Holds as _};
 use crate::routing::pauses::PauseStatus;
+use crate::routing::renderer::Renderer;
 
 /// The component that watches gated rollouts, plans their steps, and takes users' commands for them.
 pub(crate) struct Rollouts {
@@ -60,6 +64,8 @@ pub(crate) struct Rollouts {
     agents: Arc<Agents>,
     pauses: Arc<dyn PauseStatus>,
     feed: Option<Arc<dyn Feed>>,
+    /// The comparisons of manifests, or `None` if the principal uses no repo-server.
+    comparer: Option<Comparer>,
     metrics: RolloutMetrics,
     crds: Sender<Crds>,
     /// Whether the `ProgressiveRollout`s have been read.
@@ -111,7 +117,12 @@ impl Component for Rollouts {
     }
 
     async fn run(&self, cancel: CancellationToken) {
-        cancel.run_until_cancelled(self.keep_planning()).await;
+        let comparing = async {
+            if let Some(comparer) = &self.comparer {
+                comparer.run(&self.holds.changed, cancel.clone()).await;
+            }
+        };
+        tokio::join!(cancel.run_until_cancelled(self.keep_planning()), comparing);
     }
 
     fn on_resource(&self, change: &ResourceChange<'_>) {
@@ -153,6 +164,7 @@ impl Rollouts {
             agents,
             pauses,
             feed,
+            comparer: None,
             metrics,
             crds: Sender::default(),
             rollouts_status: ReadStatus::default(),
@@ -160,6 +172,11 @@ impl Rollouts {
             objects: Mutex::default(),
             reports: Sender::default(),
         }
+    }
+
+    /// Lets the rollouts compare manifests, if a renderer is given.
+    pub(crate) fn with_renderer(self, renderer: Option<Arc<dyn Renderer>>) -> Self {
+        Self { comparer: renderer.map(Comparer::new), ..self }
     }
 
     fn is_read(&self) -> bool {

@@ -7,6 +7,7 @@ pub(crate) mod global_projects;
 pub(crate) mod holds;
 pub(crate) mod mapping;
 pub(crate) mod pauses;
+pub(crate) mod renderer;
 pub(crate) mod resource_filters;
 pub(crate) mod used_urls;
 

@@ -30,7 +30,8 @@ rules:
   # `tiphys fleet pause`, `resume`, `shutdown`, `pass` and `undo`.
   - nonResourceURLs: [/tiphys/fleet/*]
     verbs: [post]
-  # Wait for, vote on, roll back, hotfix and release rollouts. /tiphys/rollouts/named/shop/* covers only the rollout shop.
+  # Wait for, vote on, roll back, hotfix and release rollouts, and read the manifests that their changes alter.
+  # /tiphys/rollouts/named/shop/* covers only the rollout shop.
   - nonResourceURLs: [/tiphys/rollouts/*]
     verbs: [post]
   # Confirm held deletions.

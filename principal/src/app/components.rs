@@ -30,6 +30,7 @@ use crate::resource_proxy::argocd_agent::ApiAnswers;
 use crate::rollouts::{HoldState, Rollouts};
 use crate::routing::clusters::Clusters;
 use crate::routing::mapping::Mapping;
+use crate::routing::renderer::Renderer;
 use crate::routing::used_urls::UsedUrls;
 use crate::servers::{BoundServer, Principal};
 use crate::sync::admission::Admission;
@@ -100,15 +101,18 @@ pub(super) fn assemble(
 
     let queue = config.kafka.as_ref().map(|_| Arc::new(FeedQueue::new(feature_metrics.kafka.clone())));
     let feed = queue.clone().map(|queue| queue as Arc<dyn Feed>);
-    let rollouts = Arc::new(Rollouts::new(
+    let repo_server = repo_server(config, &inventory, holds.clone(), agents, metrics);
+    let renderer = config.repo_server.is_some().then(|| repo_server.clone() as Arc<dyn Renderer>);
+    let rollouts = Rollouts::new(
         client,
-        holds.clone(),
+        holds,
         inventory.applications(),
         agents.clone(),
         pauses.clone(),
         feed.clone(),
         feature_metrics.rollouts,
-    ));
+    );
+    let rollouts = Arc::new(rollouts.with_renderer(renderer));
     let redis = config.cluster_view.as_ref().map(|view| view.redis.clone());
     let topology = Arc::new(Topology::new(registry.clone(), redis, feed, *catalog, tasks.clone()));
 
@@ -118,7 +122,7 @@ pub(super) fn assemble(
     list.push(rollouts.clone());
     list.extend(cluster_info(config, &inventory, agents));
     list.push(topology.clone());
-    list.push(repo_server(config, &inventory, holds, agents, metrics));
+    list.push(repo_server);
     list.push(Arc::new(PlainTopic(|agent| Arc::new(RedisTopic(agent)))));
     list.push(Arc::new(PlainTopic(|agent| Arc::new(ApiAnswers(agent)))));
     list.push(Arc::new(PlainTopic(|_| Arc::new(Heartbeat))));

@@ -12,6 +12,9 @@ pub(crate) struct RepoServerOptions {
     /// globs or /regular expressions/, separated by commas
     #[arg(long, env = "TIPHYS_PRINCIPAL_REPO_SERVER_AGENTS", value_name = "PATTERNS", value_delimiter = ',')]
     repo_server_agents: Vec<String>,
+    /// Let gated rollouts compare manifests with the control plane's repo-server, even if --repo-server-agents names no agent
+    #[arg(long, env = "TIPHYS_PRINCIPAL_COMPARE_ROLLOUT_MANIFESTS", action = ArgAction::Set, default_value = "false")]
+    compare_rollout_manifests: bool,
     /// Address of the control plane's repo-server
     #[arg(long, env = "TIPHYS_PRINCIPAL_REPO_SERVER_ADDRESS", value_name = "HOST:PORT")]
     #[arg(default_value = "argocd-repo-server:8081")]
@@ -30,7 +33,8 @@ pub(crate) struct RepoServerOptions {
 
 #[derive(Debug, Clone)]
 pub struct RepoServerSettings {
-    /// The patterns for the agents whose manifests the principal renders. The list is never empty.
+    /// The patterns for the agents whose manifests the principal renders. The list is empty if only rollouts use the
+    /// repo-server.
     pub agents: Vec<NamePattern>,
     pub address: HostPort,
     pub is_plaintext: bool,
@@ -40,7 +44,7 @@ pub struct RepoServerSettings {
 }
 
 impl RepoServerOptions {
-    /// Checks the options for rendering manifests, and returns their settings, or `None` if they name no agent.
+    /// Checks the options for rendering manifests, and returns their settings, or `None` if nothing uses the repo-server.
     pub(crate) fn check(self) -> Result<Option<RepoServerSettings>, Problems> {
         let mut problems = Problems::default();
         let mut agents = Vec::new();
@@ -67,7 +71,7 @@ impl RepoServerOptions {
             ca: self.repo_server_ca_path,
             client_secret: self.repo_server_client_secret_name,
         };
-        let is_enabled = !settings.agents.is_empty();
+        let is_enabled = !settings.agents.is_empty() || self.compare_rollout_manifests;
         problems.finish(|| Some(is_enabled.then_some(settings)))
     }
 }

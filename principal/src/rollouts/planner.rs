@@ -48,6 +48,7 @@ impl Rollouts {
         let agents = &self.agents;
         let mut memory = Memory::default();
         let mut applications = Applications::new();
+        let mut asked = self.nothing_asked();
         let mut writer = Writer::new(self);
         let mut published = Published::new();
         let mut tick = Duration::ZERO;
@@ -63,7 +64,8 @@ impl Rollouts {
             let now = clock::now();
             let stored = self.holds.stored.read().clone();
             applications = self.applications_of(&stored.records, &applications);
-            let mut plans = self.plan(&stored.records, &applications, &mut memory, now);
+            let mut plans = self.plan(&stored.records, &applications, &asked.answers, &mut memory, now);
+            self.ask_repo_server(&plans, &mut asked);
             writer.add_problems(&mut plans);
 
             let reports: Arc<[_]> = plans.iter().map(|plan| plan.report.clone()).collect();
@@ -113,6 +115,7 @@ impl Rollouts {
         &self,
         records: &Records,
         applications: &Applications,
+        comparisons: &Comparisons,
         memory: &mut Memory,
         now: Timestamp,
     ) -> Vec<Plan> {
@@ -126,7 +129,6 @@ impl Rollouts {
             }
             self.holds.confirm(scout, original.key(Kind::Application), reported)
         };
-        let comparisons = &Comparisons::NotConfigured;
         plan::plan(&Snapshot { records, applications, agent, confirm, comparisons, doubt, now }, memory)
     }
 

@@ -5,6 +5,7 @@ mod handlers;
 use schemars::JsonSchema as _;
 
 use self::handlers::Ballot;
+use super::diff;
 use crate::endpoint::FLEET;
 use crate::endpoint::row::{FLAG, Parameter, Row, TEXT};
 
@@ -26,10 +27,18 @@ const VOTE: [Parameter; 6] = [
 ];
 
 /// Returns the rows that show rollouts, and those that vote on them, retry them, roll them back and release them.
-pub(crate) fn rows() -> [Row; 10] {
+pub(crate) fn rows() -> [Row; 11] {
     [
         Row::get("/api/rollouts", FLEET, "All rollouts with their waves and votes", handlers::list),
         Row::get("/api/rollouts/{name}", FLEET, "One rollout", handlers::show),
+        // As a POST, this is audited, and is closed to viewers without a token. It shows the contents of repositories.
+        Row::post(
+            "/api/rollouts/{name}/diff",
+            "/tiphys/rollouts/diff",
+            "Render the newest change, and show its differences in specs and manifests, with Secrets masked",
+            diff::serve,
+        )
+        .takes(&[CHANGE, ("application", TEXT, "Only the Application with this NAME or NAMESPACE/NAME")]),
         Row::post(
             "/api/rollouts/{name}/refresh",
             "/tiphys/rollouts/wait",

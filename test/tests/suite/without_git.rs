@@ -3,6 +3,7 @@
 mod checks;
 mod fleet_wide;
 mod monorepo;
+mod rollout_diff;
 mod stale;
 mod stored;
 

@@ -72,7 +72,8 @@ spec:
       ports:
         - {port: peers, protocol: TCP}
     {{- end }}
-    {{- if include "tiphys-principal.param" (list . "principal.repo-server-agents") }}
+    {{- $compares := eq (include "tiphys-principal.param" (list . "principal.compare-rollout-manifests")) "true" }}
+    {{- if or $compares (include "tiphys-principal.param" (list . "principal.repo-server-agents")) }}
     # The repo-server, in any namespace. Its pods have the port 8081, whichever its Service has.
     - ports:
         {{- $address := include "tiphys-principal.param" (list . "principal.repo-server-address") | default ":8081" }}
