@@ -1,5 +1,6 @@
 //! `rollout`: shows and steers gated rollouts.
 
+mod diff;
 mod show;
 mod wait;
 
@@ -7,6 +8,7 @@ use std::time::Duration;
 
 use clap::{ArgAction, Args, Subcommand, ValueEnum};
 use http::StatusCode;
+use serde::de::DeserializeOwned;
 use tiphys_core::model::agent::is_dns_label;
 use tiphys_core::process::options;
 use tiphys_rollouts::record::Subject;
@@ -36,6 +38,8 @@ pub(super) enum Verb {
         #[command(flatten)]
         output: Output,
     },
+    /// Show the fields and resources that the newest change alters, with Secrets masked
+    Diff(diff::Request),
     /// Look for new commits, and wait until they are accepted (exit code 0), rejected (3), or the timeout passes (4)
     Wait {
         #[command(flatten)]
@@ -182,6 +186,15 @@ impl RolloutClient<'_> {
     /// Sends a command such as `rollback` for the rollout, and returns the rollout's state after it. If the principal answers
     /// 401, the command is sent once more, to the principals' web port, where it carries the user's token.
     async fn post(&self, command: &str, query: &[(&str, &str)]) -> Result<Report, Failure> {
+        self.post_for(command, query).await
+    }
+
+    /// Like [`Self::post`], for a request with an answer of any type.
+    async fn post_for<T: DeserializeOwned>(
+        &self,
+        command: &str,
+        query: &[(&str, &str)],
+    ) -> Result<T, Failure> {
         // The principal prefers the user of the token, if it gets one.
         let user = std::env::var("USER").unwrap_or_default();
         let query = query.iter().copied().chain([("updated_by", user.as_str())]);
@@ -231,6 +244,7 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
         Verb::Status { rollout, output: Output { output } } => {
             show::status(&client(&rollout, principals).status().await?, output)
         }
+        Verb::Diff(request) => diff::run(&client(&request.rollout, principals), &request).await,
         Verb::Wait { rollout, timeout, revision } => {
             let client = client(&rollout, principals);
             let report = client.post("refresh", &[]).await?;

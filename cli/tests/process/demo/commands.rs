@@ -256,6 +256,7 @@ const BUSY_ROLLOUT: Lines = &[
     ("tiphys rollout rollback shop --to 0 --reason wrong", "went back to change 0: wrong"),
     ("tiphys rollout history shop", "urgent"),
     ("until tiphys rollout rollback shop 2>&-; do sleep 0.2; done", "shop"),
+    ("until tiphys rollout diff shop 2>&-; do sleep 0.2; done", "shop change"),
 ];
 
 const UNTIL_IN_SYNC: &str = "until tiphys ha status | grep 'reached by all' && \

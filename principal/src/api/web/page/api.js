@@ -11,11 +11,11 @@ export const credentials = {
 };
 
 /** Returns `{ answer }` or `{ failure }`. The status of a failure is 0 if nothing answered. */
-async function get(path, signal) {
+async function send(method, path, signal) {
   const headers = { "X-Tiphys-Page": "1" };
   if (credentials.get()) headers.Authorization = credentials.get();
   try {
-    const response = await fetch(path, { headers, cache: "no-store", signal: AbortSignal.any([signal, AbortSignal.timeout(TIMEOUT)]) });
+    const response = await fetch(path, { method, headers, cache: "no-store", signal: AbortSignal.any([signal, AbortSignal.timeout(TIMEOUT)]) });
     const answer = await response.json().catch(() => null);
     if (response.ok && answer) return { answer };
     return { failure: { status: response.status, message: answer?.message ?? `status ${response.status}`, scheme: answer?.scheme } };
@@ -23,6 +23,8 @@ async function get(path, signal) {
     return { failure: { status: 0, message: error.message } };
   }
 }
+
+export const post = (path) => send("POST", path, new AbortController().signal);
 
 export class Feed {
   /** The last good answer. It stays after a failure, and until a new path has answered. */
@@ -65,7 +67,7 @@ export class Feed {
     if (!this.#path || this.#request || document.hidden) return;
     const request = (this.#request = new AbortController());
     const begin = performance.now();
-    const { answer, failure } = await get(this.#path, request.signal);
+    const { answer, failure } = await send("GET", this.#path, request.signal);
     if (request.signal.aborted) return;
     this.answer = answer ?? (this.isCurrent ? this.answer : null);
     this.failure = failure;

@@ -1,6 +1,7 @@
 // Each gated rollout as its waves with their clusters, the commands that move it on, and its last changes.
 import { fill, h } from "./dom.js";
 import { ago, counted, dotted, number } from "./format.js";
+import { rolloutDiff } from "./rollout-diff.js";
 import { PHONE, agentLink, empty, onPage, pager, paging, pill } from "./widgets.js";
 
 const MAX_REASONS = 3;
@@ -75,6 +76,7 @@ function rollout({ name, state, problem, change, waiting_for: waitingFor, waves,
     change?.reason && h("p", "bad", change.reason),
     waitingFor && h("p", "dim", `Next: ${waitingFor}`),
     newer && h("p", "warn", `Newer: ${newer}`),
+    rolloutDiff(name, change),
     ofAccepted(accepted),
     h("div", "waves", waves.map(wave)),
     remedies.map(remedy),
