@@ -1,4 +1,4 @@
-//! Measures a gated rollout over many agents: the time between its waves, its writes, and its memory.
+//! Measures a gated rollout over many agents: the time between its waves, its writes, its memory, and the time to go back.
 //!
 //! The principal is a process. The agents are simulated, and have one Application with Helm values each.
 
@@ -39,6 +39,8 @@ pub struct Report {
     pub between_waves: Summary,
     /// From the commit until it is accepted.
     pub change_s: f64,
+    /// From the command to go back until the last agent has the earlier commit.
+    pub go_back_s: f64,
     pub writes: f64,
     /// In the busiest second.
     pub writes_per_s: f64,
@@ -50,14 +52,23 @@ pub struct Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { agents, between_waves, change_s, writes, writes_per_s, before_mb, kb_per_application } =
-            self;
+        let Self {
+            agents,
+            between_waves,
+            change_s,
+            go_back_s,
+            writes,
+            writes_per_s,
+            before_mb,
+            kb_per_application,
+        } = self;
         writeln!(f, "one commit to {agents} agents in {} waves: {change_s:.0} s", 100 / STEP)?;
         writeln!(
             f,
             "last vote → next wave told  p50 {:.0} ms, max {:.0} ms",
             between_waves.p50_ms, between_waves.max_ms
         )?;
+        writeln!(f, "go back → all agents told   {go_back_s:.1} s")?;
         writeln!(f, "writes of records           {writes:.0}, at most {writes_per_s:.0} per second")?;
         write!(
             f,
@@ -106,7 +117,7 @@ pub async fn run(tiphys: &Path, agents: usize) -> anyhow::Result<Report> {
         object.metadata.labels.get_or_insert_default().insert("app".to_owned(), NAME.to_owned());
         application::api(&client, name).create(&PostParams::default(), &object).await?;
     }
-    let mut principal = Principal::start("principal", tiphys, &control, &[]).await?;
+    let mut principal = Principal::start("principal", tiphys, &control, &["--metrics-login=remote"]).await?;
     let authority = Authority::Ca(control.ca.certificate_pem().into());
     let identities = Identities::new(PREFIX, agents, Login::Mtls(Arc::clone(&control.ca)), authority)?;
     let deployments = Arc::new(Deployments::new(agents));
@@ -176,13 +187,30 @@ async fn measure(
     for (voted, told) in (1..100 / STEP).filter_map(|wave| times(wave - 1).max().zip(times(wave).min())) {
         between.record(told.checked_duration_since(voted).context("a wave did not wait for the one before")?);
     }
+    let writes_per_s = round(observer.writes_per_s);
+    let kb_per_application = round((observer.own_kb - before_kb) as f64 / agents as f64);
+    let go_back = go_back(&mut observer, deployments, agents).await?;
     Ok(Report {
         agents,
         between_waves: between.summary().context("only one wave has agents")?,
         change_s,
+        go_back_s: round(go_back.as_secs_f64()),
         writes,
-        writes_per_s: round(observer.writes_per_s),
+        writes_per_s,
         before_mb: round(before_kb as f64 / 1024.0),
-        kb_per_application: round((observer.own_kb - before_kb) as f64 / agents as f64),
+        kb_per_application,
     })
+}
+
+/// Undoes the accepted change, and returns the time from before the command until the last agent has been told.
+async fn go_back(
+    observer: &mut Observer<'_>,
+    deployments: &Deployments,
+    agents: usize,
+) -> anyhow::Result<Duration> {
+    let asked = Instant::now();
+    observer.principal.post(&format!("/api/rollouts/{NAME}/go-back?to=0")).await?;
+    let times = || (0..agents).filter_map(|agent| deployments.told(agent, 0));
+    observer.until("the earlier commit", async || Ok(times().count() == agents)).await?;
+    Ok(times().max().context("there is no agent")?.duration_since(asked))
 }

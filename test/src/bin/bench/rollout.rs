@@ -7,7 +7,7 @@ use clap::Args;
 use tiphys_test::load::rollout::run;
 use tiphys_test::program;
 
-/// Takes one commit through ten waves, and reports the time between the waves, the writes and the memory.
+/// Takes one commit through ten waves and undoes it. Reports the times, the writes and the memory.
 ///
 /// Starts the principal as a process, and simulated agents.
 #[derive(Args)]

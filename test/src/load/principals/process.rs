@@ -43,6 +43,11 @@ impl Principal {
         Ok(Self { process, address, metrics })
     }
 
+    /// Gives a command to the operator API. The principal needs `--metrics-login=remote` for that.
+    pub async fn post(&self, path: &str) -> anyhow::Result<()> {
+        request("POST", self.metrics, path).await.map(drop)
+    }
+
     /// Number of requests to the API server that were to change something.
     pub async fn writes(&self) -> anyhow::Result<f64> {
         let metrics = page(self.metrics, "/metrics").await?;
@@ -68,8 +73,13 @@ impl Principal {
 
 /// Fetches a page. Fails unless the answer is 200.
 pub async fn page(port: u16, path: &str) -> anyhow::Result<String> {
+    request("GET", port, path).await
+}
+
+/// Sends a request without a body, and returns the answer with its headers. Fails unless that is 200.
+async fn request(method: &str, port: u16, path: &str) -> anyhow::Result<String> {
     let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
-    let request = format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n");
+    let request = format!("{method} {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer).await?;
