@@ -60,9 +60,14 @@ pub fn commit(number: u32) -> String {
     format!("{number:07}{}", "c".repeat(33))
 }
 
+/// The number of a [`commit`], or `None` for a branch.
+pub fn number_of(revision: &str) -> Option<u32> {
+    revision.get(..7)?.parse().ok()
+}
+
 /// The number of the commit that a spec is pinned to.
 pub fn pin(spec: &Value) -> Option<u32> {
-    spec["source"]["targetRevision"].as_str()?.get(..7)?.parse().ok()
+    number_of(spec["source"]["targetRevision"].as_str()?)
 }
 
 /// The commit that Argo CD would deploy by itself, if the branch is at `head`.

@@ -1,9 +1,14 @@
-//! A gated rollout over three waves, with the faults of all runs, good and bad commits, and [mistakes].
+//! A gated rollout over three waves, with good and bad commits.
 //!
-//! A cluster may be given a commit only after that was healthy in the first wave; later waves are passed over while offline.
-//! When the faults have stopped, a good commit must reach all clusters.
+//! A cluster may be given a commit only after that was healthy in each earlier wave that the rollout has not passed over. When the
+//! faults have stopped, a good commit must reach all clusters.
+//!
+//! Two seeds of three have the faults of all runs, and [mistakes]. The third has only [clusters in trouble](trouble). Its principal
+//! always has a current view of the control plane, so each of its decisions is also checked against the [limits].
 
+mod limits;
 mod mistakes;
+mod trouble;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,18 +17,21 @@ use std::time::Duration;
 use anyhow::ensure;
 use kube::api::PostParams;
 use parking_lot::Mutex;
+use serde::Deserialize as _;
 use serde_json::json;
 use tiphys_apiserver::Definitions;
 use tiphys_core::model::argocd::annotation;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Kind, Mode, Object};
 use tiphys_core::process::clock;
+use tiphys_rollouts::record::State;
 use tiphys_sync::protocol::ownership::MismatchPolicy;
 use tiphys_sync::protocol::rollout_mark::Mark;
 use tiphys_sync::session::features::{Feature, Features};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
+use self::limits::{Limits, Sample};
 use super::plan::{AgentPlan, Plan, random_delay};
 use super::world::{self, NAMESPACE, Place, World};
 use super::{AGREEMENT_TIMEOUT, Mistakes, Outcome, Selection, faults, sides};
@@ -49,14 +57,33 @@ struct History {
     bad: BTreeMap<u32, usize>,
     /// Commits that have been Healthy in a wave.
     proven: BTreeSet<(usize, u32)>,
+    /// Commits for which a wave was passed over, according to the rollout's record.
+    passed_over: BTreeSet<(usize, u32)>,
     /// The commit that each cluster runs.
     runs: [Option<u32>; AGENTS.len()],
+    /// True for each cluster whose workload crashes at the moment, whichever commit it runs.
+    is_crashing: [bool; AGENTS.len()],
+    /// Each state of the control plane, in a run that checks the limits.
+    samples: Vec<Sample>,
+}
+
+fn checks_limits(seed: u64) -> bool {
+    seed % 3 == 2
+}
+
+fn wave_name(wave: usize) -> String {
+    format!("w{wave}")
 }
 
 pub(super) fn plan(seed: u64) -> anyhow::Result<Plan> {
-    let plan = Plan::draw(seed, Selection::Managed, Mistakes::None);
+    let mut plan = Plan::draw(seed, Selection::Managed, Mistakes::None);
+    if checks_limits(seed) {
+        plan.api = 0.0;
+        plan.wire = None;
+        plan.crashes = None;
+    }
     let mut rng = plan.rng("rollout");
-    let principals = if rng.u8(0..4) == 0 { 2 } else { 1 };
+    let principals = if rng.u8(0..4) == 0 && !checks_limits(seed) { 2 } else { 1 };
     let offered = Features::offered(false);
     let offered = if principals == 1 { offered.without(Feature::Pings) } else { offered };
     let agents = AGENTS.map(|(name, _)| {
@@ -78,12 +105,13 @@ pub(super) async fn live(plan: Plan, crds: Definitions) -> anyhow::Result<Outcom
     let world = Arc::new(World::new(plan, crds).await?);
     let wave = |wave: usize| {
         let agents: Vec<_> = AGENTS.iter().filter(|it| it.1 == wave).map(|it| it.0).collect();
-        rollouts::wave(&format!("w{wave}"), &agents)
+        rollouts::wave(&wave_name(wave), &agents)
     };
     let rolls_back = rng.bool();
+    let limits = Limits { quorum: rng.usize(1..=100), max_parallel: rng.usize(1..=AGENTS.len()) };
     let spec = json!({
-        "waves": [wave(0), wave(1), wave(2)], "quorum": rng.u8(1..=100), "soak": format!("{}s", rng.u8(0..8)),
-        "maxParallel": rng.u8(1..=5), "onReject": if rolls_back { "rollback" } else { "keep" },
+        "waves": [wave(0), wave(1), wave(2)], "quorum": limits.quorum, "soak": format!("{}s", rng.u8(0..8)),
+        "maxParallel": limits.max_parallel, "onReject": if rolls_back { "rollback" } else { "keep" },
     });
     let rollout = rollouts::rollout(NAME, spec);
     let scene = Arc::new(Scene { world: Arc::clone(&world), rollout, rolls_back, history: Mutex::default() });
@@ -91,12 +119,18 @@ pub(super) async fn live(plan: Plan, crds: Definitions) -> anyhow::Result<Outcom
     for index in 0..AGENTS.len() {
         controllers.spawn(Arc::clone(&scene).control(index));
     }
+    controllers.spawn(Arc::clone(&scene).follow_record());
     sides::start(&world);
     scene.begin().await?;
 
     let mut acting = JoinSet::new();
     faults::start(&world, &mut acting);
-    tokio::try_join!(scene.develop(), mistakes::make(&scene))?;
+    if checks_limits(seed) {
+        controllers.spawn(limits::take_samples(Arc::clone(&scene)));
+        tokio::try_join!(scene.develop(), trouble::make(&scene))?;
+    } else {
+        tokio::try_join!(scene.develop(), mistakes::make(&scene))?;
+    }
     acting.join_all().await;
     faults::stop(&world);
     world.journal.note("world", format_args!("faults stop"));
@@ -111,6 +145,10 @@ pub(super) async fn live(plan: Plan, crds: Definitions) -> anyhow::Result<Outcom
         ended??;
     }
     sides::stop(&world);
+    let exceeded = limits.violations(&scene.history.lock().samples);
+    for violation in exceeded {
+        world.ledger.lock().violation(violation);
+    }
     let (violations, (trace, hash)) = (world.ledger.lock().violations.clone(), world.journal.take());
     Ok(Outcome {
         seed,
@@ -129,6 +167,41 @@ pub(super) async fn live(plan: Plan, crds: Definitions) -> anyhow::Result<Outcom
 impl Scene {
     fn rollouts(&self) -> kube::Api<Object> {
         rollouts::rollouts(&self.world.control.client, NAMESPACE)
+    }
+
+    fn records(&self) -> kube::Api<Object> {
+        rollouts::records(&self.world.control.client, NAMESPACE)
+    }
+
+    /// Reads the rollout's record after each write, because a restore or a deletion can take its content away. Returns only after
+    /// an error.
+    async fn follow_record(self: Arc<Self>) -> anyhow::Result<()> {
+        let mut seen = None;
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            let state = self.world.control.slot.state();
+            if seen.replace(state) != Some(state) {
+                self.note_passed_over().await?;
+            }
+        }
+    }
+
+    async fn note_passed_over(&self) -> anyhow::Result<()> {
+        let Some(record) = self.records().get_opt(&format!("rollout.{NAME}")).await? else { return Ok(()) };
+        let state = State::deserialize(&record.data["spec"])?;
+        let mut history = self.history.lock();
+        for change in state.changes() {
+            let Some(commit) = change.all_revisions().find_map(|it| rollouts::number_of(it)) else {
+                continue;
+            };
+            for proposal in change.proposals.iter().filter(|proposal| proposal.is_passed_over) {
+                // The first wave must never be passed over.
+                let wave =
+                    AGENTS.iter().map(|it| it.1).find(|wave| *wave > 0 && wave_name(*wave) == proposal.wave);
+                history.passed_over.extend(wave.map(|wave| (wave, commit)));
+            }
+        }
+        Ok(())
     }
 
     async fn create_application(&self, agent: &str) -> anyhow::Result<()> {
@@ -192,12 +265,16 @@ impl Scene {
         let (mut seen, mut due) = (None, None);
         loop {
             sleep(CHECK_INTERVAL).await;
-            let state = Some((site.slot.state(), self.history.lock().head));
+            let state = Some((site.slot.state(), self.causes_of_status(index)));
             let is_due = due.take_if(|due| *due <= Instant::now()).is_some();
             if std::mem::replace(&mut seen, state) == state && !is_due {
                 continue;
             }
             let Some(mut copy) = api.get_opt(NAME).await? else { continue };
+            // The copy may be newer than the last reading of the record.
+            if AGENTS[index].1 > 1 {
+                self.note_passed_over().await?;
+            }
             self.check(index, &copy);
             if !is_due {
                 due.get_or_insert_with(|| Instant::now() + random_delay(&mut rng, Duration::from_secs(1)));
@@ -218,18 +295,29 @@ impl Scene {
         }
     }
 
+    /// Returns the head of the branch, and whether a cluster's workload crashes. Each changes its status without a write.
+    fn causes_of_status(&self, index: usize) -> (u32, bool) {
+        let history = self.history.lock();
+        (history.head, history.is_crashing[index])
+    }
+
     fn check(&self, index: usize, copy: &Object) {
         let (history, (agent, wave), spec) = (self.history.lock(), AGENTS[index], &copy.data["spec"]);
         // Before the first commit, the Applications may arrive earlier than their rollout.
         let Some(due) = rollouts::due(spec, history.head).filter(|_| wave > 0 && history.head > 0) else {
             return;
         };
+        let has_passed = |wave: &usize| {
+            due == 0 || history.proven.contains(&(*wave, due)) || history.passed_over.contains(&(*wave, due))
+        };
+        // A newer commit replaces a good one whose canary crashes, and a latecomer then returns to the accepted one.
+        let may_go_back = self.rolls_back || checks_limits(self.world.plan.seed);
         let mut ledger = self.world.ledger.lock();
         if rollouts::pin(spec).is_none() {
             ledger.violation(format!("{agent} follows the branch"));
-        } else if due > 0 && !history.proven.contains(&(0, due)) {
-            ledger.violation(format!("{agent} is given commit {due}, which the first wave has not proven"));
-        } else if let Some(runs) = history.runs[index].filter(|runs| *runs > due && !self.rolls_back)
+        } else if let Some(earlier) = (0..wave).find(|earlier| !has_passed(earlier)) {
+            ledger.violation(format!("{agent} is given commit {due}, which wave {earlier} has not proven"));
+        } else if let Some(runs) = history.runs[index].filter(|runs| *runs > due && !may_go_back)
             && !history.bad.contains_key(&runs)
             && copy.field("status").is_some()
         {
@@ -247,7 +335,14 @@ impl Scene {
             self.world.journal.note(&name, format_args!("deploys {runs:?} with mark {mark:?}"));
         }
         let is_bad = runs.and_then(|runs| history.bad.get(&runs)).is_some_and(|first| *first <= wave);
-        history.proven.extend(runs.filter(|_| !is_bad).map(|runs| (wave, runs)));
-        rollouts::status(spec, history.head, runs, if is_bad { "Degraded" } else { "Healthy" })
+        let health = if is_bad {
+            "Degraded"
+        } else if history.is_crashing[index] {
+            "Progressing"
+        } else {
+            history.proven.extend(runs.map(|runs| (wave, runs)));
+            "Healthy"
+        };
+        rollouts::status(spec, history.head, runs, health)
     }
 }

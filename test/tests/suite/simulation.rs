@@ -178,6 +178,7 @@ fn sync_queued_in_stall_fails_at_its_limit() {
 #[test]
 fn later_waves_get_only_proven_commits() {
     let simulation = Simulation::new().unwrap();
+    // The third seed checks quorum and `maxParallel`, too.
     for seed in 0..3 {
         let violations = simulation.run_rollout(seed).unwrap().violations;
         assert!(

@@ -10,9 +10,8 @@ use tokio::time::{Instant, sleep};
 
 use super::super::plan::random_delay;
 use super::super::sides;
-use super::super::world::NAMESPACE;
 use super::{AGENTS, Scene};
-use crate::rollouts::{NAME, records};
+use crate::rollouts::NAME;
 
 /// Longer than any outage of an API server, so that a principal sees the end of one mistake before the next.
 const APART: Duration = Duration::from_secs(30);
@@ -42,7 +41,7 @@ pub(super) async fn make(scene: &Scene) -> anyhow::Result<()> {
                 scene.rollouts().create(&PostParams::default(), &scene.rollout).await?;
             }
             2 => {
-                let records = records(&control.client, NAMESPACE);
+                let records = scene.records();
                 for record in records.list(&ListParams::default()).await?.iter().filter(|_| rng.bool()) {
                     note(&format!("deletes the record {}", record.name()));
                     records.delete(record.name(), &now).await?;
