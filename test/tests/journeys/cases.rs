@@ -5,6 +5,7 @@ mod charts;
 mod controllers;
 mod deletions;
 mod destinations;
+mod gates;
 mod guestbook;
 mod hybrid;
 mod links;
@@ -13,12 +14,15 @@ mod nights;
 mod operations;
 mod pace;
 mod pauses;
+mod pods;
 mod projects;
 mod quiet;
+mod releases;
 mod repositories;
 mod resources;
 mod rollouts;
 mod sets;
+mod shop;
 mod without_git;
 
 use std::time::Duration;
@@ -28,7 +32,7 @@ use serde_json::{Value, json};
 use tiphys_test::TOOLS_IMAGE;
 
 use super::journey::{CASCADE, Journey};
-use super::place::{ALONE, APART, AUTONOMOUS, BY_DESTINATION, BY_NAMESPACE, MANAGED, WITHOUT_GIT};
+use super::place::{ALONE, APART, AUTONOMOUS, BY_DESTINATION, BY_NAMESPACE, MANAGED, WITH_PODS, WITHOUT_GIT};
 
 /// Names all journeys with their places, and calls the function of a journey by its name.
 macro_rules! journeys {
@@ -51,17 +55,22 @@ const RENDERED: &[&str] = &[ALONE, BY_NAMESPACE, BY_DESTINATION, WITHOUT_GIT];
 
 journeys! {
     &[BY_NAMESPACE, BY_DESTINATION, MANAGED] => pauses: paused;
+    // These mostly wait, so they begin early, and share the time with journeys that need the CPUs.
+    &[BY_DESTINATION] => gates: stuck, relapsed, scarred;
     RENDERED => operations: automated, hooks, rollback;
     COMPARED => operations: terminated, withdrawn, failed;
     COMPARED => projects: barred, deserted, frozen, narrowed;
     COMPARED => destinations: moved, url;
     // With mapping by namespace, the namespace decides: see `docs/src/sync-rules.md`.
     &[ALONE, BY_DESTINATION] => destinations: mistyped, relocated, unreachable;
+    &[BY_DESTINATION] => releases: unrelated, vetoed, misapproved;
     COMPARED => deletions: cascade, orphan, confirmed;
     RENDERED => deletions: haunted;
     COMPARED => resources: customized, applied, nested;
     &[BY_NAMESPACE, BY_DESTINATION] => hybrid: hybrid;
     &[BY_NAMESPACE] => hybrid: doubled;
+    &[BY_DESTINATION] => releases: awaited, overruled;
+    &[BY_DESTINATION] => gates: repaired;
     COMPARED => sets: sets, counted;
     RENDERED => repositories: private;
     &[ALONE, WITHOUT_GIT] => without_git: tools, large, monorepo;
@@ -79,16 +88,19 @@ journeys! {
     &[MANAGED] => deletions: propagated;
     &[MANAGED] => projects: retained;
     &[MANAGED] => sets: generated;
-    // These two are walked only when they are named: see `LONG`.
+    // These are walked only when they are named: see `LONG`.
     &[MANAGED, AUTONOMOUS] => quiet: quiet;
     &[APART] => alarms: alarms;
+    &[BY_DESTINATION] => gates: window, dark;
+    &[WITH_PODS] => pods: crashing, shortlived, collapsed, imageless, scaled;
 }
 
 /// Journeys that are too long for CI. They are walked only when they are named, as `make long-journeys` does.
-pub(crate) const LONG: [&str; 2] = ["quiet", "alarms"];
+pub(crate) const LONG: [&str; 9] =
+    ["quiet", "alarms", "window", "dark", "crashing", "shortlived", "collapsed", "imageless", "scaled"];
 
 /// Journeys that would disturb others, and so are walked one at a time.
-pub(crate) const EXCLUSIVE: [&str; 13] = [
+pub(crate) const EXCLUSIVE: [&str; 15] = [
     "offline",
     "large",
     "paused",
@@ -99,6 +111,8 @@ pub(crate) const EXCLUSIVE: [&str; 13] = [
     "canary",
     "overnight",
     "powerless",
+    "window",
+    "dark",
     "hybrid",
     "doubled",
     "quiet",

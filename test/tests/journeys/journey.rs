@@ -60,6 +60,14 @@ impl<'a> Journey<'a> {
         found
     }
 
+    /// Returns the place of a journey that has only one.
+    pub(crate) fn only_place(&self) -> anyhow::Result<&'a Place> {
+        match self.places[..] {
+            [place] => Ok(place),
+            _ => bail!("{} has {} places", self.name, self.places.len()),
+        }
+    }
+
     /// Takes a step in all places at once.
     pub(crate) async fn all<T>(
         &self,

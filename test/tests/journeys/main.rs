@@ -23,12 +23,12 @@ use tiphys_test::{argocd, program};
 use tokio::time::{Instant, timeout};
 
 use self::journey::Journey;
-use self::place::{Place, STAGES};
+use self::place::{AUTONOMOUS, MANAGED, Place, STAGES, WITH_PODS};
 
 /// Walks journeys with Argo CD alone and with Tiphys, and compares what people see.
 #[derive(Parser)]
 struct Options {
-    /// Journeys to walk (default: all but quiet and alarms, which are too long for CI)
+    /// Journeys to walk (default: all but those that are too long for CI)
     journeys: Vec<String>,
     /// Journeys at a time
     #[arg(long, value_name = "NUMBER", default_value_t = 6)]
@@ -47,6 +47,13 @@ async fn walk(options: Options) -> anyhow::Result<()> {
         let is_named = options.journeys.iter().any(|it| it == name);
         is_named || (options.journeys.is_empty() && !cases::LONG.contains(&name))
     };
+
+    let needs =
+        |place: &str| cases::ALL.iter().any(|(name, places)| is_wanted(name) && places.contains(&place));
+    ensure!(
+        !(needs(WITH_PODS) && (needs(MANAGED) || needs(AUTONOMOUS))),
+        "the journeys of rollouts with pods need all real clusters: walk the others with a second command"
+    );
 
     let (folder, mut failures) = (tempfile::tempdir()?, Vec::new());
     git::configure(folder.path())?;

@@ -2,6 +2,7 @@
 
 mod controller;
 mod on_node;
+mod operator;
 mod without_git;
 
 use std::collections::BTreeMap;
@@ -28,6 +29,7 @@ use tokio::sync::Mutex;
 
 pub(crate) use self::controller::Polling;
 use self::on_node::OnNode;
+pub(crate) use self::operator::Operator;
 use super::argocd::{ArgoCd, REDIS_PASSWORD};
 
 pub(crate) const ALONE: &str = "alone";
@@ -38,9 +40,11 @@ pub(crate) const MANAGED: &str = "managed, on a node";
 pub(crate) const AUTONOMOUS: &str = "autonomous, on a node";
 /// Like [`BY_DESTINATION`], for a journey that needs empty clusters and leaves them broken.
 pub(crate) const APART: &str = "apart";
-/// Places that run at the same time: those with embedded API servers, those with real ones, and the one that stands apart.
-pub(crate) const STAGES: [&[&str]; 3] =
-    [&[ALONE, BY_NAMESPACE, BY_DESTINATION, WITHOUT_GIT], &[MANAGED, AUTONOMOUS], &[APART]];
+/// Like [`BY_DESTINATION`], with real API servers and nodes. It takes the same clusters as [`MANAGED`] and [`AUTONOMOUS`].
+pub(crate) const WITH_PODS: &str = "with pods";
+/// Places that run at the same time: those with embedded API servers, those with real ones, and those that stand apart.
+pub(crate) const STAGES: [&[&str]; 4] =
+    [&[ALONE, BY_NAMESPACE, BY_DESTINATION, WITHOUT_GIT], &[MANAGED, AUTONOMOUS], &[APART], &[WITH_PODS]];
 
 /// The cluster's name in Argo CD, and the namespace of the Applications.
 pub(crate) const EDGE: &str = "edge-0";
@@ -48,6 +52,8 @@ pub(crate) const EDGE: &str = "edge-0";
 pub(crate) const SECOND: &str = "edge-1";
 /// Name of a cluster that is registered, but never answers.
 pub(crate) const AWAY: &str = "edge-2";
+/// Name of a third cluster, for rollouts with three waves.
+pub(crate) const THIRD: &str = "edge-3";
 /// Stands for Argo CD's URL of the cluster in the manifests of journeys.
 pub(crate) const SERVER: &str = "https://edge-0.example.com";
 pub(crate) const TLS_CERTS: &str = "argocd-tls-certs-cm";
@@ -64,6 +70,10 @@ pub(crate) struct Place {
     pub(crate) cluster: Client,
     /// API server of [`SECOND`], in places that are compared.
     pub(crate) second: Option<Client>,
+    /// API server of [`THIRD`], in [`BY_DESTINATION`] and [`WITH_PODS`].
+    third: Option<Client>,
+    /// The same two places have the operator API.
+    operator: Option<Operator>,
     /// Argo CD's own API.
     pub(crate) argocd: Client,
     pub(crate) argocd_address: String,
@@ -127,9 +137,12 @@ impl Place {
         let by_destination = [DESTINATIONS, "--allowed-namespaces=*", "--create-namespace"];
         let place = match name {
             ALONE => Self::alone(root).await,
-            BY_NAMESPACE => Self::with_tiphys(name, root, &[], &[]).await,
+            BY_NAMESPACE => Self::with_tiphys(name, root, Servers::Embedded, &[], &[]).await,
             BY_DESTINATION | APART => {
-                Self::with_tiphys(name, root, &by_destination[..1], &by_destination).await
+                Self::with_tiphys(name, root, Servers::Embedded, &by_destination[..1], &by_destination).await
+            }
+            WITH_PODS => {
+                Self::with_tiphys(name, root, real_servers(0)?, &by_destination[..1], &by_destination).await
             }
             WITHOUT_GIT => Self::without_git(root, &by_destination).await,
             MANAGED => Self::on_node(name, Mode::Managed, 0, root).await,
@@ -162,6 +175,8 @@ impl Place {
             control,
             cluster,
             second,
+            third: None,
+            operator: None,
             argocd,
             argocd_address,
             home: root.to_owned(),
@@ -209,23 +224,33 @@ impl Place {
     async fn with_tiphys(
         name: &'static str,
         root: &Path,
+        servers: Servers,
         principal: &[&str],
         agent: &[&str],
     ) -> anyhow::Result<Self> {
         let folder = name.rsplit(' ').next().unwrap_or(name);
-        let principal = [principal, &["--sync-unscoped-repositories"]].concat();
+        // The other places show Tiphys without rollouts.
+        let has_rollouts = matches!(name, BY_DESTINATION | WITH_PODS);
+        let mut principal = [principal, &["--sync-unscoped-repositories"]].concat();
+        if has_rollouts {
+            principal.extend(["--compare-rollout-manifests=true", "--metrics-login=remote"]);
+        }
         let Hub { mut installation, components: near, server, argocd } =
-            Hub::start(root, &format!("{folder}-control"), Servers::Embedded, &principal).await?;
+            Hub::start(root, &format!("{folder}-control"), servers, &principal).await?;
         known_cluster(&installation, SECOND).await?;
         known_cluster(&installation, AWAY).await?;
-        // The other places show Tiphys without them.
-        if name == BY_DESTINATION {
+        let mut clusters = vec![EDGE, SECOND];
+        let mut operator = None;
+        if has_rollouts {
             rollouts::install_crds(&installation.control.client()).await?;
+            known_cluster(&installation, THIRD).await?;
+            clusters.push(THIRD);
+            operator = Some(Operator::start(&installation, root).await?);
         }
 
         let control = &mut installation.control;
         let (mut components, mut edges, mut links) = (vec![near], Vec::new(), Vec::new());
-        for cluster in [EDGE, SECOND] {
+        for cluster in clusters {
             let mut far = ArgoCd::new(root, &format!("{folder}-{cluster}"))?;
             let far_redis = far.redis()?;
             let redis = format!("--redis-addr={far_redis}");
@@ -263,8 +288,9 @@ impl Place {
             edges.push(edge);
         }
         let (clients, second) = ([control.client(), edges[0].cluster.client()], edges[1].cluster.client());
+        let third = edges.get(2).map(|edge| edge.cluster.client());
         let parts = (components, Sides::Two(Box::new(installation), edges, links));
-        Self::new(name, root, clients, Some(second), argocd, server, parts)
+        Ok(Self { third, operator, ..Self::new(name, root, clients, Some(second), argocd, server, parts)? })
     }
 
     /// Starts an application controller at the control plane, which reads these namespaces besides its own, and has its own
@@ -292,7 +318,18 @@ impl Place {
 
     /// API servers that run workloads.
     pub(crate) fn clusters(&self) -> impl Iterator<Item = &Client> {
-        self.second.iter().chain([&self.cluster])
+        self.second.iter().chain(&self.third).chain([&self.cluster])
+    }
+
+    /// Returns the API server of the cluster with this name.
+    pub(crate) fn cluster_named(&self, name: &str) -> anyhow::Result<&Client> {
+        let all = [(EDGE, Some(&self.cluster)), (SECOND, self.second.as_ref()), (THIRD, self.third.as_ref())];
+        let found = all.into_iter().find(|(known, _)| *known == name).and_then(|(_, client)| client);
+        found.with_context(|| format!("{} has no cluster {name}", self.name))
+    }
+
+    pub(crate) fn operator(&self) -> anyhow::Result<&Operator> {
+        self.operator.as_ref().with_context(|| format!("{} has no operator API", self.name))
     }
 
     /// True if all agents that run have this state in the fleet.
@@ -386,6 +423,13 @@ impl Place {
         anyhow::ensure!(ended.is_empty(), "{}: {}", self.name, ended.join("; "));
         Ok(())
     }
+}
+
+/// Returns the clusters of `hack/kube.sh`, from cluster-`first` on.
+fn real_servers(first: usize) -> anyhow::Result<Servers> {
+    let kubeconfig =
+        std::env::var_os("TIPHYS_TEST_KUBECONFIG").context("there are no clusters: run `make argocd`")?;
+    Ok(Servers::Real(kubeconfig.into(), first.into()))
 }
 
 /// Starts the built program as the agent of a cluster, with these further options.

@@ -4,11 +4,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
 use serde_json::json;
 use tiphys_core::model::Mode;
 use tiphys_test::installation::realm::ARGOCD;
-use tiphys_test::installation::{ANY_PORT, Installation, ServedCluster, Servers};
+use tiphys_test::installation::{ANY_PORT, Installation, ServedCluster};
 use tiphys_test::process::Process;
 use tokio::net::TcpListener;
 use tokio::process::Command;
@@ -16,7 +16,9 @@ use tokio::sync::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::super::argocd::ArgoCd;
-use super::{EDGE, Hub, Place, Sides, create, default_project, output_of, settings, start_agent};
+use super::{
+    EDGE, Hub, Place, Sides, create, default_project, output_of, real_servers, settings, start_agent,
+};
 
 pub(super) struct OnNode {
     pub(super) installation: Installation,
@@ -36,9 +38,7 @@ impl Place {
         first: usize,
         root: &Path,
     ) -> anyhow::Result<Self> {
-        let kubeconfig =
-            std::env::var_os("TIPHYS_TEST_KUBECONFIG").context("there are no clusters: run `make argocd`")?;
-        let servers = Servers::Real(kubeconfig.into(), first.into());
+        let servers = real_servers(first)?;
         let Hub { installation, components: mut near, server, argocd } =
             Hub::start(root, &format!("{mode}-control"), servers, &[]).await?;
         let control = &installation.control;

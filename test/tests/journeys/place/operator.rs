@@ -1,0 +1,83 @@
+//! The operator API of a principal in this process, and the `tiphys` command that talks to it.
+
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+
+use anyhow::ensure;
+use kube::{Client, Config};
+use serde_json::{Value, json};
+use tiphys_net::http::pages::TrustedClients;
+use tiphys_net::http::server::HttpServer;
+use tiphys_test::installation::realm::ARGOCD;
+use tiphys_test::installation::{ANY_PORT, Installation};
+use tiphys_test::program;
+use tokio::net::TcpListener;
+use tokio::process::Command;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::create;
+
+pub(crate) struct Operator {
+    api: Client,
+    /// Kubeconfig of the control plane.
+    kubeconfig: PathBuf,
+    /// Home directory of the command.
+    home: PathBuf,
+    _serving: DropGuard,
+}
+
+/// The result of a `tiphys` command.
+#[derive(Debug)]
+pub(crate) struct Answer {
+    pub(crate) code: Option<i32>,
+    /// The standard output, followed by the standard error.
+    pub(crate) text: String,
+}
+
+impl Operator {
+    /// Serves the API, and records its address as a principal outside pods does.
+    pub(super) async fn start(installation: &Installation, home: &Path) -> anyhow::Result<Self> {
+        let listener = TcpListener::bind(ANY_PORT).await?;
+        let address = listener.local_addr()?;
+        let routes = installation.principal.handle.operator_api(TrustedClients::OwnAccount);
+        let stop = CancellationToken::new();
+        let serving = stop.clone().drop_guard();
+        tokio::spawn(async move { HttpServer::new(listener, None).serve(routes, &stop).await });
+
+        let labels = json!({"tiphys.io/principal-address": "true"});
+        let record = json!({
+            "apiVersion": "v1", "kind": "ConfigMap",
+            "metadata": {"name": "tiphys-principal-journeys", "namespace": ARGOCD, "labels": labels},
+            "data": {"port": address.port().to_string(), "id": "journeys"},
+        });
+        create(&installation.control.client(), record).await?;
+        Ok(Self {
+            api: Client::try_from(Config::new(format!("http://{address}").parse()?))?,
+            kubeconfig: installation.control.cluster.kubeconfig().to_owned(),
+            home: home.to_owned(),
+            _serving: serving,
+        })
+    }
+
+    /// Reads a path of the API. That costs far less than a command, and so suits waits.
+    pub(crate) async fn get(&self, path: &str) -> anyhow::Result<Value> {
+        Ok(self.api.request(http::Request::get(path).body(Vec::new())?).await?)
+    }
+
+    /// Runs `tiphys` with the words of this line, whatever its exit code.
+    pub(crate) async fn attempt(&self, line: &str) -> anyhow::Result<Answer> {
+        let mut tiphys = Command::new(program::built(None)?);
+        tiphys.args(line.split(' ')).arg("--kubeconfig").arg(&self.kubeconfig);
+        tiphys.env("HOME", &self.home).stdin(Stdio::null()).kill_on_drop(true);
+        let output = tiphys.output().await?;
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        Ok(Answer { code: output.status.code(), text })
+    }
+
+    /// Like [`Self::attempt`], but fails unless the command succeeds. Returns its output.
+    pub(crate) async fn run(&self, line: &str) -> anyhow::Result<String> {
+        let Answer { code, text } = self.attempt(line).await?;
+        ensure!(code == Some(0), "tiphys {line} has exited with {code:?}: {text}");
+        Ok(text)
+    }
+}
