@@ -65,6 +65,10 @@ pub(crate) struct Evidence {
     assessed: Timestamp,
     /// Since when the readiness has been the same.
     since: Timestamp,
+    /// The last readiness other than pending. A scout's look for commits and a time offline are pending, and do not end it.
+    known: Readiness,
+    /// The time for which the Application has been seen with that readiness.
+    known_for: SignedDuration,
     /// True if the Application has been Synced at the spec.
     pub(crate) was_synced: bool,
     /// True if the Application has been ready at the spec.
@@ -86,6 +90,8 @@ impl Evidence {
             last: Assessment::new(Readiness::Pending, ""),
             assessed: now,
             since: now,
+            known: Readiness::Pending,
+            known_for: SignedDuration::ZERO,
             was_synced: false,
             was_ready: false,
             was_left_healthy: false,
@@ -132,6 +138,7 @@ impl Evidence {
     pub(crate) fn forgive(&mut self) {
         self.debt = SignedDuration::ZERO;
         self.since = self.assessed;
+        self.known_for = SignedDuration::ZERO;
     }
 
     /// Notes that the cluster is offline. That time counts neither for nor against the spec.
@@ -161,6 +168,13 @@ impl Evidence {
                 self.soaked = SignedDuration::ZERO;
             }
             Readiness::Pending | Readiness::NeedsSync | Readiness::SyncFailed | Readiness::Unrendered => {}
+        }
+        if self.last.readiness == self.known {
+            self.known_for = self.known_for.saturating_add(elapsed);
+        }
+        if next.readiness != Readiness::Pending && next.readiness != self.known {
+            self.known = next.readiness;
+            self.known_for = SignedDuration::ZERO;
         }
         if next.readiness != self.last.readiness {
             self.since = now;
@@ -194,7 +208,8 @@ impl Evidence {
                 format!("{reason} for {:#}, which is healthTimeout", self.debt),
             ),
             Readiness::Degraded => {
-                let left = soak.min(MAX_DEGRADED_FOR).max(min_age).saturating_sub(age);
+                let tolerated = soak.min(MAX_DEGRADED_FOR).saturating_sub(self.known_for);
+                let left = tolerated.max(min_age.saturating_sub(age));
                 if left.is_positive() && !is_timed_out {
                     Verdict::new(Standing::Failing, counts_in(reason, left))
                 } else {
@@ -202,10 +217,44 @@ impl Evidence {
                 }
             }
             Readiness::SyncFailed => Verdict::new(Standing::Failed, reason),
-            Readiness::Unrendered if age >= UNRENDERED_FOR => Verdict::new(Standing::Failed, reason),
+            Readiness::Unrendered if self.known_for >= UNRENDERED_FOR => {
+                Verdict::new(Standing::Failed, reason)
+            }
             Readiness::Unhealthy | Readiness::Unrendered | Readiness::Pending | Readiness::NeedsSync => {
                 Verdict::new(Standing::Waiting, reason)
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn time_until_a_no_survives_looks_but_not_health() {
+        use Readiness::{Degraded, Pending, Ready, Unrendered};
+
+        for (readiness, interruption, rounds, is_no) in [
+            (Degraded, Pending, 3, false),
+            (Degraded, Pending, 4, true),
+            (Degraded, Ready, 4, false),
+            (Unrendered, Pending, 19, false),
+            (Unrendered, Pending, 20, true),
+        ] {
+            let mut now = Timestamp::UNIX_EPOCH;
+            let spec = Spec::of(&json!({"source": {"repoURL": "https://git.example.com/shop.git"}}));
+            let mut evidence = Evidence::new(spec, now);
+            let round = [(readiness, 15), (interruption, 2)];
+            let steps = std::iter::repeat_n(round, rounds).flatten().chain([(readiness, 0)]);
+            for (seen, seconds) in steps {
+                evidence.add(Assessment { is_synced: true, ..Assessment::new(seen, "") }, None, now);
+                now += SignedDuration::from_secs(seconds);
+            }
+            let standing = evidence.verdict(SignedDuration::from_hours(24), None).standing;
+            assert_eq!(standing == Standing::Failed, is_no, "{readiness:?}, {interruption:?}, {rounds}");
         }
     }
 }
