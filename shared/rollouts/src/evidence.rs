@@ -78,7 +78,7 @@ pub(crate) struct Evidence {
     /// The time for which the Application has been seen running since it was first ready, or last `Degraded`.
     soaked: SignedDuration,
     /// The unhealthy time that healthy time has not paid back yet.
-    pub(crate) debt: SignedDuration,
+    debt: SignedDuration,
     /// The part of [`SETTLING_TIME`] that is left.
     settling: SignedDuration,
 }
@@ -132,6 +132,13 @@ impl Evidence {
             | Readiness::Unrendered => {}
         }
         self.was_left_healthy = self.verdict(SignedDuration::ZERO, timeout).is_healthy();
+    }
+
+    /// Returns true if the Application has been unhealthy for longer than an autoscaler or a rolling update explains. That is a
+    /// fifth of `healthTimeout`, or half of it during the first start, which replaces all pods.
+    pub(crate) fn looks_broken(&self, timeout: Option<SignedDuration>) -> bool {
+        let divisor: i32 = if self.was_ready { 5 } else { 2 };
+        self.debt >= timeout.unwrap_or(DEFAULT_HEALTH_TIMEOUT) / divisor
     }
 
     /// Forgets the unhealthy time so far, because a user has asked for another try.

@@ -125,7 +125,7 @@ pub(super) struct Admission {
 }
 
 impl<'a> Planner<'a> {
-    fn health_timeout(&self) -> Option<SignedDuration> {
+    pub(super) fn health_timeout(&self) -> Option<SignedDuration> {
         self.policy.map_or(Some(DEFAULT_HEALTH_TIMEOUT), |policy| policy.health_timeout)
     }
 

@@ -11,8 +11,6 @@ use crate::record::{At, Change, Phase, Proposal};
 
 /// A wave is passed over if all its clusters are offline after it has been open for this long. Agents reconnect within this time.
 const PASS_OVER_AFTER: SignedDuration = SignedDuration::from_secs(15);
-/// The first wave is stuck if it lacks its quorum, and one of its Applications has been unhealthy for this long.
-const STUCK_AFTER: SignedDuration = SignedDuration::from_secs(15);
 /// The planner notes in the entries that Applications were Synced once the open wave is this old. Fast waves need no such writes.
 const NOTE_SYNCED_AFTER: SignedDuration = SignedDuration::from_secs(10);
 /// The most such notes in one plan, so that they do not delay the next wave.
@@ -39,7 +37,7 @@ enum Outlook {
 /// The reason for which a newer commit need not wait for the open change.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stuck {
-    /// The change is unhealthy in the first wave, so the newer commit may be its fix.
+    /// The first wave is open, and the change looks broken there, so the newer commit may be its fix.
     Unhealthy,
     /// The open wave is paused, which must not freeze the waves before it.
     Paused,
@@ -206,10 +204,11 @@ impl<'a> Planner<'a> {
     }
 
     fn stuck(&self, outlook: &Outlook, open: usize, observations: &Observations) -> Option<Stuck> {
-        let is_unhealthy = |held: &Held<'_>| observations.of(held).is_some_and(|it| it.debt >= STUCK_AFTER);
+        let timeout = self.health_timeout();
+        let is_unhealthy = |held: &Held<'_>| observations.of(held).is_some_and(|it| it.looks_broken(timeout));
         let has_unhealthy_canary = self.in_wave(0).flat_map(|cluster| &cluster.held).any(is_unhealthy);
         match outlook {
-            Outlook::Limited(Limit::Quorum(0)) if has_unhealthy_canary => Some(Stuck::Unhealthy),
+            Outlook::Limited(Limit::Quorum(0)) if open == 0 && has_unhealthy_canary => Some(Stuck::Unhealthy),
             Outlook::Paused if open > 0 => Some(Stuck::Paused),
             Outlook::Rejected(_)
             | Outlook::Limited(_)

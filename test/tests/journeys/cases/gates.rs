@@ -78,13 +78,16 @@ pub(super) async fn scarred(on: &Journey<'_>) -> anyhow::Result<()> {
 /// A version is healthy for a moment and then crashes, and the rollout has no deadline. The fix replaces it without a command.
 pub(super) async fn stuck(on: &Journey<'_>) -> anyhow::Result<()> {
     // The approver keeps the wave open until the crash, however slow the machine is.
-    let spec = json!({"waves": canary_first(&json!({"approvers": ["qa"]})), "onReject": "rollback"});
+    let waves = canary_first(&json!({"approvers": ["qa"]}));
+    let spec = json!({"waves": waves, "healthTimeout": "100s", "onReject": "rollback"});
     let shop = Shop::open(on, TWO, &version("v1"), spec).await?;
     let broken = shop.release(&version("v2")).await?;
     shop.until_yes(EDGE).await?;
     shop.set_health(EDGE, "v2", "Progressing").await?;
     shop.release(&version("v3")).await?;
-    shop.until("the fix's change", |it| is_at(it, 2, "canary")).await?;
+    let report = shop.until("the fix's change", |it| is_at(it, 2, "canary")).await?;
+    let reason = report.history.last().and_then(|first| first.reason.as_deref()).unwrap_or_default();
+    ensure!(reason.contains("stuck"), "the fix has waited for the end of the broken change: {reason}");
     shop.until_runs(EDGE, "v3").await?;
     ensure!(!shop.has_synced(SECOND, &broken).await?, "production has deployed the broken version");
     Ok(())

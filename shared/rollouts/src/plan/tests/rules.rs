@@ -251,15 +251,32 @@ fn approval_counts_only_for_the_change_that_it_names() {
 
 #[test]
 fn fix_replaces_a_change_that_is_stuck_in_its_first_wave() {
-    let mut fleet = Fleet::new(&[1, 1], &json!({}));
+    let mut fleet = Fleet::new(&[1, 1], &json!({"healthTimeout": "1m"}));
     fleet.sites[0].health = PROGRESSING;
     fleet.push(None);
     fleet.run(15);
     fleet.push(None);
-    assert_eq!(fleet.after(20).1, [2, 0]);
+    assert_eq!(fleet.after(10).1, [1, 0], "a rolling update may take this long");
+    assert_eq!(fleet.after(15).1, [2, 0]);
     fleet.sites[0].health = None;
     assert_eq!(fleet.after(ENOUGH), (Accepted, vec![2, 2]));
     assert_eq!(fleet.sites[1].deployed, [0, 2]);
+}
+
+#[test]
+fn only_a_long_crash_in_the_open_first_wave_replaces_it() {
+    for (approved_wave, unhealthy_for, expected) in [(0_usize, 60, 1), (0, 160, 2), (1, 160, 1)] {
+        let mut fleet = Fleet::new(&[1, 1], &json!({}));
+        fleet.spec["waves"][approved_wave]["approvers"] = json!(["qa"]);
+        fleet.apply();
+        fleet.push(None);
+        fleet.run(ENOUGH);
+        fleet.push(None);
+        fleet.run(200);
+        fleet.sites[0].health = PROGRESSING;
+        fleet.run(unhealthy_for);
+        assert_eq!(fleet.status().change.unwrap().number, expected, "{approved_wave}, {unhealthy_for}");
+    }
 }
 
 #[test]
