@@ -18,7 +18,8 @@
 //!    Synced and Healthy at that change. The modules `evidence` and `poll` have this rule.
 //! 2. **Every cluster gets a change under the same limits.** The open change and the accepted one each have a poll, and one
 //!    function admits clusters to both. Only a hotfix, going back and a release bypass it.
-//! 3. **A change is a difference in manifests,** and a user's no holds until they differ. The module `changes` has this rule.
+//! 3. **A change is a difference in manifests,** and a user's no holds until they differ. After going back, it holds until a
+//!    user lets a commit in. The module `changes` has this rule.
 //! 4. **A fix can always get in.** A scout looks for newer commits during a change, and they replace one that is stuck.
 //!
 //! # Writes

@@ -507,7 +507,8 @@ pub struct Change {
     /// The change that was accepted before this one. It is set from this change's acceptance for as long as that can be undone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<Baseline>,
-    /// A user's no. It holds for later commits too, until their manifests differ or a user proposes them.
+    /// A user's no. It holds for later commits too, until their manifests differ or a user proposes them. After going back, only
+    /// the latter counts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub veto: Option<Decision>,
     /// A user's decision to give this change to all clusters at once.

@@ -209,13 +209,14 @@ impl<'a> Planner<'a> {
         let has_veto =
             self.state.change.as_ref().is_some_and(|change| change.veto.is_some()) && !is_taken_back;
         let unknown = if has_veto { Difference::Vetoed } else { Difference::Changed };
+        let is_comparing = !(has_veto && self.has_gone_back());
 
         let mut difference = Difference::None;
         let mut questions: Vec<Question> = Vec::new();
         let mut is_unanswered = false;
         for (held, spec) in self.held().zip(&candidate.specs).filter(|(held, spec)| self.differs(held, spec))
         {
-            let question = self.question(held, spec, has_veto);
+            let question = if is_comparing { self.question(held, spec, has_veto) } else { None };
             let answer =
                 question.as_ref().map_or(Some(Answer::Unknown), |it| self.snapshot.comparisons.answer(it));
             is_unanswered |= answer.is_none();
@@ -237,6 +238,12 @@ impl<'a> Planner<'a> {
         memory.comparing_since = is_unanswered.then(|| memory.comparing_since.unwrap_or(self.now));
         self.questions = questions;
         difference
+    }
+
+    /// Returns true if a user has undone an accepted change, and none has been accepted since. That change has passed all gates
+    /// and would pass them again, so other manifests do not end the user's no.
+    fn has_gone_back(&self) -> bool {
+        self.state.undone().next().is_some()
     }
 
     /// Returns the spec with which an Application's next one is compared. After a rejection, that is the rejected spec: it is not
@@ -298,6 +305,8 @@ impl<'a> Planner<'a> {
         {
             let why = if difference == Difference::SameManifests {
                 "it has the same manifests"
+            } else if self.has_gone_back() {
+                "it may still contain the change that was undone"
             } else {
                 "no repo-server has found other manifests in it"
             };

@@ -201,6 +201,19 @@ fn users_no_holds_until_manifests_differ_or_a_proposal() {
 }
 
 #[test]
+fn going_back_holds_other_manifests_until_a_proposal() {
+    let mut fleet = Fleet::new(&[1, 1], &json!({})).with_repo_server();
+    fleet.push(None);
+    assert_eq!(fleet.after(ENOUGH), (Accepted, vec![1, 1]));
+    fleet.command(&Command::GoBack { to: 0, reason: String::new() }).unwrap();
+    fleet.run(2);
+    fleet.push(None);
+    assert_eq!(fleet.after(200), (RolledBack, vec![0, 0]));
+    fleet.command(&Command::Retry { change: 1 }).unwrap();
+    assert_eq!(fleet.after(ENOUGH), (Accepted, vec![2, 2]));
+}
+
+#[test]
 fn unrelated_commits_need_no_gate_and_delay_nothing() {
     let mut fleet = Fleet::new(&[1, 1], &json!({"soak": "1h"})).with_repo_server().with_approver();
     for _ in 0..50 {
