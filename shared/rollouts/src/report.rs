@@ -31,6 +31,9 @@ pub struct Report {
     /// Describes a commit or edit that is newer than the change, and says why it waits.
     #[serde(default)]
     pub newer: Option<String>,
+    /// The newer revisions that a user's no holds back until somebody proposes them.
+    #[serde(default)]
+    pub held: Vec<String>,
     /// The commands with which a user can move the rollout on.
     #[serde(default)]
     pub remedies: Vec<Remedy>,

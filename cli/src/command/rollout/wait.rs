@@ -16,7 +16,7 @@ use crate::output;
 
 /// The reasons why a rollout is not ready that last until a person acts, so that the command gives up at once.
 const LASTING_PROBLEMS: [&str; 4] = ["InvalidSpec", "Deleted", "Released", "ScoutError"];
-/// The exit code if the change is rejected or rolled back.
+/// The exit code if the change is rejected or rolled back, or a user's no holds the revision.
 const REJECTED: u8 = 3;
 /// The exit code if the change is neither accepted nor rejected within `--timeout`.
 const TIMED_OUT: u8 = 4;
@@ -154,6 +154,12 @@ fn judge_revision(revision: &str, report: &Report, first_change: u64) -> Verdict
             Verdict::Rejected(format!("{revision} is rejected: {reason}"))
         }
         Some(_) => Verdict::Undecided(show::progress(report)),
+        None if report.held.iter().any(|held| is_named(held, revision)) => Verdict::Rejected(format!(
+            "{}; let it in with `tiphys rollout propose {} --change {}`",
+            report.newer.as_deref().unwrap_or(revision),
+            report.name,
+            change_number(report)
+        )),
         None => Verdict::Undecided(format!("no change has {revision} yet; {}", show::progress(report))),
     }
 }
@@ -258,10 +264,11 @@ mod tests {
     }
 
     #[test]
-    fn wait_for_held_revision_says_why() {
-        let report = report(&["rejected"], &json!({"newer": "1.0.2 is held"}));
-        let line = "no change has 1.0.2 yet; shop change 1: 1.0.1   rejected: edge-1: Degraded; newer: 1.0.2 is held";
-        assert_eq!(Goal::Revision("1.0.2".to_owned()).judge(&report, 1), Verdict::Undecided(line.to_owned()));
+    fn wait_for_held_revision_ends_and_names_the_remedy() {
+        let report = report(&["rejected"], &json!({"newer": "1.0.2 is held", "held": ["1.0.2"]}));
+        let line = "1.0.2 is held; let it in with `tiphys rollout propose shop --change 1`";
+        assert_eq!(Goal::Revision("1.0.2".to_owned()).judge(&report, 1), Verdict::Rejected(line.to_owned()));
+        assert_eq!(exit_code(&Goal::Revision("1.0.3".to_owned()).judge(&report, 1)), None);
     }
 
     #[test]
