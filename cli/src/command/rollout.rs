@@ -248,7 +248,9 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
         Verb::Wait { rollout, timeout, revision } => {
             let client = client(&rollout, principals);
             let report = client.post("refresh", &[]).await?;
-            wait::until(&revision.map_or(Goal::Newest, Goal::Revision), client, report, timeout).await
+            let accepted_before = report.accepted.change;
+            let goal = revision.map_or(Goal::Newest, |name| Goal::Revision { name, accepted_before });
+            wait::until(&goal, client, report, timeout).await
         }
         Verb::History { rollout, output: Output { output } } => {
             show::history(&client(&rollout, principals).status().await?, output)

@@ -65,6 +65,10 @@ pub struct Accepted {
     pub change: u64,
     /// The accepted revisions of the Applications. A very long list is cut off.
     pub revisions: Vec<String>,
+    /// The exact revisions that may be meant for further Applications, because those of one chart or repository name different
+    /// ones, as when staging is ahead of production.
+    #[serde(default)]
+    pub partial: Vec<String>,
     /// Number of clusters that are healthy with the change.
     pub healthy: usize,
     /// Number of clusters that have been given the change, and are neither healthy nor broken yet.
@@ -124,7 +128,7 @@ impl Report {
     /// revision. The rollout never sees a commit that another one follows before a scout looks.
     pub fn state_of(&self, revision: &str) -> Option<Stage> {
         let is_among = |revisions: &[String]| revisions.iter().any(|it| is_named(it, revision));
-        if is_among(&self.accepted.revisions) {
+        if is_among(&self.accepted.revisions) && !self.is_partial(revision) {
             return Some(Stage::Accepted);
         }
         if let Some(change) = self.change_with(revision) {
@@ -135,13 +139,22 @@ impl Report {
     }
 
     /// Returns the change that decides about a revision: an accepted one that has the revision or its manifests, or else the
-    /// newest such one.
+    /// newest such one. For a partial revision, it is always the newest.
     pub fn change_with(&self, revision: &str) -> Option<&PastChange> {
         let has_it = |change: &&PastChange| {
             let same = self.unchanged.iter().filter(|it| it.change == change.number).map(|it| &it.revision);
             change.revisions.iter().chain(same).any(|it| is_named(it, revision))
         };
-        self.history.iter().filter(has_it).min_by_key(|change| change.state != Stage::Accepted)
+        let mut changes = self.history.iter().filter(has_it);
+        if self.is_partial(revision) {
+            return changes.next();
+        }
+        changes.min_by_key(|change| change.state != Stage::Accepted)
+    }
+
+    /// Returns true if a revision is among [`Accepted::partial`].
+    pub fn is_partial(&self, revision: &str) -> bool {
+        self.accepted.partial.iter().any(|it| is_named(it, revision))
     }
 }
 

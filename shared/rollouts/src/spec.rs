@@ -153,6 +153,15 @@ impl Spec {
         self.named_targets().filter(|(_, target)| is_exact(target))
     }
 
+    /// Returns the repository and chart, and this spec's revision, of each source for which `original` names an exact revision.
+    pub(crate) fn named_by<'a>(
+        &'a self,
+        original: &'a Self,
+    ) -> impl Iterator<Item = (&'a (String, String), &'a String)> {
+        let sources = self.shape.places.iter().zip(&self.targets);
+        sources.zip(&original.targets).filter(|(_, target)| is_exact(target)).map(|(source, _)| source)
+    }
+
     /// Returns the `targetRevision` of each source, with a name that also has the source's repository and chart.
     fn named_targets(&self) -> impl Iterator<Item = (String, &str)> {
         self.shape.places.iter().zip(&self.targets).map(|((repository, chart), target)| {

@@ -26,7 +26,11 @@ pub(super) enum Goal {
     /// The rollout has looked for commits, and its newest change has ended. It may also have no change.
     Newest,
     /// The change that deploys this commit, digest or version has ended.
-    Revision(String),
+    Revision {
+        name: String,
+        /// The number of the change that was accepted when the waiting began.
+        accepted_before: u64,
+    },
     /// This change is accepted as a hotfix.
     Hotfix(Subject),
 }
@@ -53,7 +57,7 @@ pub(super) async fn until(
     let first_change = change_number(&report);
     let mut last_line = String::new();
     loop {
-        if matches!(goal, Goal::Revision(_)) {
+        if matches!(goal, Goal::Revision { .. }) {
             require_rollout_history(&report)?;
         }
         let line = match goal.judge(&report, first_change) {
@@ -90,7 +94,9 @@ impl Goal {
     fn judge(&self, report: &Report, first_change: u64) -> Verdict {
         let verdict = match self {
             Self::Newest => judge_newest(report, first_change),
-            Self::Revision(revision) => judge_revision(revision, report, first_change),
+            Self::Revision { name, accepted_before } => {
+                judge_revision(name, *accepted_before, report, first_change)
+            }
             Self::Hotfix(subject) => judge_hotfix(subject, report, first_change),
         };
         let is_blocked =
@@ -103,12 +109,18 @@ impl Goal {
 
     fn timeout_failure(&self, report: &Report) -> Failure {
         match self {
-            Self::Revision(revision) if report.state_of(revision).is_none() => {
+            Self::Revision { name, .. }
+                if report.is_partial(name) && report.state_of(name) == Some(Stage::Accepted) =>
+            {
+                Failure::new(format!("the time is over, and only some Applications have been given {name}"))
+                    .remedy("give it to the others too, or begin to wait before its change is accepted")
+            }
+            Self::Revision { name: revision, .. } if report.state_of(revision).is_none() => {
                 Failure::new(format!("the time is over, and no change has {revision}")).remedy(
                     "name the newest commit of the branch with at least 7 digits, or an exact digest or chart version",
                 )
             }
-            Self::Newest | Self::Revision(_) => Failure::new("the time is over, and nothing is decided"),
+            Self::Newest | Self::Revision { .. } => Failure::new("the time is over, and nothing is decided"),
             Self::Hotfix(_) => Failure::new("the time is over, and the hotfix is not accepted").remedy(
                 "a commit must be the newest of its branch, and a scout must be connected to find it; the request \
                  expires ten minutes after it was made",
@@ -138,11 +150,18 @@ fn judge_newest(report: &Report, first_change: u64) -> Verdict {
     }
 }
 
-fn judge_revision(revision: &str, report: &Report, first_change: u64) -> Verdict {
+fn judge_revision(revision: &str, accepted_before: u64, report: &Report, first_change: u64) -> Verdict {
     let change = report.change_with(revision);
     let is_newest = change.is_some_and(|change| change.number == change_number(report));
     let may_get_another_try = is_newest && may_be_followed(report, first_change);
+    // An earlier change may have been staging's, while the edit of production's Applications has not arrived yet.
+    let may_be_for_others =
+        report.is_partial(revision) && change.is_none_or(|change| change.number <= accepted_before);
     match report.state_of(revision) {
+        Some(Stage::Accepted) if may_be_for_others => Verdict::Undecided(format!(
+            "{revision} is accepted for only some Applications; {}",
+            show::progress(report)
+        )),
         Some(Stage::Accepted) => {
             // The report says how the clusters fare with the newest accepted change only.
             let is_replaced = change.is_some_and(|change| change.number < report.accepted.change);
@@ -222,6 +241,10 @@ mod tests {
         }
     }
 
+    fn goal_of(revision: &str, accepted_before: u64) -> Goal {
+        Goal::Revision { name: revision.to_owned(), accepted_before }
+    }
+
     fn problem(reason: &str) -> Value {
         json!({"problem": {"reason": reason, "message": "it has a mistake"}})
     }
@@ -245,7 +268,7 @@ mod tests {
 
     #[test]
     fn wait_for_revision_answers_only_for_its_change() {
-        let goal = Goal::Revision("1.0.2".to_owned());
+        let goal = goal_of("1.0.2", 0);
         let busy = json!({"waiting_for": "wave canary waits"});
         let unchanged = json!({"unchanged": [{"revision": "1.0.2", "change": 1}]});
         for (report, first_change, expected) in [
@@ -267,8 +290,27 @@ mod tests {
     fn wait_for_held_revision_ends_and_names_the_remedy() {
         let report = report(&["rejected"], &json!({"newer": "1.0.2 is held", "held": ["1.0.2"]}));
         let line = "1.0.2 is held; let it in with `tiphys rollout propose shop --change 1`";
-        assert_eq!(Goal::Revision("1.0.2".to_owned()).judge(&report, 1), Verdict::Rejected(line.to_owned()));
-        assert_eq!(exit_code(&Goal::Revision("1.0.3".to_owned()).judge(&report, 1)), None);
+        assert_eq!(goal_of("1.0.2", 0).judge(&report, 1), Verdict::Rejected(line.to_owned()));
+        assert_eq!(exit_code(&goal_of("1.0.3", 0).judge(&report, 1)), None);
+    }
+
+    #[test]
+    fn version_that_only_staging_had_before_is_no_success() {
+        let fields = json!({"accepted": {
+            "change": 1, "revisions": ["1.0.0", "1.0.1"], "partial": ["1.0.0", "1.0.1"],
+            "healthy": 2, "pending": 0, "late": 0, "earlier": [0], "broken": [],
+        }});
+        for (states, accepted_before, expected) in [
+            (&["accepted"][..], 0, Some(0)),
+            (&["accepted"][..], 1, None),
+            (&["accepted", "progressing"][..], 1, None),
+            (&["accepted", "rejected"][..], 1, Some(REJECTED)),
+        ] {
+            let mut report = report(states, &fields);
+            report.history[0].revisions = vec!["1.0.1".to_owned()];
+            let verdict = goal_of("1.0.1", accepted_before).judge(&report, 1);
+            assert_eq!(exit_code(&verdict), expected, "{states:?}, {accepted_before}");
+        }
     }
 
     #[test]
@@ -277,7 +319,7 @@ mod tests {
             "change": 1, "revisions": ["1.0.1"], "healthy": 2, "pending": 0, "late": 3, "earlier": [0],
             "broken": [{"agent": "edge-2", "reason": "Degraded"}],
         }});
-        let verdict = Goal::Revision("1.0.1".to_owned()).judge(&report(&["accepted"], &accepted), 1);
+        let verdict = goal_of("1.0.1", 0).judge(&report(&["accepted"], &accepted), 1);
         let line =
             "1.0.1 is accepted, but broken on 1 cluster: edge-2 (Degraded); it has yet to reach 3 clusters";
         assert_eq!(verdict, Verdict::Accepted(line.to_owned()));

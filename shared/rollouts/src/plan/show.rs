@@ -1,6 +1,6 @@
 //! Makes the [`Report`] of a rollout.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::Planner;
 use super::members::{Cluster, Held};
@@ -181,6 +181,7 @@ impl<'a> Planner<'a> {
         let mut accepted = Accepted {
             change: self.state.accepted_number(),
             revisions: revisions.into_iter().take(MAX_REVISIONS).cloned().collect(),
+            partial: self.partial_revisions(),
             waiting_for: self.notes.latecomers_wait_for.clone(),
             earlier: self.state.earlier_accepted(),
             ..Accepted::default()
@@ -201,6 +202,24 @@ impl<'a> Planner<'a> {
             }
         }
         accepted
+    }
+
+    /// Returns the content of [`Accepted::partial`].
+    fn partial_revisions(&self) -> Vec<String> {
+        let mut by_source = BTreeMap::<_, BTreeSet<&String>>::new();
+        for held in self.held() {
+            for (source, revision) in held.entry.newest_accepted().named_by(&held.application.original) {
+                by_source.entry(source).or_default().insert(revision);
+            }
+        }
+        let mixed = by_source.values().filter(|revisions| revisions.len() > 1);
+        let mut partial: BTreeSet<&String> = mixed.flatten().copied().collect();
+        if !partial.is_empty() {
+            // Production may be about to get a version that staging has left behind.
+            let past = self.state.changes().flat_map(|change| change.exact_revisions.values());
+            partial.extend(past.filter(|it| !by_source.values().any(|accepted| accepted.contains(it))));
+        }
+        partial.into_iter().take(MAX_REVISIONS).cloned().collect()
     }
 
     /// Returns the commands that move the rollout on from its present state.

@@ -231,6 +231,20 @@ fn unrelated_commits_need_no_gate_and_delay_nothing() {
 }
 
 #[test]
+fn version_is_partial_until_production_has_one_like_staging() {
+    let mut fleet = Fleet::new(&[1, 1], &json!({}));
+    for (named, partial) in [([1, 0], vec![0, 1]), ([2, 0], vec![0, 1, 2]), ([2, 2], vec![])] {
+        for (site, number) in named.into_iter().enumerate() {
+            let mut original = fleet.original(site).unwrap();
+            original.data["spec"]["source"]["targetRevision"] = json!(commit(number));
+            fleet.store(site, original);
+        }
+        assert_eq!(fleet.after(ENOUGH), (Accepted, named.to_vec()));
+        assert_eq!(fleet.status().accepted.partial, partial.into_iter().map(commit).collect::<Vec<_>>());
+    }
+}
+
+#[test]
 fn difference_keeps_the_questions_that_have_answers() {
     use crate::comparison::Answer::{Different, Same};
 
