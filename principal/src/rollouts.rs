@@ -91,8 +91,8 @@ pub(crate) enum Error {
     Unread,
     #[error("there is no rollout {0} in the principal's namespace")]
     Missing(String),
-    #[error(transparent)]
-    Refused(#[from] Refusal),
+    #[error("{message}")]
+    Refused { refusal: Refusal, message: String },
     #[error(transparent)]
     Kube(#[from] kube::Error),
     #[error("cannot {0}")]
@@ -271,7 +271,7 @@ impl Rollouts {
         let policy = rollout.as_ref().and_then(|rollout| rollout.policy.as_ref().ok());
 
         // The closure may run several times. `outcome` gets the old and the new state of its last run, or the refusal.
-        let mut outcome = Ok((State::default(), State::default()));
+        let mut outcome: Result<_, Refusal> = Ok((State::default(), State::default()));
         let change = |record: Option<RolloutRecord>| {
             // If the record is missing at the API server, the state in memory stands in for it.
             let old = record.as_ref().map_or_else(|| State::clone(&known_state), RolloutRecord::state);
@@ -283,7 +283,8 @@ impl Rollouts {
         let record_name = objects::name_of_state(name);
         let written = compare_and_swap::update(&self.records, &record_name, change).await?;
         let (old, new) = outcome
-            .inspect_err(|why| tracing::warn!(rollout = name, user, ?command, %why, "refused a command"))?;
+            .inspect_err(|why| tracing::warn!(rollout = name, user, ?command, %why, "refused a command"))
+            .map_err(|refusal| Error::Refused { message: refusal.explain(name), refusal })?;
 
         tracing::info!(rollout = name, user, ?command, "took a command");
         if let Command::Vote(vote) = command {

@@ -17,8 +17,10 @@ impl Steering for Rollouts {
         match self.command(rollout, command, user).await {
             Ok(_) => SteeringOutcome::Taken,
             // A rollout with a mistake in it may be corrected, and take the command then.
-            Err(error @ Error::Refused(Refusal::NotReady)) => SteeringOutcome::Failed(error.to_string()),
-            Err(Error::Refused(_) | Error::Missing(_)) => SteeringOutcome::Refused,
+            Err(error @ Error::Refused { refusal: Refusal::NotReady, .. }) => {
+                SteeringOutcome::Failed(error.to_string())
+            }
+            Err(Error::Refused { .. } | Error::Missing(_)) => SteeringOutcome::Refused,
             Err(error @ (Error::NoCrds | Error::Unread | Error::Kube(_) | Error::Refresh(_))) => {
                 SteeringOutcome::Failed(error.to_string())
             }

@@ -85,9 +85,7 @@ pub enum Refusal {
     Repeated { approver: String, user: String },
     #[error("the rollout is missing or has a mistake: correct that first")]
     NotReady,
-    #[error(
-        "change {0} is in progress: wait for it, or let the newest commit replace it with `tiphys rollout propose NAME --replace {0}`"
-    )]
+    #[error("change {0} is in progress")]
     InProgress(u64),
     #[error("no change is in progress; new commits and specs are proposed by themselves")]
     NothingInProgress,
@@ -95,18 +93,44 @@ pub enum Refusal {
     NothingRejected,
     #[error("no cluster has an unaccepted change; to undo an accepted one, revert it at its source")]
     NothingToRollBack,
-    #[error(
-        "change {change} is accepted: undo it on all clusters with `tiphys rollout rollback NAME --to {earlier}`"
-    )]
+    #[error("change {change} is accepted")]
     Accepted { change: u64, earlier: u64 },
     #[error("the rollout cannot go back to change {named}; the earlier accepted changes that it has are: {}", listed(.earlier))]
     NotEarlier { named: u64, earlier: Vec<u64> },
-    #[error(
-        "change {0} is rejected: name the hotfix by its revision, or run `tiphys rollout propose NAME` first"
-    )]
+    #[error("change {0} is rejected")]
     Rejected(u64),
     #[error("a hotfix needs a reason, which the history keeps")]
     NoReason,
+}
+
+impl Refusal {
+    /// Returns the message for users of this rollout, with the command to use instead if one exists.
+    pub fn explain(&self, rollout: &str) -> String {
+        let remedy = match self {
+            Self::InProgress(change) => format!(
+                "wait for it, or let the newest commit replace it with `tiphys rollout propose {rollout} --replace {change}`"
+            ),
+            Self::Accepted { earlier, .. } => {
+                format!("undo it on all clusters with `tiphys rollout rollback {rollout} --to {earlier}`")
+            }
+            Self::Rejected(change) => format!(
+                "name the hotfix by its revision, or run `tiphys rollout propose {rollout} --change {change}` first"
+            ),
+            Self::NoOpenWave
+            | Self::OtherChange { .. }
+            | Self::OtherProposal(_)
+            | Self::OtherWave(_)
+            | Self::NoApprover { .. }
+            | Self::Repeated { .. }
+            | Self::NotReady
+            | Self::NothingInProgress
+            | Self::NothingRejected
+            | Self::NothingToRollBack
+            | Self::NotEarlier { .. }
+            | Self::NoReason => return self.to_string(),
+        };
+        format!("{self}: {remedy}")
+    }
 }
 
 fn listed(numbers: &[u64]) -> String {

@@ -6,6 +6,7 @@
 use tiphys_core::model::Object;
 use tiphys_core::model::argocd::{Application, SyncOperation, annotation};
 
+use crate::plan::key_of;
 use crate::record::{At, Entry, Phase, State};
 use crate::spec::{SourcesFingerprint, Spec, is_full_hash, is_named, short};
 use crate::status::{REFUSED, Status};
@@ -29,11 +30,13 @@ pub fn refusal(original: &Object, entry: &Entry, state: &State) -> Option<String
     let wanted = other_content(original, operation.sync(), entry, state)?;
     let rollout = &entry.rollout;
     let held = entry.pinned().short_revisions();
+    let application = key_of(original);
     let key = annotation::ROLLOUT;
     Some(format!(
         "{REFUSED} {rollout} holds the cluster at {held}, and the sync asks for {wanted}. To sync {held}, run \
-         `argocd app sync` with `--info {key}={PINNED}`. To go back, run `tiphys rollout rollback {rollout} --to CHANGE`. To \
-         deploy the newest revision without the waves, run `tiphys rollout hotfix {rollout} --revision REVISION --reason TEXT`"
+         `argocd app sync {application} --info {key}={PINNED}`. To go back, find the change with `tiphys rollout history {rollout}`, \
+         and run `tiphys rollout rollback {rollout} --to CHANGE`. To deploy the newest revision without the waves, run \
+         `tiphys rollout hotfix {rollout} --revision REVISION --reason TEXT`"
     ))
 }
 
@@ -109,8 +112,7 @@ mod tests {
 
     fn original(operation: &Value, status: &Value) -> Object {
         let spec = json!({"source": source("deploy", "main")});
-        let original =
-            json!({"metadata": {"name": "web"}, "spec": spec, "operation": operation, "status": status});
+        let original = json!({"metadata": {"name": "web", "namespace": "eu"}, "spec": spec, "operation": operation, "status": status});
         serde_json::from_value(original).unwrap()
     }
 
@@ -139,6 +141,10 @@ mod tests {
                 let cause =
                     format!("rollout shop holds the cluster at 1111111, and the sync asks for {wanted}.");
                 assert!(is_refusal(&message) && message.contains(&cause), "{message}");
+                assert!(
+                    message.contains("`argocd app sync eu/web --info tiphys.io/rollout=pinned`"),
+                    "{message}"
+                );
             }
         }
     }

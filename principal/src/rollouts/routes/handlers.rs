@@ -22,7 +22,7 @@ impl From<Error> for Refused {
         let status = match error {
             Error::Kube(error) => return error.into(),
             Error::NoCrds | Error::Missing(_) => StatusCode::NOT_FOUND,
-            Error::Refused(_) => StatusCode::CONFLICT,
+            Error::Refused { .. } => StatusCode::CONFLICT,
             Error::Unread | Error::Refresh(_) => StatusCode::SERVICE_UNAVAILABLE,
         };
         Self(status, error.to_string())

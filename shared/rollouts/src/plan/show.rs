@@ -266,7 +266,7 @@ impl<'a> Planner<'a> {
                 add(
                     "give it to all latecomers at once",
                     "hotfix",
-                    &format!("--change {number} --reason REASON"),
+                    &format!("--change {number} --reason \"the latecomers must not wait\""),
                 );
             }
             Phase::Capturing | Phase::Accepted | Phase::Rejected | Phase::RolledBack => {}

@@ -129,7 +129,10 @@ fn accepted_change_names_broken_clusters_and_is_undone() {
     let report = fleet.status();
     assert_eq!(report.accepted.broken[0].agent.as_str(), "edge-2");
     assert_eq!(report.remedies[0].command, "tiphys rollout rollback shop --to 1");
-    assert_eq!(fleet.command(&rollback()), Err(Refusal::Accepted { change: 2, earlier: 1 }));
+    assert_eq!(
+        fleet.command(&rollback()).unwrap_err().explain(NAME),
+        "change 2 is accepted: undo it on all clusters with `tiphys rollout rollback shop --to 1`"
+    );
 
     fleet.command(&Command::GoBack { to: 0, reason: "outage".into() }).unwrap();
     assert_eq!(fleet.after(1), (RolledBack, vec![0, 0, 0]));
