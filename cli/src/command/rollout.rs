@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use tiphys_core::model::agent::is_dns_label;
 use tiphys_core::process::options;
 use tiphys_rollouts::record::Subject;
-use tiphys_rollouts::report::{Change, Report, Stage};
+use tiphys_rollouts::report::{Change, Report, Stage, Wave, WaveState};
 use tiphys_sync::protocol::rollout_mark::is_rollout_name;
 use tokio::time::sleep;
 
@@ -277,13 +277,14 @@ pub(super) async fn run(verb: Verb, targets: &Targets) -> Result<(), Failure> {
     }
 }
 
-/// Sends a vote for the open wave, and returns the rollout's state after it. A yes that names no approver, wave or proposal
-/// overrides the wave's other votes, so the user is asked first.
+/// Sends a vote for the open wave, and returns the rollout's state after it. A yes that names no approver overrides the wave's
+/// other votes. The user is asked first if it names no wave or proposal, or if it names its change and skips approvers.
 async fn vote(client: &RolloutClient<'_>, given: Vote) -> Result<Report, Failure> {
     let Vote { vote, approver, change, wave, mut proposal, reason, consent, .. } = given;
     // A bare yes passes whichever wave is open, so the user confirms that wave, and the vote is bound to it. If no wave
     // is open, the principal refuses the vote.
-    let is_bare_yes = vote == Ballot::Yes && approver.is_none() && wave.is_none() && proposal.is_none();
+    let is_override = vote == Ballot::Yes && approver.is_none();
+    let is_bare_yes = is_override && wave.is_none() && proposal.is_none();
     if is_bare_yes
         && let Some(Change { number, wave: Some(wave), proposal: Some(id), .. }) =
             client.status().await?.change
@@ -292,6 +293,17 @@ async fn vote(client: &RolloutClient<'_>, given: Vote) -> Result<Report, Failure
             .obtain(&format!("this passes change {number} through wave {wave}, whatever its votes"))
             .await?;
         proposal = Some(id);
+    }
+    // The status prints this form. Scripts that name only a wave or a proposal must keep working without a terminal.
+    if is_override && let (Some(number), Some(wave)) = (change, &wave) {
+        let skipped = missing_approvers(&client.status().await?.waves, wave).join(", ");
+        if !skipped.is_empty() {
+            consent
+                .obtain(&format!(
+                    "this passes change {number} through wave {wave} without the approval of {skipped}"
+                ))
+                .await?;
+        }
     }
     let is_unbound = vote == Ballot::Yes && change.is_none() && proposal.is_none();
 
@@ -312,6 +324,13 @@ async fn vote(client: &RolloutClient<'_>, given: Vote) -> Result<Report, Failure
         output::say("warning: without --change, a yes counts for whichever change is open");
     }
     Ok(report)
+}
+
+/// Returns the approvers for which the wave with this name waits.
+fn missing_approvers(waves: &[Wave], name: &str) -> Vec<String> {
+    let open = waves.iter().filter(|wave| wave.name == name && wave.state == WaveState::Open);
+    let missing = open.flat_map(|wave| &wave.approvers).filter(|approver| approver.approved_by.is_none());
+    missing.map(|approver| approver.name.clone()).collect()
 }
 
 /// Requests a hotfix after the user has consented, and waits until the rollout has accepted it.
@@ -374,4 +393,21 @@ async fn release(client: &RolloutClient<'_>, only_unselected: bool, consent: Con
         };
     }
     output::finish(&format!("released {applications}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn override_skips_only_missing_approvers_of_the_open_wave() {
+        let approvers = json!([{"name": "qa", "approved_by": "ada"}, {"name": "sales"}]);
+        let wave = |name: &str, state: &str| json!({"name": name, "state": state, "quorum": 1, "approvers": approvers, "clusters": []});
+        let waves: Vec<Wave> =
+            serde_json::from_value(json!([wave("canary", "passed"), wave("half", "open")])).unwrap();
+        assert_eq!(missing_approvers(&waves, "half"), ["sales"]);
+        assert_eq!(missing_approvers(&waves, "canary"), Vec::<String>::new());
+    }
 }

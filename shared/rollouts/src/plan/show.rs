@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use jiff::SignedDuration;
+
 use super::Planner;
 use super::members::{Cluster, Held};
 use super::poll::{Observations, Poll, Role};
@@ -15,6 +17,8 @@ use crate::status::Readiness;
 
 /// The most entries of [`Accepted::revisions`].
 const MAX_REVISIONS: usize = 100;
+/// An override is offered once the open wave is this old. Every wave lacks its quorum while its clusters sync.
+const OFFER_OVERRIDE_AFTER: SignedDuration = SignedDuration::from_mins(10);
 
 /// The votes that a report shows.
 struct Polls {
@@ -246,8 +250,10 @@ impl<'a> Planner<'a> {
                         );
                     }
                 }
-                if let Some(wave) = self.notes.blocking_wave.map(|wave| self.wave_name(wave)) {
-                    let purpose = format!("go on without the votes of wave {wave}");
+                let age = change.proposal().map(|open| self.now.duration_since(open.since));
+                let is_overdue = age.is_some_and(|age| age >= OFFER_OVERRIDE_AFTER);
+                if is_overdue && let Some(wave) = self.notes.blocking_wave.map(|wave| self.wave_name(wave)) {
+                    let purpose = format!("go on without the votes and approvals of wave {wave}");
                     add(&purpose, "vote", &format!("yes --change {number} --wave {wave}"));
                 }
                 add("let the newest commit replace it", "propose", &format!("--replace {number}"));

@@ -75,7 +75,7 @@ pub(super) async fn unrelated(on: &Journey<'_>) -> anyhow::Result<()> {
         "  the next release is on the canary after {deployed:.1?}, and its wave is open after {:.1?}",
         released.elapsed()
     );
-    shop.steer("vote yes --change 1 --wave canary").await?;
+    shop.steer("vote yes --change 1 --wave canary --yes").await?;
     shop.until_state(1, Stage::Accepted).await?;
 
     shop.until_scouting().await?;

@@ -262,6 +262,18 @@ fn difference_keeps_the_questions_that_have_answers() {
 }
 
 #[test]
+fn override_is_not_offered_during_an_ordinary_update() {
+    let mut fleet = Fleet::new(&[1, 1], &json!({"healthTimeout": "1h"}));
+    fleet.sites[0].health = PROGRESSING;
+    fleet.push(None);
+    let command = "tiphys rollout vote shop yes --change 1 --wave w0";
+    for (seconds, is_offered) in [(ENOUGH, false), (600, true)] {
+        fleet.run(seconds);
+        assert_eq!(fleet.status().remedies.iter().any(|it| it.command == command), is_offered);
+    }
+}
+
+#[test]
 fn approval_counts_only_for_the_change_that_it_names() {
     let mut fleet = Fleet::new(&[1, 1], &json!({})).with_approver();
     fleet.push(None);
