@@ -180,8 +180,8 @@ mutants: ## Breaks the rules of deletion, ownership, pause and outbox, and expec
 chaos: bench ## 20 minutes of kills and broken links
 	$(CARGO_TARGET_DIR)/release/bench chaos --minutes 20
 
-long-journeys: ## The journeys that `make argocd` leaves out: Applications at rest, alarms, and rollouts with latecomers and pods
-	$(MAKE) journeys JOURNEYS='quiet alarms window dark'
+long-journeys: ## The journeys that `make argocd` leaves out: Applications at rest, restarts, alarms, and rollouts with latecomers and pods
+	$(MAKE) journeys JOURNEYS='quiet alarms restarts window dark'
 	$(MAKE) journeys JOURNEYS='crashing shortlived collapsed imageless scaled'
 
 fuzz: ## Two minutes for each decoder

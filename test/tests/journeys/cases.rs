@@ -20,6 +20,7 @@ mod quiet;
 mod releases;
 mod repositories;
 mod resources;
+mod restarts;
 mod rollouts;
 mod sets;
 mod shop;
@@ -32,7 +33,9 @@ use serde_json::{Value, json};
 use tiphys_test::TOOLS_IMAGE;
 
 use super::journey::{CASCADE, Journey};
-use super::place::{ALONE, APART, AUTONOMOUS, BY_DESTINATION, BY_NAMESPACE, MANAGED, WITH_PODS, WITHOUT_GIT};
+use super::place::{
+    ALONE, APART, AUTONOMOUS, BY_DESTINATION, BY_NAMESPACE, MANAGED, REPLICAS, WITH_PODS, WITHOUT_GIT,
+};
 
 /// Names all journeys with their places, and calls the function of a journey by its name.
 macro_rules! journeys {
@@ -91,13 +94,24 @@ journeys! {
     // These are walked only when they are named: see `LONG`.
     &[MANAGED, AUTONOMOUS] => quiet: quiet;
     &[APART] => alarms: alarms;
+    &[REPLICAS] => restarts: restarts;
     &[BY_DESTINATION] => gates: window, dark;
     &[WITH_PODS] => pods: crashing, shortlived, collapsed, imageless, scaled;
 }
 
 /// Journeys that are too long for CI. They are walked only when they are named, as `make long-journeys` does.
-pub(crate) const LONG: [&str; 9] =
-    ["quiet", "alarms", "window", "dark", "crashing", "shortlived", "collapsed", "imageless", "scaled"];
+pub(crate) const LONG: [&str; 10] = [
+    "quiet",
+    "alarms",
+    "restarts",
+    "window",
+    "dark",
+    "crashing",
+    "shortlived",
+    "collapsed",
+    "imageless",
+    "scaled",
+];
 
 /// Journeys that would disturb others, and so are walked one at a time.
 pub(crate) const EXCLUSIVE: [&str; 15] = [

@@ -3,6 +3,7 @@
 mod controller;
 mod on_node;
 mod operator;
+mod replicas;
 mod without_git;
 
 use std::collections::BTreeMap;
@@ -30,6 +31,7 @@ use tokio::sync::Mutex;
 pub(crate) use self::controller::Polling;
 use self::on_node::OnNode;
 pub(crate) use self::operator::Operator;
+use self::replicas::Replicas;
 use super::argocd::{ArgoCd, REDIS_PASSWORD};
 
 pub(crate) const ALONE: &str = "alone";
@@ -38,13 +40,20 @@ pub(crate) const BY_DESTINATION: &str = "mapped by destination";
 pub(crate) const WITHOUT_GIT: &str = "without Git";
 pub(crate) const MANAGED: &str = "managed, on a node";
 pub(crate) const AUTONOMOUS: &str = "autonomous, on a node";
+/// Its principals are processes that a journey can kill.
+pub(crate) const REPLICAS: &str = "with replicas";
 /// Like [`BY_DESTINATION`], for a journey that needs empty clusters and leaves them broken.
 pub(crate) const APART: &str = "apart";
 /// Like [`BY_DESTINATION`], with real API servers and nodes. It takes the same clusters as [`MANAGED`] and [`AUTONOMOUS`].
 pub(crate) const WITH_PODS: &str = "with pods";
 /// Places that run at the same time: those with embedded API servers, those with real ones, and those that stand apart.
-pub(crate) const STAGES: [&[&str]; 4] =
-    [&[ALONE, BY_NAMESPACE, BY_DESTINATION, WITHOUT_GIT], &[MANAGED, AUTONOMOUS], &[APART], &[WITH_PODS]];
+pub(crate) const STAGES: [&[&str]; 5] = [
+    &[ALONE, BY_NAMESPACE, BY_DESTINATION, WITHOUT_GIT],
+    &[MANAGED, AUTONOMOUS],
+    &[APART],
+    &[REPLICAS],
+    &[WITH_PODS],
+];
 
 /// The cluster's name in Argo CD, and the namespace of the Applications.
 pub(crate) const EDGE: &str = "edge-0";
@@ -92,6 +101,7 @@ enum Sides {
     /// Each agent connects through its proxy. Those that are processes are among the components of their clusters.
     Two(Box<Installation>, Vec<Edge>, Vec<Proxy>),
     OnNode(Box<OnNode>),
+    Replicas(Box<Replicas>),
 }
 
 /// A control plane with a principal, and Argo CD without an application controller.
@@ -147,6 +157,7 @@ impl Place {
             WITHOUT_GIT => Self::without_git(root, &by_destination).await,
             MANAGED => Self::on_node(name, Mode::Managed, 0, root).await,
             AUTONOMOUS => Self::on_node(name, Mode::Autonomous, 2, root).await,
+            REPLICAS => Self::with_replicas(root).await,
             other => anyhow::bail!("{other} is no place"),
         }?;
         until(&format!("Argo CD's server, {name}"), async || {
@@ -335,7 +346,7 @@ impl Place {
     /// True if all agents that run have this state in the fleet.
     pub(crate) fn are_agents(&self, state: &str) -> bool {
         let (installation, agents) = match &self.sides {
-            Sides::One(..) => return false,
+            Sides::One(..) | Sides::Replicas(_) => return false,
             Sides::Two(installation, _, links) => (&**installation, links.len()),
             Sides::OnNode(sides) => (&sides.installation, 1),
         };
@@ -346,7 +357,7 @@ impl Place {
     pub(crate) fn link(&self) -> Option<(&Proxy, SocketAddr)> {
         match &self.sides {
             Sides::Two(installation, _, links) => Some((&links[0], installation.principal.address)),
-            Sides::One(..) | Sides::OnNode(_) => None,
+            Sides::One(..) | Sides::OnNode(_) | Sides::Replicas(_) => None,
         }
     }
 
@@ -412,6 +423,7 @@ impl Place {
         match self.sides {
             Sides::One(control, _away) => control.end(Vec::new()).await?,
             Sides::Two(installation, edges, _links) => installation.end(edges).await?,
+            Sides::Replicas(replicas) => replicas.end().await?,
             Sides::OnNode(sides) => {
                 let mut agent = sides.agent.into_inner();
                 agent.look();
@@ -480,8 +492,13 @@ pub(crate) async fn create(client: &Client, object: Value) -> anyhow::Result<()>
 
 /// Creates the cluster Secret of an agent, with a client certificate for the resource proxy. Returns its URL.
 async fn known_cluster(installation: &Installation, name: &str) -> anyhow::Result<String> {
-    let (control, agent) = (&installation.control, AgentName::new(name)?);
-    let server = cluster_secret::server(&format!("127.0.0.1:{}", installation.proxy.port()), &agent);
+    create_cluster_secret(&installation.control, installation.proxy.port(), name).await
+}
+
+/// Like [`known_cluster`], for a resource proxy at this port.
+async fn create_cluster_secret(control: &ControlPlane, port: u16, name: &str) -> anyhow::Result<String> {
+    let agent = AgentName::new(name)?;
+    let server = cluster_secret::server(&format!("127.0.0.1:{port}"), &agent);
     let cluster = cluster_secret::Cluster::new(&agent, server.clone(), &control.client_certificate(name)?);
     let secret = cluster.into_secret(&agent, BTreeMap::new());
     Api::namespaced(control.client(), ARGOCD).create(&PostParams::default(), &secret).await?;

@@ -78,7 +78,7 @@ async fn deploy(place: &Place, name: &str, commit: &str, is_good: bool) -> anyho
 
 const CANARY_RINGS: [&str; 2] = ["ring-canary", "ring-prod"];
 
-/// The way in which the canary of a progressive sync is away.
+/// The way in which the canary of a progressive sync is disconnected or stalled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outage {
     LinkCut,
@@ -102,7 +102,7 @@ impl Outage {
     }
 }
 
-/// A commit arrives while the first cluster of a progressive sync is away. The second one waits for it.
+/// A commit arrives while the first cluster of a progressive sync is disconnected or stalled. The second one waits for it.
 pub(super) async fn canary(on: &Journey<'_>) -> anyhow::Result<()> {
     let first = on.git.commit(&[config_map("one", "first")]).await?;
     create_rolling_set(on, CANARY_RINGS, "x", &first).await?;

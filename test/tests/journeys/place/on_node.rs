@@ -82,7 +82,9 @@ impl Place {
     fn node(&self) -> anyhow::Result<&OnNode> {
         match &self.sides {
             Sides::OnNode(sides) => Ok(sides),
-            Sides::One(..) | Sides::Two(..) => anyhow::bail!("{} has no node", self.name),
+            Sides::One(..) | Sides::Two(..) | Sides::Replicas(_) => {
+                anyhow::bail!("{} has no node", self.name)
+            }
         }
     }
 
