@@ -70,8 +70,9 @@ async fn held(viewers: Access) -> (rollout_stage::Stage, DropGuard) {
     stage.hold().await;
 
     let records = rollouts::records(&stage.fleet.control_client(), stage.fleet.namespace());
-    Fleet::until_is(&records, &format!("rollout.{NAME}"), "the accepted commit", |record| {
-        record.data["spec"]["revisions"].to_string().contains(&commit(0))
+    Fleet::until("the accepted commit", async || {
+        let record = records.get_opt(&format!("rollout.{NAME}")).await.ok()??;
+        serde_json::to_string(&record).unwrap().contains(&commit(0)).then_some(())
     })
     .await;
     (stage, serving)
