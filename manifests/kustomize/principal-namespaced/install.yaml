@@ -775,6 +775,9 @@ spec:
             - name: TIPHYS_PRINCIPAL_REPO_SERVER_AGENTS
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.repo-server-agents, optional: true}
+            - name: TIPHYS_PRINCIPAL_COMPARE_ROLLOUT_MANIFESTS
+              valueFrom:
+                configMapKeyRef: {name: argocd-agent-params, key: principal.compare-rollout-manifests, optional: true}
             - name: TIPHYS_PRINCIPAL_REPO_SERVER_ADDRESS
               valueFrom:
                 configMapKeyRef: {name: argocd-agent-params, key: principal.repo-server-address, optional: true}

@@ -81,12 +81,14 @@ spec:
                   minimum: 1
                   maximum: 100
                 soak:
-                  description: Age at which a cluster's vote counts, such as 10m.
+                  description: How long a cluster must run the change before it votes yes, such as 10m or 1d.
                   type: string
                 maxParallel:
-                  description: Number of clusters that may have the change without being healthy.
-                  type: integer
-                  minimum: 1
+                  description: Number of clusters that may have the change without being healthy, or a percentage of all, such as 10%.
+                  x-kubernetes-int-or-string: true
+                healthTimeout:
+                  description: A cluster that is unhealthy with the change for this long votes no. 10m if not given, and 0s for never.
+                  type: string
                 deadline:
                   description: A wave that is undecided for this long rejects the change, such as 2h.
                   type: string
