@@ -1,5 +1,7 @@
 //! Handles events from managed agents, mainly the status of Applications.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use tiphys_core::model::argocd::annotation;
 use tiphys_core::model::event::{Failure, Payload};
 use tiphys_core::model::object::ObjectExt as _;
@@ -83,13 +85,21 @@ impl SyncTopic {
         let incoming = &*self.sync.quiet.filter_status(&self.features, &key, incoming);
         let gate = self.sync.backlog.gate(&self.agent, &key);
         let now = clock::now();
+        // This is atomic only because the closure that sets it must be `Fn` and `Sync`.
+        let needs_second_write = AtomicBool::new(false);
         let take = |existing: Option<&Object>, may_be_older| {
             // This runs for each attempt to write, because the condition may be added meanwhile.
             let incoming = keep_condition(self.sync.inventory.mapping(), existing, incoming);
             let incoming = keep_refusal(existing, &incoming, now);
-            gate.pass(existing, status::take_status(existing, &incoming, may_be_older))
+            let decision = status::take_status(existing, &incoming, may_be_older);
+            let first_write = status::show_running_first(existing, &decision);
+            needs_second_write.store(first_write.is_some(), Ordering::Relaxed);
+            gate.pass(existing, first_write.unwrap_or(decision))
         };
-        let outcome = self.with_requests(&key, event, incoming, take).await;
+        let mut outcome = self.with_requests(&key, event, incoming, take).await;
+        if outcome == Outcome::Done && needs_second_write.load(Ordering::Relaxed) {
+            outcome = self.with_requests(&key, event, incoming, take).await;
+        }
         // The cluster has no reason to send the status that ends the display of a refused sync.
         if self.sync.inventory.application_store().get(&key).is_some_and(|it| has_recent_refusal(&it, now)) {
             self.sync.requests.crossed(&self.agent, &key);

@@ -61,6 +61,36 @@ pub(crate) fn take_status(existing: Option<&Object>, incoming: &Object, may_be_o
     replace_if_changed(existing, next)
 }
 
+/// Returns the write that must come before `decision` if that ends a progressive sync which `existing` does not show as running.
+/// It shows the sync as running, and changes nothing else.
+///
+/// The ApplicationSet controller requests syncs until one has started in a later second than the step, and relies on the change
+/// of the phase to look again after each. It ignores a state that appears, and a request that goes. So the step would stay
+/// `Pending` if the agent has merged the running status into a later one, or if the request has outlasted the sync.
+pub(crate) fn show_running_first(existing: Option<&Object>, decision: &Decision) -> Option<Decision> {
+    let (Some(existing), Decision::Replace(next)) = (existing, decision) else { return None };
+    let ended = Application::of(next);
+    let ends_step = Application::of(existing).operation().is_some_and(Operation::is_progressive_sync)
+        && !ended.has_operation()
+        && ended.last_operation().is_some_and(Operation::is_progressive_sync);
+    // The agent refuses a sync with the phase `Error`. The controller would repeat such a one without a pause.
+    let has_run = matches!(ended.operation_phase(), Some(OperationPhase::Succeeded | OperationPhase::Failed));
+    // A request without an ID has not been sent.
+    let is_unsent = operations::requested(existing) == Requested::WithoutId;
+    if !ends_step || !has_run || is_unsent || operations::is_running(existing) {
+        return None;
+    }
+
+    let state = json!({
+        "operation": ended.last_operation()?.json(),
+        "phase": OperationPhase::Running,
+        "startedAt": ended.operation_started_at()?,
+    });
+    let mut running = existing.clone();
+    running.edit_status(|status| status[field::OPERATION_STATE] = state);
+    Some(Decision::Replace(Box::new(running)))
+}
+
 fn is_same_but_for_empty_fields(one: &Object, other: &Object) -> bool {
     let tree = |application: &Object| application.parse_status(&[]);
     one.status == other.status
@@ -260,6 +290,76 @@ mod tests {
         {
             assert_eq!(replaced(take(&other, json!({"sync": {}}))).field("status"), Some(&other));
         }
+    }
+
+    const BY_SET: &str = "applicationset-controller";
+
+    /// Returns an original on which `user` has requested a sync that has no ID yet.
+    fn requested_by(user: &str) -> Object {
+        application(json!({
+            "metadata": {"name": "a", "uid": "u1"}, "status": {"sync": {"status": "OutOfSync"}},
+            "operation": {"sync": {}, "initiatedBy": {"username": user}},
+        }))
+    }
+
+    /// Returns a status in which the operation of `original` has this phase.
+    fn status_in_phase(original: &Object, phase: &str) -> Value {
+        let state = json!({
+            "operation": original.field("operation"), "phase": phase, "startedAt": "2026-01-01T00:00:00Z",
+        });
+        json!({"sync": {"status": "Synced"}, "operationState": state})
+    }
+
+    #[test]
+    fn end_of_progressive_sync_follows_running_phase() {
+        let existing = replaced(operations::assign_id(&requested_by(BY_SET), None, "one"));
+        let incoming = copy("u1", status_in_phase(&existing, "Succeeded"));
+        let end = take_status(Some(&existing), &incoming, false);
+        let running = replaced(show_running_first(Some(&existing), &end).unwrap());
+        assert!(operations::is_running(&running));
+        assert_eq!(operations::started_at(&running), operations::started_at(&incoming));
+        assert_eq!(operations::requested(&running), operations::requested(&existing));
+        assert_eq!(running.at(&["status", "sync", "status"]), Some(&json!("OutOfSync")));
+
+        let second = take_status(Some(&running), &incoming, false);
+        assert_eq!(show_running_first(Some(&running), &second), None);
+        assert_eq!(second, end);
+    }
+
+    #[test]
+    fn running_phase_is_added_only_to_unseen_progressive_sync() {
+        for (user, has_id, shown, reported, is_added) in [
+            (BY_SET, true, None, "Succeeded", true),
+            (BY_SET, true, None, "Failed", true),
+            (BY_SET, true, Some("Succeeded"), "Succeeded", true),
+            (BY_SET, true, Some("Running"), "Succeeded", false),
+            (BY_SET, true, Some("Terminating"), "Failed", false),
+            (BY_SET, true, None, "Error", false),
+            (BY_SET, false, None, "Succeeded", false),
+            ("ann", true, None, "Succeeded", false),
+        ] {
+            let mut existing = requested_by(user);
+            if has_id {
+                existing = replaced(operations::assign_id(&existing, None, "one"));
+            }
+            if let Some(phase) = shown {
+                let status = status_in_phase(&existing, phase);
+                existing.set_field("status", Some(status));
+            }
+            let incoming = copy("u1", status_in_phase(&existing, reported));
+            let end = take_status(Some(&existing), &incoming, false);
+            let first = show_running_first(Some(&existing), &end);
+            assert_eq!(first.is_some(), is_added, "{user}, ID: {has_id}, {shown:?} to {reported}");
+        }
+    }
+
+    #[test]
+    fn kept_progressive_request_is_not_shown_as_running() {
+        let earlier = replaced(operations::assign_id(&requested_by(BY_SET), None, "one"));
+        let existing = replaced(operations::assign_id(&requested_by(BY_SET), None, "two"));
+        let incoming = copy("u1", status_in_phase(&earlier, "Succeeded"));
+        let kept = take_status(Some(&existing), &incoming, true);
+        assert_eq!(show_running_first(Some(&existing), &kept), None);
     }
 
     #[test]
