@@ -3,6 +3,7 @@
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::Client;
+use kube::ResourceExt as _;
 use kube::api::{Api, DeleteParams, ListParams, PostParams};
 use serde_json::{Value, json};
 use tiphys_admin::site_record::Status;
@@ -10,9 +11,11 @@ use tiphys_admin::site_requests::SiteRequest;
 use tiphys_core::model::Kind;
 use tiphys_core::model::argocd::annotation;
 use tiphys_net::transport::DialOptions;
+use tiphys_principal::Access;
 use tiphys_sync::pause::Command;
 use tiphys_test::installation::resources;
 use tiphys_test::rollouts::{self, NAME, commit, install_crds, records};
+use tokio_util::sync::CancellationToken;
 
 use super::fleet::{Cluster, Fleet, create_namespace, merge, revision};
 use super::rollout_stage::{AGENTS, BAD, CANARY, PRODUCTION, Stage};
@@ -72,6 +75,34 @@ async fn change_waits_for_the_end_of_a_pause() {
     .await;
     fleet_control::command(&stage.fleet, Command::Running).await;
     stage.until_pinned(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn propose_has_the_scout_look_for_the_fix() {
+    let tokens = [("good".to_owned(), "ada".to_owned())].into();
+    let options = tiphys_apiserver::Options { tokens, ..tiphys_apiserver::Options::default() };
+    let logins = tiphys_apiserver::ApiServer::new(options);
+    let bound = logins.bind(([127, 0, 0, 1], 0).into(), None).await.unwrap();
+    let url = format!("http://{}", bound.local_addr()).parse().unwrap();
+    let stop = CancellationToken::new();
+    let _stop = stop.clone().drop_guard();
+    tokio::spawn(bound.run(stop));
+
+    let mut stage = stage().await;
+    stage.fleet.viewers = Some(Access::kubernetes(kube::Config::new(url)));
+    stage.fleet.start_all().await;
+    stage.hold().await;
+    stage.push(BAD);
+    stage.until_state(&stage.fleet.control_client(), "rejected").await;
+    let scout = stage.fleet.at_cluster(Kind::Application, CANARY);
+    Fleet::until_is(&scout, NAME, "the branch", |it| revision(it) == rollouts::BRANCH).await;
+
+    let path = format!("/api/rollouts/{NAME}/propose?change=1");
+    let report = web::ask(&stage.fleet, "POST", &path, "Authorization: Bearer good\r\n").await.json();
+    assert_eq!(report["name"], NAME, "{report}");
+    Fleet::until_is(&scout, NAME, "the refresh", |it| it.annotations().contains_key(annotation::REFRESH))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

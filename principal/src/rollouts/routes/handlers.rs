@@ -124,6 +124,8 @@ pub(super) async fn propose(
         (None, Some(change)) => Command::Retry { change },
         (None, None) => Command::Propose,
     };
+    // The command takes the scouts' revisions at once. Until they have looked again, those may be the rejected ones.
+    let _before_command = rollouts.refresh(&name).await?;
     given.run(&rollouts, &name, &command, &user).await
 }
 
