@@ -390,6 +390,13 @@ pub(crate) fn deployed(application: &Object, spec: &Spec) -> Option<Spec> {
     pin(last_sync.sources(), last_sync.revisions())
 }
 
+/// Returns the revisions of the last sync in an Application's history. The list is empty if it has no history.
+pub(crate) fn last_synced(application: &Object) -> Vec<String> {
+    let status = Application::of(application).status();
+    let last_sync = status.history().next_back();
+    last_sync.map(|sync| cleaned(sync.revisions())).unwrap_or_default()
+}
+
 fn cleaned(revisions: argocd::Revisions<'_>) -> Vec<String> {
     revisions.iter().map(line).collect()
 }

@@ -13,7 +13,8 @@ use crate::record::{At, Change, Mode, Phase, Subject};
 use crate::report::{
     self, Accepted, Approval, Approver, Broken, PastChange, Problem, Remedy, Report, Stage, Vote, WaveState,
 };
-use crate::status::Readiness;
+use crate::spec::short;
+use crate::status::{Readiness, last_synced};
 
 /// The most entries of [`Accepted::revisions`].
 const MAX_REVISIONS: usize = 100;
@@ -169,7 +170,7 @@ impl<'a> Planner<'a> {
         match role {
             Role::Due if cluster.is_available() => "lacks the accepted change".to_owned(),
             Role::Due => format!("{}, and lacks the accepted change", cluster.absence()),
-            _ if self.phase() == Some(Phase::RolledBack) => rollback_of(cluster),
+            _ if self.phase() == Some(Phase::RolledBack) => rollback_of(cluster, self.state.change.as_ref()),
             _ if !cluster.is_available() => cluster.absence().to_owned(),
             _ if cluster.held.iter().any(lacks_automation) => {
                 "waits for an accepted spec with automated sync".to_owned()
@@ -289,8 +290,11 @@ impl<'a> Planner<'a> {
     }
 }
 
-/// Says why a cluster is not known to run the accepted specs again.
-fn rollback_of(cluster: &Cluster<'_>) -> String {
+/// Says why a cluster is not known to run the accepted specs again, after the rollback of `change`.
+fn rollback_of(cluster: &Cluster<'_>, change: Option<&Change>) -> String {
+    if let Some(revision) = change.and_then(|change| left_on_scout(cluster, change)) {
+        return format!("not back yet: it still runs {}; sync it to its pin", short(&revision));
+    }
     let pinned = cluster.held.iter().filter(|held| held.entry.at == At::Pinned);
     let mut assessments = pinned.map(|held| held.application.status.assess(held.entry.pinned(), None));
     match (assessments.find(|it| it.readiness != Readiness::Ready), cluster.absence()) {
@@ -298,6 +302,18 @@ fn rollback_of(cluster: &Cluster<'_>) -> String {
         (Some(assessment), "") => format!("not back yet: {}", assessment.reason),
         (Some(_), absence) => format!("not back yet: {absence}"),
     }
+}
+
+/// Returns a revision of the change that a previewing scout has synced last. Argo CD compares such a scout with the branch, so only
+/// its history shows that the sync to its pin has failed or was never started.
+fn left_on_scout(cluster: &Cluster<'_>, change: &Change) -> Option<String> {
+    let mut previewing = cluster.held.iter().filter(|held| held.entry.at == At::Preview);
+    previewing.find_map(|held| {
+        let pinned = held.entry.pinned().targets();
+        last_synced(&held.application.object)
+            .into_iter()
+            .find(|synced| !pinned.contains(synced) && change.all_revisions().any(|it| it == synced))
+    })
 }
 
 fn show_change(change: &Change, strength: usize) -> report::Change {

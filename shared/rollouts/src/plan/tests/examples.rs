@@ -80,6 +80,20 @@ fn people_roll_back_and_try_again() {
 }
 
 #[test]
+fn scout_that_still_runs_the_change_is_not_back() {
+    let mut fleet = Fleet::new(&[1, 1], &json!({"onReject": "rollback"}));
+    let canary = |fleet: &mut Fleet| fleet.status().waves.remove(0).clusters.remove(0).reason;
+    fleet.push(Some(0));
+    assert_eq!(fleet.after(4 * ENOUGH), (RolledBack, vec![0, 0]));
+    assert_eq!(canary(&mut fleet), "");
+
+    // The scout has not synced its pin.
+    fleet.sites[0].deployed.pop();
+    assert_eq!(fleet.after(2), (RolledBack, vec![1, 0]));
+    assert_eq!(canary(&mut fleet), "not back yet: it still runs 0000001; sync it to its pin");
+}
+
+#[test]
 fn edited_target_revision_is_recorded_in_the_change() {
     let mut fleet = Fleet::new(&[1, 1], &json!({}));
     let edit = |fleet: &mut Fleet, number: u32| {
