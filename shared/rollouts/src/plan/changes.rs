@@ -427,7 +427,8 @@ impl<'a> Planner<'a> {
         if let Some(open) = next.proposal_mut() {
             open.override_by(&hotfix.decision.user, self.now);
         }
-        next.hotfix = Some(hotfix.decision.clone());
+        // A repeated request must not replace the author and the reason in the history.
+        next.hotfix.get_or_insert_with(|| hotfix.decision.clone());
         self.next.hotfix = None;
         true
     }

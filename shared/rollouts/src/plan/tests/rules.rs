@@ -363,6 +363,17 @@ fn hotfix_replaces_the_open_change_on_all_clusters() {
 }
 
 #[test]
+fn repeated_hotfix_keeps_the_first_reason() {
+    let mut fleet = Fleet::new(&[1, 1], &json!({})).with_approver();
+    fleet.push(None);
+    for reason in ["CVE", "again"] {
+        fleet.command(&Command::Hotfix { of: Subject::Revision(commit(1)), reason: reason.into() }).unwrap();
+        assert_eq!(fleet.after(ENOUGH), (Accepted, vec![1, 1]));
+    }
+    assert_eq!(fleet.status().history[0].hotfix.as_ref().unwrap().reason, "CVE");
+}
+
+#[test]
 fn hotfix_that_expired_between_plans_is_not_carried_out() {
     let mut fleet = Fleet::new(&[1, 1], &json!({})).with_approver();
     fleet.push(None);
