@@ -71,6 +71,13 @@ pub(super) async fn serve(
             format!("change {} is being written into the records: try again in a moment", change.number);
         return Err(Refused(StatusCode::CONFLICT, message));
     }
+    if change.lacks_former_specs() {
+        let message = format!(
+            "an earlier version of Tiphys has not kept the specs from before change {}: compare {} in Git",
+            change.number, change.summary
+        );
+        return Err(Refused(StatusCode::CONFLICT, message));
+    }
 
     let cases = rollouts.cases(&name, &records, &state, given.application.as_deref()).await;
     if let Some(application) = &given.application

@@ -147,7 +147,7 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-    use crate::record::Next;
+    use crate::record::{Next, Phase};
     use crate::spec::Revisions;
 
     fn source(path: &str, revision: &str) -> Value {
@@ -200,6 +200,18 @@ mod tests {
         assert_eq!(Step::of(&state, &entry, &original()), None);
         entry.next = Some(Next::new(state.change.as_ref().unwrap(), spec("web", "2")));
         assert_eq!(Step::of(&state, &entry, &original()), None);
+    }
+
+    #[test]
+    fn change_accepted_by_an_earlier_release_lacks_former_specs() {
+        let mut state = open_change();
+        let mut change = state.change.clone().unwrap();
+        assert!(!change.lacks_former_specs());
+        change.phase = Phase::Accepted;
+        assert!(change.lacks_former_specs());
+
+        state.accept(Timestamp::UNIX_EPOCH);
+        assert!(!state.change.unwrap().lacks_former_specs());
     }
 
     #[test]

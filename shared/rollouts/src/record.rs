@@ -624,6 +624,12 @@ impl Change {
         self.is_superseded = true;
     }
 
+    /// Returns true if the change is accepted, and the entries lack the specs that it has replaced. For the newest change, that
+    /// means that an earlier release has accepted it or rewritten its record.
+    pub fn lacks_former_specs(&self) -> bool {
+        self.phase == Phase::Accepted && self.replaces.is_none()
+    }
+
     pub fn is_in_progress(&self) -> bool {
         matches!(self.phase, Phase::Capturing | Phase::Open)
     }
