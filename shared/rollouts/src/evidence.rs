@@ -115,7 +115,10 @@ impl Evidence {
         self.was_synced |= assessment.is_synced;
         // The health may be that of a repair by hand.
         if assessment.readiness == Readiness::Ready && self.was_synced && !assessment.is_synced {
-            assessment = Assessment::new(Readiness::Pending, "OutOfSync: it has drifted from the change");
+            assessment = Assessment::new(
+                Readiness::Pending,
+                "OutOfSync: it has drifted from the change, and needs a sync",
+            );
         }
         self.advance(assessment, timeout, now);
         match self.last.readiness {

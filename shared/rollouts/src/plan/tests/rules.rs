@@ -94,7 +94,8 @@ fn canary_repaired_by_hand_waits_also_after_a_restart() {
         fleet.pass(usize::MAX);
         fleet.wait(1);
     }
-    assert_eq!(fleet.status().waves[0].clusters[0].reason, "OutOfSync: it has drifted from the change");
+    let expected = "OutOfSync: it has drifted from the change, and needs a sync";
+    assert_eq!(fleet.status().waves[0].clusters[0].reason, expected);
 }
 
 #[test]
