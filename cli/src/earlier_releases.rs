@@ -77,6 +77,15 @@ pub(crate) fn unknown_route(principal: &str, path: &str) -> Failure {
         .remedy("upgrade it to the version of this command")
 }
 
+/// Returns the error for a `principal` that has refused a parameter of the query with this `message`, as those of c79e909e refuse
+/// the number of a rollout's change. Returns `None` if the message is about something else.
+pub(crate) fn unknown_parameter(principal: &str, message: &str) -> Option<Failure> {
+    let details = message.strip_prefix("Failed to deserialize query string")?;
+    let (_, rest) = details.split_once("unknown field `")?;
+    let (parameter, _) = rest.split_once('`')?;
+    Some(unknown_route(principal, &format!("--{parameter}")))
+}
+
 /// Fails if `report` has a change but no history, as those of principals of c79e909e do. Such a report does not say which
 /// revisions a change deploys.
 pub(crate) fn require_rollout_history(report: &Report) -> Result<(), Failure> {
@@ -92,4 +101,19 @@ pub(crate) fn no_remote_commands(server: &str) -> Failure {
     Failure::new(format!("{server} knows no remote commands")).remedy(
         "upgrade it to the version of this command; --api needs its web port, not that of the metrics",
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_unknown_parameter_calls_for_an_upgrade() {
+        let unknown = "Failed to deserialize query string: change: unknown field `change`, expected `vote`";
+        let failure = unknown_parameter("the principal", unknown).unwrap();
+        assert_eq!(failure.what(), "the principal does not know --change");
+
+        let invalid = "Failed to deserialize query string: change: invalid digit found in string";
+        assert!(unknown_parameter("the principal", invalid).is_none());
+    }
 }

@@ -149,6 +149,9 @@ impl Server {
     fn refusal(&self, is_read: bool, path: &str, status: StatusCode, page: &[u8]) -> ApiError {
         let name = &self.name;
         let message = message_of(status, page);
+        if let Some(failure) = earlier_releases::unknown_parameter(name, &message) {
+            return failure.into();
+        }
         // The web port names the authentication scheme that it expects.
         let scheme = json_field(page, "scheme");
         let failure = match (&self.port, status, scheme.as_deref()) {
