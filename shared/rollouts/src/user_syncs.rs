@@ -30,11 +30,16 @@ pub fn refusal(original: &Object, entry: &Entry, state: &State) -> Option<String
     let wanted = other_content(original, operation.sync(), entry, state)?;
     let rollout = &entry.rollout;
     let held = entry.pinned().short_revisions();
-    let application = key_of(original);
-    let key = annotation::ROLLOUT;
+    let note = format!("--info {}={PINNED}", annotation::ROLLOUT);
+    // The plain command would deploy more than a dry run or a selective sync asks for.
+    let remedy = if operation.sync().is_dry_run() || operation.sync().is_selective() {
+        format!("To use {held}, repeat it with `{note}`")
+    } else {
+        format!("To sync {held}, run `argocd app sync {} {note}`", key_of(original))
+    };
     Some(format!(
-        "{REFUSED} {rollout} holds the cluster at {held}, and the sync asks for {wanted}. To sync {held}, run \
-         `argocd app sync {application} --info {key}={PINNED}`. To go back, find the change with `tiphys rollout history {rollout}`, \
+        "{REFUSED} {rollout} holds the cluster at {held}, and the sync asks for {wanted}. {remedy}. \
+         To go back, find the change with `tiphys rollout history {rollout}`, \
          and run `tiphys rollout rollback {rollout} --to CHANGE`. To deploy the newest revision without the waves, run \
          `tiphys rollout hotfix {rollout} --revision REVISION --reason TEXT`"
     ))
@@ -146,6 +151,18 @@ mod tests {
                     "{message}"
                 );
             }
+        }
+    }
+
+    #[test]
+    fn refused_partial_sync_is_offered_no_whole_one() {
+        let resources = json!([{"kind": "ConfigMap", "name": "web"}]);
+        for sync in
+            [json!({"revision": HEAD, "dryRun": true}), json!({"revision": HEAD, "resources": resources})]
+        {
+            let message = refusal_of(&sync, &entry(PIN), &State::default()).unwrap();
+            assert!(message.contains("repeat it with `--info tiphys.io/rollout=pinned`"), "{message}");
+            assert!(!message.contains("argocd app sync"), "{message}");
         }
     }
 
