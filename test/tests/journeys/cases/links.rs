@@ -297,13 +297,21 @@ pub(super) fn rolling_set(
     })
 }
 
-/// Waits until both steps of an `ApplicationSet` are healthy.
+/// Waits until both steps of an `ApplicationSet` are healthy, and have no sync. Its controller requests one more sync just before
+/// it finds a step healthy. That sync names no revision, so it would deploy the next commit.
 pub(super) async fn until_rolled_out(on: &Journey<'_>, name: &str) -> anyhow::Result<()> {
     on.each(async |place| {
-        let look = async || Ok(place.api("ApplicationSet").get(name).await?.data);
-        let is_done =
-            |set: &Value| (0..2).all(|step| set["status"]["applicationStatus"][step]["status"] == "Healthy");
-        wait("the end of the rollout", look, is_done).await.map(drop)
+        let look = async || {
+            let set = place.api("ApplicationSet").get(name).await?.data;
+            Ok(set["status"]["applicationStatus"].clone())
+        };
+        let is_done = |steps: &Value| (0..2).all(|step| steps[step]["status"] == "Healthy");
+        let steps = wait("the end of the rollout", look, is_done).await?;
+        for step in 0..2 {
+            let look = async || view::application(place, text(&steps[step], "/application")).await;
+            wait("the end of the last sync", look, |it| it["operation"].is_null()).await?;
+        }
+        Ok(())
     })
     .await
 }
