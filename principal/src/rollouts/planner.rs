@@ -81,7 +81,8 @@ impl Rollouts {
                 self.publish_votes(&stored.records, &reports, &mut published);
             }
             self.reports.send_replace(reports);
-            let gap = MIN_GAP.max(began.elapsed() * GAP_FACTOR);
+            let planning_time = began.elapsed();
+            let has_next_state = plans.iter().any(|plan| plan.state.is_some());
 
             // Every principal recovers entries, because only the one with an agent's session hears which specs its
             // cluster has. A recovery outdates the plans, so they are not written in the same pass.
@@ -96,6 +97,7 @@ impl Rollouts {
             } else {
                 idle_tick(last_work.elapsed(), self.applications.store.len())
             };
+            let gap = gap(planning_time, has_next_state && has_written);
             sleep(gap.saturating_sub(began.elapsed())).await;
         }
     }
@@ -186,6 +188,12 @@ fn has_steps(plan: &Plan) -> bool {
     plan.state.is_some() || !plan.edits.is_empty() || !plan.requests.is_empty()
 }
 
+/// Returns the shortest time from the start of a pass to that of the next. The way from one wave to the next takes several passes,
+/// each of which writes the rollout's state. Such passes are rare, so the next one follows without regard to the CPU time.
+fn gap(planning_time: Duration, has_written_state: bool) -> Duration {
+    if has_written_state { MIN_GAP } else { MIN_GAP.max(planning_time * GAP_FACTOR) }
+}
+
 /// Returns how long the planner waits to be woken, if the rollouts have had nothing to do for `idle_for`, and the control plane has
 /// this many Applications.
 fn idle_tick(idle_for: Duration, applications: usize) -> Duration {
@@ -199,6 +207,14 @@ fn idle_tick(idle_for: Duration, applications: usize) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn slow_planning_delays_no_pass_after_a_new_state() {
+        let planning_time = Duration::from_millis(100);
+        assert_eq!(gap(planning_time, false), planning_time * GAP_FACTOR);
+        assert_eq!(gap(planning_time, true), MIN_GAP);
+        assert_eq!(gap(Duration::ZERO, false), MIN_GAP);
+    }
 
     #[test]
     fn large_fleet_at_rest_is_planned_less_often() {
