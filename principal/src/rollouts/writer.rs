@@ -11,7 +11,7 @@ use tiphys_kube::client::{api_message, is_conflict};
 use tiphys_kube::compare_and_swap;
 use tiphys_rollouts::plan::{Edit, Plan};
 use tiphys_rollouts::record::{Entries, Entry, State};
-use tiphys_rollouts::report::Problem;
+use tiphys_rollouts::report::{Problem, Stage};
 use tokio::time::{Instant, sleep_until};
 
 use super::Rollouts;
@@ -23,6 +23,8 @@ const PACE: Duration = Duration::from_millis(21);
 /// The number of agents' records that are written before the planner runs again. So after a rejection, a wave reaches
 /// at most this many further clusters.
 const BATCH: usize = 16;
+/// The size of a batch while only rollbacks are written. No vote can stop those, so planning in between would only delay them.
+const ROLLBACK_BATCH: usize = 64;
 /// The delay before an object whose write has failed is tried again. Other objects are written meanwhile.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 
@@ -98,7 +100,9 @@ impl<'a> Writer<'a> {
 
         let is_lost = |agent: &&AgentName| !stored.metadata.contains_key(&name_of_entries(agent));
         let lost = stored.records.entries.keys().filter(is_lost);
-        for (agent, edits) in self.batch(&queues, lost) {
+        let is_rollback = |plan: &Plan| plan.edits.is_empty() || plan.report.state == Stage::RolledBack;
+        let size = if plans.iter().all(is_rollback) { ROLLBACK_BATCH } else { BATCH };
+        for (agent, edits) in self.batch(&queues, lost, size) {
             written.extend(self.write_entries(stored, agent, &edits).await);
         }
 
@@ -143,7 +147,7 @@ impl<'a> Writer<'a> {
         self.put(&name, RolloutRecord::of_entries(stored_metadata(stored, &name), &entries)).await
     }
 
-    /// Chooses up to [`BATCH`] agents whose records are written next, and returns each with all its edits.
+    /// Chooses up to `size` agents whose records are written next, and returns each with all its edits.
     ///
     /// The agents whose records are `lost` come first. `queues` has the edits of each rollout, and the rollouts take
     /// turns, so that a large one holds up no other. An agent whose record has just failed to be written is left out.
@@ -151,6 +155,7 @@ impl<'a> Writer<'a> {
         &self,
         queues: &[&'p [Edit]],
         lost: impl Iterator<Item = &'p AgentName>,
+        size: usize,
     ) -> Vec<(&'p AgentName, Vec<&'p Edit>)> {
         // This yields the agent of each queue's first edit, then that of each queue's second edit, and so on.
         let longest = queues.iter().map(|queue| queue.len()).max().unwrap_or_default();
@@ -166,7 +171,7 @@ impl<'a> Writer<'a> {
             }
             let edits = queues.iter().copied().flatten().filter(|edit| edit.agent == *agent).collect();
             batch.push((agent, edits));
-            if batch.len() == BATCH {
+            if batch.len() == size {
                 break;
             }
         }
