@@ -97,6 +97,13 @@ pub(super) async fn retained(on: &Journey<'_>) -> anyhow::Result<()> {
     let mut retained = project(on.name, json!({}));
     retained["metadata"]["finalizers"] = json!([CASCADE]);
     on.create(retained).await?;
+    // If the Application overtook its project, Argo CD could keep an error about that, and fail the first sync with it.
+    on.each(async |place| {
+        let projects = workloads(&place.cluster, "AppProject", ARGOCD);
+        let look = async || Ok(json!(projects.get_opt(on.name).await?));
+        wait("the project on the cluster", look, |it| !is_gone(it)).await.map(drop)
+    })
+    .await?;
     on.create(on.cascading(on.name, json!({"project": on.name}))).await?;
     on.refresh_until(on.name, "a comparison", is_compared).await?;
     on.click(on.name).await?;
