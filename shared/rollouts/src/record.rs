@@ -231,9 +231,10 @@ impl Entry {
     /// not affected it.
     pub(crate) fn undo(&mut self, change: &Change, original: Option<&Spec>) {
         let undone = self.newest_accepted().clone();
-        let former = match self.formers.pop_if(|former| former.replaced_by == change.id) {
-            Some(Former { spec, revisions, .. }) => {
-                Some(spec.unwrap_or_else(|| undone.with_targets(revisions)))
+        let former = match self.replaced_by(change) {
+            Some(former) => {
+                self.formers.pop();
+                Some(former)
             }
             // An entry that is younger than the change has no former spec, but its branches have former revisions.
             None => original
