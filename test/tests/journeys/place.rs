@@ -40,7 +40,7 @@ pub(crate) const BY_DESTINATION: &str = "mapped by destination";
 pub(crate) const WITHOUT_GIT: &str = "without Git";
 pub(crate) const MANAGED: &str = "managed, on a node";
 pub(crate) const AUTONOMOUS: &str = "autonomous, on a node";
-/// Its principals are processes that a journey can kill.
+/// The place whose principals are processes that a journey can kill.
 pub(crate) const REPLICAS: &str = "with replicas";
 /// Like [`BY_DESTINATION`], for a journey that needs empty clusters and leaves them broken.
 pub(crate) const APART: &str = "apart";

@@ -16,7 +16,7 @@ use super::{config_map, rounds, text};
 
 /// The exit code of `tiphys rollout wait` for a rejected change.
 const REJECTED: i32 = 3;
-/// Its exit code if nothing is decided in time.
+/// The exit code of `tiphys rollout wait` if nothing is decided in time.
 const TIMED_OUT: i32 = 4;
 
 /// A user rolls a change back, and somebody else edits a README. The change stays away, and a hotfix ends the incident.
