@@ -173,8 +173,14 @@ impl IssueOptions {
     /// Issues, with the control plane's CA, the client certificate by which the resource proxy knows which agent Argo CD wants
     /// to reach. It is not the agent's own certificate, and the caller stores it in the cluster Secret.
     async fn credentials(&self, site: &Site, agent: &AgentName) -> Result<TlsCredentials, Failure> {
-        let ca = authority(site).await?.ca;
-        issue(&ca, self.days, &self.key, agent.as_str(), &[], Some(Purpose::Cluster))
+        let authority = authority(site).await?;
+        let mut issued =
+            issue(&authority.ca, self.days, &self.key, agent.as_str(), &[], Some(Purpose::Cluster))?;
+        if !authority.ca.certificate().is_root() {
+            // An intermediate CA could not verify the proxy after its next renewal.
+            issued.ca = authority.trusted;
+        }
+        Ok(issued)
     }
 
     /// Fails if `--key-algorithm` or `--key-size` is given. Call it only where no key is generated; `because` ends the message.

@@ -1,7 +1,7 @@
 //! Reads the installation's CA, and issues certificates with it.
 
 use tiphys_core::process::clock;
-use tiphys_core::security::pki::{Ca, CertificateSpec, Purpose, Usage};
+use tiphys_core::security::pki::{self, Ca, CertificateSpec, Purpose, Usage};
 use tiphys_core::security::tls::TlsCredentials;
 
 use super::keys::{KeyOptions, check_lifetime, days};
@@ -16,7 +16,8 @@ pub(crate) const LEAF_DAYS: u32 = 180;
 /// The signing CA of a control plane, and all CAs that it trusts.
 pub(crate) struct Authority {
     pub(crate) ca: Ca,
-    /// The CA certificates in `ca.crt` and the signing CA, in PEM. While a CA is being replaced, two are trusted.
+    /// The CA certificates in `ca.crt` and the signing CA, in PEM, without intermediate CAs. While a CA is being replaced, two
+    /// are trusted.
     pub(crate) trusted: Vec<u8>,
 }
 
@@ -46,7 +47,7 @@ pub(crate) async fn authority(site: &Site) -> Result<Authority, Failure> {
     let trusted = merged(bundle, ca.certificate_pem().as_bytes())
         .or_fail(format!("{BUNDLE} in Secret {at} cannot be read"))
         .remedy("store certificates in PEM there, or remove the entry to trust only the signing CA")?;
-    Ok(Authority { ca, trusted })
+    Ok(Authority { ca, trusted: pki::roots(&trusted) })
 }
 
 /// Issues a certificate with a new key, valid for `wanted` days, and stores nothing. With a `purpose`, it is a client

@@ -1,7 +1,5 @@
 //! The CA that signs the agents' client certificates.
 
-use std::time::Duration;
-
 use tiphys_core::model::AgentName;
 use tiphys_core::process::clock;
 use tiphys_core::process::options::{KeyPair, Problem};
@@ -24,8 +22,15 @@ pub(crate) struct Authority {
 }
 
 impl Authority {
-    /// Reads the CA certificates that agents use to verify the principal, and returns them in PEM.
+    /// Reads the CA certificates that agents and Argo CD keep to verify the principal, and returns them in PEM. Intermediate
+    /// CAs are left out, because such a copy would soon be outdated.
     pub(super) async fn read_ca_certificates(&self) -> Result<String, Refusal> {
+        let roots = pki::roots(self.read_bundle().await?.as_bytes());
+        Ok(String::from_utf8_lossy(&roots).into_owned())
+    }
+
+    /// Reads all CA certificates that the principal trusts, and returns them in PEM.
+    pub(super) async fn read_bundle(&self) -> Result<String, Refusal> {
         let pem = self.config.reader.read(&self.config.ca_certificates).await?;
         String::from_utf8(pem).map_err(|_| {
             Refusal::Authority(Problem::new("the ca certificates are not text", "keep them in PEM form"))
@@ -74,8 +79,7 @@ impl Authority {
     /// certificate does not outlive the CA, and the key stays at the control plane.
     pub(super) fn issue_for_argo_cd(&self, ca: &Ca, agent: &AgentName) -> Result<TlsCredentials, pki::Error> {
         let now = clock::now();
-        let ca_time_left = Duration::try_from(ca.certificate().not_after.duration_since(now));
-        let lifetime = ca_time_left.unwrap_or_default().min(self.config.lifetime);
+        let lifetime = ca.limit_lifetime(now, self.config.lifetime)?;
         let mark = Purpose::Cluster.since(now).renewed_by_principal();
         ca.issue_client(agent.as_str(), &[mark.to_string()], now, lifetime)
     }

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tiphys_core::model::AgentName;
 use tiphys_core::model::argocd::label;
 use tiphys_core::process::clock;
-use tiphys_core::security::pki::{Ca, Certificate, Purpose, Usage, verify_chain};
+use tiphys_core::security::pki::{self, Ca, Certificate, Purpose, Usage, verify_chain};
 use tiphys_core::security::tls::{ClientTls, Policy, TlsCredentials, Validity};
 use tiphys_kube::client::{is_conflict, is_not_found};
 use tiphys_kube::cluster_secret::{self, Cluster};
@@ -61,7 +61,7 @@ struct Signer {
 impl Signer {
     async fn read(authority: &Authority) -> Result<Self, Refusal> {
         let ca = authority.read_ca().await?;
-        let trusted = authority.read_ca_certificates().await?;
+        let trusted = authority.read_bundle().await?;
         Ok(Self { ca, trusted })
     }
 }
@@ -171,13 +171,12 @@ impl ClusterCertificates {
 
         let issued = authority.issue_for_argo_cd(&signer.ca, &agent).map_err(Refusal::Request)?;
         let end = issued.validity().certificate.unwrap_or(times.expiry);
-        if end <= times.expiry {
+        if end <= times.expiry && !lacks_intermediates(&cluster) {
             // The CA expires first, so a new certificate would last no longer. The CA's expiry is reported elsewhere.
             return Ok(false);
         }
 
-        // The Secret's CA for the resource proxy stays, because the proxy's certificate may come from another CA.
-        cluster.set_certificate(&issued);
+        set_renewed(&mut cluster, issued, &signer.trusted);
         cluster.write_to(&mut secret);
         match self.secrets.replace(name, &PostParams::default(), &secret).await {
             Ok(_) => {
@@ -191,13 +190,37 @@ impl ClusterCertificates {
     }
 }
 
+/// Puts a renewed certificate into a cluster Secret. The Secret's CAs for the resource proxy stay, because the proxy's
+/// certificate may come from another CA. Those that have a renewal in `trusted` are replaced by it, because Argo CD refuses
+/// a CA that has expired.
+fn set_renewed(cluster: &mut Cluster, issued: TlsCredentials, trusted: &str) {
+    let proxy_cas = cluster.tls_part("caData").unwrap_or_default();
+    let chain = pki::whole_chain(&issued.chain, &proxy_cas);
+    cluster.set_certificate(&TlsCredentials { chain, ..issued });
+    if let Some(renewed) = pki::with_renewed_cas(&proxy_cas, trusted.as_bytes()) {
+        cluster.set_ca(&renewed);
+    }
+}
+
+/// Returns the certificate in a cluster Secret with its intermediate CAs, including those that are only among the Secret's CAs.
+fn whole_chain(cluster: &Cluster) -> Vec<u8> {
+    let part = |field| cluster.tls_part(field).unwrap_or_default();
+    pki::whole_chain(&part("certData"), &part("caData"))
+}
+
+/// Returns true if Argo CD presents its certificate without an intermediate CA that has signed it. The resource proxy refuses
+/// such a certificate as soon as that CA is renewed.
+fn lacks_intermediates(cluster: &Cluster) -> bool {
+    cluster.tls_part("certData").is_some_and(|chain| chain != whole_chain(cluster))
+}
+
 /// Returns true if the certificate in a cluster Secret already gives access to the agent's cluster: a trusted CA has signed
 /// it for this agent and this purpose, and the Secret has its key.
 ///
 /// Some of Argo CD's users may create cluster Secrets, and a renewal must not hand them another agent's cluster.
 fn gives_access(cluster: &Cluster, agent: &AgentName, trusted: &str, now: Timestamp) -> bool {
-    let part = |field| cluster.tls_part(field).unwrap_or_default();
-    let material = TlsCredentials::new(part("certData"), part("keyData"), trusted);
+    let key = cluster.tls_part("keyData").unwrap_or_default();
+    let material = TlsCredentials::new(whole_chain(cluster), key, trusted);
     let is_signed = matches!(verify_chain(&material.chain, &material.ca, Usage::Client, now), Ok(Ok(_)));
     let is_of_agent = cluster.certificate().is_some_and(|certificate| {
         certificate.common_name.as_deref() == Some(agent.as_str())
@@ -213,12 +236,14 @@ fn gives_access(cluster: &Cluster, agent: &AgentName, trusted: &str, now: Timest
 /// the Secret's label for renewal decides, and without that label only certificates from a join are renewed.
 fn read(secret: &Secret, lifetime: Option<Duration>) -> Option<CertificateTimes> {
     let agent = cluster_secret::agent(secret)?;
-    let certificate = Cluster::read(secret).ok()?.certificate()?;
+    let cluster = Cluster::read(secret).ok()?;
+    let certificate = cluster.certificate()?;
     let is_renewed = lifetime.is_some_and(|lifetime| match secret.labels().get(label::RENEW) {
         Some(value) => value == "true",
         None => is_from_joining(&certificate, &agent, lifetime),
     });
-    let renew_at = is_renewed.then(|| certificate.renew_at());
+    let time = if lacks_intermediates(&cluster) { certificate.not_before } else { certificate.renew_at() };
+    let renew_at = is_renewed.then_some(time);
     Some(CertificateTimes { expiry: certificate.not_after, overdue_at: certificate.due(), renew_at })
 }
 
@@ -291,6 +316,38 @@ mod tests {
             let cluster = Cluster::new(&agent, "https://proxy:9090".to_owned(), &material);
             assert_eq!(gives_access(&cluster, &agent, ca.certificate_pem(), now()), has_access);
         }
+    }
+
+    #[test]
+    fn certificate_without_its_intermediate_is_renewed_at_once() {
+        let root = Ca::generate("root", now(), 100 * DAY).unwrap();
+        let [old, new] = [90, 91].map(|days| root.issue_intermediate("signer", now(), days * DAY).unwrap());
+        let bundle = |signer: &Ca| [root.certificate_pem(), signer.certificate_pem()].concat();
+        let mark = Purpose::Cluster.since(now()).renewed_by_principal().to_string();
+        let issue = |signer: &Ca| signer.issue_client("edge-1", &[&mark], now(), 30 * DAY).unwrap();
+        let agent = AgentName::new("edge-1").unwrap();
+        let is_due = |cluster: &Cluster| {
+            let secret = cluster.clone().into_secret(&agent, BTreeMap::new());
+            read(&secret, Some(90 * DAY)).unwrap().is_due(now())
+        };
+
+        let issued = issue(&old);
+        let bare = TlsCredentials::new(issued.leaf().unwrap().unwrap().to_pem(), issued.key, bundle(&old));
+        let mut cluster = Cluster::new(&agent, "https://proxy:9090".to_owned(), &bare);
+        assert!(is_due(&cluster) && gives_access(&cluster, &agent, &bundle(&new), now()));
+        set_renewed(&mut cluster, issue(&new), &bundle(&new));
+        assert!(!is_due(&cluster));
+    }
+
+    #[test]
+    fn renewal_passes_renewed_ca_to_argo_cd() {
+        let old = Ca::generate("root", now(), 10 * DAY).unwrap();
+        let renewed = old.with_validity(now(), 100 * DAY).unwrap();
+        let issue = |ca: &Ca| ca.issue_client::<&str>("edge-1", &[], now(), DAY).unwrap();
+        let agent = AgentName::new("edge-1").unwrap();
+        let mut cluster = Cluster::new(&agent, "https://proxy:9090".to_owned(), &issue(&old));
+        set_renewed(&mut cluster, issue(&renewed), renewed.certificate_pem());
+        assert_eq!(cluster.tls_part("caData").unwrap(), renewed.certificate_pem().as_bytes());
     }
 
     #[test]

@@ -103,7 +103,7 @@ impl Join for Enrolment {
         &self,
         _: Request<AuthoritiesRequest>,
     ) -> Result<Response<AuthoritiesResponse>, Status> {
-        let authorities = self.authority.read_ca_certificates().await;
+        let authorities = self.authority.read_bundle().await;
         if let Err(refusal) = &authorities {
             tracing::warn!(reason = %refusal, "cannot send the ca certificates");
         }

@@ -158,9 +158,13 @@ impl Cluster {
     /// Replaces Argo CD's client certificate, its key, and the CA with which it verifies the server, and turns `insecure` off.
     pub fn set_material(&mut self, material: &TlsCredentials) {
         self.set_certificate(material);
-        let tls = self.tls();
-        tls["insecure"] = json!(false);
-        tls["caData"] = json!(STANDARD.encode(&material.ca));
+        self.tls()["insecure"] = json!(false);
+        self.set_ca(&material.ca);
+    }
+
+    /// Replaces the CAs, in PEM, with which Argo CD verifies the server.
+    pub fn set_ca(&mut self, ca: &[u8]) {
+        self.tls()["caData"] = json!(STANDARD.encode(ca));
     }
 
     /// Replaces Argo CD's client certificate and key, and keeps the CA.

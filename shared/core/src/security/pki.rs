@@ -1,6 +1,7 @@
 //! X.509 certificates: creates CAs, issues certificates, reads and verifies them.
 
 mod certificate;
+mod chain;
 mod key;
 mod purpose;
 mod request;
@@ -16,6 +17,7 @@ use rcgen::{
 };
 
 pub use self::certificate::{Certificate, PublicKey, fingerprint};
+pub use self::chain::{first_to_expire, roots, whole_chain, with_renewed_cas};
 pub use self::key::KeyAlgorithm;
 pub use self::purpose::{Mark, Purpose, WrongPurpose};
 pub use self::request::CertificateRequest;
@@ -80,6 +82,10 @@ pub struct CertificateSpec<'a> {
 pub struct Ca {
     certificate: Certificate,
     certificate_pem: String,
+    /// The certificates that follow each issued one, in PEM: this CA's and those above it, but not that of the root.
+    intermediates: String,
+    /// When this CA or one of the intermediate CAs above it expires, whichever is first.
+    end: Timestamp,
     key_pem: Secret,
     issuer: Issuer<'static, KeyPair>,
 }
@@ -121,17 +127,28 @@ impl Ca {
         now: Timestamp,
         lifetime: Duration,
     ) -> Result<Self, Error> {
-        let mut params = parameters(common_name, now, lifetime)?;
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.key_usages =
-            vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign, KeyUsagePurpose::DigitalSignature];
-        let certificate = params.self_signed(key).map_err(generate_error)?;
+        let certificate =
+            ca_parameters(common_name, now, lifetime)?.self_signed(key).map_err(generate_error)?;
         let key_pem = key.serialize_pem();
         Self::from_pem(certificate.pem().as_bytes(), key_pem.as_bytes())
     }
 
-    /// Loads a CA from PEM text (`tls.crt` and `tls.key` of its Secret). Only the first certificate is used. Fails if that is
-    /// no CA or the key does not belong to it, but not if it has expired.
+    /// Creates an intermediate CA below this one, with a new key. Tests use it in the place of cert-manager.
+    pub fn issue_intermediate(
+        &self,
+        common_name: &str,
+        now: Timestamp,
+        lifetime: Duration,
+    ) -> Result<Self, Error> {
+        let key = KeyAlgorithm::default().generate()?;
+        let params = ca_parameters(common_name, now, lifetime)?;
+        let certificate = params.signed_by(&key, &self.issuer).map_err(generate_error)?;
+        let chain = certificate.pem() + &self.intermediates;
+        Self::from_pem(chain.as_bytes(), key.serialize_pem().as_bytes())
+    }
+
+    /// Loads a CA from PEM text (`tls.crt` and `tls.key` of its Secret). The first certificate is that of the CA, and the
+    /// intermediate CAs above it may follow. Fails if it is no CA or the key does not belong to it, but not if it has expired.
     pub fn from_pem(certificate: &[u8], key: &[u8]) -> Result<Self, Error> {
         let parsed = Certificate::from_pem(certificate)?;
         if !parsed.is_ca {
@@ -145,7 +162,12 @@ impl Ca {
         let der = rustls::pki_types::CertificateDer::from(parsed.der.to_vec());
         let issuer = Issuer::from_ca_cert_der(&der, pair).map_err(malformed)?;
         let key_pem = Secret::new(key);
-        let ca = Self { certificate_pem: parsed.to_pem(), certificate: parsed, key_pem, issuer };
+        let certificate_pem = parsed.to_pem();
+        let chain =
+            if parsed.is_root() { Vec::new() } else { whole_chain(certificate_pem.as_bytes(), certificate) };
+        let end = first_to_expire(&chain).map_or(parsed.not_after, |first| first.not_after);
+        let intermediates = String::from_utf8_lossy(&chain).into_owned();
+        let ca = Self { certificate: parsed, certificate_pem, intermediates, end, key_pem, issuer };
         ca.check_name_encoding()?;
         Ok(ca)
     }
@@ -165,13 +187,25 @@ impl Ca {
         &self.certificate
     }
 
-    /// Returns the CA's certificate, which peers get as `ca.crt`.
+    /// Returns the CA's own certificate, without those above it.
     pub fn certificate_pem(&self) -> &str {
         &self.certificate_pem
     }
 
     pub fn key_pem(&self) -> &Secret {
         &self.key_pem
+    }
+
+    /// Cuts `lifetime` so that a certificate which is issued `now` does not outlive this CA.
+    ///
+    /// # Errors
+    /// Fails with [`Error::CaExpired`] if no time is left.
+    pub fn limit_lifetime(&self, now: Timestamp, lifetime: Duration) -> Result<Duration, Error> {
+        let time_left = Duration::try_from(self.end.duration_since(now)).unwrap_or_default();
+        if time_left.is_zero() {
+            return Err(Error::CaExpired { end: self.end });
+        }
+        Ok(lifetime.min(time_left))
     }
 
     /// Returns true if a certificate names this CA as its issuer. The signature is not checked.
@@ -233,7 +267,7 @@ impl Ca {
         Ok(TlsCredentials::new(certificate, key.serialize_pem(), self.certificate_pem.as_str()))
     }
 
-    /// Signs a certificate for a public key, and returns it in PEM. The certificate cannot sign others.
+    /// Signs a certificate for a public key, and returns it in PEM, followed by the intermediate CAs. It cannot sign others.
     fn sign_public_key(
         &self,
         mut params: CertificateParams,
@@ -241,7 +275,8 @@ impl Ca {
     ) -> Result<String, Error> {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.use_authority_key_identifier_extension = true;
-        Ok(params.signed_by(key, &self.issuer).map_err(generate_error)?.pem())
+        let certificate = params.signed_by(key, &self.issuer).map_err(generate_error)?;
+        Ok(certificate.pem() + &self.intermediates)
     }
 }
 
@@ -271,6 +306,14 @@ fn parameters(common_name: &str, now: Timestamp, lifetime: Duration) -> Result<C
     let since_epoch = |time: Timestamp| Duration::from_secs(u64::try_from(time.as_second()).unwrap_or(0));
     params.not_before = epoch + since_epoch(start);
     params.not_after = epoch + since_epoch(end);
+    Ok(params)
+}
+
+fn ca_parameters(common_name: &str, now: Timestamp, lifetime: Duration) -> Result<CertificateParams, Error> {
+    let mut params = parameters(common_name, now, lifetime)?;
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.key_usages =
+        vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign, KeyUsagePurpose::DigitalSignature];
     Ok(params)
 }
 

@@ -94,7 +94,7 @@ pub fn bad_certificate<E: ToString>(what: &'static str) -> impl Fn(E) -> Error {
 /// When the certificate and the CAs of some [`TlsCredentials`] expire, and when they should have been replaced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Validity {
-    /// When this end's certificate expires, or `None` if it has none.
+    /// When this end's certificate or one of its intermediate CAs expires, or `None` if it has no certificate.
     pub certificate: Option<Timestamp>,
     /// The earliest expiry among the CA certificates, or `None` if there are none. Of SPIRE's CAs, only the one that expires
     /// last counts.
@@ -150,13 +150,19 @@ impl TlsCredentials {
         // SPIRE keeps retired CAs in its bundles, so of its CAs only the one that expires last counts.
         authorities.extend(of_spire.into_iter().max_by_key(|authority| authority.not_after));
 
-        let leaf = self.leaf().ok().flatten();
+        let first = pki::first_to_expire(&self.chain);
         Validity {
-            certificate: leaf.as_ref().map(|leaf| leaf.not_after),
-            due: leaf.as_ref().map(pki::Certificate::due),
+            certificate: first.as_ref().map(|first| first.not_after),
+            due: first.as_ref().map(pki::Certificate::due),
             ca_due: authorities.iter().map(pki::Certificate::due).min(),
             first_ca: authorities.iter().map(|authority| authority.not_after).min(),
         }
+    }
+
+    /// Like [`Self::validity`], but ignores the intermediate CAs in the bundle. A client's copy of those is never replaced, and
+    /// its server presents the current ones.
+    fn validity_for_client(&self) -> Validity {
+        Self::new(self.chain.as_slice(), "", pki::roots(&self.ca)).validity()
     }
 
     pub fn ca_certificates(&self) -> Result<Vec<pki::Certificate>, Error> {
@@ -168,12 +174,13 @@ impl TlsCredentials {
         read.map_err(bad_certificate(CA_BUNDLE))
     }
 
-    /// Parses the chain and the private key. Returns `None` if both are empty, and fails if only one of them is.
+    /// Parses the chain and the private key. Returns `None` if both are empty, and fails if only one of them is. Intermediate
+    /// CAs that the chain lacks are taken from the CA bundle, because the peer may know only the root.
     fn certificate_and_key(&self) -> Result<Option<CertificateAndKey>, Error> {
         if self.chain.is_empty() && self.key.is_empty() {
             return Ok(None);
         }
-        let chain = certificates(&self.chain, CHAIN)?;
+        let chain = certificates(&pki::whole_chain(&self.chain, &self.ca), CHAIN)?;
         let key = pem::private_key(self.key.expose()).map_err(|e| Error::BadKey(e.to_string()))?;
         Ok(Some((chain, key)))
     }
@@ -356,7 +363,7 @@ impl ClientTls {
     /// a policy with SPIFFE IDs then fails.
     pub fn new(material: &TlsCredentials, policy: Policy) -> Result<Self, Error> {
         let config = client_config(material, &policy)?;
-        let current = RwLock::new(CurrentClientConfig { config, validity: material.validity() });
+        let current = RwLock::new(CurrentClientConfig { config, validity: material.validity_for_client() });
         let certificate = watch::Sender::new(material.leaf()?.map(Arc::new));
         Ok(Self { inner: Arc::new(ClientInner { policy, current, certificate }) })
     }
@@ -365,7 +372,8 @@ impl ClientTls {
     pub fn replace(&self, material: &TlsCredentials) -> Result<(), Error> {
         let config = client_config(material, &self.inner.policy)?;
         let certificate = material.leaf()?.map(Arc::new);
-        *self.inner.current.write() = CurrentClientConfig { config, validity: material.validity() };
+        *self.inner.current.write() =
+            CurrentClientConfig { config, validity: material.validity_for_client() };
         self.inner.certificate.send_replace(certificate);
         Ok(())
     }

@@ -163,6 +163,18 @@ impl Certificate {
         }
     }
 
+    /// Returns true for the certificate of a CA that names itself as its issuer.
+    pub fn is_root(&self) -> bool {
+        self.is_ca && self.issued_by(self)
+    }
+
+    pub fn has_same_key(&self, other: &Self) -> bool {
+        match (X509Certificate::from_der(&self.der), X509Certificate::from_der(&other.der)) {
+            (Ok((_, this)), Ok((_, other))) => this.public_key().raw == other.public_key().raw,
+            _ => false,
+        }
+    }
+
     pub(super) fn has_key(&self, pair: &rcgen::KeyPair) -> bool {
         X509Certificate::from_der(&self.der)
             .is_ok_and(|(_, parsed)| parsed.public_key().raw == pair.subject_public_key_info())

@@ -39,7 +39,7 @@ impl CertificateRequest {
 
 impl Ca {
     /// Issues a client certificate (PEM) for the key of a request: `CN=name`, with `uris` as subject alternative names.
-    /// It expires no later than the CA.
+    /// It expires no later than the CA, and the intermediate CAs follow it.
     ///
     /// # Errors
     /// Fails with [`Error::BadRequest`] if the request is malformed, is not signed with its own key, or asks for another name.
@@ -63,11 +63,7 @@ impl Ca {
             return Err(refused(format!("it asks for {asked:?}, but only {name:?} is allowed")));
         }
 
-        let left_of_ca = self.certificate.not_after.duration_since(now);
-        let lifetime = lifetime.min(Duration::try_from(left_of_ca).unwrap_or_default());
-        if lifetime.is_zero() {
-            return Err(Error::CaExpired { end: self.certificate.not_after });
-        }
+        let lifetime = self.limit_lifetime(now, lifetime)?;
         self.sign_public_key(client_parameters(name, uris, now, lifetime)?, &parsed.public_key)
     }
 }

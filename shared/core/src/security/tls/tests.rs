@@ -224,6 +224,26 @@ async fn cipher_suites_have_go_names_and_fit_versions() {
     assert!(error.contains("TLS_AES_128_GCM_SHA256"), "{error}");
 }
 
+#[tokio::test]
+async fn client_without_chain_survives_renewed_intermediate() {
+    let now = Timestamp::now();
+    let root = Ca::generate("root", now, 9 * DAY).unwrap();
+    let [old, new] = [2, 3].map(|days| root.issue_intermediate("signer", now, days * DAY).unwrap());
+    let bundle = |signer: &Ca| [root.certificate_pem(), signer.certificate_pem()].concat();
+    let issued = client(&old);
+    let bare = TlsCredentials::new(issued.leaf().unwrap().unwrap().to_pem(), issued.key, bundle(&old));
+    let agent = ClientTls::new(&bare, Policy::default()).unwrap();
+
+    let long = new.issue_server(&["localhost"], now, 5 * DAY).unwrap();
+    let principal = TlsCredentials::new(long.chain, long.key, bundle(&new));
+    let principal = ServerTls::new(&principal, Policy::mutual()).unwrap();
+    shake(&principal, &agent).await.unwrap();
+
+    assert_eq!(agent.validity().first_ca, Some(root.certificate().not_after));
+    assert_eq!(principal.validity().first_ca, Some(new.certificate().not_after));
+    assert_eq!(principal.validity().certificate, Some(new.certificate().not_after));
+}
+
 #[test]
 fn credentials_do_not_print_their_key() {
     let text = format!("{:?}", server(&ca()));
