@@ -15,6 +15,7 @@ mod join_tokens;
 pub(crate) mod login;
 pub(crate) mod metrics;
 pub(crate) mod options;
+pub(crate) mod own_certificates;
 mod refusal;
 pub(crate) mod registration;
 mod renewal;

@@ -2,6 +2,7 @@
 //! when they change.
 
 mod passwords;
+mod renewal;
 mod repo_server;
 
 use std::io::ErrorKind;
@@ -111,7 +112,7 @@ fn address(listen: &ListenAddress, remedy: &str) -> Result<SocketAddr, Problem> 
 }
 
 /// Turns checked settings into a principal's configuration: loads the blocklist, certificates, keys and passwords, and
-/// prepares the optional servers. The credentials are reloaded in the background until `cancel`.
+/// prepares the optional servers. The credentials are reloaded and renewed in the background until `cancel`.
 ///
 /// # Errors
 /// Returns all problems that it finds, each with its remedy, so that a user can mend them at once. If the blocklist cannot
@@ -219,6 +220,7 @@ pub async fn prepare(
         return Err(problems);
     }
     let (Some(issuer), Some(listen)) = (issuer, listen) else { return Err(problems) };
+    renewal::start(settings, &reader, cancel);
     Ok(Config {
         control_plane: ControlPlaneConfig {
             client,

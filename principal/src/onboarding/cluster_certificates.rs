@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tiphys_core::model::AgentName;
 use tiphys_core::model::argocd::label;
 use tiphys_core::process::clock;
-use tiphys_core::security::pki::{self, Ca, Certificate, Purpose, Usage, verify_chain};
+use tiphys_core::security::pki::{self, Ca, Certificate, Purpose, Usage};
 use tiphys_core::security::tls::{ClientTls, Policy, TlsCredentials, Validity};
 use tiphys_kube::client::{is_conflict, is_not_found};
 use tiphys_kube::cluster_secret::{self, Cluster};
@@ -164,8 +164,7 @@ impl ClusterCertificates {
         }
         let Some(agent) = cluster_secret::agent(&secret) else { return Ok(false) };
         let Ok(mut cluster) = Cluster::read(&secret) else { return Ok(false) };
-        // A certificate that has expired is checked as of its last moment, so that it can still be renewed.
-        if !gives_access(&cluster, &agent, &signer.trusted, clock::now().min(times.expiry)) {
+        if !gives_access(&cluster, &agent, &signer.trusted, clock::now()) {
             return Err(Refusal::NoAccess);
         }
 
@@ -215,13 +214,13 @@ fn lacks_intermediates(cluster: &Cluster) -> bool {
 }
 
 /// Returns true if the certificate in a cluster Secret already gives access to the agent's cluster: a trusted CA has signed
-/// it for this agent and this purpose, and the Secret has its key.
+/// it for this agent and this purpose, and the Secret has its key. It may have expired, so that it can still be renewed.
 ///
 /// Some of Argo CD's users may create cluster Secrets, and a renewal must not hand them another agent's cluster.
 fn gives_access(cluster: &Cluster, agent: &AgentName, trusted: &str, now: Timestamp) -> bool {
     let key = cluster.tls_part("keyData").unwrap_or_default();
     let material = TlsCredentials::new(whole_chain(cluster), key, trusted);
-    let is_signed = matches!(verify_chain(&material.chain, &material.ca, Usage::Client, now), Ok(Ok(_)));
+    let is_signed = pki::verify_despite_expiry(&material.chain, &material.ca, Usage::Client, now).is_some();
     let is_of_agent = cluster.certificate().is_some_and(|certificate| {
         certificate.common_name.as_deref() == Some(agent.as_str())
             && certificate.check_purpose(Purpose::Cluster).is_ok()

@@ -1,6 +1,6 @@
-# Restricts the principal's right to create and update Secrets to Argo CD's cluster Secrets and to join tokens, which a
-# role cannot express. Without this policy, an attacker with the principal's credentials could create a token for any
-# service account in its namespace. Needs Kubernetes 1.30 or newer. The chart installs it; without the chart:
+# Restricts the principal's right to create and update Secrets to Argo CD's cluster Secrets, join tokens and its own
+# certificates, which a role cannot express. Without this policy, an attacker with the principal's credentials could create
+# a token for any service account in its namespace. Needs Kubernetes 1.30 or newer. The chart installs it; without the chart:
 #
 #   kubectl apply -f manifests/admission/principal-secrets.yaml
 apiVersion: admissionregistration.k8s.io/v1
@@ -38,6 +38,13 @@ spec:
         'argocd-agent.argoproj-labs.io/agent-name' in oldObject.metadata.labels) ||
         (has(oldObject.data) && 'server' in oldObject.data &&
         string(oldObject.data.server).matches('YWdlbnROYW1lP|FnZW50TmFtZT|hZ2VudE5hbWU9')))
+    # The principal renews its own certificates. A Secret with another name than these must ask for that by its label.
+    - name: isRenewed
+      expression: >-
+        oldObject != null && (object.metadata.name in ['argocd-agent-principal-tls', 'argocd-agent-resource-proxy-tls',
+        'argocd-redis-proxy-tls', 'argocd-agent-shared-client-tls', 'argocd-agent-cluster-client'] ||
+        (oldObject.type == 'kubernetes.io/tls' && has(oldObject.metadata.labels) &&
+        'tiphys.io/renew' in oldObject.metadata.labels && oldObject.metadata.labels['tiphys.io/renew'] == 'true'))
     # A standby copies the Secrets of Argo CD. Only the role for a second site lets a principal delete Secrets.
     - name: isCopied
       expression: >-
@@ -49,9 +56,9 @@ spec:
   validations:
     - expression: >-
         (request.operation == 'UPDATE' && object.metadata.name.startsWith('argocd-agent-join-tokens-')) ||
-        variables.isCopied ||
+        variables.isCopied || variables.isRenewed ||
         (variables.isOfCluster && (request.operation == 'CREATE' || variables.wasOfAgent))
-      message: a principal makes and changes cluster Secrets of agents, and no others
+      message: a principal makes and changes cluster Secrets of agents and renews its own certificates, and writes no other Secrets
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

@@ -145,9 +145,9 @@ pub mod label {
     pub const JOIN_TOKENS: &str = "tiphys.io/join-tokens";
     /// This is `true` on a Secret in which an agent stores the manifests of an Application.
     pub const MANIFESTS: &str = "tiphys.io/manifests";
-    /// If this is `true` on a Secret, its certificate is renewed automatically: by the principal if it is a cluster
-    /// Secret, and otherwise by the agent. Without the label, the principal still renews a certificate that it issued when
-    /// the agent joined; any other value turns that off.
+    /// If this is `true` on a Secret, its certificate is renewed automatically: by the agent on its cluster, and by the
+    /// principal at the control plane. Without the label, the principal still renews its own certificates, and those in cluster
+    /// Secrets that ask for it; any other value turns that off.
     pub const RENEW: &str = "tiphys.io/renew";
     /// Names the Application that a resource belongs to, if Argo CD tracks resources by label.
     pub const INSTANCE: &str = "app.kubernetes.io/instance";

@@ -21,7 +21,7 @@ pub use self::chain::{first_to_expire, roots, whole_chain, with_renewed_cas};
 pub use self::key::KeyAlgorithm;
 pub use self::purpose::{Mark, Purpose, WrongPurpose};
 pub use self::request::CertificateRequest;
-pub use self::trust::{VerifyError, ca_certificates, verify_chain, verify_pinned};
+pub use self::trust::{VerifyError, ca_certificates, verify_chain, verify_despite_expiry, verify_pinned};
 use super::pem;
 use super::pem::TlsCredentials;
 use super::secret::Secret;
@@ -257,6 +257,23 @@ impl Ca {
             Usage::Client => ExtendedKeyUsagePurpose::ClientAuth,
         }];
         self.sign(params, &leaf.key.generate()?)
+    }
+
+    /// Issues the successor of `old`, with its common name, host names and purpose, and with a new key of the same type. It
+    /// expires no later than this CA. The caller must check that `old` deserves a renewal.
+    pub fn renew(
+        &self,
+        old: &Certificate,
+        usage: Usage,
+        now: Timestamp,
+        lifetime: Duration,
+    ) -> Result<TlsCredentials, Error> {
+        let mut hosts = old.dns_names.clone();
+        hosts.extend(old.addresses.iter().map(ToString::to_string));
+        let common_name = old.common_name.as_deref().unwrap_or_default();
+        let key = KeyAlgorithm::like(old.public_key);
+        let leaf = CertificateSpec { common_name, hosts: &hosts, usage, mark: old.mark, key };
+        self.issue(&leaf, now, self.limit_lifetime(now, lifetime)?)
     }
 
     /// Signs a certificate for `key`. Returns it together with that key, and with this CA's certificate as the CA bundle.

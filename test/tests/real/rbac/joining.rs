@@ -233,6 +233,8 @@ async fn roles_suffice_to_join_renew_and_register() {
     let ca = own.get("argocd-agent-ca").await.unwrap();
     let refused = own.replace("argocd-agent-ca", &PostParams::default(), &ca).await.unwrap_err();
     assert!(refused.to_string().contains("makes and changes cluster Secrets"), "{refused}");
+    let renewed = own.get("argocd-agent-principal-tls").await.unwrap();
+    own.replace("argocd-agent-principal-tls", &PostParams::default(), &renewed).await.unwrap();
     // After `argocd cluster set --label`, only the URL names the agent.
     for (name, server, may_change) in [
         ("cluster-relabelled", "https://proxy:9090?agentName=relabelled", true),

@@ -5,7 +5,7 @@ use rcgen::{
     PKCS_RSA_SHA256, RsaKeySize,
 };
 
-use super::{Error, generate_error};
+use super::{Error, PublicKey, generate_error};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum KeyAlgorithm {
@@ -25,6 +25,19 @@ pub enum KeyAlgorithm {
 }
 
 impl KeyAlgorithm {
+    /// Returns the algorithm that is closest to that of `key`.
+    pub(super) fn like(key: PublicKey) -> Self {
+        match (key.kind, key.bits) {
+            ("RSA", 0..=2048) => Self::Rsa2048,
+            ("RSA", 2049..=3072) => Self::Rsa3072,
+            ("RSA", _) => Self::Rsa4096,
+            ("ECDSA", 384) => Self::EcdsaP384,
+            ("ECDSA", 521) => Self::EcdsaP521,
+            ("Ed25519", _) => Self::Ed25519,
+            _ => Self::EcdsaP256,
+        }
+    }
+
     pub(super) fn generate(self) -> Result<KeyPair, Error> {
         match self {
             Self::EcdsaP256 => KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256),

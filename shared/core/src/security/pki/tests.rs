@@ -131,6 +131,23 @@ fn certificate_shows_its_key_type_and_hosts() {
 }
 
 #[test]
+fn renewal_keeps_names_purpose_and_key_type() {
+    let ca = Ca::generate("root", now(), 10 * DAY).unwrap();
+    let hosts = ["principal.example", "192.0.2.1"].map(str::to_owned);
+    let mark = Some(Purpose::Cluster.since(now()));
+    let key = KeyAlgorithm::EcdsaP384;
+    let leaf = CertificateSpec { common_name: "shared", hosts: &hosts, usage: Usage::Client, mark, key };
+    let old = ca.issue(&leaf, now(), DAY).unwrap().leaf().unwrap().unwrap();
+    let new = ca.renew(&old, Usage::Client, now() + DAY, DAY).unwrap().leaf().unwrap().unwrap();
+    assert_eq!(
+        (&new.subject, &new.dns_names, &new.addresses),
+        (&old.subject, &old.dns_names, &old.addresses)
+    );
+    assert_eq!((new.mark, new.public_key), (mark, old.public_key));
+    assert!(!new.has_same_key(&old));
+}
+
+#[test]
 fn chain_is_verified_as_in_handshake() {
     let (ca, namesake) =
         (Ca::generate("root", now(), 10 * DAY).unwrap(), Ca::generate("root", now(), 10 * DAY).unwrap());

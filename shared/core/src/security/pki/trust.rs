@@ -8,7 +8,7 @@ use webpki::{ALL_VERIFICATION_ALGS, EndEntityCert, KeyUsage, anchor_from_trusted
 use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer as _;
 
-use super::{Certificate, Error, Usage, malformed};
+use super::{Certificate, Error, Usage, first_to_expire, malformed};
 use crate::security::pem;
 
 /// The reason why a certificate is not trusted.
@@ -58,6 +58,13 @@ pub fn verify_chain(
     let verdict =
         leaf.verify_for_usage(ALL_VERIFICATION_ALGS, &anchors, intermediates, time, usage, None, None);
     Ok(verdict.map(drop).map_err(reason_for_distrust))
+}
+
+/// Like [`verify_chain`], but a chain that has expired is verified as of its last moment. Returns when the chain expires or has
+/// expired, and `None` if it is not trusted or cannot be read.
+pub fn verify_despite_expiry(chain: &[u8], ca: &[u8], usage: Usage, now: Timestamp) -> Option<Timestamp> {
+    let end = first_to_expire(chain)?.not_after;
+    matches!(verify_chain(chain, ca, usage, now.min(end)), Ok(Ok(()))).then_some(end)
 }
 
 fn reason_for_distrust(error: webpki::Error) -> VerifyError {
