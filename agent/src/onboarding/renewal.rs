@@ -1,6 +1,6 @@
 //! Renews the agent's client certificate before it expires.
 //!
-//! Only Secrets with the label from joining are renewed; other certificates are managed by cert-manager or by people.
+//! Only Secrets with the label from joining or `pki issue` are renewed; other certificates are managed by cert-manager or by people.
 //! The new certificate is written into the Secret, and loaded from there like any other change.
 
 use std::time::Duration;

@@ -51,7 +51,8 @@ pub(crate) async fn authority(site: &Site) -> Result<Authority, Failure> {
 }
 
 /// Issues a certificate with a new key, valid for `wanted` days, and stores nothing. With a `purpose`, it is a client
-/// certificate that is restricted to that use, and otherwise a server certificate. Fails if it would outlive the CA.
+/// certificate that is restricted to that use, and otherwise a server certificate. The principal renews one for Argo CD. Fails if
+/// it would outlive the CA.
 pub(crate) fn issue(
     ca: &Ca,
     wanted: u32,
@@ -62,7 +63,10 @@ pub(crate) fn issue(
 ) -> Result<TlsCredentials, Failure> {
     let now = clock::now();
     let usage = if purpose.is_some() { Usage::Client } else { Usage::Server };
-    let mark = purpose.map(|purpose| purpose.since(now));
+    let mark = purpose.map(|purpose| match purpose {
+        Purpose::Cluster => purpose.since(now).renewed_by_principal(),
+        Purpose::Agent | Purpose::Operator | Purpose::Site => purpose.since(now),
+    });
     let leaf = CertificateSpec { common_name, hosts, usage, mark, key: key.algorithm()? };
     check_lifetime(ca.certificate(), now, wanted)?;
     ca.issue(&leaf, now, days(wanted)).or_fail("cannot issue a certificate")

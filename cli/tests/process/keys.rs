@@ -1,10 +1,11 @@
 //! No command loses private keys or trusted CAs.
 
 use k8s_openapi::api::core::v1::Secret;
-use kube::Api;
 use kube::api::{Patch, PatchParams, PostParams};
+use kube::{Api, ResourceExt as _};
 use serde_json::{Value, json};
 use tiphys_core::model::AgentName;
+use tiphys_core::model::argocd::label;
 use tiphys_core::process::clock;
 use tiphys_core::security::join_token::JoinToken;
 use tiphys_core::security::pki::{Ca, Certificate};
@@ -112,6 +113,38 @@ async fn ca_is_replaced_while_both_are_trusted() {
     let run = operator.does_to_agent("pki propagate --force").await;
     assert!(run.stderr.contains(&format!("no longer has the CA CN=argocd-agent-ca with SHA-256 {old}")));
     assert_eq!(operator.believed().await, [new]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn issued_certificates_ask_for_renewal_and_trust_root() {
+    const CLIENT: &str = "argocd-agent-client-tls";
+    let operator = operator().await;
+    let root = Ca::generate("root", clock::now(), 400 * DAY).unwrap();
+    let signer = root.issue_intermediate("signer", clock::now(), 200 * DAY).unwrap();
+    let entries = [
+        ("tls.crt", signer.certificate_pem().as_bytes()),
+        ("tls.key", signer.key_pem().expose()),
+        ("ca.crt", root.certificate_pem().as_bytes()),
+    ];
+    operator.control.create_secret(CA, &entries).await;
+
+    operator.does("agent create edge-1").await;
+    let chain = operator.does("agent print-tls edge-1").await.stdout;
+    let chain = Certificate::all_from_pem(chain.as_bytes()).unwrap();
+    assert!(chain[0].is_renewed_by_principal() && chain[1] == *signer.certificate());
+    assert_eq!(
+        operator.does("agent print-tls edge-1 -t ca").await.stdout.trim(),
+        root.certificate_pem().trim()
+    );
+
+    operator.does_to_agent("pki issue agent edge-1").await;
+    assert_eq!(operator.believed().await, [root.certificate().fingerprint.as_str()]);
+    assert_eq!(operator.secret(&operator.edge, CLIENT).await.labels()[label::RENEW], "true");
+    let api: Api<Secret> = Api::namespaced(operator.edge.client.clone(), "argocd");
+    let opt_out = Patch::Merge(json!({"metadata": {"labels": {label::RENEW: "false"}}}));
+    api.patch(CLIENT, &PatchParams::default(), &opt_out).await.unwrap();
+    operator.does_to_agent("pki issue agent edge-1 --upsert").await;
+    assert_eq!(operator.secret(&operator.edge, CLIENT).await.labels()[label::RENEW], "false");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

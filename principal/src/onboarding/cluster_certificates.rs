@@ -1,4 +1,4 @@
-//! Watches Argo CD's client certificates in the cluster Secrets of agents, and renews those that were issued at a join. A label
+//! Watches Argo CD's client certificates in the cluster Secrets of agents, and renews those that Tiphys has issued. A label
 //! on a Secret turns the renewal on or off regardless of the certificate's origin.
 //!
 //! Every principal does this. Each reads a Secret again before it renews the certificate, and only the first of several
@@ -232,25 +232,27 @@ fn gives_access(cluster: &Cluster, agent: &AgentName, trusted: &str, now: Timest
 /// Returns the times of the client certificate in a cluster Secret, or `None` if it has none or belongs to no agent.
 ///
 /// `lifetime` is that of the certificates which this principal issues. If it is `None`, the principal renews none. Otherwise
-/// the Secret's label for renewal decides, and without that label only certificates from a join are renewed.
+/// the Secret's label for renewal decides, and without that label only certificates that ask for it are renewed.
 fn read(secret: &Secret, lifetime: Option<Duration>) -> Option<CertificateTimes> {
     let agent = cluster_secret::agent(secret)?;
     let cluster = Cluster::read(secret).ok()?;
     let certificate = cluster.certificate()?;
     let is_renewed = lifetime.is_some_and(|lifetime| match secret.labels().get(label::RENEW) {
         Some(value) => value == "true",
-        None => is_from_joining(&certificate, &agent, lifetime),
+        None => asks_for_renewal(&certificate, &agent, lifetime),
     });
     let time = if lacks_intermediates(&cluster) { certificate.not_before } else { certificate.renew_at() };
     let renew_at = is_renewed.then_some(time);
     Some(CertificateTimes { expiry: certificate.not_after, overdue_at: certificate.due(), renew_at })
 }
 
-/// Returns true if a principal issued this certificate when the agent joined, or has renewed it since.
+/// Returns true if a principal or a command has issued this certificate for this agent, and has marked it for renewal. The shared
+/// certificate of self-registration names no agent, and is renewed in its own Secret.
 ///
 /// The mark for that is in the certificate itself, because Argo CD's users replace the labels and annotations of a Secret.
-fn is_from_joining(certificate: &Certificate, agent: &AgentName, lifetime: Duration) -> bool {
-    certificate.is_renewed_by_principal()
+fn asks_for_renewal(certificate: &Certificate, agent: &AgentName, lifetime: Duration) -> bool {
+    let is_of_agent = certificate.common_name.as_deref() == Some(agent.as_str());
+    (is_of_agent && certificate.is_renewed_by_principal())
         || earlier_releases::is_unmarked_join_certificate(certificate, agent, lifetime)
 }
 
@@ -284,13 +286,13 @@ mod tests {
     const AGENT: (&str, &str) = (label::AGENT_NAME, "edge-1");
 
     #[test]
-    fn only_certificates_from_joining_are_renewed() {
+    fn only_marked_or_labelled_certificates_are_renewed() {
         let due = Some(Timestamp::UNIX_EPOCH + 70 * DAY);
         let created = Some(Purpose::Cluster.since(now()));
         let joined = created.map(Mark::renewed_by_principal);
         assert_eq!(renew_at(90 * DAY, joined, &[AGENT]), due);
         assert_eq!(renew_at(90 * DAY, joined, &[AGENT, (label::RENEW, "false")]), None);
-        assert_eq!(renew_at(90 * DAY, created, &[AGENT]), None, "`tiphys agent create` issued it");
+        assert_eq!(renew_at(90 * DAY, created, &[AGENT]), None, "`agent create` of c79e909e issued it");
         assert_eq!(renew_at(90 * DAY, created, &[AGENT, (label::RENEW, "true")]), due);
         assert_eq!(renew_at(90 * DAY, None, &[AGENT]), due, "an earlier release issued it");
         assert_eq!(renew_at(180 * DAY, None, &[AGENT]), None);

@@ -3,7 +3,9 @@
 use std::net::IpAddr;
 
 use clap::{ArgAction, Args, Subcommand};
+use kube::ResourceExt as _;
 use tiphys_core::model::AgentName;
+use tiphys_core::model::argocd::label;
 use tiphys_core::security::pki::Purpose;
 use tiphys_core::security::tls::TlsCredentials;
 
@@ -162,7 +164,13 @@ impl Agent {
         let common = &self.common;
         let issued =
             issue(&authority.ca, common.days, &common.key, self.name.as_str(), &[], Some(Purpose::Agent))?;
-        let client = (tls_secret(names::CLIENT_TLS, &issued), common.if_exists());
+        let mut client_secret = tls_secret(names::CLIENT_TLS, &issued);
+        // The label lets the agent renew the certificate. A value that a user has set stays.
+        let existing = write::read(&edge, names::CLIENT_TLS).await?;
+        if existing.is_none_or(|secret| !secret.labels().contains_key(label::RENEW)) {
+            client_secret.labels_mut().insert(label::RENEW.to_owned(), "true".to_owned());
+        }
+        let client = (client_secret, common.if_exists());
         // Keep the CAs that the agent trusts now: the principal's certificate may still be signed by an older CA.
         let ca = (trust_secret(&authority), IfExists::Extend);
         write::all(&edge, vec![client, ca], common.dry_run).await
