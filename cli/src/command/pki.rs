@@ -3,6 +3,7 @@
 mod init;
 mod inspect;
 mod issue;
+mod renew;
 
 use clap::{ArgAction, Subcommand};
 use k8s_openapi::api::core::v1::Secret;
@@ -52,6 +53,8 @@ pub(super) enum Verb {
     /// Issue a certificate
     #[command(subcommand, visible_alias = "new-cert")]
     Issue(issue::Issue),
+    /// Extend the validity of the CA; its key stays, so all certificates remain valid
+    Renew(renew::Renew),
     /// Copy the CA's certificate to an agent's cluster
     Propagate {
         /// Replace the CA certificates on the agent's cluster
@@ -75,6 +78,7 @@ pub(super) async fn run(program: Program, verb: Verb, targets: &Targets) -> Resu
         Verb::Inspect { output, full } => inspect::run(targets, program.format(output), full).await,
         Verb::Dump { all, key, cert } => dump(targets, cert || all, key || all).await,
         Verb::Issue(issue) => issue.run(targets).await,
+        Verb::Renew(options) => renew::run(targets, options).await,
         Verb::Propagate { force, dry_run } => propagate(targets, force, dry_run).await,
         Verb::Delete { consent, dry_run } => delete(targets, consent, dry_run).await,
     }

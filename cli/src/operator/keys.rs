@@ -87,7 +87,7 @@ pub(crate) fn check_lifetime(ca: &Certificate, now: Timestamp, wanted: u32) -> R
     }
     if days_left < 1 {
         return Err(Failure::new(format!("the CA expires at {end}"))
-            .remedy("create a new one with `pki init --force`, and issue all certificates again"));
+            .remedy("renew it with `pki renew`, or have its issuer renew it"));
     }
     let what = format!("--days {wanted}: the certificate would outlive the CA, which expires at {end}");
     Err(Failure::usage(what).remedy(format!("write {days_left} or less")))

@@ -116,6 +116,23 @@ async fn ca_is_replaced_while_both_are_trusted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn renewed_ca_keeps_its_key_and_is_never_shortened() {
+    let operator = operator().await;
+    operator.does("pki init --days 30").await;
+    let before = operator.secret(&operator.control, CA).await.data.unwrap();
+    let api: Api<Secret> = Api::namespaced(operator.control.client.clone(), "argocd");
+    let bundle = Patch::Merge(json!({"data": {"ca.crt": before["tls.crt"]}}));
+    api.patch(CA, &PatchParams::default(), &bundle).await.unwrap();
+
+    operator.does("pki renew").await;
+    let after = operator.secret(&operator.control, CA).await.data.unwrap();
+    assert_eq!((&after["tls.key"], &after["ca.crt"]), (&before["tls.key"], &after["tls.crt"]));
+    let ca = Ca::from_pem(&after["tls.crt"].0, &after["tls.key"].0).unwrap();
+    assert!(ca.certificate().not_after > clock::now() + 3000 * DAY);
+    assert_eq!(operator.run("pki renew --days 30").await.code, Some(2));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn issued_certificates_ask_for_renewal_and_trust_root() {
     const CLIENT: &str = "argocd-agent-client-tls";
     let operator = operator().await;

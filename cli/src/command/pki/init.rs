@@ -16,7 +16,7 @@ use crate::operator::{DryRun, Site, Targets, names};
 use crate::output;
 
 /// The default lifetime of a CA in days, which is the same as in argocd-agentctl.
-const CA_DAYS: u32 = 3650;
+pub(super) const CA_DAYS: u32 = 3650;
 
 #[derive(Debug, Args)]
 pub(crate) struct Init {

@@ -25,7 +25,8 @@ use crate::operator::names;
 
 const CA: SecretRemedies = SecretRemedies {
     make: "pki init",
-    remake: "`pki init --force`, and then issue all certificates again, because the old ones become invalid",
+    remake: "`pki renew`, if only its dates are wrong; otherwise `pki init --force`, and then issue all certificates again, \
+             because the old ones become invalid",
 };
 const PRINCIPAL: SecretRemedies = SecretRemedies {
     make: "pki issue principal --dns HOST",

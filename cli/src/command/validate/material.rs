@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use jiff::Timestamp;
 use tiphys_core::security::blocklist::Revoked;
 use tiphys_core::security::pki::{self, Ca, Certificate, Usage, VerifyError, verify_chain};
 use tiphys_core::security::secret::Secret;
@@ -109,8 +110,8 @@ fn check_key(findings: &mut Findings<'_>, chain: &[u8], key: &[u8], at: &str, re
     }
 }
 
-/// Reports a certificate that has expired or is not valid yet as an error, and one that expires within `EXPIRY_WARNING_SECONDS`
-/// as a warning. The messages begin with `what`, and `remake` says how to replace the certificate.
+/// Reports a certificate that has expired or is not valid yet as an error, and one that expires soon as a warning.
+/// The messages begin with `what`, and `remake` says how to replace the certificate.
 pub(super) fn check_validity(
     findings: &mut Findings<'_>,
     certificate: &Certificate,
@@ -128,10 +129,16 @@ pub(super) fn check_validity(
             format!("{what} is not valid before {not_before}"),
             format!("check the clocks of both machines, or {renew}"),
         );
-    } else if left < EXPIRY_WARNING_SECONDS {
+    } else if expires_soon(certificate, findings.now) {
         let days = left / (24 * 60 * 60);
         findings.warn(Check::CertificateExpires, format!("{what} expires in {days} days"), renew);
     }
+}
+
+/// Returns true within `EXPIRY_WARNING_SECONDS` of a certificate's expiry, or from the time of its alert if that is earlier, as it
+/// is for a root CA.
+fn expires_soon(certificate: &Certificate, now: Timestamp) -> bool {
+    certificate.not_after.as_second() - now.as_second() < EXPIRY_WARNING_SECONDS || certificate.due() < now
 }
 
 /// Checks that a peer with the CA in `trust` accepts the certificate in `chain`, which the messages call `what`. Problems with
@@ -222,9 +229,7 @@ pub(super) fn check_ca(
 /// only gets a warning.
 fn check_bundle(findings: &mut Findings<'_>, all: &[Certificate], at: &str, remake: &str) {
     let now = findings.now;
-    let lasts = |ca: &Certificate| {
-        ca.is_valid_at(now) && ca.not_after.as_second() - now.as_second() >= EXPIRY_WARNING_SECONDS
-    };
+    let lasts = |ca: &Certificate| ca.is_valid_at(now) && !expires_soon(ca, now);
     if !all.iter().any(lasts) {
         let begun = all.iter().filter(|ca| now >= ca.not_before);
         // If none is valid yet, report the first.

@@ -89,7 +89,12 @@ impl ReloadState {
             return ReloadOutcome::NothingNew;
         }
 
-        if let Err(error) = credentials.check_validity(clock::now()) {
+        // The dates of unchanged CAs must not hold a new certificate back: an agent's copy of its CA expires even if that is renewed.
+        let mut changed = credentials.clone();
+        if changed.ca == self.in_use.ca {
+            changed.ca.clear();
+        }
+        if let Err(error) = changed.check_validity(clock::now()) {
             self.awaits_validity = true;
             return self.refuse(error.to_string());
         }
@@ -113,5 +118,27 @@ impl ReloadState {
         }
         self.last_refusal.clone_from(&reason);
         ReloadOutcome::Refused(reason)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tiphys_core::security::pki::Ca;
+
+    use super::*;
+
+    #[test]
+    fn expired_ca_is_refused_only_if_it_is_new() {
+        let day = Duration::from_secs(86_400);
+        let expired = Ca::generate("root", clock::now() - 2 * day, day).unwrap();
+        let renewed = expired.with_validity(clock::now(), day).unwrap();
+        let issue = |ca: &Ca| ca.issue_client::<&str>("edge-1", &[], clock::now(), day).unwrap();
+        let replace = |_: &TlsCredentials| Ok::<(), String>(());
+        let outcome = ReloadState::new(issue(&expired)).reload(Ok(issue(&expired)), &replace);
+        assert!(matches!(outcome, ReloadOutcome::Replaced));
+        let outcome = ReloadState::new(issue(&renewed)).reload(Ok(issue(&expired)), &replace);
+        assert!(matches!(outcome, ReloadOutcome::Refused(_)));
     }
 }

@@ -38,3 +38,13 @@ async fn expired_signing_ca_is_error() {
     assert_eq!((found[0].check.id(), found[0].severity), ("certificate-expired", Severity::Error));
     assert!(found[0].what.contains("the CA that signs"), "{found:#?}");
 }
+
+#[tokio::test]
+async fn root_ca_in_its_last_year_is_warning() {
+    let aged = PKI.ca.with_validity(PKI.now - 3400 * DAY, 3650 * DAY).unwrap();
+    let world = sound().await;
+    world.act(Change(Edge, "secret", "argocd-agent-ca", json!({"data": bundle(&[&aged])}))).await;
+    let found = world.findings(false).await;
+    let found: Vec<_> = found.iter().map(|finding| (finding.check.id(), finding.severity)).collect();
+    assert_eq!(found, [("certificate-expires", Severity::Warning)]);
+}

@@ -20,7 +20,7 @@ pub fn register_certificate_expiry(
         )?,
         gauge(
             "tiphys_certificate_due_timestamp_seconds",
-            "When each certificate in use should have been replaced: 14 days before its expiry, or a fifth of its lifetime if that is less",
+            "When each certificate in use should have been replaced: 14 days before its expiry, or a fifth of its lifetime if that is less; for a root CA, at least a tenth of its lifetime",
         )?,
     ];
     ScrapedGauges::register(registry, gauges, move |gauges| {

@@ -149,10 +149,12 @@ impl Certificate {
     }
 
     /// Returns the time by which the certificate should have been replaced: two weeks before it expires, or when a fifth of
-    /// its lifetime is left if that is later. This deadline is for alerts. Automatic renewal follows `renew_at` instead.
+    /// its lifetime is left if that is later. A root CA is due at the latest when a tenth is left, because its successor must
+    /// reach every peer. This deadline is for alerts. Automatic renewal follows `renew_at` instead.
     pub fn due(&self) -> Timestamp {
         let two_weeks_before = self.not_after.saturating_sub(Duration::from_hours(14 * 24));
-        self.near_expiry(5).max(two_weeks_before.unwrap_or(self.not_before))
+        let due = self.near_expiry(5).max(two_weeks_before.unwrap_or(self.not_before));
+        if self.is_root() { due.min(self.near_expiry(10)) } else { due }
     }
 
     /// Returns true if the issuer of this certificate equals the subject of `other`, byte by byte. The signature is not checked.

@@ -168,5 +168,14 @@ fn short_lived_certificate_is_due_in_its_last_fifth() {
         let ca = Ca::generate("ca", Timestamp::UNIX_EPOCH, Duration::from_hours(24 * days)).unwrap();
         ca.certificate().not_after.duration_since(ca.certificate().due()).as_hours()
     };
-    assert_eq!([1, 30, 70, 365].map(hours_before_end), [4, 6 * 24, 14 * 24, 14 * 24]);
+    assert_eq!([1, 30, 70, 100].map(hours_before_end), [4, 6 * 24, 14 * 24, 14 * 24]);
+}
+
+#[test]
+fn only_root_ca_is_due_in_its_last_tenth() {
+    let days_before_end =
+        |ca: &Ca| ca.certificate().not_after.duration_since(ca.certificate().due()).as_hours() / 24;
+    let root = Ca::generate("root", now(), 3650 * DAY).unwrap();
+    let intermediate = root.issue_intermediate("signer", now(), 365 * DAY).unwrap();
+    assert_eq!([&root, &intermediate].map(days_before_end), [365, 14]);
 }
