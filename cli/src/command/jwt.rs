@@ -4,6 +4,7 @@ use clap::{ArgAction, Subcommand};
 use serde::Serialize;
 use tiphys_core::security::secret::Secret;
 use tiphys_core::security::token::{Issuer, inspect_key};
+use tiphys_kube::credentials::first_filled;
 
 use super::Program;
 use crate::failure::{Failure, OrFail as _, Remedy as _};
@@ -82,9 +83,9 @@ async fn create(site: &Site, upsert: bool, dry_run: DryRun) -> Result<(), Failur
 async fn inspect(site: &Site, format: Format) -> Result<(), Failure> {
     let at = format!("{}/{}", site.namespace, names::JWT);
     let found = write::read_existing(site, names::JWT, "create the key with `jwt create-key`").await?;
-    let key = found.data.as_ref().and_then(|data| data.get(names::JWT_KEY));
+    let key = found.data.as_ref().and_then(|data| first_filled(data, names::JWT_KEYS));
     let key = key.or_fail(format!("Secret {at} has no {}", names::JWT_KEY)).remedy(REMAKE)?;
-    let facts = inspect_key(&Secret::new(key.0.as_slice()))
+    let facts = inspect_key(&Secret::new(key))
         .or_fail(format!("the key in Secret {at} cannot be used"))
         .remedy(REMAKE)?;
     let created = found.metadata.creation_timestamp.map(|time| time.0).unwrap_or_default();

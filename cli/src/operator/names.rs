@@ -14,6 +14,8 @@ pub(crate) const SHARED_CLIENT_TLS: &str = "argocd-agent-shared-client-tls";
 pub(crate) const JWT: &str = "argocd-agent-jwt";
 /// The entry of the Secret [`JWT`] that has the signing key.
 pub(crate) const JWT_KEY: &str = "jwt.key";
+/// The entries from which the signing key is read, in order of preference. cert-manager writes the second one.
+pub(crate) const JWT_KEYS: &[&str] = &[JWT_KEY, "tls.key"];
 /// ConfigMap in which the principal of an embedded control plane records its options.
 pub(crate) const RECORDED_OPTIONS: &str = "tiphys-principal-options";
 /// The ConfigMap with the blocked certificates. Each key names one certificate or a group, such as all of an agent, and its

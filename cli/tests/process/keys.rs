@@ -9,6 +9,7 @@ use tiphys_core::model::argocd::label;
 use tiphys_core::process::clock;
 use tiphys_core::security::join_token::JoinToken;
 use tiphys_core::security::pki::{Ca, Certificate};
+use tiphys_core::security::token::Issuer;
 
 use crate::operator::{Operator, operator};
 use crate::serve::DAY;
@@ -192,6 +193,14 @@ async fn key_is_generated_only_if_it_can_be_stored() {
     assert!(run.stderr.starts_with("generating a key, which takes a moment\n"), "{}", run.stderr);
     let run = operator.does("pki init --force").await;
     assert!(!run.stderr.contains("generating a key"), "{}", run.stderr);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn signing_key_of_cert_manager_is_inspected() {
+    let operator = operator().await;
+    let key = Issuer::generate_key(2048).unwrap();
+    operator.control.create_secret("argocd-agent-jwt", &[("tls.key", key.expose())]).await;
+    assert!(operator.does("jwt inspect-key").await.stdout.contains("2048"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

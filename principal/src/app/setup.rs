@@ -40,8 +40,8 @@ use crate::{
 
 /// The keys of a Secret that may hold a CA's certificate.
 const CA: &[&str] = &["ca.crt", "tls.crt"];
-/// The key of the Secret that holds the JWT signing key.
-const JWT_KEY: &[&str] = &["jwt.key"];
+/// The keys of a Secret that may hold the JWT signing key. cert-manager writes the second one.
+const JWT_KEY: &[&str] = &["jwt.key", "tls.key"];
 
 // These are the remedies that users are shown for each port whose address cannot be used.
 const LISTEN: &str = "choose another --listen-host";

@@ -292,7 +292,7 @@ pub(super) fn check_signing_key(findings: &mut Findings<'_>, name: &str) {
         let remedy = "create it with `jwt create-key`";
         return findings.error(Check::JwtMissing, format!("{at} does not exist"), remedy);
     }
-    let Some(key) = facts.secret_entry(name, &[names::JWT_KEY, "tls.key"]) else {
+    let Some(key) = facts.secret_entry(name, names::JWT_KEYS) else {
         let remedy = "create a new key with `jwt create-key --upsert`";
         return findings.error(Check::JwtMissing, format!("{at} has no {}", names::JWT_KEY), remedy);
     };

@@ -28,7 +28,7 @@ use tiphys_principal::options::{Identity, Roots, Settings, TokenKey, Transport};
 
 use super::{API_CA, kubeconfig};
 use crate::failure::{Failure, OrFail as _, Remedy as _};
-use crate::operator::names::{CA, JWT_KEY};
+use crate::operator::names::{CA, JWT_KEY, JWT_KEYS};
 use crate::operator::write::{self, BUNDLE, OPAQUE, TLS};
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -469,7 +469,7 @@ impl Bootstrap<'_> {
     /// if its key is unusable.
     async fn token_key(&self, name: &str) -> Result<(), Problem> {
         if let Some(secret) = self.get(name).await? {
-            let key = entry(&secret, JWT_KEY);
+            let key = secret.data.as_ref().and_then(|data| first_filled(data, JWT_KEYS));
             let key = key.ok_or_else(|| self.replaceable(name, &format!("it has no {JWT_KEY}")))?;
             let issuer = Issuer::from_pem(&Key::new(key));
             return issuer.map(drop).map_err(|error| self.replaceable(name, &error));
