@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! tiphys-join (no certificate) ─▶ join ─▶ join token ─▶ authority ─▶ cluster Secret
+//! tiphys-join (expired one) ────▶ expired ────────────▶ authority
 //! agent's connection ───────────▶ renewal ────────────▶ authority
 //!                       cluster_certificates ─────────▶ authority ─▶ cluster Secret
 //! ```
@@ -10,6 +11,7 @@
 
 mod authority;
 pub(crate) mod cluster_certificates;
+mod expired;
 mod join;
 mod join_tokens;
 pub(crate) mod login;

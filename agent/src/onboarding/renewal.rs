@@ -1,4 +1,4 @@
-//! Renews the agent's client certificate before it expires.
+//! Renews the agent's client certificate before it expires, or afterwards if the control plane allows that.
 //!
 //! Only Secrets with the label from joining or `pki issue` are renewed; other certificates are managed by cert-manager or by people.
 //! The new certificate is written into the Secret, and loaded from there like any other change.
@@ -16,15 +16,20 @@ use tiphys_core::process::clock;
 use tiphys_core::process::metrics::{self, Register, register};
 use tiphys_core::security::pki::{Certificate, CertificateRequest};
 use tiphys_core::security::tls::ClientTls;
+use tiphys_kube::credentials::first_filled;
 use tiphys_net::transport::{self, DialOptions};
-use tiphys_proto::join::RenewRequest;
+use tiphys_proto::join::join_client::JoinClient;
 use tiphys_proto::join::renewal_client::RenewalClient;
+use tiphys_proto::join::{RenewExpiredRequest, RenewRequest};
 use tokio_util::sync::CancellationToken;
+use tonic::Code;
 
 use super::join::{self, Joined};
 
 /// The delays between attempts to renew the certificate.
 const BACKOFF: Schedule = Schedule::between(Duration::from_secs(5), Duration::from_secs(3600));
+/// The longest delay between attempts to renew an expired certificate, which may wait for a user at the control plane.
+const MAX_DELAY_AFTER_EXPIRY: Duration = Duration::from_secs(300);
 
 enum RenewalOutcome {
     Renewed,
@@ -36,6 +41,10 @@ enum RenewalOutcome {
 enum Error {
     #[error(transparent)]
     Issue(#[from] join::Error),
+    #[error(
+        "it has expired, and the principal's version cannot renew it then: upgrade the principal, or join with a token"
+    )]
+    Unsupported,
     #[error("the Secret cannot be read or written: {0}")]
     Secret(#[from] kube::Error),
 }
@@ -87,7 +96,7 @@ impl Renewal {
             }
 
             let outcome = self.renew(&current).await;
-            let mut delay = (clock::until(current.not_after) / 20).clamp(BACKOFF.initial, BACKOFF.max);
+            let mut delay = longest_delay(clock::until(current.not_after));
             match outcome {
                 Ok(RenewalOutcome::Renewed) => {
                     retries.reset();
@@ -115,8 +124,8 @@ impl Renewal {
         }
     }
 
-    /// Generates a new key, has the principal issue a certificate for it, and writes both into the agent's Secret. Does nothing
-    /// if that Secret is not labelled for renewal.
+    /// Has the principal issue a certificate, and writes it into the agent's Secret with its key. Does nothing if that Secret is
+    /// not labelled for renewal.
     async fn renew(&self, current: &Certificate) -> Result<RenewalOutcome, Error> {
         let mut secret = self.secrets.get(&self.name).await?;
         if secret.labels().get(label::RENEW).is_none_or(|value| value != "true") {
@@ -128,12 +137,12 @@ impl Renewal {
             return Ok(RenewalOutcome::NotLabelled);
         }
 
-        let channel = transport::dial(&(self.dial)()).await.map_err(join::Error::from)?;
-        let request = CertificateRequest::new(current.common_name.as_deref().unwrap_or_default())
-            .map_err(join::Error::Key)?;
-        let mut client = RenewalClient::new(channel).max_decoding_message_size(join::MAX_RESPONSE_BYTES);
-        let answer = join::with_timeout(client.renew(RenewRequest { request: request.der })).await?;
-        let Joined { material, certificate: renewed, .. } = join::accept(answer, request.key)?;
+        let name = current.common_name.as_deref().unwrap_or_default();
+        let Joined { material, certificate: renewed, .. } = if clock::now() < current.not_after {
+            self.request_with_new_key(name).await?
+        } else {
+            self.request_after_expiry(name, &secret).await?
+        };
 
         let data = secret.data.get_or_insert_default();
         data.insert("tls.crt".to_owned(), ByteString(material.chain));
@@ -144,6 +153,49 @@ impl Renewal {
             fingerprint = renewed.fingerprint, end = %renewed.not_after, "client certificate renewed"
         );
         Ok(RenewalOutcome::Renewed)
+    }
+
+    /// Generates a key, and requests a certificate for it over a connection with the current certificate.
+    async fn request_with_new_key(&self, name: &str) -> Result<Joined, join::Error> {
+        let channel = transport::dial(&(self.dial)()).await?;
+        let request = CertificateRequest::new(name).map_err(join::Error::Key)?;
+        let mut client = RenewalClient::new(channel).max_decoding_message_size(join::MAX_RESPONSE_BYTES);
+        let answer = join::with_timeout(client.renew(RenewRequest { request: request.der })).await?;
+        join::accept(answer, request.key)
+    }
+
+    /// Requests a certificate for the key in `secret`, whose certificate has expired. The principal would refuse that in the TLS
+    /// handshake, so the agent connects like one that joins, and proves with the request that it has the key.
+    async fn request_after_expiry(&self, name: &str, secret: &KubeSecret) -> Result<Joined, Error> {
+        let data = secret.data.clone().unwrap_or_default();
+        let chain = first_filled(&data, &["tls.crt"]).unwrap_or_default();
+        let key = first_filled(&data, &["tls.key"]).unwrap_or_default();
+        let request = CertificateRequest::with_key(name, key).map_err(join::Error::Key)?;
+        let certificate = String::from_utf8_lossy(chain).into_owned();
+
+        let dial = DialOptions { tls: Some(self.tls.for_enrolment()), websocket: false, ..(self.dial)() };
+        let channel = transport::dial(&dial).await.map_err(|error| match error {
+            transport::Error::NotHttp2 { target } => join::Error::NotOffered { target },
+            other => join::Error::Dial(other),
+        })?;
+        let mut client = JoinClient::new(channel).max_decoding_message_size(join::MAX_RESPONSE_BYTES);
+        let call = client.renew_expired(RenewExpiredRequest { certificate, request: request.der });
+        match join::with_timeout(call).await {
+            Ok(answer) => Ok(join::accept(answer, request.key)?),
+            Err(join::Error::Refused(status)) if status.code() == Code::Unimplemented => {
+                Err(Error::Unsupported)
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+/// Returns the longest delay before the next attempt to renew a certificate that is valid for `time_left`.
+fn longest_delay(time_left: Duration) -> Duration {
+    if time_left.is_zero() {
+        MAX_DELAY_AFTER_EXPIRY
+    } else {
+        (time_left / 20).clamp(BACKOFF.initial, BACKOFF.max)
     }
 }
 

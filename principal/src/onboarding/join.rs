@@ -14,7 +14,9 @@ use tiphys_kube::client::is_conflict;
 use tiphys_kube::cluster_secret::{self, Cluster};
 use tiphys_net::transport::Peer;
 use tiphys_proto::join::join_server::Join;
-use tiphys_proto::join::{AuthoritiesRequest, AuthoritiesResponse, CertificateResponse, JoinRequest};
+use tiphys_proto::join::{
+    AuthoritiesRequest, AuthoritiesResponse, CertificateResponse, JoinRequest, RenewExpiredRequest,
+};
 use tonic::{Request, Response, Status};
 
 use super::Enrolment;
@@ -108,6 +110,17 @@ impl Join for Enrolment {
             tracing::warn!(reason = %refusal, "cannot send the ca certificates");
         }
         Ok(Response::new(AuthoritiesResponse { authorities: authorities? }))
+    }
+
+    async fn renew_expired(
+        &self,
+        request: Request<RenewExpiredRequest>,
+    ) -> Result<Response<CertificateResponse>, Status> {
+        let outcome = self.authority.renew_expired(request.get_ref()).await;
+        if outcome.is_err() {
+            tokio::time::sleep(REFUSAL_DELAY).await;
+        }
+        Ok(Response::new(outcome?))
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<CertificateResponse>, Status> {

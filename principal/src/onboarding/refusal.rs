@@ -1,6 +1,10 @@
 //! Reasons to refuse a client certificate.
 
+use jiff::Timestamp;
+use tiphys_core::model::AgentName;
+use tiphys_core::model::argocd::label;
 use tiphys_core::process::options::Problem;
+use tiphys_core::security::blocklist::RevokedCertificate;
 use tiphys_core::security::{auth_rule, pki};
 use tonic::{Code, Status};
 
@@ -33,6 +37,19 @@ pub(super) enum Refusal {
     /// The certificate expired while the connection was open.
     #[error("the client certificate has expired: join with a token")]
     CertificateExpired,
+    #[error("no CA that this principal trusts has signed the expired certificate: join with a token")]
+    Untrusted,
+    #[error("{0}: join with a token")]
+    Revoked(RevokedCertificate),
+    #[error("the request is not signed with the key of the expired certificate")]
+    OtherKey,
+    /// The label that allows the renewal of an expired certificate is missing, or its duration is over.
+    #[error(
+        "the certificate of {agent} expired at {end}: to have it renewed, give the agent's cluster Secret the label {} with a \
+         duration that reaches from then until now, such as 8760h; or join with a token",
+        label::RENEW_EXPIRED_FOR
+    )]
+    NotAllowed { agent: AgentName, end: Timestamp },
     /// The current certificate does not name a valid agent.
     #[error("the client certificate cannot be renewed: {0}")]
     NoAgentName(auth_rule::Error),
@@ -71,6 +88,10 @@ impl Refusal {
             Self::Request(_) => ("request", Code::InvalidArgument),
             Self::NoCertificate => ("no-certificate", Code::Unauthenticated),
             Self::CertificateExpired => ("ended", Code::Unauthenticated),
+            Self::Untrusted => ("untrusted", Code::Unauthenticated),
+            Self::Revoked(_) => ("revoked", Code::Unauthenticated),
+            Self::OtherKey => ("other-key", Code::Unauthenticated),
+            Self::NotAllowed { .. } => ("not-allowed", Code::PermissionDenied),
             Self::NoAgentName(_) => ("not-agents", Code::PermissionDenied),
             Self::NoAccess => ("no-access", Code::PermissionDenied),
             Self::NotAccepted(_) => ("rule", Code::FailedPrecondition),

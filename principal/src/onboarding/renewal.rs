@@ -35,7 +35,7 @@ impl Authority {
 
     /// Returns the agent that a certificate belongs to: by the rule of `--auth` if that is mTLS, and otherwise by the
     /// common name. Fails for a certificate that was not issued for an agent.
-    fn agent_of(&self, certificate: &Certificate) -> Result<AgentName, auth_rule::Error> {
+    pub(super) fn agent_of(&self, certificate: &Certificate) -> Result<AgentName, auth_rule::Error> {
         if matches!(self.rule, AuthRule::Mtls { .. }) {
             return self.rule.name_in_certificate(Some(certificate));
         }

@@ -68,7 +68,7 @@ pub(in crate::command) enum Check {
     JwtUnusable,
     /// A cluster Secret's labels are wrong.
     ClusterLabel,
-    /// A cluster Secret's grace period or limit for queued syncs is no duration, has no unit, or is an annotation instead of a label.
+    /// A cluster Secret's grace period, or its limit for queued syncs or late renewals, is no duration, has no unit, or is an annotation instead of a label.
     ClusterDuration,
     /// A cluster Secret's `config` is invalid or incomplete.
     ClusterConfig,

@@ -7,7 +7,9 @@ use kube::ResourceExt as _;
 use tiphys_core::model::AgentName;
 use tiphys_core::model::argocd::annotation::SKIP_RECONCILE;
 use tiphys_core::model::argocd::is_true;
-use tiphys_core::model::argocd::label::{AGENT_NAME, DISCONNECT_GRACE_PERIOD, QUEUE_SYNCS_FOR, SECRET_TYPE};
+use tiphys_core::model::argocd::label::{
+    AGENT_NAME, DISCONNECT_GRACE_PERIOD, QUEUE_SYNCS_FOR, RENEW_EXPIRED_FOR, SECRET_TYPE,
+};
 use tiphys_core::process::options::duration;
 use tiphys_core::security::pki::{Certificate, Purpose, Usage, VerifyError, verify_chain};
 use tiphys_kube::cluster_secret::Cluster;
@@ -55,7 +57,7 @@ pub(super) fn check(findings: &mut Findings<'_>, control: &ControlPlane, ca: Opt
 fn check_durations(findings: &mut Findings<'_>, name: &str, secret: &Secret) {
     let namespace = &findings.facts.namespace;
     let at = format!("cluster Secret {namespace}/{name}");
-    for key in [DISCONNECT_GRACE_PERIOD, QUEUE_SYNCS_FOR] {
+    for key in [DISCONNECT_GRACE_PERIOD, QUEUE_SYNCS_FOR, RENEW_EXPIRED_FOR] {
         let set_label = format!("kubectl -n {namespace} label --overwrite secret {name} {key}=DURATION");
         if let Some(value) = secret.labels().get(key)
             && duration(value).is_err()

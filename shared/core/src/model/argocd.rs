@@ -149,6 +149,8 @@ pub mod label {
     /// principal at the control plane. Without the label, the principal still renews its own certificates, and those in cluster
     /// Secrets that ask for it; any other value turns that off.
     pub const RENEW: &str = "tiphys.io/renew";
+    /// On a cluster Secret, this duration says for how long after its expiry the agent's certificate may still be renewed.
+    pub const RENEW_EXPIRED_FOR: &str = "tiphys.io/renew-expired-for";
     /// Names the Application that a resource belongs to, if Argo CD tracks resources by label.
     pub const INSTANCE: &str = "app.kubernetes.io/instance";
     /// The tracking label that Argo CD's manual recommends as the alternative to [`INSTANCE`].

@@ -154,8 +154,7 @@ impl Ca {
         if !parsed.is_ca {
             return Err(Error::NotCa { subject: parsed.subject });
         }
-        let key_der = pem::private_key(key).map_err(|e| Error::BadKey(e.to_string()))?;
-        let pair = KeyPair::try_from(&key_der).map_err(|e| Error::BadKey(e.to_string()))?;
+        let pair = read_key(key).map_err(Error::BadKey)?;
         if !parsed.has_key(&pair) {
             return Err(Error::KeyMismatch);
         }
@@ -295,6 +294,12 @@ impl Ca {
         let certificate = params.signed_by(key, &self.issuer).map_err(generate_error)?;
         Ok(certificate.pem() + &self.intermediates)
     }
+}
+
+/// Reads a private key in PEM, or returns why it cannot sign.
+fn read_key(key: &[u8]) -> Result<KeyPair, String> {
+    let der = pem::private_key(key).map_err(|error| error.to_string())?;
+    KeyPair::try_from(&der).map_err(|error| error.to_string())
 }
 
 fn generate_error(error: rcgen::Error) -> Error {

@@ -378,6 +378,16 @@ impl ClientTls {
         Ok(())
     }
 
+    /// Returns a copy of the configuration in use that offers [`Alpn::Join`], for which the server asks for no certificate.
+    #[must_use]
+    pub fn for_enrolment(&self) -> Self {
+        let mut config = self.current();
+        Arc::make_mut(&mut config).alpn_protocols = Alpn::Join.protocols();
+        let policy = Policy { alpn: Alpn::Join, ..self.inner.policy.clone() };
+        let current = RwLock::new(CurrentClientConfig { config, validity: self.validity() });
+        Self { inner: Arc::new(ClientInner { policy, current, certificate: watch::Sender::new(None) }) }
+    }
+
     /// Returns a receiver of this client's certificate, if it has one. It is updated by each [`Self::replace`].
     pub fn certificate(&self) -> watch::Receiver<Option<Arc<pki::Certificate>>> {
         self.inner.certificate.subscribe()

@@ -6,20 +6,21 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use rcgen::CertificateSigningRequestParams;
+use rcgen::{CertificateSigningRequestParams, KeyPair};
 use rustls::pki_types::CertificateSigningRequestDer;
 use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::prelude::FromDer;
 
 use super::{
     BACKDATE, Ca, Certificate, Error, KeyAlgorithm, client_parameters, generate_error, named_parameters,
+    read_key,
 };
 use crate::security::secret::Secret;
 
 /// Longer requests are refused without parsing. Real ones have a few hundred bytes, or a few thousand with a large RSA key.
 const MAX_REQUEST_BYTES: usize = 16 * 1024;
 
-/// A new private key with a certificate signing request for it.
+/// A private key with a certificate signing request for it.
 #[derive(Debug)]
 pub struct CertificateRequest {
     /// The private key in PEM.
@@ -31,8 +32,19 @@ pub struct CertificateRequest {
 impl CertificateRequest {
     /// Generates an ECDSA P-256 key and a request for `CN=name`.
     pub fn new(name: &str) -> Result<Self, Error> {
-        let key = KeyAlgorithm::default().generate()?;
-        let request = named_parameters(name).serialize_request(&key).map_err(generate_error)?;
+        Self::signed_with(name, &KeyAlgorithm::default().generate()?)
+    }
+
+    /// Makes a request for `CN=name` with an existing `key` in PEM, which proves that its sender has that key.
+    pub fn with_key(name: &str, key: &[u8]) -> Result<Self, Error> {
+        let pair =
+            read_key(key).map_err(|reason| Error::Generate(format!("the key cannot be used: {reason}")))?;
+        let request = Self::signed_with(name, &pair)?;
+        Ok(Self { key: Secret::new(key), ..request })
+    }
+
+    fn signed_with(name: &str, key: &KeyPair) -> Result<Self, Error> {
+        let request = named_parameters(name).serialize_request(key).map_err(generate_error)?;
         Ok(Self { key: Secret::from(key.serialize_pem()), der: request.der().to_vec() })
     }
 }
