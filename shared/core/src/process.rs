@@ -1,7 +1,6 @@
 //! Basics of every process: options, logs, metrics, readiness, retries.
 
 pub mod backoff;
-pub mod clock;
 pub mod metrics;
 pub mod no_proxy;
 pub mod options;
@@ -13,3 +12,5 @@ pub mod spire;
 pub mod tasks;
 pub mod telemetry;
 pub mod work_queue;
+
+pub use crate::clock;

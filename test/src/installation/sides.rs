@@ -39,6 +39,19 @@ impl Principal {
         Ok(setup::prepare(&settings, access, figures, stop).await?)
     }
 
+    /// Like [`Principal::configure`], but the principal uses `client`, which needs no network for an embedded API server.
+    pub async fn configure_with(
+        line: &[&str],
+        client: kube::Client,
+        stop: &CancellationToken,
+    ) -> anyhow::Result<tiphys_principal::Config> {
+        use tiphys_principal::app::setup;
+        let settings = parse::<tiphys_principal::options::Options>(line)?.validate()?;
+        let figures = Registry::new();
+        let access = setup::ApiServerAccess { client, ..setup::connect(&settings, &figures).await? };
+        Ok(setup::prepare(&settings, access, figures, stop).await?)
+    }
+
     /// Opens the ports and serves them until `stop`. Does not wait until the principal is ready.
     pub async fn start(config: tiphys_principal::Config, stop: CancellationToken) -> anyhow::Result<Self> {
         let (figures, traces) = (config.control_plane.registry.clone(), config.traces.clone());

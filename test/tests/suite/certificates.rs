@@ -13,6 +13,7 @@ use super::fleet::Fleet;
 mod joining;
 mod revocation;
 mod rotation;
+mod years;
 
 pub(super) const NAMESPACE: &str = "argocd";
 

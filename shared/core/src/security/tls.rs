@@ -9,6 +9,7 @@
 mod ca_bundle;
 mod client_verifier;
 mod policy;
+mod process_clock;
 mod read_ahead;
 mod signatures;
 mod svid;
@@ -36,6 +37,7 @@ use super::{pem, pki};
 
 use self::ca_bundle::CaBundle;
 use self::client_verifier::ClientVerifier;
+use self::process_clock::ProcessClock;
 use self::svid::SvidVerifier;
 use self::without_ca::AcceptAnyServer;
 
@@ -283,8 +285,8 @@ fn server_configs(
     let provider = policy.provider()?;
     let versions = policy.versions()?;
     let (chain, key) = material.certificate_and_key()?.ok_or(Error::NoCertificate { what: CHAIN })?;
-    let builder =
-        ServerConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(&versions)?;
+    let builder = ServerConfig::builder_with_details(Arc::clone(&provider), Arc::new(ProcessClock))
+        .with_protocol_versions(&versions)?;
 
     let without_client_auth = builder.clone().with_no_client_auth();
     let builder = match policy.client_certificate {
@@ -408,8 +410,8 @@ impl ClientTls {
 fn client_config(material: &TlsCredentials, policy: &Policy) -> Result<Arc<ClientConfig>, Error> {
     let provider = policy.provider()?;
     let versions = policy.versions()?;
-    let builder =
-        ClientConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(&versions)?;
+    let builder = ClientConfig::builder_with_details(Arc::clone(&provider), Arc::new(ProcessClock))
+        .with_protocol_versions(&versions)?;
 
     let builder = match policy.server.clone() {
         ServerIdentity::Unverified => {
