@@ -1,7 +1,7 @@
 //! Renews the agent's client certificate before it expires, or afterwards if the control plane allows that.
 //!
-//! Only Secrets with the label from joining or `pki issue` are renewed; other certificates are managed by cert-manager or by people.
-//! The new certificate is written into the Secret, and loaded from there like any other change.
+//! Only Secrets with the label from joining or `pki issue` are renewed; other certificates are managed by cert-manager or by
+//! people. The new certificate is written into the Secret, and loaded from there like any other change.
 
 use std::time::Duration;
 
@@ -102,13 +102,8 @@ impl Renewal {
                     retries.reset();
                     self.outcomes.with_label_values(&["renewed"]).inc();
                 }
-                Ok(RenewalOutcome::NotLabelled) => {
-                    // Nothing can be done until somebody replaces the certificate.
-                    if certificates.changed().await.is_err() {
-                        return;
-                    }
-                    continue;
-                }
+                // A user may still add the label, and the agent is not told of that.
+                Ok(RenewalOutcome::NotLabelled) => delay = BACKOFF.max,
                 Err(error) => {
                     // The first retries come soon, because the agent may still be looking for the site that serves it.
                     delay = delay.min(retries.next_delay(Duration::ZERO));

@@ -271,6 +271,25 @@ async fn five_years_with_renewed_intermediate_refuse_nobody() {
 }
 
 #[tokio::test]
+async fn label_added_after_due_time_starts_renewal() {
+    let mut world = World::start(Signer::Root).await;
+    let there: Api<Secret> = Api::namespaced(world.edge.clone(), machine::NAMESPACE);
+    let set_label = async |value: &str| {
+        let labels = Patch::Merge(json!({"metadata": {"labels": {label::RENEW: value}}}));
+        there.patch(AGENT_TLS, &PatchParams::default(), &labels).await.unwrap();
+    };
+    set_label("false").await;
+    world.today += 70 * DAY;
+    clock::simulate(world.today);
+    let renewals =
+        || figure(&world.principal.figures, "tiphys_principal_enrolments_total", &[("kind", "cluster")]);
+    fast_until("the renewal for Argo CD, which is due with the agent's", async || renewals() > 0.0).await;
+    assert!(!world.is_settled().await);
+    set_label("true").await;
+    fast_until("the agent's renewal", async || world.is_settled().await).await;
+}
+
+#[tokio::test]
 async fn cluster_off_past_expiry_returns_only_if_allowed() {
     let mut world = World::start(Signer::Intermediate).await;
     world.agent.take().unwrap().stop.cancel();
