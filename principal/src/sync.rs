@@ -1,6 +1,7 @@
 //! Synchronisation of Argo CD resources with the agents' clusters.
 
 pub(crate) mod admission;
+mod agent_namespaces;
 pub(crate) mod assembly;
 mod backlog;
 pub(crate) mod deletions;

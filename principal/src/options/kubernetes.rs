@@ -27,7 +27,7 @@ pub(super) struct KubernetesOptions {
     /// Send the applications of an agent's namespace to this agent even if their destination is another cluster
     #[arg(long, env = "TIPHYS_PRINCIPAL_IGNORE_DESTINATIONS", action = ArgAction::Set, default_value = "false")]
     ignore_destinations: bool,
-    /// Create the namespaces in which the applications of autonomous agents are shown
+    /// Create the namespaces for the agents' applications
     #[arg(long, env = "ARGOCD_PRINCIPAL_NAMESPACE_CREATE_ENABLE", action = ArgAction::Set, default_value = "false")]
     namespace_create_enable: bool,
     /// Create only namespaces whose names match this regular expression

@@ -7,6 +7,7 @@ use tiphys_kube::informer::Informer;
 
 use super::Synchronizer;
 use super::admission::Admission;
+use super::agent_namespaces::AgentNamespaces;
 use super::backlog::Backlog;
 use super::deletions::Deletions;
 use super::destinations::Destinations;
@@ -99,6 +100,11 @@ impl Synchronization {
             outages,
             Arc::new(RolloutNotices::new(inventory.clone())),
             Arc::new(ProjectFinalizer::new(client.clone(), inventory.clone())),
+            Arc::new(AgentNamespaces::new(
+                client.clone(),
+                inventory.clone(),
+                settings.namespace_creation.clone(),
+            )),
             Arc::new(synchronizer),
         ];
         let admission =

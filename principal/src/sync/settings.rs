@@ -18,8 +18,7 @@ pub struct SyncSettings {
     /// Whether an Application goes to the agent of its namespace even if its destination is somebody else's cluster. If this is
     /// false, such an Application is not sent, and is shown as invalid. It has no effect with destination-based mapping.
     pub ignore_destinations: bool,
-    /// The rules for creating missing namespaces for the Applications of autonomous agents, or `None` if none are
-    /// created.
+    /// The rules for creating missing namespaces for the Applications of agents, or `None` if none are created.
     pub namespace_creation: Option<NamespaceCreation>,
     /// A label selector that limits which resources the principal watches, or `None` for all. If an original stops matching, its
     /// copies are held, not deleted.

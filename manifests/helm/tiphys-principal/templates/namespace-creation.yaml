@@ -4,7 +4,7 @@
 {{- fail "principal.namespace-create.enable needs rbac.scope: cluster, because nobody can list a namespace that is not there yet" }}
 {{- end }}
 {{- if .Values.rbac.create }}
-# With principal.namespace-create.enable, the principal creates the namespaces of autonomous agents.
+# With principal.namespace-create.enable, the principal creates the namespaces of agents.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
