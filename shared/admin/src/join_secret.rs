@@ -1,4 +1,4 @@
-//! Secrets with the join tokens of a control plane. They store hashes, never the tokens.
+//! Secrets with the single-use join tokens of a control plane. They store hashes, never the tokens.
 //!
 //! Their number is fixed, because an RBAC role can name objects, but not a prefix: so the principal, which removes used
 //! tokens, may change these Secrets and no others. Several Secrets stay small, and clusters that join at the same time
@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tiphys_core::model::AgentName;
 use tiphys_core::model::argocd::label;
+use tiphys_core::model::selector::is_label;
 use tiphys_core::security::join_token::JoinToken;
 use tiphys_kube::client::{is_conflict, is_not_found};
 
@@ -34,7 +35,7 @@ pub fn name(id: &str) -> String {
     format!("{PREFIX}{:x}", number(id))
 }
 
-/// Returns the label selector for all Secrets with join tokens.
+/// Returns the label selector for all Secrets with join tokens, including declared ones.
 pub fn selector() -> String {
     format!("{}=true", label::JOIN_TOKENS)
 }
@@ -49,6 +50,38 @@ pub struct StoredToken {
     /// The hash of the token's secret part.
     pub hash: String,
     pub expires: Timestamp,
+    /// The labels of the cluster Secret that a join with the token creates.
+    pub labels: Labels,
+}
+
+pub type Labels = BTreeMap<String, String>;
+
+/// A label that a token cannot give to a cluster.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the label {text:?} {problem}")]
+pub struct InvalidLabel {
+    text: String,
+    problem: &'static str,
+}
+
+/// Parses the labels of a token: `KEY=VALUE`, separated by commas. They are checked here, because the API server would refuse
+/// them only when a cluster joins.
+pub fn parse_labels(list: &str) -> Result<Labels, InvalidLabel> {
+    let mut labels = Labels::new();
+    for text in list.split(',').map(str::trim).filter(|text| !text.is_empty()) {
+        let invalid = |problem| InvalidLabel { text: text.to_owned(), problem };
+        let (key, value) = text.split_once('=').ok_or_else(|| invalid("is not KEY=VALUE"))?;
+        if !is_label(key, value) {
+            return Err(invalid("is not valid in Kubernetes"));
+        }
+        if [label::AGENT_NAME, label::SECRET_TYPE, label::SELF_REGISTERED].contains(&key) {
+            return Err(invalid("is set by the principal"));
+        }
+        if labels.insert(key.to_owned(), value.to_owned()).is_some() {
+            return Err(invalid("repeats a key"));
+        }
+    }
+    Ok(labels)
 }
 
 /// JSON of a stored token. Its key in the Secret is the token's ID.
@@ -57,6 +90,8 @@ struct TokenJson {
     agent: String,
     expires: String,
     hash: String,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    labels: Labels,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -67,8 +102,17 @@ pub struct InvalidEntry {
 
 /// Returns the value to store for a new token, under the token's ID as the key.
 pub fn entry(token: &JoinToken, expires: Timestamp) -> ByteString {
-    let entry =
-        TokenJson { agent: token.agent.to_string(), expires: expires.to_string(), hash: token.secret_hash() };
+    labelled_entry(token, expires, &Labels::new())
+}
+
+/// Like [`entry`], for a token that gives its cluster these labels.
+pub fn labelled_entry(token: &JoinToken, expires: Timestamp, labels: &Labels) -> ByteString {
+    let entry = TokenJson {
+        agent: token.agent.to_string(),
+        expires: expires.to_string(),
+        hash: token.secret_hash(),
+        labels: labels.clone(),
+    };
     ByteString(json!(entry).to_string().into_bytes())
 }
 
@@ -119,12 +163,14 @@ pub async fn remove_entry(secrets: &Api<Secret>, id: &str, entry: &ByteString) -
 /// Parses the `entry` that a Secret stores under the token ID `id`. It does not check whether the token has expired.
 pub fn read(id: &str, entry: &ByteString) -> Result<StoredToken, InvalidEntry> {
     let wrong = |part| InvalidEntry { part };
-    let TokenJson { agent, expires, hash } = serde_json::from_slice(&entry.0).map_err(|_| wrong("JSON"))?;
+    let TokenJson { agent, expires, hash, labels } =
+        serde_json::from_slice(&entry.0).map_err(|_| wrong("JSON"))?;
     Ok(StoredToken {
         id: id.to_owned(),
         agent: AgentName::new(agent).map_err(|_| wrong("agent"))?,
         hash,
         expires: expires.parse().map_err(|_| wrong("expires"))?,
+        labels,
     })
 }
 
@@ -171,6 +217,15 @@ mod tests {
         let secret = to_secret(name(&token.id), entries);
         assert_eq!(all(&secret), [stored]);
         assert_eq!(name("f00ba4f00b"), "argocd-agent-join-tokens-f");
+    }
+
+    #[test]
+    fn invalid_reserved_or_repeated_label_is_refused() {
+        let labels = parse_labels("env=prod, example.com/flag=,").unwrap();
+        assert_eq!(json!(labels), json!({"env": "prod", "example.com/flag": ""}));
+        for wrong in ["env", "a!b=c", "env=a b", "a=1,a=2", "argocd.argoproj.io/secret-type=repository"] {
+            assert!(parse_labels(wrong).is_err(), "{wrong}");
+        }
     }
 
     #[test]

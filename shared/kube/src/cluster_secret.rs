@@ -245,6 +245,19 @@ pub fn is_direct(secret: &Secret, agent: &AgentName) -> bool {
         && Cluster::read(secret).map_or(true, |cluster| cluster.is_direct(agent.as_str()))
 }
 
+/// Returns the agent of a cluster Secret that users have declared without credentials, for the principal to add them. Such a
+/// Secret is named `cluster-AGENT`, has no `config`, and has either no URL or one that names the agent.
+///
+/// Argo CD's API always writes a `config`, so its users cannot get the credentials for an agent's cluster in this way.
+pub fn awaits_credentials(secret: &Secret) -> Option<AgentName> {
+    let agent = agent(secret)?;
+    let has = |key: &str| secret.data.as_ref().is_some_and(|data| data.contains_key(key));
+    let kind = secret.metadata.labels.as_ref()?.get(label::SECRET_TYPE)?;
+    let is_its_cluster = kind == "cluster" && secret.metadata.name == Some(name(&agent));
+    let leads_to_agent = !has("server") || agent_in_server(secret) == Some(agent.as_str());
+    (is_its_cluster && leads_to_agent && !has("config")).then_some(agent)
+}
+
 /// Returns true if the principal created this cluster Secret when the agent connected, and so may update it. A label says
 /// so. If the label is missing, a token for the resource proxy is taken as the sign.
 pub fn is_self_registered(secret: &Secret) -> bool {
@@ -312,6 +325,30 @@ mod tests {
         let registered = cluster(&token);
         assert_eq!(super::agent(&registered).as_ref(), Some(&agent));
         assert!(is_self_registered(&registered) && !is_self_registered(&cluster("a user's token")));
+    }
+
+    #[test]
+    fn only_own_secret_without_config_awaits_credentials() {
+        let own = ("server", "https://proxy:9090?agentName=edge-1");
+        for (name, kind, data, awaits) in [
+            ("cluster-edge-1", "cluster", vec![], true),
+            ("cluster-edge-1", "cluster", vec![own, ("name", "Berlin")], true),
+            ("cluster-edge-1", "cluster", vec![own, ("config", "{}")], false),
+            ("cluster-edge-1", "cluster", vec![("server", "https://10.0.0.1")], false),
+            ("cluster-edge-1", "cluster", vec![("server", "https://proxy:9090?agentName=edge-2")], false),
+            ("cluster-edge-1", "machine", vec![], false),
+            ("cluster-of-a-team", "cluster", vec![own], false),
+        ] {
+            let mut secret = Secret::default();
+            secret.metadata.name = Some(name.to_owned());
+            let labels = [(label::SECRET_TYPE, kind), (label::AGENT_NAME, "edge-1")];
+            secret.metadata.labels =
+                Some(labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into());
+            let entries =
+                data.iter().map(|(key, value)| ((*key).to_owned(), ByteString(value.as_bytes().to_vec())));
+            secret.data = Some(entries.collect());
+            assert_eq!(awaits_credentials(&secret).is_some(), awaits, "{name} {kind} {data:?}");
+        }
     }
 
     #[test]

@@ -55,7 +55,8 @@ pub mod annotation {
     /// Users set this on an AppProject at the control plane to override `--deletion-limit` for that project. The value `0`
     /// means no limit, and one that is no number is ignored.
     pub const DELETION_LIMIT: &str = "tiphys.io/deletion-limit";
-    /// The ID of the token with which an agent joined. It is on the Secret with the agent's certificate.
+    /// The ID of the token with which an agent joined. It is on the Secret with the agent's certificate, and on a cluster Secret
+    /// that was created for a declared token.
     pub const JOIN_TOKEN: &str = "tiphys.io/join-token";
     /// The identity of the control plane that a copy came from.
     pub const PRINCIPAL_UID: &str = "argocd.argoproj.io/principal-uid";
@@ -141,7 +142,10 @@ pub mod label {
     /// On a cluster Secret, this duration overrides `--queue-syncs-for`. An entry of this name in the `info` of a sync
     /// overrides both.
     pub const QUEUE_SYNCS_FOR: &str = "tiphys.io/queue-syncs-for";
-    /// This is `true` on a Secret that stores join tokens.
+    /// If this is `true` on a cluster Secret, a rebuilt cluster takes over the agent's name without an approval, provided that
+    /// the agent is disconnected.
+    pub const ALLOW_REPLACEMENT: &str = "tiphys.io/allow-replacement";
+    /// This is `true` on a Secret that stores join tokens, or declares one.
     pub const JOIN_TOKENS: &str = "tiphys.io/join-tokens";
     /// This is `true` on a Secret in which an agent stores the manifests of an Application.
     pub const MANIFESTS: &str = "tiphys.io/manifests";

@@ -226,6 +226,11 @@ fn parse_value(text: &str) -> Result<String, SyntaxError> {
     Ok(value.to_owned())
 }
 
+/// Returns true if Kubernetes accepts this key and value as a label.
+pub fn is_label(key: &str, value: &str) -> bool {
+    is_label_key(key) && (value.is_empty() || is_label_text(value))
+}
+
 /// Returns true for a valid key of a label: a name, which may follow a DNS name and a slash.
 fn is_label_key(key: &str) -> bool {
     match key.rsplit_once('/') {
