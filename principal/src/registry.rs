@@ -19,6 +19,7 @@ use kube::{Api, ResourceExt as _};
 use parking_lot::Mutex;
 use tiphys_admin::agent_registry::{self, Entry, LEGACY_CLUSTERS, REFUSAL_INTERVAL, Refusal, RefusalReason};
 use tiphys_core::model::AgentName;
+use tiphys_core::model::argocd::label;
 use tiphys_core::model::cluster_claims::ClusterClaims;
 use tiphys_core::process::backoff::{Backoff, Schedule};
 use tiphys_core::process::clock;
@@ -122,7 +123,7 @@ impl Component for AgentRegistry {
     }
 
     /// Records that the agent was accepted, and which cluster has its name. If that is another cluster than before, admission
-    /// has already checked that an operator approved the replacement.
+    /// has already checked that users allow the replacement.
     fn on_connect(&self, session: &SessionHandle, claims: &ClusterClaims) {
         let agent = &session.agent.name;
         if let Some(cluster) = claims.cluster.clone()
@@ -183,6 +184,13 @@ impl AgentRegistry {
     /// its last Secret is deleted. A destination that names such an agent is not a typing error.
     pub(crate) fn is_known(&self, agent: &AgentName) -> bool {
         self.clusters.has(agent) || self.entry(agent).accepted || self.agents.get_connected(agent).is_some()
+    }
+
+    /// Returns true if the agent is disconnected, and its cluster Secret lets a rebuilt cluster take over its name.
+    pub(crate) fn is_replaceable(&self, agent: &AgentName) -> bool {
+        let labels = self.clusters.labels(agent);
+        let is_allowed = labels.get(label::ALLOW_REPLACEMENT).is_some_and(|value| value == "true");
+        is_allowed && self.agents.get_connected(agent).is_none()
     }
 
     /// Returns the agents that are shown to users: those with a cluster Secret or a recent session, those that are

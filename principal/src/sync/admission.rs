@@ -110,8 +110,14 @@ impl Mismatch {
     }
 }
 
-/// Refuses a cluster that may not use the agent's name, whose `entry` in the registry names another one.
-fn other_cluster(agent: &AgentName, entry: &Entry, claims: Option<&ClusterClaims>) -> Option<Mismatch> {
+/// Refuses a cluster that may not use the agent's name, whose `entry` in the registry names another one. The cluster
+/// that was replaced last stays refused, even if the cluster Secret allows replacements.
+fn other_cluster(
+    agent: &AgentName,
+    entry: &Entry,
+    claims: Option<&ClusterClaims>,
+    registry: &AgentRegistry,
+) -> Option<Mismatch> {
     let cluster = claims?.cluster.clone()?;
     if entry.admits(&cluster, clock::now()) {
         return None;
@@ -119,6 +125,9 @@ fn other_cluster(agent: &AgentName, entry: &Entry, claims: Option<&ClusterClaims
     let known = entry.cluster.clone()?;
     if entry.replaced.as_ref() == Some(&cluster) {
         return Some(Mismatch::ReplacedCluster { agent: agent.clone(), cluster });
+    }
+    if registry.is_replaceable(agent) {
+        return None;
     }
     Some(Mismatch::AnotherCluster { agent: agent.clone(), cluster, known })
 }
@@ -173,7 +182,9 @@ impl Admission {
         claims: Option<&ClusterClaims>,
     ) -> Result<(), Mismatch> {
         let entry = self.registry.entry(&subject.agent);
-        let Some(mismatch) = other_cluster(&subject.agent, &entry, claims) else { return Ok(()) };
+        let Some(mismatch) = other_cluster(&subject.agent, &entry, claims, &self.registry) else {
+            return Ok(());
+        };
         self.report_refusal(subject, &mismatch);
         Err(mismatch)
     }
@@ -214,7 +225,7 @@ impl Admission {
     /// for older releases.
     fn mismatch(&self, agent: &AgentName, mode: Mode, claims: Option<&ClusterClaims>) -> Option<Mismatch> {
         let entry = self.registry.entry(agent);
-        if let Some(mismatch) = other_cluster(agent, &entry, claims) {
+        if let Some(mismatch) = other_cluster(agent, &entry, claims, &self.registry) {
             return Some(mismatch);
         }
         match mode {

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::ConfigMap;
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::Api;
 use serde_json::json;
 use tiphys_admin::agent_registry::{self, Entry, LEGACY_CLUSTERS};
 use tiphys_agent::pause::PauseSettings;
 use tiphys_core::model::Kind;
+use tiphys_core::model::argocd::label;
 use tiphys_core::process::clock;
 use tiphys_principal::Access;
 use tiphys_sync::pause::{Command, STORED_PAUSES};
@@ -70,6 +71,31 @@ async fn other_cluster_with_known_name_needs_confirmation() {
     Fleet::until_is(&copies, "kept", "the copy on the new cluster", |_| true).await;
     fleet.start_agent(AGENT);
     assert!(fleet.refusal(AGENT).await.is_some(), "the former cluster is still accepted");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replaceable_name_passes_on_only_after_disconnection() {
+    let mut fleet = with_twin(Cluster::embedded(), Cluster::embedded()).await;
+    until_known(&fleet, AGENT).await;
+    let labels =
+        json!({label::SECRET_TYPE: "cluster", label::AGENT_NAME: AGENT, label::ALLOW_REPLACEMENT: "true"});
+    let data = json!({"name": AGENT, "server": "https://proxy:9090?agentName=edge"});
+    let secret = json!({"metadata": {"name": "cluster-edge", "labels": labels}, "stringData": data});
+    let secrets: Api<Secret> = Api::namespaced(fleet.control.client(), fleet.namespace());
+    secrets.create(&Default::default(), &serde_json::from_value(secret).unwrap()).await.unwrap();
+    // The principal annotates the Secret once it has read it.
+    Fleet::until("the annotation", async || secrets.get("cluster-edge").await.ok()?.metadata.annotations)
+        .await;
+
+    fleet.start_agent(TWIN);
+    assert!(fleet.refusal(TWIN).await.is_some_and(|refusal| refusal.contains("another cluster")));
+    fleet.kill_agent(AGENT);
+    Fleet::until_is(&fleet.at_cluster(Kind::Application, TWIN), "kept", "the new cluster's copy", |_| true)
+        .await;
+
+    fleet.kill_agent(TWIN);
+    fleet.start_agent(AGENT);
+    assert!(fleet.refusal(AGENT).await.is_some_and(|refusal| refusal.contains("has replaced this one")));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
