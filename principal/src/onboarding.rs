@@ -5,12 +5,14 @@
 //! tiphys-join (expired one) ────▶ expired ────────────▶ authority
 //! agent's connection ───────────▶ renewal ────────────▶ authority
 //!                       cluster_certificates ─────────▶ authority ─▶ cluster Secret
+//!                       declared_clusters ────────────▶ authority ─▶ cluster Secret
 //! ```
 //!
-//! A join token is deleted before the certificate is sent, so only one of several simultaneous requests with it succeeds.
+//! A single-use token is deleted before the certificate is sent, so only one of several simultaneous requests with it succeeds.
 
 mod authority;
 pub(crate) mod cluster_certificates;
+mod declared_clusters;
 mod expired;
 mod join;
 mod join_tokens;
@@ -39,10 +41,12 @@ use tonic::service::Routes;
 
 use self::authority::Authority;
 use self::cluster_certificates::ClusterCertificates;
+use self::declared_clusters::{CredentialSource, DeclaredClusters};
 use self::join_tokens::JoinTokens;
 use self::metrics::OnboardingMetrics;
 use self::registration::Registration;
 use crate::component::Component;
+use crate::registry::AgentRegistry;
 
 /// A connection without a client certificate is closed after this time, so that strangers cannot occupy the port.
 const MAX_CONNECTION_AGE: Duration = Duration::from_secs(60);
@@ -61,7 +65,7 @@ pub struct EnrolmentConfig {
     /// Lifetime of the issued certificates, both those of agents and those of Argo CD in cluster Secrets.
     pub lifetime: Duration,
     /// Host and port at which Argo CD reaches the resource proxy, for the cluster Secret that a join creates. If this is `None`,
-    /// a join creates none: the proxy is turned off, or self-registration creates the Secret at the agent's login.
+    /// the CA issues no certificates for new cluster Secrets: the proxy is turned off, or self-registration provides them.
     pub proxy: Option<String>,
     /// Limit on the open connections without a client certificate. The same number may wait for their turn. Agents beyond
     /// that are refused, and retry.
@@ -97,12 +101,11 @@ pub(crate) struct OnboardingServices {
 impl Onboarding {
     /// Creates the component, and returns it with its services.
     pub(crate) fn new(
-        registration: Option<Registration>,
+        registration: Option<Arc<Registration>>,
         enrolment: Option<Enrolment>,
         cluster_certificates: ClusterCertificates,
         tasks: Tasks,
     ) -> (Self, OnboardingServices) {
-        let registration = registration.map(Arc::new);
         let mut services = OnboardingServices { registration: registration.clone(), ..Default::default() };
         let mut waiting = None;
         if let Some(enrolment) = enrolment {
@@ -113,12 +116,22 @@ impl Onboarding {
         }
         (Self { registration, enrolment: Mutex::new(waiting), cluster_certificates, tasks }, services)
     }
+
+    /// Returns where the credentials of new cluster Secrets come from, or `None` if this principal writes no such Secrets.
+    fn credential_source(&self, authority: Option<&Arc<Authority>>) -> Option<CredentialSource> {
+        if let Some(registration) = &self.registration {
+            return Some(CredentialSource::Registration(Arc::clone(registration)));
+        }
+        let authority = authority.filter(|authority| authority.config.proxy.is_some())?;
+        Some(CredentialSource::Authority(Arc::clone(authority)))
+    }
 }
 
 #[tonic::async_trait]
 impl Component for Onboarding {
-    /// Starts the tasks that renew self-registered cluster Secrets and serve joining agents, where those are turned on. Then
-    /// it watches Argo CD's certificates in cluster Secrets until `cancel`, and renews them only if enrolment is turned on.
+    /// Starts the tasks that renew self-registered cluster Secrets, serve joining agents and complete declared cluster Secrets,
+    /// where those are turned on. Then it watches Argo CD's certificates in cluster Secrets until `cancel`, and renews them only
+    /// if enrolment is turned on.
     async fn run(&self, cancel: CancellationToken) {
         if let Some(registration) = &self.registration {
             self.tasks.spawn(Arc::clone(registration).renew_on_change(cancel.clone()));
@@ -129,6 +142,9 @@ impl Component for Onboarding {
             authority = Some(Arc::clone(&enrolment.authority));
             self.tasks.spawn(enrolment.serve(connections, cancel.clone()));
         }
+        if let Some(source) = self.credential_source(authority.as_ref()) {
+            self.tasks.spawn(DeclaredClusters::new(source).run(cancel.clone()));
+        }
         self.cluster_certificates.clone().run(authority, cancel).await;
     }
 }
@@ -137,6 +153,11 @@ impl Component for Onboarding {
 pub(crate) struct Enrolment {
     authority: Arc<Authority>,
     join_tokens: JoinTokens,
+    /// Provides the credentials of new cluster Secrets, if self-registration is turned on.
+    registration: Option<Arc<Registration>>,
+    registry: Arc<AgentRegistry>,
+    /// The principal's namespace, whose name a token for many clusters does not give to an agent.
+    namespace: String,
 }
 
 impl Enrolment {
@@ -145,10 +166,13 @@ impl Enrolment {
         rule: AuthRule,
         blocklist: Blocklist,
         metrics: OnboardingMetrics,
+        registration: Option<Arc<Registration>>,
+        registry: Arc<AgentRegistry>,
+        namespace: String,
     ) -> Self {
         let join_tokens = JoinTokens::new(config.reader.secrets());
         let authority = Authority { config, rule, blocklist, metrics };
-        Self { authority: Arc::new(authority), join_tokens }
+        Self { authority: Arc::new(authority), join_tokens, registration, registry, namespace }
     }
 
     /// Returns how many connections may wait while the limit of open connections is reached.

@@ -17,6 +17,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::{Api, ResourceExt as _};
 use parking_lot::Mutex;
+use serde_json::json;
 use tiphys_admin::agent_registry::{self, Entry, LEGACY_CLUSTERS, REFUSAL_INTERVAL, Refusal, RefusalReason};
 use tiphys_core::model::AgentName;
 use tiphys_core::model::argocd::label;
@@ -33,7 +34,7 @@ use tokio_util::sync::CancellationToken;
 use self::state::{Edit, Edits, RegistryState};
 use super::agents::{Agent, Agents, SessionHandle};
 use crate::component::{Component, Components, Stage, WaitingFor};
-use crate::routing::clusters::Clusters;
+use crate::routing::clusters::{Clusters, Destination};
 
 /// Delay before changes are written, so that those of thousands of agents are written together.
 const WRITE_DELAY: Duration = Duration::from_secs(1);
@@ -184,6 +185,15 @@ impl AgentRegistry {
     /// its last Secret is deleted. A destination that names such an agent is not a typing error.
     pub(crate) fn is_known(&self, agent: &AgentName) -> bool {
         self.clusters.has(agent) || self.entry(agent).accepted || self.agents.get_connected(agent).is_some()
+    }
+
+    /// Returns true if a cluster that joined under this name would get something that exists already: the place of a known
+    /// agent, Applications, or the destination of another cluster.
+    pub(crate) fn is_name_in_use(&self, agent: &AgentName) -> bool {
+        let destination = self.clusters.resolve(&json!({"name": agent}));
+        self.is_known(agent)
+            || destination != Destination::Agent(agent.clone())
+            || self.has_applications(agent)
     }
 
     /// Returns true if the agent is disconnected, and its cluster Secret lets a rebuilt cluster take over its name.

@@ -2,7 +2,7 @@
 //!
 //! The token contains a hash of the principal's CAs. The agent first fetches the CAs over an unverified TLS connection
 //! and compares them with the hash. The token's secret is sent only over a second connection, which is verified with
-//! these CAs.
+//! these CAs. With a declared token, users provide the CAs, and the first connection is not needed.
 
 use std::collections::BTreeMap;
 use std::error::Error as _;
@@ -132,6 +132,20 @@ pub struct Joined {
 /// # Errors
 /// Fails if the principal cannot be reached or verified, or refuses. If only its response is lost, the token is used up anyway.
 pub async fn enrol(host: &str, port: u16, bus: Option<&Bus>, token: &JoinToken) -> Result<Joined, Error> {
+    enrol_trusting(host, port, bus, token, None).await
+}
+
+/// Like [`enrol`], but verifies the principal with `known_cas` (PEM) if they are given, and ignores the token's hash then.
+///
+/// # Errors
+/// See [`enrol`].
+pub async fn enrol_trusting(
+    host: &str,
+    port: u16,
+    bus: Option<&Bus>,
+    token: &JoinToken,
+    known_cas: Option<&[u8]>,
+) -> Result<Joined, Error> {
     let mut route = DialOptions::new(host, port, None);
     route.bus = bus.map(|bus| bus.clone().named(token.agent.clone()));
     route.proxy = Proxy::from_environment(|name| std::env::var(name).ok(), host, port)
@@ -142,7 +156,10 @@ pub async fn enrol(host: &str, port: u16, bus: Option<&Bus>, token: &JoinToken) 
     };
 
     let fetch = || authorities(&route, token);
-    let verified_cas = retry_with(BACKOFF, BUSY_TIMEOUT, Error::is_busy, warn, fetch).await?;
+    let verified_cas = match known_cas {
+        Some(known) => known.to_vec(),
+        None => retry_with(BACKOFF, BUSY_TIMEOUT, Error::is_busy, warn, fetch).await?,
+    };
     let trusted = TlsCredentials::ca_only(verified_cas);
 
     let request = CertificateRequest::new(token.agent.as_str()).map_err(Error::Key)?;
@@ -248,6 +265,14 @@ impl SecretStore {
     #[must_use]
     pub fn for_token(self, token: &JoinToken) -> Self {
         Self { token_id: Some(token.id.clone()), ..self }
+    }
+
+    /// Returns true if the cluster has the Secret for the agent's certificate.
+    ///
+    /// # Errors
+    /// Fails if the Secret cannot be read.
+    pub async fn has_certificate(&self) -> Result<bool, kube::Error> {
+        Ok(self.secrets.get_opt(CERTIFICATE_SECRET).await?.is_some())
     }
 
     /// Reads the cluster's certificate, and tells how it relates to `token`.

@@ -35,6 +35,7 @@ use crate::onboarding::registration::{Registration, RegistrationConfig};
 use crate::onboarding::{Enrolment, EnrolmentConfig, Onboarding, OnboardingServices};
 use crate::options::Connections;
 use crate::pause::service::ControlService;
+use crate::registry::AgentRegistry;
 use crate::repo_server::service::ManifestService;
 use crate::resource_proxy;
 use crate::servers::Principal;
@@ -86,15 +87,28 @@ impl AgentPort {
     pub(crate) fn take_onboarding(
         &mut self,
         principal: &Principal,
+        registry: Arc<AgentRegistry>,
         cluster_certificates: ClusterCertificates,
         metrics: OnboardingMetrics,
         tasks: Tasks,
     ) -> (Onboarding, OnboardingServices) {
-        let registration =
-            self.registration.take().map(|config| Registration { issuer: principal.issuer.clone(), config });
+        let registration = self
+            .registration
+            .take()
+            .map(|config| Arc::new(Registration { issuer: principal.issuer.clone(), config }));
         let blocklist = self.tls.as_ref().map(|tls| tls.blocklist().clone()).unwrap_or_default();
-        let enrolment =
-            self.enrolment.take().map(|config| Enrolment::new(config, self.auth.clone(), blocklist, metrics));
+        let enrolment = self.enrolment.take().map(|config| {
+            let namespace = principal.namespace.clone();
+            Enrolment::new(
+                config,
+                self.auth.clone(),
+                blocklist,
+                metrics,
+                registration.clone(),
+                registry,
+                namespace,
+            )
+        });
         Onboarding::new(registration, enrolment, cluster_certificates, tasks)
     }
 

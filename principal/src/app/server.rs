@@ -301,8 +301,13 @@ impl Bound {
         // Start the operator API, and the components that belong to the ports.
         let mut port = config.agents;
         let onboarding_metrics = OnboardingMetrics::new(&registry)?;
-        let (onboarding, onboarding_services) =
-            port.take_onboarding(&principal, self.cluster_certificates, onboarding_metrics, tasks.clone());
+        let (onboarding, onboarding_services) = port.take_onboarding(
+            &principal,
+            Arc::clone(&control_plane.registry),
+            self.cluster_certificates,
+            onboarding_metrics,
+            tasks.clone(),
+        );
         let serving = assemble_serving(
             &control_plane,
             &principal,

@@ -339,7 +339,7 @@ fn onboarding(settings: &Settings, reader: &Reader) -> (Option<RegistrationConfi
         certificate,
         ca_secret: wanted.ca_secret.clone(),
     });
-    // If registration is on, it creates the cluster Secret at login, so enrolment need not.
+    // If registration is on, it provides the credentials of cluster Secrets, also for those that a join creates.
     let creates_cluster_secrets = settings.proxy.is_some() && registration.is_none();
     // Enrolment needs TLS. Without it, as behind a service mesh, a joining agent could not verify the principal.
     let enrolment = match &settings.transport {

@@ -3,10 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::Secret;
+use kube::ResourceExt as _;
 use kube::api::PostParams;
 use tiphys_core::model::AgentName;
+use tiphys_core::model::argocd::annotation;
 use tiphys_core::process::clock;
 use tiphys_core::process::retry::retry;
+use tiphys_core::security::join_token::DECLARED_PREFIX;
 use tiphys_core::security::pki::{self, Ca, Purpose};
 use tiphys_core::security::tls::TlsCredentials;
 use tiphys_kube::client;
@@ -19,17 +23,27 @@ use tiphys_proto::join::{
 };
 use tonic::{Request, Response, Status};
 
-use super::Enrolment;
+use super::authority::Authority;
+use super::join_tokens::{TokenKind, ValidToken, is_reserved};
 use super::refusal::Refusal;
+use super::{Enrolment, registration};
 
 /// Each refusal is delayed by this time, to slow down the guessing of tokens.
 const REFUSAL_DELAY: Duration = Duration::from_millis(200);
 /// How long the creation of a cluster Secret is retried after transient errors.
 const CLUSTER_SECRET_TIMEOUT: Duration = Duration::from_secs(10);
+/// The length of the longest valid token ID, which is that of a declared token.
+const MAX_ID_LENGTH: usize = DECLARED_PREFIX.len() + 63;
 
-/// The reason why an agent that has joined gets no cluster Secret.
+/// The reason why an agent's cluster Secret is not written.
 #[derive(Debug, thiserror::Error)]
-enum ClusterSecretError {
+pub(super) enum ClusterSecretError {
+    #[error("the resource proxy is turned off")]
+    NoProxy,
+    #[error(transparent)]
+    Authority(#[from] Refusal),
+    #[error(transparent)]
+    Registration(#[from] registration::Error),
     #[error(transparent)]
     Certificate(#[from] pki::Error),
     #[error(transparent)]
@@ -38,7 +52,7 @@ enum ClusterSecretError {
 
 impl Enrolment {
     /// Exchanges a join token for a client certificate, and creates the agent's cluster Secret. If only that last step
-    /// fails, the agent still gets its certificate, with a warning.
+    /// fails, the agent still gets its certificate, with a warning, unless the token is for many clusters.
     async fn enrol(&self, request: &JoinRequest) -> Result<CertificateResponse, Refusal> {
         let JoinRequest { agent, id, secret, request } = request;
         let token = self.join_tokens.find_valid(id, secret, agent, clock::now()).await?;
@@ -53,48 +67,100 @@ impl Enrolment {
         let name = token.agent.as_str();
         let (certificate, signed) = self.authority.sign(&ca, request, name, &[mark.to_string()], name)?;
 
-        // The token is used up only here, so that it is still valid after an error above.
-        self.join_tokens.consume(&token).await?;
+        let warning = if token.kind == TokenKind::ForManyClusters {
+            self.take_unused_name(&token, &ca, &authorities).await?;
+            String::new()
+        } else {
+            // The token is used up only here, so that it is still valid after an error above.
+            self.join_tokens.consume(&token).await?;
+            self.register(&token, &ca, &authorities).await
+        };
         tracing::info!(
             agent = %token.agent, token = id, fingerprint = signed.fingerprint, until = %signed.not_after,
             "agent joined"
         );
-
-        let warning = match self.create_cluster_secret(&token.agent, &ca, &authorities).await {
-            Ok(()) => String::new(),
-            Err(error) => {
-                let reason = error.to_string();
-                tracing::error!(agent = %token.agent, reason, "the agent has joined, but has no cluster Secret");
-                format!("Argo CD does not know this cluster yet: {reason}; make its cluster Secret by hand")
-            }
-        };
         Ok(CertificateResponse { certificate, authorities, warning })
     }
 
-    /// Creates the agent's cluster Secret, with a client certificate for the resource proxy. An existing Secret is kept,
-    /// and nothing is created if the proxy's address is not configured.
+    /// Takes the agent's name for a token that serves many clusters, and fails if the name is in use. The name is taken by
+    /// creating its cluster Secret, so only one of several simultaneous requests succeeds, also with several principals.
+    async fn take_unused_name(&self, token: &ValidToken, ca: &Ca, authorities: &str) -> Result<(), Refusal> {
+        let agent = &token.agent;
+        let tokens = self.join_tokens.all().await?;
+        if is_reserved(agent, &self.namespace, &tokens, clock::now()) || self.registry.is_name_in_use(agent) {
+            return Err(Refusal::NameInUse(agent.clone()));
+        }
+        match self.create_cluster_secret(token, ca, authorities).await {
+            Ok(()) => Ok(()),
+            Err(ClusterSecretError::Write(error)) if is_conflict(&error) => {
+                Err(Refusal::NameInUse(agent.clone()))
+            }
+            Err(error) => Err(Refusal::NoClusterSecret(error.to_string())),
+        }
+    }
+
+    /// Creates the cluster Secret for a token that names its agent. An existing Secret is kept, with its labels. Returns a
+    /// warning for the user, which is empty if all is well.
+    async fn register(&self, token: &ValidToken, ca: &Ca, authorities: &str) -> String {
+        let agent = &token.agent;
+        let secret = cluster_secret::name(agent);
+        match self.create_cluster_secret(token, ca, authorities).await {
+            Ok(()) => String::new(),
+            Err(ClusterSecretError::NoProxy) if token.labels.is_empty() => String::new(),
+            Err(ClusterSecretError::Write(error)) if is_conflict(&error) => {
+                tracing::info!(%agent, secret, "existing cluster Secret kept");
+                let present = self.registry.clusters().labels(agent);
+                if token.labels.iter().all(|(key, value)| present.get(key) == Some(value)) {
+                    return String::new();
+                }
+                format!("Secret {secret} exists already, and does not get the token's labels; set them there")
+            }
+            Err(error) => {
+                let reason = error.to_string();
+                tracing::error!(%agent, reason, "the agent has joined, but has no cluster Secret");
+                format!("Argo CD does not know this cluster yet: {reason}; make its cluster Secret by hand")
+            }
+        }
+    }
+
+    /// Creates the agent's cluster Secret, with credentials for the resource proxy and the token's labels. Fails with a
+    /// conflict if the Secret exists.
     async fn create_cluster_secret(
+        &self,
+        token: &ValidToken,
+        ca: &Ca,
+        authorities: &str,
+    ) -> Result<(), ClusterSecretError> {
+        let mut secret = match &self.registration {
+            Some(registration) => registration.desired_secret(&token.agent, None).await?,
+            None => self.authority.cluster_secret(&token.agent, ca, authorities)?,
+        };
+        secret.labels_mut().extend(token.labels.clone());
+        // After a leak, this tells which clusters have joined with the token.
+        if !matches!(token.kind, TokenKind::SingleUse(_)) {
+            secret.annotations_mut().insert(annotation::JOIN_TOKEN.to_owned(), token.id.clone());
+        }
+
+        let params = PostParams::default();
+        let create = || self.join_tokens.secrets.create(&params, &secret);
+        retry(CLUSTER_SECRET_TIMEOUT, client::is_transient, create).await?;
+        Ok(())
+    }
+}
+
+impl Authority {
+    /// Builds the agent's cluster Secret, with a new client certificate for the resource proxy.
+    pub(super) fn cluster_secret(
         &self,
         agent: &AgentName,
         ca: &Ca,
         authorities: &str,
-    ) -> Result<(), ClusterSecretError> {
-        let Some(proxy) = &self.authority.config.proxy else { return Ok(()) };
-        let issued = self.authority.issue_for_argo_cd(ca, agent)?;
+    ) -> Result<Secret, ClusterSecretError> {
+        let proxy = self.config.proxy.as_ref().ok_or(ClusterSecretError::NoProxy)?;
+        let issued = self.issue_for_argo_cd(ca, agent)?;
         let material = TlsCredentials { ca: authorities.as_bytes().to_vec(), ..issued };
         let server = cluster_secret::server(proxy, agent);
-        let secret = Cluster::new(agent, server, &material).into_secret(agent, BTreeMap::new());
-
-        let params = PostParams::default();
-        let create = || self.join_tokens.secrets.create(&params, &secret);
-        match retry(CLUSTER_SECRET_TIMEOUT, client::is_transient, create).await {
-            Ok(_) => Ok(()),
-            Err(error) if is_conflict(&error) => {
-                tracing::info!(%agent, secret = cluster_secret::name(agent), "existing cluster Secret kept");
-                Ok(())
-            }
-            Err(error) => Err(error.into()),
-        }
+        Ok(Cluster::new(agent, server, &material).into_secret(agent, BTreeMap::new()))
     }
 }
 
@@ -129,7 +195,7 @@ impl Join for Enrolment {
         if let Err(refusal) = &outcome {
             let from = request.extensions().get::<Peer>().and_then(|peer| peer.address);
             // The input is not trusted, so no more is logged than the length of a valid token id.
-            let token: String = request.get_ref().id.chars().take(10).collect();
+            let token: String = request.get_ref().id.chars().take(MAX_ID_LENGTH).collect();
             tracing::warn!(from = from.map(tracing::field::display), token, cause = refusal.reason(), reason = %refusal, "join request refused");
             tokio::time::sleep(REFUSAL_DELAY).await;
         }

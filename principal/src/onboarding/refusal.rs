@@ -8,6 +8,9 @@ use tiphys_core::security::blocklist::RevokedCertificate;
 use tiphys_core::security::{auth_rule, pki};
 use tonic::{Code, Status};
 
+const UNDECLARED: &str = "the token is not known: its Secret at the control plane is missing, is invalid, or has the \
+                          tokenHash of another token; see `tiphys agent token list` and the principal's log";
+
 /// The reason why a certificate is not issued or renewed. An agent that has asked for it gets the text.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Refusal {
@@ -19,11 +22,27 @@ pub(super) enum Refusal {
     /// The token exists, but its secret is wrong.
     #[error("the token is not known: it has been used, was deleted, or was never made; make another one")]
     WrongSecret,
+    /// No valid Secret declares the token. The text is that of [`Self::WrongHash`], for the same reason.
+    #[error("{UNDECLARED}")]
+    Undeclared,
+    /// The token's Secret has the hash of another token.
+    #[error("{UNDECLARED}")]
+    WrongHash,
     #[error("the token has expired; make another one")]
     Expired,
     /// The token is for another agent, or the new certificate would log in under another agent's name.
     #[error("the token was made for another agent")]
     OtherAgent,
+    #[error("the token is only for the names {0}")]
+    OtherNames(String),
+    #[error(
+        "the name {0} is in use or reserved, and a token for many clusters takes only new names: choose another name, or \
+         use a token that is for this name alone"
+    )]
+    NameInUse(AgentName),
+    /// A token for many clusters takes a name by creating its cluster Secret, and that has failed.
+    #[error("a token for many clusters needs a new cluster Secret, which this principal cannot create: {0}")]
+    NoClusterSecret(String),
     /// Another request used the same token at the same time.
     #[error(
         "another request has just used this token; if it was not yours, revoke the certificate that it got"
@@ -80,10 +99,12 @@ impl Refusal {
     fn reason_and_code(&self) -> (&'static str, Code) {
         match self {
             Self::Malformed(_) => ("malformed", Code::InvalidArgument),
-            Self::Unknown => ("unknown", Code::Unauthenticated),
-            Self::WrongSecret => ("forged", Code::Unauthenticated),
+            Self::Unknown | Self::Undeclared => ("unknown", Code::Unauthenticated),
+            Self::WrongSecret | Self::WrongHash => ("forged", Code::Unauthenticated),
             Self::Expired => ("expired", Code::Unauthenticated),
-            Self::OtherAgent => ("other-agent", Code::PermissionDenied),
+            Self::OtherAgent | Self::OtherNames(_) => ("other-agent", Code::PermissionDenied),
+            Self::NameInUse(_) => ("name-in-use", Code::PermissionDenied),
+            Self::NoClusterSecret(_) => ("cluster-secret", Code::FailedPrecondition),
             Self::UsedConcurrently => ("raced", Code::PermissionDenied),
             Self::Request(_) => ("request", Code::InvalidArgument),
             Self::NoCertificate => ("no-certificate", Code::Unauthenticated),

@@ -168,7 +168,11 @@ impl Registration {
     }
 
     /// Builds the cluster Secret that an agent should have. It gets `token`, or a newly issued one if that is `None`.
-    async fn desired_secret(&self, agent: &AgentName, token: Option<String>) -> Result<Secret, Error> {
+    pub(super) async fn desired_secret(
+        &self,
+        agent: &AgentName,
+        token: Option<String>,
+    ) -> Result<Secret, Error> {
         let material = self.config.reader.read_all(&self.certificate().await).await?;
         let token = match token {
             Some(token) => token,

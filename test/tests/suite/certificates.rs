@@ -10,6 +10,7 @@ use tiphys_test::installation::{Edge, Installation, ServedCluster, Servers, relo
 
 use super::fleet::Fleet;
 
+mod declared;
 mod joining;
 mod revocation;
 mod rotation;
