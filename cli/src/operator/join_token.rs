@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Api, PatchParams, PostParams};
 use tiphys_admin::agent_state::AgentState;
-use tiphys_admin::join_secret::StoredToken;
+use tiphys_admin::join_secret::{Labels, StoredToken};
 use tiphys_admin::{agent_registry, join_secret};
 use tiphys_core::model::AgentName;
 use tiphys_core::process::clock;
@@ -23,11 +23,12 @@ use crate::output;
 use crate::output::failure::Failure;
 
 /// Creates a join token for `agent`, and stores it at the control plane. Returns the token and the time at which it expires.
-/// `ca` is the name of the Secret with the CA. With `dry_run`, the API server only checks the write, so the token admits no
-/// agent.
+/// `labels` are those of the cluster Secret that the join creates, and `ca` is the name of the Secret with the CA. With
+/// `dry_run`, the API server only checks the write, so the token admits no agent.
 pub(crate) async fn issue(
     site: &Site,
     agent: &AgentName,
+    labels: &Labels,
     ca: &str,
     ttl: Duration,
     dry_run: bool,
@@ -37,7 +38,7 @@ pub(crate) async fn issue(
     let token = JoinToken::generate(agent.clone(), &authorities).or_fail(failed)?;
     let expires = clock::now().checked_add(ttl).or_fail("the token's expiry time is out of range")?;
     let name = join_secret::name(&token.id);
-    let stored = store(&site.api(), &name, &token, expires, dry_run).await;
+    let stored = store(&site.api(), &name, &token, expires, labels, dry_run).await;
     stored.or_fail(format!("cannot write the token into Secret {}/{name}", site.namespace))?;
     Ok((token, expires))
 }
@@ -139,13 +140,14 @@ async fn store(
     name: &str,
     token: &JoinToken,
     expires: Timestamp,
+    labels: &Labels,
     dry_run: bool,
 ) -> Result<(), kube::Error> {
     let now = clock::now();
     let known = secrets.get_opt(name).await?.iter().flat_map(join_secret::all).collect::<Vec<_>>();
     let expired: Vec<_> =
         known.into_iter().filter(|token| token.expires <= now).map(|token| token.id).collect();
-    let entry = join_secret::entry(token, expires);
+    let entry = join_secret::labelled_entry(token, expires, labels);
     let patch = join_secret::add_entry(&token.id, &entry, &expired);
 
     let params = PatchParams { dry_run, ..PatchParams::default() };

@@ -101,7 +101,8 @@ pub(crate) async fn register(
 pub(crate) async fn token(site: &Site, agent: &AgentName) -> Result<String, Failure> {
     super::join_token::warn_if_in_use(site, agent).await;
     let dry_run = false;
-    let (token, _expires) = super::join_token::issue(site, agent, names::CA, TTL, dry_run).await?;
+    let (token, _expires) =
+        super::join_token::issue(site, agent, &BTreeMap::new(), names::CA, TTL, dry_run).await?;
     Ok(format!("{TOKEN_PREFIX}{token}"))
 }
 

@@ -1,8 +1,10 @@
 //! From an empty control plane to a connected cluster: `pki init`, `agent add`, and the chart's `join`.
 
 use k8s_openapi::api::core::v1::{Namespace, Secret};
-use kube::Api;
-use kube::api::DeleteParams;
+use kube::api::{DeleteParams, PostParams};
+use kube::{Api, ResourceExt as _};
+use serde_json::{Value, json};
+use tiphys_core::security::join_token::hash_secret;
 
 use crate::operator::{Operator, operator};
 use crate::{Run, tiphys};
@@ -75,6 +77,62 @@ async fn added_cluster_joins_once_for_each_token() {
         operator.does(&format!("agent delete {agent} --yes --force")).await;
     }
     assert_eq!(operator.does("agent token list -o json").await.stdout, "[]\n");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn added_cluster_gets_labels_and_starts_without_token() {
+    let operator = operator().await;
+    operator.does("pki init --dns localhost").await;
+    let (_principal, port) = operator.control.principal();
+    let add = format!("agent add edge-1 --server localhost:{port}");
+    assert_eq!(operator.run(&format!("{add} --label a!b=c")).await.code, Some(2));
+    let added = operator.does(&format!("{add} --label env=test,zone=3 -o json")).await.stdout;
+    let added: Value = serde_json::from_str(&added).unwrap();
+    assert_eq!(added["server"], format!("localhost:{port}"));
+
+    // The Secret of the chart's join.existingSecret is missing, before and after the join.
+    let edge = &operator.edge.kubeconfig;
+    let without_token = format!("join --idempotent --server=localhost:{port} --agent-kubeconfig {edge}");
+    assert_eq!(operator.run(&without_token).await.code, Some(2));
+    assert_eq!(operator.init(&port, added["token"].as_str().unwrap()).await.code, Some(0));
+    assert!(operator.does(&without_token).await.stderr.contains("keeps the certificate"));
+
+    let secret = operator.secret(&operator.control, "cluster-edge-1").await;
+    assert_eq!(secret.labels()["env"], "test");
+    assert_eq!(secret.labels()["zone"], "3");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn declared_token_is_listed_and_joins_with_name_and_ca() {
+    let operator = operator().await;
+    operator.does("pki init --dns localhost").await;
+    let (_principal, port) = operator.control.principal();
+    let token = format!("stores.{}", "a".repeat(32));
+    let secrets: Api<Secret> = Api::namespaced(operator.control.client.clone(), "argocd");
+    for (name, expires) in [("stores", "2999-01-01T00:00:00Z"), ("typo", "soon")] {
+        let metadata =
+            json!({"name": format!("tiphys-join-token-{name}"), "labels": {"tiphys.io/join-tokens": "true"}});
+        let data = json!({"agentPattern": "store-*", "expires": expires, "tokenHash": hash_secret(token.as_bytes())});
+        let secret = serde_json::from_value(json!({"metadata": metadata, "stringData": data})).unwrap();
+        secrets.create(&PostParams::default(), &secret).await.unwrap();
+    }
+    let listed = operator.does("agent token list -o json").await;
+    let rows: Value = serde_json::from_str(&listed.stdout).unwrap();
+    assert_eq!(rows[0]["agent"], "store-*");
+    assert_eq!(rows[1]["state"], "invalid");
+    assert!(listed.stderr.contains("expires must be"), "{}", listed.stderr);
+
+    let incomplete = operator.init(&port, &token).await;
+    assert!(incomplete.code == Some(2) && incomplete.stderr.contains("join.ca"), "{}", incomplete.stderr);
+
+    let ca = operator.secret(&operator.control, "argocd-agent-ca").await.data.unwrap();
+    let ca = String::from_utf8(ca["tls.crt"].0.clone()).unwrap();
+    let mut join = tiphys();
+    join.args(["join", "--idempotent", "--agent-kubeconfig", operator.edge.kubeconfig.as_str()]);
+    join.arg(format!("--server=localhost:{port}"));
+    join.env("TIPHYS_JOIN_TOKEN", &token).env("TIPHYS_JOIN_NAME", "store-1").env("TIPHYS_JOIN_CA_DATA", ca);
+    let run: Run = tokio::task::spawn_blocking(move || join.output().unwrap().into()).await.unwrap();
+    assert!(run.code == Some(0) && run.stderr.contains("joined as store-1"), "{}", run.stderr);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

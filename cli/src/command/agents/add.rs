@@ -7,17 +7,18 @@ use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use k8s_openapi::api::core::v1::Namespace;
 use kube::api::{Api, ObjectMeta, PostParams};
+use serde::Serialize;
 use tiphys_core::model::{AgentName, Mode};
 use tiphys_core::process::options::{self, HostPort, NamePattern};
 use tiphys_kube::client::is_conflict;
 
 use super::name::{own_secret, shares_namespace};
-use super::token::{Terms, check_no_machine, check_ttl};
+use super::token::{ClusterLabels, Terms, check_no_machine, check_ttl};
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::installation::{Installation, Part};
 use crate::operator::principal_address::{Address, principal_address, warn_unless_in_certificate};
 use crate::operator::{DryRun, Site, Targets, names};
-use crate::output;
+use crate::output::{self, Output, Table};
 
 /// The address of the agent's Helm chart in a registry. Only the build of a release sets it.
 const PUBLISHED_CHART: Option<&str> = option_env!("TIPHYS_AGENT_CHART");
@@ -32,6 +33,8 @@ private key never leaves the cluster.
 Examples:
   # print the command, to run it wherever the cluster can be reached
   tiphys agent add edge-1
+  # with labels, and with the token as a field for a pipeline
+  tiphys agent add edge-1 --label env=production --output json
   # install at once, if both clusters can be reached from here
   tiphys agent add edge-1 --agent-context cluster-1 | sh")]
 pub(crate) struct Add {
@@ -54,11 +57,29 @@ pub(crate) struct Add {
     /// The cluster was rebuilt, and replaces the one that has this name
     #[arg(long)]
     replace: bool,
+    #[command(flatten)]
+    labels: ClusterLabels,
     /// Secret with the CA that signs agents' certificates
     #[arg(long, value_name = "NAME", default_value = names::CA)]
     ca_secret_name: String,
     #[command(flatten)]
+    answer: Output,
+    #[command(flatten)]
     dry_run: DryRun,
+}
+
+/// The result of `agent add`, as it is printed in JSON or YAML. All fields are strings, which Terraform's data source `external`
+/// requires.
+#[derive(Debug, Serialize)]
+struct Added<'a> {
+    agent: &'a str,
+    token: &'a str,
+    id: &'a str,
+    expires: String,
+    /// The principal's address, as HOST:PORT.
+    server: String,
+    /// The command that installs the agent.
+    command: String,
 }
 
 /// Creates a join token and the agent's namespace at the control plane, and prints the `helm install` for the cluster.
@@ -66,9 +87,20 @@ pub(crate) struct Add {
 /// A managed agent gets no namespace if the principal maps by destination. A dry run stores nothing, and prints a placeholder
 /// for the token.
 pub(super) async fn run(site: &Site, targets: &Targets, options: Add) -> Result<(), Failure> {
-    let Add { agent, mode, server, chart, ttl, replace, ca_secret_name, dry_run: DryRun { dry_run } } =
-        options;
+    let Add {
+        agent,
+        mode,
+        server,
+        chart,
+        ttl,
+        replace,
+        labels,
+        ca_secret_name,
+        answer,
+        dry_run: DryRun { dry_run },
+    } = options;
     check_ttl(ttl)?;
+    let labels = labels.parse_all()?;
     let cluster = targets.agent_access()?;
     let namespace = targets.agent_namespace()?;
     check_name(site, &agent).await?;
@@ -90,7 +122,8 @@ pub(super) async fn run(site: &Site, targets: &Targets, options: Add) -> Result<
         warn_unless_allowed(&agent, &settings.sync.allowed_namespaces);
     }
 
-    let terms = Terms { agent: &agent, ca_secret_name: &ca_secret_name, ttl, replace, dry_run };
+    let terms =
+        Terms { agent: &agent, labels: &labels, ca_secret_name: &ca_secret_name, ttl, replace, dry_run };
     let (token, expires) = terms.issue(site).await?;
     // With mapping by destination, the Applications of a managed agent are in other namespaces.
     if mode == Mode::Autonomous || !by_destination {
@@ -108,6 +141,17 @@ pub(super) async fn run(site: &Site, targets: &Targets, options: Add) -> Result<
         by_destination: by_destination && mode == Mode::Managed,
         token: &if dry_run { "TOKEN".to_owned() } else { token.to_string() },
     };
+    if !answer.output.is_table() {
+        let added = Added {
+            agent: agent.as_str(),
+            token: install.token,
+            id: &token.id,
+            expires: format!("{expires:.0}"),
+            server: server.to_string(),
+            command: install.command(),
+        };
+        return answer.output.print(&added, Table::default);
+    }
     let created = if dry_run { "would create" } else { "created" };
     output::say(&format!("{created} a join token for {agent}, valid until {expires:.0}"));
     output::say("On the cluster, which needs Argo CD, run:\n");

@@ -70,6 +70,7 @@ pub(super) async fn run(site: &Site, options: Delete) -> Result<(), Failure> {
     };
 
     check_direct(site, &name, &secrets)?;
+    token::warn_of_declared(site, &name).await;
     if !force {
         check_role(site).await?;
         check_login(site, &name).await?;

@@ -1,17 +1,18 @@
 //! `agent token`: manages the tokens with which clusters join. They are stored at the control plane.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::{ArgAction, ArgMatches, Args, Command, FromArgMatches, Subcommand};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
+use kube::ResourceExt as _;
 use kube::api::{Api, ListParams};
 use serde::Serialize;
-use tiphys_admin::join_secret::{self, StoredToken};
+use tiphys_admin::declared_token::{DeclaredToken, Names};
+use tiphys_admin::join_secret::{self, Labels, StoredToken};
 use tiphys_core::model::AgentName;
 use tiphys_core::process::{clock, options};
-use tiphys_core::security::join_token::{self, JoinToken};
+use tiphys_core::security::join_token::{self, DECLARED_PREFIX, JoinToken};
 use tiphys_kube::cluster_secret;
 
 use crate::failure::{Failure, OrFail as _};
@@ -43,7 +44,7 @@ Examples:
 enum Verb {
     /// Create a token for one cluster and print it
     Create(Create),
-    /// List unused tokens
+    /// List unused and declared tokens
     List(Answer),
     /// Revoke unused tokens
     Delete {
@@ -71,6 +72,8 @@ struct Create {
     /// The cluster was rebuilt, and replaces the one that has this name, if any
     #[arg(long)]
     replace: bool,
+    #[command(flatten)]
+    labels: ClusterLabels,
     /// How long the token is valid
     #[arg(long, value_name = "DURATION", default_value = "15m", value_parser = options::duration)]
     ttl: Duration,
@@ -81,6 +84,22 @@ struct Create {
     answer: Answer,
     #[command(flatten)]
     dry_run: DryRun,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct ClusterLabels {
+    /// Labels of the new cluster Secret, for ApplicationSets and rollouts: key=value, separated by commas
+    #[arg(long, short, value_name = "LIST", value_delimiter = ',')]
+    label: Vec<String>,
+}
+
+impl ClusterLabels {
+    pub(super) fn parse_all(&self) -> Result<Labels, Failure> {
+        join_secret::parse_labels(&self.label.join(",")).map_err(|error| {
+            Failure::usage(format!("--label cannot be used: {error}"))
+                .remedy("write KEY=VALUE, each key once")
+        })
+    }
 }
 
 #[derive(Debug, Args)]
@@ -133,13 +152,14 @@ struct CreatedToken {
     join: Option<String>,
 }
 
-/// A row of `agent token list`: a token with which no cluster or machine has joined yet. It may have expired.
+/// A row of `agent token list`: a declared token, or one with which no cluster or machine has joined yet. It may have expired.
 #[derive(Debug, Serialize)]
 struct UnusedToken {
     id: String,
+    /// The agent's name, or the pattern of a token for many clusters.
     agent: String,
     expires: String,
-    /// `good` or `expired`.
+    /// `good`, `expired`, or `invalid` for a Secret that declares no usable token.
     state: &'static str,
 }
 
@@ -161,6 +181,7 @@ pub(super) async fn run(given: &ArgMatches, targets: &Targets) -> Result<(), Fai
 /// The properties of a join token that `agent token create` or `agent add` is about to create.
 pub(super) struct Terms<'a> {
     pub(super) agent: &'a AgentName,
+    pub(super) labels: &'a Labels,
     pub(super) ca_secret_name: &'a str,
     pub(super) ttl: Duration,
     /// True if the cluster that joins may replace the one that has the agent's name.
@@ -174,7 +195,8 @@ impl Terms<'_> {
     /// With `replace`, it also records in the registry that another cluster may take the agent's name, and warns if the
     /// present one is connected. Without, it warns if the name is in use.
     pub(super) async fn issue(&self, site: &Site) -> Result<(JoinToken, Timestamp), Failure> {
-        let (token, expires) = issue(site, self.agent, self.ca_secret_name, self.ttl, self.dry_run).await?;
+        let (token, expires) =
+            issue(site, self.agent, self.labels, self.ca_secret_name, self.ttl, self.dry_run).await?;
         if !self.replace {
             warn_if_in_use(site, self.agent).await;
             return Ok((token, expires));
@@ -208,6 +230,7 @@ pub(super) async fn check_no_machine(site: &Site, agent: &AgentName) -> Result<(
 /// Kubernetes, which is also registered at the control plane. A dry run stores nothing and prints no token.
 async fn create(targets: &Targets, options: Create) -> Result<(), Failure> {
     check_ttl(options.ttl)?;
+    let labels = options.labels.parse_all()?;
     let server = options.server.as_deref().map(principal_address).transpose()?;
     let Some(agent) = options.agent.agent.or(options.agent.name) else {
         return Err(Failure::usage("no agent was named").remedy("give the name of the agent that will join"));
@@ -223,6 +246,7 @@ async fn create(targets: &Targets, options: Create) -> Result<(), Failure> {
     let dry_run = options.dry_run.dry_run;
     let terms = Terms {
         agent: &agent,
+        labels: &labels,
         ca_secret_name: &options.ca_secret_name,
         ttl: options.ttl,
         replace: options.replace,
@@ -238,7 +262,7 @@ async fn create(targets: &Targets, options: Create) -> Result<(), Failure> {
         None => Address::of_principal(&site).await,
     };
     let (command, text) = if options.machine {
-        machine::register(&site, &agent, BTreeMap::new(), machine::Registration::Stored).await?;
+        machine::register(&site, &agent, labels, machine::Registration::Stored).await?;
         (format!("machine connect https://{address}"), format!("{}{token}", machine::TOKEN_PREFIX))
     } else {
         (format!("join --server {address}"), token.to_string())
@@ -268,7 +292,7 @@ async fn create(targets: &Targets, options: Create) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Prints the unused tokens, including expired ones, sorted by agent and expiry.
+/// Prints the unused tokens, including expired ones, sorted by agent and expiry, and then the declared ones.
 async fn list(targets: &Targets, format: Format) -> Result<(), Failure> {
     let found = token_secrets(&targets.control_plane().await?.api()).await?;
     let mut tokens: Vec<StoredToken> = found.iter().flat_map(join_secret::all).collect();
@@ -278,17 +302,63 @@ async fn list(targets: &Targets, format: Format) -> Result<(), Failure> {
         id: token.id,
         agent: token.agent.to_string(),
         expires: format!("{:.0}", token.expires),
-        state: if token.expires > now { "good" } else { "expired" },
+        state: state_at(token.expires, now),
     });
-    let tokens: Vec<UnusedToken> = tokens.collect();
+    let declared = found.iter().filter(|secret| secret.name_any().starts_with(DECLARED_PREFIX));
+    let tokens: Vec<UnusedToken> = tokens.chain(declared.map(|secret| declared_row(secret, now))).collect();
     format.print_rows(&tokens, ["ID", "AGENT", "EXPIRES", "STATE"], |token| {
         [token.id.as_str(), &token.agent, &token.expires, token.state]
     })
 }
 
+fn state_at(expires: Timestamp, now: Timestamp) -> &'static str {
+    if expires > now { "good" } else { "expired" }
+}
+
+/// Returns the row for a Secret that declares a token. If the Secret is invalid, this prints the reason as a warning.
+fn declared_row(secret: &Secret, now: Timestamp) -> UnusedToken {
+    let id = secret.name_any();
+    match DeclaredToken::read(secret) {
+        Ok(token) => UnusedToken {
+            id,
+            agent: token.names.to_string(),
+            expires: format!("{:.0}", token.expires),
+            state: state_at(token.expires, now),
+        },
+        Err(error) => {
+            output::say(&format!("warning: no cluster can join with Secret {id}: {error}"));
+            UnusedToken { id, agent: String::new(), expires: String::new(), state: "invalid" }
+        }
+    }
+}
+
+/// Warns of each valid declared token with which a cluster can take the agent's name after the agent is deleted. If the tokens
+/// cannot be listed, it says nothing, because [`ids_of`] fails for the same reason.
+pub(super) async fn warn_of_declared(site: &Site, agent: &AgentName) {
+    let found = token_secrets(&site.api()).await.unwrap_or_default();
+    let declared = found.iter().filter_map(|secret| DeclaredToken::read(secret).ok());
+    for token in declared.filter(|token| token.names.includes(agent) && token.expires > clock::now()) {
+        let id = &token.id;
+        output::say(&match token.names {
+            Names::One(_) => format!(
+                "warning: {agent} can join again with its declared token until you delete Secret {id}"
+            ),
+            Names::Unused(_) => {
+                format!("a cluster with the token of Secret {id} can take the name {agent} once it is free")
+            }
+        });
+    }
+}
+
 /// Deletes the tokens with these IDs, and withdraws the permission to replace a cluster that `--replace` gave with them. An
 /// unknown ID fails before any token is deleted. A dry run only names the tokens.
 pub(super) async fn delete(site: &Site, ids: &[String], dry_run: DryRun) -> Result<(), Failure> {
+    if let Some(id) = ids.iter().find(|id| id.starts_with(DECLARED_PREFIX)) {
+        return Err(Failure::usage(format!(
+            "{id} is a declared token, which the tool that applies it would restore"
+        ))
+        .remedy(format!("delete the Secret {id} where it is declared, such as in Git")));
+    }
     if let Some(id) = ids.iter().find(|id| !join_token::is_token_id(id)) {
         return Err(
             Failure::usage(format!("{id:?} is not the id of a token")).remedy("see tiphys agent token list")
