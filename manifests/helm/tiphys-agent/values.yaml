@@ -23,9 +23,15 @@ params:
   agent.healthz.port: 8002
 
 join:
-  # A single-use token from `tiphys agent add`. An init container exchanges it for the agent's certificate, once for each token. An
-  # autonomous agent may create Secrets in its namespace only while this is set.
+  # A token from `tiphys agent add`, or a declared one. An init container exchanges it for the agent's certificate, once for each
+  # token. An autonomous agent may create Secrets in its namespace only while this or join.existingSecret is set.
   token: ""
+  # Secret with the token under the key `token`, instead of join.token. The Secret may be deleted once the agent has joined.
+  existingSecret: ""
+  # Name of the agent. A declared token needs it, see docs/src/gitops.md.
+  name: ""
+  # CA certificate of the control plane, as PEM text. A declared token needs it.
+  ca: ""
 
 rbac:
   # Creates the roles and their bindings.

@@ -41,7 +41,7 @@ spec:
       {{- with .Values.priorityClassName }}
       priorityClassName: {{ . }}
       {{- end }}
-      {{- if (.Values.join).token }}
+      {{- if or (.Values.join).token (.Values.join).existingSecret }}
       {{- $params := include "tiphys-agent.allParams" . | fromJson }}
       {{- $host := include "tiphys-agent.param" (list . "agent.server.address") }}
       initContainers:
@@ -73,7 +73,18 @@ spec:
           env:
             - name: TIPHYS_JOIN_TOKEN
               valueFrom:
+                {{- with .Values.join.existingSecret }}
+                # An agent that has joined must start without this Secret, too.
+                secretKeyRef: {name: {{ quote . }}, key: token, optional: true}
+                {{- else }}
                 secretKeyRef: {name: {{ include "tiphys-agent.name" . }}-join, key: token}
+                {{- end }}
+            {{- with .Values.join.name }}
+            - {name: TIPHYS_JOIN_NAME, value: {{ quote . }}}
+            {{- end }}
+            {{- with .Values.join.ca }}
+            - {name: TIPHYS_JOIN_CA_DATA, value: {{ quote . }}}
+            {{- end }}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}

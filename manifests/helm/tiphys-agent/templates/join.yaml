@@ -1,10 +1,14 @@
-{{- with (.Values.join).token }}
+{{- if or (.Values.join).token (.Values.join).existingSecret }}
+{{- if and .Values.join.token .Values.join.existingSecret }}
+{{- fail "join.token and join.existingSecret are both set: remove one of them" }}
+{{- end }}
 {{- $name := printf "%s-join" (include "tiphys-agent.name" $) }}
 {{- range $key, $default := dict "agent.tls.secret-name" "argocd-agent-client-tls" "agent.tls.root-ca-secret-name" "argocd-agent-ca" "agent.namespace" $.Release.Namespace }}
 {{- if ne (default $default (include "tiphys-agent.param" (list $ $key))) $default }}
-{{- fail (printf "join.token needs %s to be %s: remove it from params" $key $default) }}
+{{- fail (printf "%s needs %s to be %s: remove it from params" (ternary "join.existingSecret" "join.token" (empty $.Values.join.token)) $key $default) }}
 {{- end }}
 {{- end }}
+{{- with .Values.join.token }}
 apiVersion: v1
 kind: Secret
 metadata:
@@ -12,6 +16,7 @@ metadata:
   {{- include "tiphys-agent.metadata" $ | nindent 2 }}
 data:
   token: {{ b64enc . }}
+{{- end }}
 {{- /* The role of managed agents already includes this. */}}
 {{- if and $.Values.rbac.create (eq (include "tiphys-agent.param" (list $ "agent.mode")) "autonomous") }}
 ---
