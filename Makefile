@@ -5,7 +5,7 @@ SHELL := bash
 .NOTPARALLEL:
 .PHONY: help demo test test-slow web lint generate api-servers brokers argocd pods peers binaries images build bench
 .PHONY: compile ignored-tests small-benchmarks tidy format scripts deployment-files dependencies clippy rustdoc
-.PHONY: conformance manifest-check catalog-clients quick-start journeys small-fleet on-nodes first-cluster direct-clusters
+.PHONY: conformance manifest-check catalog-clients quick-start journeys small-fleet on-nodes first-cluster gitops direct-clusters
 .PHONY: build-distributed docker-up run-distributed
 .PHONY: nightly simulate mutants chaos long-journeys fuzz rules without-kafka providers spire advisories
 
@@ -127,12 +127,12 @@ small-fleet: build
 	$(kube) --crds manifests/crds -- $(bin)/bench fleet --agents 5 --applications 50 --projects 3 \
 	  --phases rest,commit,restart --rest 1 --poll-interval 10 --poll-jitter 5 --timeout 120
 
-pods: on-nodes first-cluster direct-clusters ## The charts, the guides and kubectl with real pods
+pods: on-nodes first-cluster gitops direct-clusters ## The charts, the guides and kubectl with real pods
 
 on-nodes: images build
 	hack/brokers.sh $(nodes) --clusters 3 --crds manifests/crds -- $(cargo-test) --test real -- on_nodes::
 
-first-cluster direct-clusters: images build
+first-cluster gitops direct-clusters: images build
 	ARGOCD_MANIFESTS=$$(hack/argocd-manifests.sh); export ARGOCD_MANIFESTS PATH=$(root)/usr/local/bin:$$PATH; \
 	$(nodes) --clusters 2 --namespaces '' -- hack/pods.sh $@
 

@@ -5,7 +5,7 @@
 #
 #   localhost/tiphys:VERSION   from the Dockerfile, with the programs that hack/image.sh has put into DIST/amd64 or DIST/arm64
 #   localhost/tools:test       busybox
-#   localhost/argocd:test      Argo CD from its package, with Git
+#   localhost/argocd:test      Argo CD from its package, with Git and Helm
 #   localhost/redis:test
 set -euo pipefail
 dist=$(realpath -e "${1:?usage: hack/images.sh DIST DIRECTORY}") out=$(mkdir -p "${2:?name a directory}" && realpath "$2")
@@ -58,7 +58,7 @@ pack tools 'WORKDIR /tmp' 'CMD ["sleep", "inf"]'
 add "$(command -v redis-server)"
 pack redis 'ENTRYPOINT ["redis-server"]'
 
-add "$(command -v argocd)" "$(command -v git)" "$(git --exec-path)/git-daemon"
+add "$(command -v argocd)" "$(command -v git)" "$(command -v helm)" "$(git --exec-path)/git-daemon"
 for name in server repo-server application-controller applicationset-controller notifications; do
   ln -s argocd "$root/usr/local/bin/argocd-$name"
 done

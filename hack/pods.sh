@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
 # Follows a guide of the manual with the charts and Argo CD in real pods, and goes on as an operator would.
 #
-#   hack/pods.sh first-cluster|direct-clusters
+#   hack/pods.sh first-cluster|gitops|direct-clusters
 #
 # KUBECONFIG has two empty clusters, cluster-0 and cluster-1, whose nodes have the images of hack/images.sh and can be reached from
 # here and from each other. PATH has tiphys. ARGOCD_MANIFESTS is the output of hack/argocd-manifests.sh. `make pods` provides all that.
 set -euo pipefail
-guide=${1:?name a guide: first-cluster or direct-clusters}
+guide=${1:?name a guide: first-cluster, gitops or direct-clusters}
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source hack/tools.sh
 
@@ -66,7 +66,7 @@ follow() { # PAGE PATTERN
         commands=$((commands + 1))
         ;;
       *-until.sh) eventually bash -eu "$block" && cat "$scratch/said" ;;
-      *) eval "$(sed 's/--dns $principal/--ip $principal/' "$block")" ;;
+      *) eval "$(sed 's/--dns $principal/--ip $principal/; s/DNS:$principal/IP:$principal/' "$block")" ;;
     esac
     # The node's address takes the place of a load balancer and its name.
     [ -z "$(hub get service argocd-agent-principal --ignore-not-found)" ] ||
