@@ -21,6 +21,7 @@ mod component;
 pub mod connection;
 mod earlier_releases;
 mod error;
+mod handover;
 mod metrics;
 pub mod onboarding;
 pub mod options;

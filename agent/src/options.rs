@@ -124,6 +124,8 @@ pub struct Settings {
     pub import_limit: u64,
     /// The namespace of Argo CD in this cluster.
     pub namespace: String,
+    /// The name of the agent's pod. With `None`, the agent does not look for another pod of its own.
+    pub pod_name: Option<String>,
     pub sync: SyncSettings,
     /// The control plane's access to this cluster's API. With `None`, it has no access.
     pub proxy: Option<ProxySettings>,
@@ -232,6 +234,7 @@ impl Options {
                 catalog: self.catalog.catalog,
                 import_limit: self.catalog.catalog_import_limit,
                 namespace: self.kubernetes.namespace,
+                pod_name: self.kubernetes.pod_name,
                 sync: sync?,
                 proxy: proxy?,
                 redis: redis?,

@@ -300,7 +300,7 @@ impl<L: Link> ManifestService<L> {
     /// Manifests that lack a required signature check do not count, so that the principal is asked for them again.
     fn find_stored(&self, answers: &ApplicationAnswers, wanted: &Wanted) -> Option<Found> {
         let found = answers.slots.lock().find(wanted)?;
-        let is_usable = found.is_commit || !self.principal.is_replaced();
+        let is_usable = found.is_commit || !self.principal.is_passive();
         (is_usable && self.check_integrity(wanted, &found.rendered).is_ok()).then_some(found)
     }
 
@@ -424,7 +424,7 @@ impl<L: Link> ManifestService<L> {
     /// Deletes the Secrets of an Application that is gone, or rewrites the lost Secrets of one that exists. This is postponed while
     /// another replica is connected, or while the watch of Applications is interrupted.
     async fn maintain_secrets(&self, name: String) -> Progress {
-        if self.principal.is_replaced() || !self.reconciler.stores.applications().is_current() {
+        if self.principal.is_passive() || !self.reconciler.stores.applications().is_current() {
             return Progress::Early;
         }
         let done = match self.application(&name) {

@@ -21,6 +21,7 @@ use crate::cluster_info::controller::ControllerWatch;
 use crate::commands::{RunnerAddress, RunnerLink};
 use crate::component::{Components, Context, PlainTopic};
 use crate::connection::Link;
+use crate::handover::Handover;
 use crate::pause::{PauseFollower, PauseState};
 use crate::redis_proxy::RedisProxy;
 use crate::repo_server::{Port, RepoServer, SetWarning};
@@ -115,6 +116,10 @@ pub(super) fn assemble<L: Link>(config: &Config, context: &Context, base: Base<L
     list.push(Arc::new(redis_proxy));
     list.push(resource_proxy.clone());
     list.push(Arc::new(pause));
+    // This comes after the pauses, which a passive process could not put in force.
+    if let Some(pod_name) = config.pod_name.clone() {
+        list.push(Arc::new(Handover::new(context, pod_name)));
+    }
     list.push(sync.identity_reader());
     list.push(Arc::new(reports));
     list.push(Arc::new(PlainTopic(Arc::new(Heartbeat))));

@@ -44,6 +44,8 @@ pub struct Config {
     pub client: kube::Client,
     /// The namespace of Argo CD and the agent.
     pub namespace: String,
+    /// The name of the agent's pod. With `None`, the agent does not look for another pod of its own.
+    pub pod_name: Option<String>,
     pub sync: SyncSettings,
     /// The Redis from which a managed agent reads Argo CD's statistics about this cluster, and how often. With `None`, and in
     /// autonomous mode, the control plane gets no statistics.
@@ -91,6 +93,7 @@ impl Config {
             mode,
             client,
             namespace: namespace.into(),
+            pod_name: None,
             sync: SyncSettings::default(),
             cluster_cache: None,
             controller_timeout: None,

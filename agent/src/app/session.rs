@@ -31,8 +31,8 @@ use crate::pause::PauseSettings;
 /// The longest timeout of a connection's first ping. That timeout doubles each time that a new connection's first ping gets no
 /// answer, so that very slow links work in the end.
 const MAX_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a process that was refused in favour of another replica of the agent waits for the principal's answer to its next
-/// stream. Unless it is refused again within this time, it takes over.
+/// How long a process that leaves the cluster to another replica of the agent waits for the principal's answer to its next
+/// stream. Unless it is refused within this time, it takes over.
 const ANSWER_TIME: Duration = Duration::from_secs(1);
 /// The longest backoff after errors that are [retried soon](Error::is_retried_soon).
 const SHORT_DELAY: Duration = Duration::from_secs(5);
@@ -183,7 +183,7 @@ impl<L: Link> Session<L> {
 
         self.remember_principal(&opened);
         let mut features = opened.features.clone();
-        if self.principal.is_replaced() {
+        if self.principal.is_passive() {
             self.take_over_unless_refused(&mut features).await;
         }
 

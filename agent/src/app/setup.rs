@@ -92,6 +92,7 @@ pub async fn prepare(
         mode: settings.mode,
         client,
         namespace: settings.namespace.clone(),
+        pod_name: settings.pod_name.clone(),
         sync: settings.sync.clone(),
         cluster_cache,
         controller_timeout: settings.controller_timeout,

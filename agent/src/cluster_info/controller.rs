@@ -184,7 +184,7 @@ impl ControllerWatch {
             now: Instant::now(),
             time: clock::now(),
             requests: requests.collect(),
-            can_probe: has_candidate && !self.principal.is_replaced(),
+            can_probe: has_candidate && !self.principal.is_passive(),
             polling,
         }
     }

@@ -28,6 +28,8 @@ pub(crate) struct Principal {
     agent_name: GivenName,
     /// True from when the principal refuses this process because another replica of the agent is connected, until it takes over.
     is_replaced: AtomicBool,
+    /// True from when this process finds another pod of the agent ready, before any principal has accepted it, until it takes over.
+    has_yielded: AtomicBool,
     /// The features of the last principal that has announced any, or `None` before that. They stay when the session ends.
     features: Mutex<Option<Features>>,
 }
@@ -46,6 +48,7 @@ impl Principal {
             liveness,
             agent_name: GivenName::default(),
             is_replaced: AtomicBool::new(false),
+            has_yielded: AtomicBool::new(false),
             features: Mutex::default(),
         }
     }
@@ -78,8 +81,13 @@ impl Principal {
         self.agent_name.set(name);
     }
 
-    /// Returns true while another process is connected as this agent. This one then reverts no local changes and recreates no
-    /// copies.
+    /// Returns true while this process leaves the cluster to another one of the agent, which has replaced it or to which it has
+    /// yielded. It then reverts no local changes and recreates no copies.
+    pub(crate) fn is_passive(&self) -> bool {
+        self.is_replaced() || self.has_yielded.load(Ordering::Relaxed)
+    }
+
+    /// Returns true while this process waits for the end of another one that has taken its session.
     pub(crate) fn is_replaced(&self) -> bool {
         self.is_replaced.load(Ordering::Relaxed)
     }
@@ -89,9 +97,21 @@ impl Principal {
         self.is_replaced.swap(true, Ordering::Relaxed)
     }
 
-    /// Records that this process has taken over from the other one, and may write to the cluster again.
-    pub(crate) fn clear_replaced(&self) {
+    /// Makes this process passive until it connects, and returns true. Does nothing if a principal has accepted it already.
+    pub(crate) fn yield_unless_accepted(&self) -> bool {
+        // A session stores the principal's features before it decides to take over. The lock keeps it from missing this change.
+        let features = self.features.lock();
+        if features.is_some() {
+            return false;
+        }
+        self.has_yielded.store(true, Ordering::Relaxed);
+        true
+    }
+
+    /// Records that this process has taken over from the other one, and may write to the cluster.
+    pub(crate) fn mark_active(&self) {
         self.is_replaced.store(false, Ordering::Relaxed);
+        self.has_yielded.store(false, Ordering::Relaxed);
     }
 
     pub(crate) fn set_peer_features(&self, peer: &Features) {

@@ -18,6 +18,9 @@ pub(super) struct KubernetesOptions {
     /// Context in the kubeconfig, instead of its current one
     #[arg(long, visible_alias = "agent-context", value_name = "NAME")]
     kubecontext: Option<String>,
+    /// Name of this pod, for rolling updates: while another pod of the agent is ready, this one changes nothing until it connects
+    #[arg(long, env = "TIPHYS_AGENT_POD_NAME", value_name = "NAME")]
+    pub(super) pod_name: Option<String>,
     /// Write Kubernetes Events about resources
     #[arg(long, env = "TIPHYS_AGENT_KUBERNETES_EVENTS", action = ArgAction::Set, default_value = "true")]
     pub(super) kubernetes_events: bool,

@@ -184,21 +184,21 @@ impl PauseState {
             }
             // While another replica is connected, this one writes nothing. Its writes count as failed, so that each pass asks for
             // them again, until this replica has taken over.
-            let is_replaced = cluster.principal.is_replaced();
+            let is_passive = cluster.principal.is_passive();
             observation = match step.next {
                 Stage::CheckingCopies => Observation::Copies { exist: cluster.has_copies().await },
-                Stage::ReadingStored if is_replaced => Observation::Replaced,
+                Stage::ReadingStored if is_passive => Observation::Replaced,
                 Stage::ReadingStored => Observation::StoredPauses(stored::check(&cluster.maps).await),
                 Stage::PreparingWrite => {
                     let is_drained = cluster.unfinished(machine.pauses_in_force()).is_empty();
                     Observation::ProgressBeforeWrite { is_drained }
                 }
-                Stage::Writing if is_replaced => Observation::Written(WriteOutcome::Failed),
+                Stage::Writing if is_passive => Observation::Written(WriteOutcome::Failed),
                 Stage::Writing => {
                     Observation::Written(stored::write(&cluster.maps, machine.fleet_pauses()).await)
                 }
                 Stage::CheckingWatches => Observation::Watches { are_current: cluster.are_watches_current() },
-                Stage::ResettingHaltedSyncs if is_replaced => {
+                Stage::ResettingHaltedSyncs if is_passive => {
                     Observation::HaltedSyncsReset { is_complete: false }
                 }
                 Stage::ResettingHaltedSyncs => {

@@ -33,7 +33,7 @@ impl Component for Copies {
         let outbound = &self.outbound;
         let on_written =
             |key: &ResourceKey, cause: &Cause, done: &WriteResult| self.report_write(key, cause, done);
-        let is_ours = |_: &ResourceKey, _: &Cause| !outbound.principal.is_replaced();
+        let is_ours = |_: &ResourceKey, _: &Cause| !outbound.principal.is_passive();
         let on_refusal = |key: &ResourceKey, reason: Option<&str>| match reason {
             Some(reason) => outbound.report_failure(key, reason),
             None => outbound.send_status(key, None),
@@ -74,7 +74,7 @@ impl Copies {
             }
         }
         drop(mirror);
-        principal.clear_replaced();
+        principal.mark_active();
     }
 
     /// Follows up on a write of the reconciler. If it has reverted a local change, that is counted, logged and recorded as a
@@ -150,7 +150,7 @@ impl Copies {
             if key.kind == Kind::Application {
                 self.absent.check_absent(key, Arc::clone(last));
             }
-        } else if !principal.is_replaced() && reconciler.decide(&key, None) != Decision::Nothing {
+        } else if !principal.is_passive() && reconciler.decide(&key, None) != Decision::Nothing {
             tracing::info!(%key, "was deleted here, but not at the control plane; recreating it");
             self.outbound.report_missing_copy(&key);
             reconciler.mark(key, Cause::Deleted(last.origin_uid()));

@@ -95,7 +95,7 @@ impl LateApplications {
     /// another replica of this agent is connected, or the informer may be outdated.
     fn take_due(&self) -> Vec<ResourceKey> {
         let store = self.outbound.reconciler.stores.applications();
-        if self.outbound.principal.is_replaced() || !store.is_current() {
+        if self.outbound.principal.is_passive() || !store.is_current() {
             return Vec::new();
         }
         let applications = store.all();

@@ -102,6 +102,8 @@ pub(crate) struct Fleet {
     pub(crate) repo_server: Option<tiphys_principal::RepoServerConfig>,
     /// `--repo-server-port` of the agents that have it.
     pub(crate) repo_server_ports: BTreeMap<String, SocketAddr>,
+    /// `--pod-name` of the agents that have it.
+    pub(crate) pod_names: BTreeMap<String, String>,
     /// Agents whose client certificate has another name.
     pub(crate) certificates: BTreeMap<String, String>,
     /// Creates missing namespaces of Applications.
@@ -232,6 +234,7 @@ impl Fleet {
             kafka: None,
             repo_server: None,
             repo_server_ports: BTreeMap::new(),
+            pod_names: BTreeMap::new(),
             certificates: BTreeMap::new(),
             create_namespaces: false,
             as_principal: None,

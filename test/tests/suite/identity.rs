@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret};
 use kube::Api;
+use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::json;
 use tiphys_admin::agent_registry::{self, Entry, LEGACY_CLUSTERS};
 use tiphys_agent::pause::PauseSettings;
@@ -221,4 +222,46 @@ async fn second_replica_waits_until_first_one_ends() {
     assert!(copies.get_opt("deleted").await.unwrap().is_none(), "a deleted Application is back");
     merge(&copies, "kept", json!({"spec": {"source": {"targetRevision": "local"}}})).await;
     Fleet::until_is(&copies, "kept", "the revert of a local change", |copy| revision(copy) == "third").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_pod_that_cannot_connect_reverts_nothing() {
+    let cluster = Cluster::embedded();
+    let mut fleet = with_twin(cluster.clone(), cluster).await;
+    let pods: Api<Pod> = Api::namespaced(fleet.cluster(AGENT).client(), fleet.namespace());
+    let labels =
+        json!({"app.kubernetes.io/name": "argocd-agent-agent", "app.kubernetes.io/component": "agent"});
+    for name in ["old", "new"] {
+        let spec = json!({"containers": [{"name": "agent", "image": "tiphys"}]});
+        let pod = json!({"metadata": {"name": name, "labels": labels}, "spec": spec});
+        pods.create(&PostParams::default(), &serde_json::from_value(pod).unwrap()).await.unwrap();
+    }
+    let ready = json!({"status": {"conditions": [{"type": "Ready", "status": "True"}]}});
+    pods.patch_status("old", &PatchParams::default(), &Patch::Merge(ready)).await.unwrap();
+
+    // The new pod has another mapping than the principal.
+    fleet.pod_names.insert(TWIN.to_owned(), "new".to_owned());
+    fleet.by_destination = true;
+    fleet.start_agent(TWIN);
+    fleet.by_destination = false;
+    assert!(fleet.refusal(TWIN).await.is_some());
+
+    let originals = fleet.at_control(Kind::Application, AGENT);
+    let copies = fleet.at_cluster(Kind::Application, AGENT);
+    delete(&originals, "deleted").await;
+    Fleet::until_gone(&copies, "deleted").await;
+    merge(&originals, "kept", json!({"spec": {"source": {"targetRevision": "rollback"}}})).await;
+    Fleet::until_is(&copies, "kept", "the rollback", |copy| revision(copy) == "rollback").await;
+    fleet.until_refused_again(TWIN).await;
+    assert_eq!(fleet.agent_figure(TWIN, "tiphys_agent_reverted_total"), 0);
+
+    // With the right options, the new pod takes over although the old one is ready.
+    fleet.kill_agent(TWIN);
+    fleet.start_agent(TWIN);
+    assert_eq!(fleet.refusal(TWIN).await, None);
+    fleet.kill_agent(AGENT);
+    merge(&originals, "kept", json!({"spec": {"source": {"targetRevision": "fix"}}})).await;
+    Fleet::until_is(&copies, "kept", "the fix", |copy| revision(copy) == "fix").await;
+    merge(&copies, "kept", json!({"spec": {"source": {"targetRevision": "local"}}})).await;
+    Fleet::until_is(&copies, "kept", "the revert of a local change", |copy| revision(copy) == "fix").await;
 }

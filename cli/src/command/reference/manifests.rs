@@ -17,11 +17,13 @@ use crate::command::validate::permissions::{self, Need};
 const SIDES: [&str; 2] = ["principal", "agent"];
 
 /// The environment variables that get no key in the ConfigMap.
-const WITHOUT_KEY: [&str; 5] = [
+const WITHOUT_KEY: [&str; 6] = [
     // The password of Redis is set from Argo CD's own Secret.
     "REDIS_PASSWORD",
     // No ConfigMap should hold the password for Kafka, so the chart mounts a Secret as a file.
     "TIPHYS_PRINCIPAL_KAFKA_PASSWORD",
+    // Each pod has a name of its own.
+    "TIPHYS_AGENT_POD_NAME",
     // On loopback, the probes of a pod could not reach its health checks.
     "TIPHYS_PRINCIPAL_METRICS_ON_LOOPBACK",
     "TIPHYS_AGENT_METRICS_ON_LOOPBACK",

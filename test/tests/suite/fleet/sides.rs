@@ -197,6 +197,7 @@ impl Fleet {
         config.cluster_cache = self.cluster_cache.clone();
         config.liveness = self.liveness;
         config.controller_timeout = self.controller_timeout;
+        config.pod_name = self.pod_names.get(name).cloned();
         config.runner = self.runners.get(name).cloned();
         config.repo_server = self.repo_server_ports.get(name).map(|address| {
             let listener = std::net::TcpListener::bind(address).unwrap();
