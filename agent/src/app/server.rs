@@ -125,7 +125,9 @@ pub struct Agent<L> {
     synced: watch::Sender<bool>,
     /// The readiness check that fails until all components are ready, and later while this cluster's API server cannot be used.
     cluster: Condition,
-    /// The readiness check that passes while the agent is connected.
+    /// The health check that passes while the agent is connected.
+    health: Condition,
+    /// The readiness check that passes while the agent is connected, or waits for the end of another replica.
     principal: Condition,
     handle: Handle,
 }
@@ -151,6 +153,8 @@ pub struct Handle {
     outbox: Arc<SharedOutbox>,
     /// Passes while the agent is connected to a principal.
     health: Readiness,
+    /// Passes while the agent is connected, or waits for the end of another replica.
+    principal: Readiness,
     /// Passes once all components are ready, for as long as this cluster's API server can be used.
     cluster: Readiness,
     pauses: PauseState,
@@ -168,9 +172,10 @@ impl Handle {
     }
 
     /// Returns the readiness check, which passes while the agent can use its API server, is connected, and is not paused. A pause
-    /// does not count if it keeps agents ready, or with `--unready-when-paused false`.
+    /// does not count if it keeps agents ready, or with `--unready-when-paused false`. A process that the principal refuses only
+    /// because another replica is connected is ready, too.
     pub fn readiness(&self) -> Readiness {
-        self.cluster.clone().and(&self.health).and(self.pauses.readiness())
+        self.cluster.clone().and(&self.principal).and(self.pauses.readiness())
     }
 
     /// Returns the shared state of the fleet's pauses and of those set at this agent. Through it, callers can also pause and
@@ -202,20 +207,23 @@ impl<L: Link> Agent<L> {
         // Spans need no agent name: the principal adds it to its spans of the same trace.
         let spans = EventSpans::new(config.traces.clone(), "", true);
         let of_cluster = Readiness::new();
-        let health = Readiness::new();
+        let of_health = Readiness::new();
+        let of_principal = Readiness::new();
         let cluster = of_cluster.condition("cluster", "resources are not listed yet");
-        let principal = health.condition("principal", "not connected yet");
+        let health = of_health.condition("principal", "not connected yet");
+        let principal = of_principal.condition("principal", "not connected yet");
         let connected = watch::Sender::new(false);
         let synced = watch::Sender::new(false);
         let handle = Handle {
             connected: connected.subscribe(),
             synced: synced.subscribe(),
             outbox: Arc::new(SharedOutbox::new(spans, SOURCE)),
-            health,
+            health: of_health,
+            principal: of_principal,
             cluster: of_cluster,
             pauses: PauseState::new(config.pause),
         };
-        Self { config, link, connected, synced, cluster, principal, handle }
+        Self { config, link, connected, synced, cluster, health, principal, handle }
     }
 
     pub fn handle(&self) -> Handle {
@@ -231,7 +239,7 @@ impl<L: Link> Agent<L> {
     /// [`Error`] if a metric cannot be registered, or if the first connection fails for a reason that retrying cannot
     /// solve.
     pub async fn run(self, cancel: CancellationToken) -> Result<End, Error> {
-        let Self { mut config, link, connected, synced, cluster, principal, handle } = self;
+        let Self { mut config, link, connected, synced, cluster, health, principal, handle } = self;
         let Handle { outbox, pauses, .. } = handle;
         let link = Arc::new(link);
         let metrics = Arc::new(SessionMetrics::new(&config.registry, &outbox)?);
@@ -287,7 +295,12 @@ impl<L: Link> Agent<L> {
                 parts,
                 heartbeat: config.heartbeat,
                 backoff: config.backoff,
-                status: ConnectionStatus { connected, principal, accepted: Mutex::default() },
+                status: ConnectionStatus {
+                    connected,
+                    health,
+                    readiness: principal,
+                    accepted: Mutex::default(),
+                },
             };
             // In a task of its own, TLS handshakes do not have the large stack frames of this function and its callers below them.
             session::in_own_task(session.run(cancel.clone())).await

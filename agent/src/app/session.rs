@@ -37,11 +37,14 @@ const ANSWER_TIME: Duration = Duration::from_secs(1);
 /// The longest backoff after errors that are [retried soon](Error::is_retried_soon).
 const SHORT_DELAY: Duration = Duration::from_secs(5);
 
-/// Publishes the connection's state to the agent's handle and the readiness check.
+/// Publishes the connection's state to the agent's handle, the health check and the readiness check.
 #[derive(Debug)]
 pub(crate) struct ConnectionStatus {
     pub(crate) connected: watch::Sender<bool>,
-    pub(crate) principal: Condition,
+    /// The health check, which passes while this process is connected.
+    pub(crate) health: Condition,
+    /// The readiness check, which also passes while this process waits for the end of another replica.
+    pub(crate) readiness: Condition,
     /// When the principal accepted the event stream that is open now, or `None` while no accepted stream is open.
     pub(crate) accepted: Mutex<Option<Instant>>,
 }
@@ -50,12 +53,22 @@ impl ConnectionStatus {
     fn set_connected(&self) {
         *self.accepted.lock() = Some(Instant::now());
         self.connected.send_replace(true);
-        self.principal.ready();
+        self.health.ready();
+        self.readiness.ready();
     }
 
     /// Publishes that the agent is disconnected. Returns how long the stream was open, or zero if the principal has not accepted it.
-    fn set_disconnected(&self, reason: impl Into<String>) -> Duration {
-        self.principal.not_ready(reason);
+    ///
+    /// A replaced process stays ready, because it reaches a principal that has accepted it. If both pods of a rolling update
+    /// reconnect after an outage, the old one may win. The update would then never end, unless the new one counted as ready.
+    fn set_disconnected(&self, reason: &Error) -> Duration {
+        let detail = format!("not connected: {reason}");
+        if matches!(reason, Error::Replaced) {
+            self.readiness.ready();
+        } else {
+            self.readiness.not_ready(&detail);
+        }
+        self.health.not_ready(detail);
         self.connected.send_replace(false);
         self.accepted.lock().take().map_or(Duration::ZERO, |since| since.elapsed())
     }
@@ -146,7 +159,7 @@ impl<L: Link> Session<L> {
 
     /// Shows the end of a connection in the readiness and the metrics. Returns how long the stream was open.
     fn report_disconnected(&self, reason: &Error) -> Duration {
-        let worked = self.status.set_disconnected(format!("not connected: {reason}"));
+        let worked = self.status.set_disconnected(reason);
         let metrics = &self.metrics;
         metrics.connection_status.set(0);
         metrics.connection_start.set(0.0);

@@ -26,9 +26,9 @@ const TUNNEL_TIMEOUT: Duration = Duration::from_secs(5);
 /// An agent that owes an acknowledgement, and has sent nothing for this long, is silent.
 const MAX_SILENCE: Duration = Duration::from_secs(5);
 
-/// Two processes of one agent may run side by side for this long, as in a rolling update. A longer overlap is reported
-/// as an error.
-const OVERLAP: Duration = Duration::from_secs(60);
+/// Two processes of one agent may run side by side for this long. A rolling update keeps the old pod for `minReadySeconds`,
+/// which is a minute in the chart unless users raise it. A longer overlap is reported as an error.
+const OVERLAP: Duration = Duration::from_mins(10);
 pub(super) const RUNS_TWICE: &str = "it runs twice: scale it to one replica. If another cluster uses its certificate, give that cluster \
      a name and a certificate of its own";
 

@@ -87,13 +87,13 @@ fn replaced_process_waits_while_other_is_connected() {
     assert!(!agents.is_replaced(&name, "one"));
     let second = connect("two", 100);
     assert!(agents.is_replaced(&name, "one") && !agents.is_replaced(&name, "two"));
-    assert!(agents.must_wait(&name, "one", at(101)));
+    assert!(agents.must_wait(&name, "one", at(220)));
     assert!(agents.recent_errors.recent().is_empty(), "a rolling update is reported");
-    assert!(agents.must_wait(&name, "one", at(170)) && agents.must_wait(&name, "one", at(180)));
+    assert!(agents.must_wait(&name, "one", at(700)) && agents.must_wait(&name, "one", at(710)));
     let reported = agents.recent_errors.recent();
     assert_eq!((reported.len(), reported[0].times, reported[0].what.as_str()), (1, 1, RUNS_TWICE));
-    second.end(at(190));
-    assert!(!agents.must_wait(&name, "one", at(191)));
+    second.end(at(720));
+    assert!(!agents.must_wait(&name, "one", at(721)));
     agents.hand_over(&name, Mode::Managed, u64::MAX, Some("three"));
     assert!(agents.is_replaced(&name, "two"));
 }

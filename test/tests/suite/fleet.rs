@@ -406,6 +406,12 @@ impl Fleet {
         self.agents[name].handle.readiness().reasons().into_iter().map(|reason| reason.detail).collect()
     }
 
+    /// Returns true if the agent waits for the end of another replica.
+    pub(crate) fn is_replaced(&self, name: &str) -> bool {
+        let reasons = self.agents[name].handle.health().reasons();
+        reasons.iter().any(|reason| reason.detail.contains("another replica"))
+    }
+
     /// Waits until the principal has accepted or refused the last started agent. Returns the reason of a refusal.
     pub(crate) async fn refusal(&self, name: &str) -> Option<String> {
         Self::until("the principal's answer to a session", async || {

@@ -169,7 +169,7 @@ async fn replaced_replica_stores_pause_only_after_takeover() {
     assert_eq!(fleet.refusal(AGENT).await, None);
     fleet.start_agent(TWIN);
     let has_reason = |text: &str| fleet.reasons(AGENT).iter().any(|reason| reason.contains(text));
-    Fleet::until("the replacement", async || has_reason("another replica").then_some(())).await;
+    Fleet::until("the replacement", async || fleet.is_replaced(AGENT).then_some(())).await;
 
     let copies = fleet.at_cluster(Kind::Application, AGENT);
     let halted = "Sync operation blocked by sync window";
@@ -193,11 +193,8 @@ async fn second_replica_waits_until_first_one_ends() {
     let cluster = Cluster::embedded();
     let mut fleet = with_twin(cluster.clone(), cluster).await;
     fleet.start_agent(TWIN);
-    let reasons = |fleet: &Fleet| fleet.reasons(AGENT);
-    Fleet::until("the end of the first replica's session", async || {
-        reasons(&fleet).iter().any(|reason| reason.contains("another replica")).then_some(())
-    })
-    .await;
+    Fleet::until("the end of the first replica's session", async || fleet.is_replaced(AGENT).then_some(()))
+        .await;
     let (originals, copies) =
         (fleet.at_control(Kind::Application, AGENT), fleet.at_cluster(Kind::Application, AGENT));
     let change = async |to: &str| {
@@ -214,10 +211,14 @@ async fn second_replica_waits_until_first_one_ends() {
     assert_eq!(reverts(), reverts_before, "the first replica has undone a write of the second");
     assert!(copies.get_opt("deleted").await.unwrap().is_none(), "a deleted Application is back");
     assert_eq!(revision(&copies.get("kept").await.unwrap()), "second");
-    assert!(!reasons(&fleet).is_empty(), "both replicas are connected");
+    assert!(fleet.is_replaced(AGENT), "both replicas are connected");
+    assert!(
+        fleet.reasons(AGENT).is_empty(),
+        "a rolling update would never end if this replica were its new pod"
+    );
 
     fleet.kill_agent(TWIN);
-    Fleet::until("the first replica's turn", async || reasons(&fleet).is_empty().then_some(())).await;
+    Fleet::until("the first replica's turn", async || (!fleet.is_replaced(AGENT)).then_some(())).await;
     change("third").await;
     assert!(copies.get_opt("deleted").await.unwrap().is_none(), "a deleted Application is back");
     merge(&copies, "kept", json!({"spec": {"source": {"targetRevision": "local"}}})).await;
