@@ -268,7 +268,7 @@ pub trait Link: Send + Sync + 'static {
         std::future::pending()
     }
 
-    /// Opens a separate connection for manifests. Called only during a session.
+    /// Opens a separate connection for manifests. Called only during a session of this process, or of the one that has replaced it.
     fn manifest_client(&self, _: Mode) -> impl Future<Output = Result<ManifestClient, Error>> + Send {
         std::future::pending()
     }

@@ -41,6 +41,9 @@ impl<L: Link> Renderer<L> {
     ///
     /// `known` has the agent's stored manifests by digest. The principal omits these, and they are filled in here. The call fails
     /// when the session ends, because the session notices a dead connection first.
+    ///
+    /// A process that another replica has replaced asks all the same, which the principal allows because the agent has a session.
+    /// During a rolling update, the Service sends the application controller's requests to both pods.
     pub(super) async fn render(
         &self,
         query: Query,
@@ -48,9 +51,10 @@ impl<L: Link> Renderer<L> {
     ) -> Result<Answer, Failure> {
         let query = Query { known: known.keys().cloned().collect(), ..query };
         let mut connected = self.connected.clone();
+        let is_offline = |is_connected: &bool| !*is_connected && !self.principal.is_replaced();
         let mut answer = tokio::select! {
             biased;
-            _ = async { connected.wait_for(|is_connected| !is_connected).await.is_ok() } => {
+            _ = async { connected.wait_for(is_offline).await.is_ok() } => {
                 return Err(Failure::Disconnected("it is disconnected".to_owned()));
             }
             answer = self.ask(query) => answer?,

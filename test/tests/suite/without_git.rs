@@ -273,6 +273,18 @@ async fn project_scoped_repository_needs_no_source_repos() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn both_pods_of_a_rolling_update_serve_new_commits() {
+    let mut stage = Stage::start().await;
+    let old_port = stage.port();
+    stage.fleet.repo_server_ports.insert(SHOP.to_owned(), free_address());
+    let _new_pod = stage.fleet.run_agent(SHOP, stage.fleet.dial(SHOP));
+    Fleet::until("the handover", async || stage.fleet.is_replaced(SHOP).then_some(())).await;
+    stage.git.push(1);
+    until_served(old_port, refreshed(APP), 1).await;
+    until_served(stage.port(), refreshed(APP), 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn errors_of_git_are_shown_without_credentials() {
     let stage = Stage::start().await;
     stage.git.set(
