@@ -135,7 +135,7 @@ check_second_installation() {
 check_reused_values() { # CHART
   local old=$scratch/old-$1 values
   cp -r "$charts/$1" "$old"
-  sed -i -E '/^(catalog|bus|kafka|join):/,/^$/d; /^  argocdRedis:/d' "$old/values.yaml"
+  sed -i -E '/^(catalog|bus|kafka|join|updateStrategy):/,/^$/d; /^  argocdRedis:/d' "$old/values.yaml"
   for values in "$charts/$1"/ci/{all,catalog}.yaml; do
     helm template tiphys "$charts/$1" --values "$values" >"$scratch/new.yaml"
     helm template tiphys "$old" --values "$values" | diff "$scratch/new.yaml" - >&2 ||

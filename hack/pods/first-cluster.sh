@@ -32,6 +32,8 @@ marked catalog 1 cluster-1 >/dev/null
 agent --wait --values - <<'YAML'
 params: {agent.proxy-policy: all}
 resourceProxy: {role: all}
+# Otherwise each `helm upgrade --wait` would take a minute.
+updateStrategy: {minReadySeconds: 0}
 runner:
   enabled: true
   image: localhost/tools:test

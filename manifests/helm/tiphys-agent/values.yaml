@@ -192,6 +192,16 @@ serviceMonitor:
   # Labels by which Prometheus selects its ServiceMonitors.
   additionalLabels: {}
 
+# The replacement of the agent's pod, see docs/src/upgrade-agents.md.
+updateStrategy:
+  # RollingUpdate keeps the old pod until the new one has proven that it connects, and appends a hash to the name of the ConfigMap
+  # with the params. Use Recreate if two pods cannot run at once, or if the principal is argocd-agent's.
+  type: RollingUpdate
+  # How long the new pod must stay ready before the old one ends. `helm --wait` takes as long, also for a new installation.
+  minReadySeconds: 60
+  # After this time without progress, Argo CD shows the Deployment as Degraded. It must exceed minReadySeconds.
+  progressDeadlineSeconds: 600
+
 podDisruptionBudget:
   # Creates a PodDisruptionBudget.
   enabled: true

@@ -5,3 +5,5 @@ params:
   agent.create-namespace: true
   agent.allowed-namespaces: "*"
 rbac: {scope: cluster}
+# Overlays patch the ConfigMap by its name, so two pods cannot have one each.
+updateStrategy: {type: Recreate}

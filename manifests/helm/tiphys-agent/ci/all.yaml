@@ -1,4 +1,4 @@
-# renders: name: agent-two-params, key: agent.creds
+# renders: configMapKeyRef: {name: agent-two-params-
 # renders: resourceNames: ["alice"]
 # renders: - nodes/proxy
 # renders: {port: 8443, protocol: TCP}

@@ -2,9 +2,18 @@
 {{- default "argocd-agent-agent" .Values.fullnameOverride -}}
 {{- end }}
 
-{{- /* The ConfigMap with the options. A second installation in the same namespace needs its own. */ -}}
+{{- /* Not empty if the old pod stays during an update. helm upgrade --reuse-values ignores the defaults of values.yaml. */ -}}
+{{- define "tiphys-agent.isRolling" -}}
+{{- if ne (toString (.Values.updateStrategy).type) "Recreate" }}true{{ end -}}
+{{- end }}
+
+{{- /*
+The ConfigMap with the options. A second installation in the same namespace needs its own. So does each pod of a rolling update,
+or the old one would get the new options when its container restarts.
+*/ -}}
 {{- define "tiphys-agent.params" -}}
 {{- if .Values.fullnameOverride }}{{ .Values.fullnameOverride }}-params{{ else }}argocd-agent-params{{ end -}}
+{{- if include "tiphys-agent.isRolling" . }}-{{ include "tiphys-agent.allParams" . | sha256sum | trunc 10 }}{{ end -}}
 {{- end }}
 
 {{- define "tiphys-agent.serviceAccount" -}}

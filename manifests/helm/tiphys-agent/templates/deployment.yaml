@@ -5,9 +5,18 @@ metadata:
   {{- include "tiphys-agent.metadata" . | nindent 2 }}
 spec:
   replicas: 1
-  # Never run two pods: each new session of an agent ends the previous one.
+  {{- if include "tiphys-agent.isRolling" . }}
+  {{- $strategy := default dict .Values.updateStrategy }}
+  # The old pod stays until the new one has proven that it connects, and delivers the rollback if it does not.
+  strategy:
+    type: RollingUpdate
+    rollingUpdate: {maxUnavailable: 0, maxSurge: 1}
+  minReadySeconds: {{ dig "minReadySeconds" 60 $strategy | int }}
+  progressDeadlineSeconds: {{ dig "progressDeadlineSeconds" 600 $strategy | int }}
+  {{- else }}
   strategy:
     type: Recreate
+  {{- end }}
   selector:
     matchLabels:
       {{- include "tiphys-agent.selector" . | nindent 6 }}
@@ -88,6 +97,9 @@ spec:
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
+      {{- else if include "tiphys-agent.isRolling" . }}
+      # Without this, an Application that adopts a Helm release would leave the container `join` in place, with its old image.
+      initContainers: null
       {{- end }}
       containers:
         - name: argocd-agent-agent
@@ -133,6 +145,11 @@ spec:
             {{- end }}
           env:
             {{- include "tiphys-agent.environment" . | nindent 12 }}
+            {{- if include "tiphys-agent.isRolling" . }}
+            - name: TIPHYS_AGENT_POD_NAME
+              valueFrom:
+                fieldRef: {fieldPath: metadata.name}
+            {{- end }}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}

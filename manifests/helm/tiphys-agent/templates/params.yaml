@@ -6,6 +6,12 @@ kind: ConfigMap
 metadata:
   name: {{ include "tiphys-agent.params" . }}
   {{- include "tiphys-agent.metadata" . | nindent 2 }}
+  {{- if include "tiphys-agent.isRolling" . }}
+  # The old pod needs its ConfigMap for as long as it stays. With PruneLast, a sync would fail if the cluster went offline.
+  annotations:
+    argocd.argoproj.io/sync-options: Prune=false
+    argocd.argoproj.io/compare-options: IgnoreExtraneous
+  {{- end }}
 data:
   {{- range $key, $value := include "tiphys-agent.allParams" . | fromJson }}
   {{ $key }}: {{ include "tiphys-agent.text" $value | quote }}

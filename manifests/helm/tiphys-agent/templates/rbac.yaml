@@ -51,6 +51,11 @@ rules:
     resources: [configmaps]
     resourceNames: [tiphys-agent-stall]
     verbs: [get, update]
+{{- else if include "tiphys-agent.isRolling" . }}
+  # The new pod of a rolling update looks for the old one.
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [list]
 {{- end }}
 {{- if ne (include "tiphys-agent.param" (list . "agent.kubernetes-events")) "false" }}
   - apiGroups: [events.k8s.io]
