@@ -11,8 +11,6 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source hack/tools.sh
 charts=manifests/helm
-# Without an API server, Helm does not know this kind, and leaves the chart's policy out.
-with_policies=(--api-versions admissionregistration.k8s.io/v1/ValidatingAdmissionPolicy)
 beside_principal=$charts/tiphys-agent/ci/beside-principal.yaml
 
 scratch=$(mktemp -d)
@@ -73,7 +71,7 @@ check_values() { # CHART
   local chart=$charts/$1 values expected said
   for values in "$chart"/ci/*.yaml; do
     helm lint --strict --quiet --namespace argocd --values "$values" "$chart" || fail "helm lint fails for $1 with $values"
-    helm template tiphys "$chart" --namespace argocd --values "$values" "${with_policies[@]}" >"$scratch/chart.yaml"
+    helm template tiphys "$chart" --namespace argocd --values "$values" >"$scratch/chart.yaml"
     # Comments in the values file list texts that the chart must render, and must not.
     while read -r expected; do
       grep -qF -- "$expected" "$scratch/chart.yaml" || fail "$1 with $values does not render $expected"
@@ -171,8 +169,8 @@ check_network() {
   reach() { "${CARGO_TARGET_DIR:-target}/debug/bench" network "$@" || fail "wrong connections with $*"; }
 
   cat manifests/kustomize/{principal,agent-managed}/install.yaml <(echo ---) manifests/network/argocd-redis.yaml >"$scratch/bases.yaml"
-  helm template tiphys "$charts/tiphys-principal" --set fullnameOverride=hub,networkPolicy.argocdRedis=true >"$scratch/renamed.yaml"
-  helm template tiphys "$charts/tiphys-agent" --values "$beside_principal" --set networkPolicy.argocdRedis=true >>"$scratch/renamed.yaml"
+  helm template tiphys "$charts/tiphys-principal" --set fullnameOverride=hub >"$scratch/renamed.yaml"
+  helm template tiphys "$charts/tiphys-agent" --values "$beside_principal" >>"$scratch/renamed.yaml"
   for ours in bases renamed; do
     [ $ours = bases ] && names=(argocd-agent-{principal,agent}) || names=(hub local)
     ours=$scratch/$ours.yaml redis=$(default redis-addr)
@@ -250,7 +248,7 @@ END
     for values in "$charts/$chart"/ci/*.yaml; do
       # Values for pods that are not restricted name another namespace.
       name=$(sed -n 's/^# namespace: //p' "$values")
-      helm template tiphys "$charts/$chart" --namespace "${name:-argocd}" --values "$values" "${with_policies[@]}" >"$scratch/chart.yaml"
+      helm template tiphys "$charts/$chart" --namespace "${name:-argocd}" --values "$values" >"$scratch/chart.yaml"
       check_objects "$chart with $values" "$scratch/chart.yaml"
     done
   done

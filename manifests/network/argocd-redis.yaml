@@ -1,5 +1,5 @@
 # Admits principal and agents to Argo CD's Redis, which Argo CD's own NetworkPolicy keeps to its components. The charts
-# do that themselves (networkPolicy.argocdRedis). With kustomize or `helm template`, on both sides:
+# do that themselves (networkPolicy.argocdRedis). With kustomize, on both sides:
 #
 #   kubectl apply --namespace argocd -f manifests/network/argocd-redis.yaml
 #

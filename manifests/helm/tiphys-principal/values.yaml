@@ -107,8 +107,8 @@ service:
 networkPolicy:
   # Creates a NetworkPolicy for the pods.
   enabled: true
-  # Admits this pod to Argo CD's Redis. auto: if `helm install` or `upgrade` finds Argo CD's own NetworkPolicy for Redis. Where
-  # Redis has none, true shuts out everything but Argo CD and Tiphys, such as Prometheus.
+  # Admits this pod to Argo CD's Redis. auto: if Helm finds Argo CD's own NetworkPolicy for Redis, or cannot look, as with
+  # `helm template` and in an Application. Where Redis has none, the policy shuts out other clients, such as Prometheus.
   argocdRedis: auto
   # Peers that may scrape metrics.
   metricsFrom:

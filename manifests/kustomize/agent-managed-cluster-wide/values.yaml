@@ -7,3 +7,5 @@ params:
 rbac: {scope: cluster}
 # Overlays patch the ConfigMap by its name, so two pods cannot have one each.
 updateStrategy: {type: Recreate}
+# manifests/network has this policy.
+networkPolicy: {argocdRedis: false}

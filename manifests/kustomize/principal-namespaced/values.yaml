@@ -1,1 +1,3 @@
-rbac: {scope: namespaced}
+# manifests/admission and manifests/network have these two policies, which not every cluster can take.
+rbac: {scope: namespaced, admissionPolicy: false}
+networkPolicy: {argocdRedis: false}

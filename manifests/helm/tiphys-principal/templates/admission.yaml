@@ -1,4 +1,5 @@
-{{- $supported := .Capabilities.APIVersions.Has "admissionregistration.k8s.io/v1/ValidatingAdmissionPolicy" }}
+{{- /* Plain `helm template` knows no kinds, but assumes a recent version. */ -}}
+{{- $supported := semverCompare ">= 1.30.0-0" .Capabilities.KubeVersion.Version }}
 {{- if and .Values.rbac.create .Values.rbac.admissionPolicy $supported }}
 {{- /* Helm refuses to take over an object that users have applied, so the name differs from that in the file. */ -}}
 {{- $name := printf "%s-writes-secrets" (include "tiphys-principal.name" .) }}

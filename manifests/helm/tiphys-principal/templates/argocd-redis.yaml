@@ -1,7 +1,12 @@
 {{- /* helm upgrade --reuse-values ignores the defaults of values.yaml. */ -}}
 {{- $wanted := dig "argocdRedis" "auto" .Values.networkPolicy | toString -}}
 {{- if and (eq $wanted "auto") .Values.networkPolicy.enabled -}}
-{{- range (lookup "networking.k8s.io/v1" "NetworkPolicy" .Release.Namespace "").items -}}
+{{- $policies := lookup "networking.k8s.io/v1" "NetworkPolicy" .Release.Namespace "" -}}
+{{- /* Without a cluster, the lookup gives not even an empty list. Argo CD's manifests have the policy, so it is assumed. */ -}}
+{{- if not $policies -}}
+{{- $wanted = "true" -}}
+{{- end -}}
+{{- range $policies.items -}}
 {{- if has (dig "spec" "podSelector" "matchLabels" "app.kubernetes.io/name" "" .) (list "argocd-redis" "argocd-redis-ha-haproxy") -}}
 {{- $wanted = "true" -}}
 {{- end -}}
