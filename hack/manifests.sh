@@ -21,7 +21,7 @@ fail() {
   exit 1
 }
 
-# Renders the chart for a folder of manifests/kustomize.
+# Renders the chart for a folder of manifests/kustomize, without the labels that name a Helm release.
 render() { # FOLDER OUTPUT
   local folder=$1 chart only=()
   case $folder in
@@ -40,7 +40,7 @@ render() { # FOLDER OUTPUT
   {
     echo "# Rendered from $charts/$chart with the values.yaml beside: hack/manifests.sh write"
     helm template tiphys "$charts/$chart" --namespace argocd --values "$folder/values.yaml" \
-      ${only[@]+"${only[@]}"} | grep -v '^# Source:' | cat -s
+      ${only[@]+"${only[@]}"} | grep -vE '^# Source:|^ *(helm.sh/chart|app.kubernetes.io/instance):' | cat -s
   } >"$2"
 }
 

@@ -1,6 +1,8 @@
 # Base name of all objects. By default they have argocd-agent's names, so that either can replace the other. Set it only for a
 # second installation in the same cluster.
 fullnameOverride: ""
+# Additional labels of the chart's objects and pods. Selectors do not get them.
+commonLabels: {}
 
 image:
   # Image of Tiphys, with its registry.
@@ -239,6 +241,8 @@ terminationGracePeriodSeconds: 30
 podAnnotations: {}
 # Additional labels of the pods.
 podLabels: {}
+# Entries for /etc/hosts in the agent's pods.
+hostAliases: []
 # Node selector of the pods.
 nodeSelector: {}
 # Tolerations of the pods.
@@ -253,3 +257,5 @@ extraEnv: []
 extraVolumes: []
 # Additional volume mounts of the container.
 extraVolumeMounts: []
+# Further objects to install. An entry that is a text is rendered as a Helm template, and a map is taken as it is.
+extraObjects: []

@@ -27,17 +27,31 @@ app.kubernetes.io/part-of: argocd-agent
 app.kubernetes.io/component: agent
 {{- end }}
 
+{{- /* The labels of a pod besides those of its selector, with further ones that override them: (list . $labels) */ -}}
+{{- define "tiphys-agent.podLabels" -}}
+{{- $root := first . -}}
+{{- $labels := merge dict (default dict (last .)) (default dict $root.Values.commonLabels) (dict "app.kubernetes.io/instance" $root.Release.Name) -}}
+{{- omit $labels "app.kubernetes.io/name" "app.kubernetes.io/part-of" "app.kubernetes.io/component" | toYaml -}}
+{{- end }}
+
+{{- /* The same for other objects. Pods lack the versions, so that a new chart alone does not restart them. */ -}}
+{{- define "tiphys-agent.objectLabels" -}}
+{{- $chart := (first .).Chart -}}
+{{- $release := printf "%s-%s" $chart.Name $chart.Version | replace "+" "_" | trunc 63 | trimAll "-_." -}}
+{{- merge (include "tiphys-agent.podLabels" . | fromYaml) (dict "app.kubernetes.io/version" $chart.AppVersion "helm.sh/chart" $release) | toYaml -}}
+{{- end }}
+
 {{- define "tiphys-agent.metadata" -}}
 namespace: {{ .Release.Namespace }}
 labels:
   {{- include "tiphys-agent.selector" . | nindent 2 }}
-  app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
+  {{- include "tiphys-agent.objectLabels" (list . dict) | nindent 2 }}
 {{- end }}
 
 {{- define "tiphys-agent.clusterMetadata" -}}
 labels:
   {{- include "tiphys-agent.selector" . | nindent 2 }}
-  app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
+  {{- include "tiphys-agent.objectLabels" (list . dict) | nindent 2 }}
 {{- end }}
 
 {{- define "tiphys-agent.image" -}}
@@ -134,7 +148,7 @@ app.kubernetes.io/component: runner
 {{- define "tiphys-agent.runner.labels" -}}
 labels:
   {{- include "tiphys-agent.runner.selector" . | nindent 2 }}
-  app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
+  {{- include "tiphys-agent.objectLabels" (list . dict) | nindent 2 }}
 {{- end }}
 
 {{- define "tiphys-agent.catalog.name" -}}
@@ -155,7 +169,7 @@ app.kubernetes.io/component: catalog
 {{- define "tiphys-agent.catalog.labels" -}}
 labels:
   {{- include "tiphys-agent.catalog.selector" . | nindent 2 }}
-  app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
+  {{- include "tiphys-agent.objectLabels" (list . dict) | nindent 2 }}
 {{- end }}
 
 {{- /* The parameters as JSON, with those that other values imply. */ -}}

@@ -28,6 +28,7 @@ spec:
     metadata:
       labels:
         {{- include "tiphys-agent.catalog.selector" . | nindent 8 }}
+        {{- include "tiphys-agent.podLabels" (list . dict) | nindent 8 }}
     spec:
       serviceAccountName: {{ $name }}
       automountServiceAccountToken: true
@@ -187,10 +188,9 @@ kind: ServiceMonitor
 metadata:
   name: {{ $name }}
   namespace: {{ .Release.Namespace }}
-  {{- include "tiphys-agent.catalog.labels" . | nindent 2 }}
-    {{- with .Values.serviceMonitor.additionalLabels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+  labels:
+    {{- include "tiphys-agent.catalog.selector" . | nindent 4 }}
+    {{- include "tiphys-agent.objectLabels" (list . .Values.serviceMonitor.additionalLabels) | nindent 4 }}
 spec:
   selector:
     matchLabels:

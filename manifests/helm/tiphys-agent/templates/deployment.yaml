@@ -24,9 +24,7 @@ spec:
     metadata:
       labels:
         {{- include "tiphys-agent.selector" . | nindent 8 }}
-        {{- with .Values.podLabels }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
+        {{- include "tiphys-agent.podLabels" (list . .Values.podLabels) | nindent 8 }}
       annotations:
         # Restarts the pod when options change: they are read at start.
         checksum/params: {{ include "tiphys-agent.allParams" . | sha256sum }}
@@ -173,6 +171,10 @@ spec:
         {{- with .Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
+      {{- with .Values.hostAliases }}
+      hostAliases:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
       {{- with .Values.nodeSelector }}
       nodeSelector:
         {{- toYaml . | nindent 8 }}

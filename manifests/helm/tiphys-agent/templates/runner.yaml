@@ -17,6 +17,7 @@ apiVersion: v1
 kind: Namespace
 metadata:
   name: {{ $namespace }}
+  {{- include "tiphys-agent.runner.labels" . | nindent 2 }}
   # Volumes, sessions and commands in it may belong to others.
   annotations:
     helm.sh/resource-policy: keep
@@ -64,6 +65,7 @@ spec:
     metadata:
       labels:
         {{- include "tiphys-agent.runner.selector" . | nindent 8 }}
+        {{- include "tiphys-agent.podLabels" (list . dict) | nindent 8 }}
     spec:
       serviceAccountName: {{ $name }}
       automountServiceAccountToken: true

@@ -6,10 +6,10 @@ apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
   name: {{ include "tiphys-agent.name" . }}
-  {{- include "tiphys-agent.metadata" . | nindent 2 }}
-    {{- with .Values.serviceMonitor.additionalLabels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+  namespace: {{ .Release.Namespace }}
+  labels:
+    {{- include "tiphys-agent.selector" . | nindent 4 }}
+    {{- include "tiphys-agent.objectLabels" (list . .Values.serviceMonitor.additionalLabels) | nindent 4 }}
 spec:
   selector:
     matchLabels:

@@ -18,17 +18,31 @@ app.kubernetes.io/part-of: argocd-agent
 app.kubernetes.io/component: principal
 {{- end }}
 
+{{- /* The labels of a pod besides those of its selector, with further ones that override them: (list . $labels) */ -}}
+{{- define "tiphys-principal.podLabels" -}}
+{{- $root := first . -}}
+{{- $labels := merge dict (default dict (last .)) (default dict $root.Values.commonLabels) (dict "app.kubernetes.io/instance" $root.Release.Name) -}}
+{{- omit $labels "app.kubernetes.io/name" "app.kubernetes.io/part-of" "app.kubernetes.io/component" | toYaml -}}
+{{- end }}
+
+{{- /* The same for other objects. Pods lack the versions, so that a new chart alone does not restart them. */ -}}
+{{- define "tiphys-principal.objectLabels" -}}
+{{- $chart := (first .).Chart -}}
+{{- $release := printf "%s-%s" $chart.Name $chart.Version | replace "+" "_" | trunc 63 | trimAll "-_." -}}
+{{- merge (include "tiphys-principal.podLabels" . | fromYaml) (dict "app.kubernetes.io/version" $chart.AppVersion "helm.sh/chart" $release) | toYaml -}}
+{{- end }}
+
 {{- define "tiphys-principal.metadata" -}}
 namespace: {{ .Release.Namespace }}
 labels:
   {{- include "tiphys-principal.selector" . | nindent 2 }}
-  app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
+  {{- include "tiphys-principal.objectLabels" (list . dict) | nindent 2 }}
 {{- end }}
 
 {{- define "tiphys-principal.clusterMetadata" -}}
 labels:
   {{- include "tiphys-principal.selector" . | nindent 2 }}
-  app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
+  {{- include "tiphys-principal.objectLabels" (list . dict) | nindent 2 }}
 {{- end }}
 
 {{- define "tiphys-principal.image" -}}

@@ -5,5 +5,6 @@
 {{- $name := printf "%s-writes-secrets" (include "tiphys-principal.name" .) }}
 {{- $prefix := ".startsWith('system:serviceaccount:' + request.namespace + ':argocd-agent-principal')" }}
 {{- $account := printf " == 'system:serviceaccount:%s:%s'" .Release.Namespace (include "tiphys-principal.serviceAccount" .) }}
-{{- .Files.Get "files/principal-secrets.yaml" | replace "argocd-agent-principal-secrets" $name | replace $prefix $account }}
+{{- $policy := .Files.Get "files/principal-secrets.yaml" | replace "argocd-agent-principal-secrets" $name | replace $prefix $account }}
+{{- regexReplaceAllLiteral `\n  labels:(\n    .*)+` $policy (include "tiphys-principal.clusterMetadata" . | nindent 2) }}
 {{- end }}

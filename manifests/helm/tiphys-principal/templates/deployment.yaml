@@ -20,9 +20,7 @@ spec:
     metadata:
       labels:
         {{- include "tiphys-principal.selector" . | nindent 8 }}
-        {{- with .Values.podLabels }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
+        {{- include "tiphys-principal.podLabels" (list . .Values.podLabels) | nindent 8 }}
       annotations:
         # Restarts the pod when options change: they are read at start.
         checksum/params: {{ include "tiphys-principal.allParams" . | sha256sum }}
@@ -127,6 +125,10 @@ spec:
         {{- with .Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
+      {{- with .Values.hostAliases }}
+      hostAliases:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
       {{- with .Values.nodeSelector }}
       nodeSelector:
         {{- toYaml . | nindent 8 }}

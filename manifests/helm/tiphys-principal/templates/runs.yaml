@@ -15,6 +15,7 @@ apiVersion: v1
 kind: Namespace
 metadata:
   name: {{ $namespace }}
+  {{- include "tiphys-principal.clusterMetadata" . | nindent 2 }}
   # It has the record of who ran what.
   annotations:
     helm.sh/resource-policy: keep

@@ -6,10 +6,10 @@ apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
   name: {{ include "tiphys-principal.name" . }}
-  {{- include "tiphys-principal.metadata" . | nindent 2 }}
-    {{- with .Values.serviceMonitor.additionalLabels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+  namespace: {{ .Release.Namespace }}
+  labels:
+    {{- include "tiphys-principal.selector" . | nindent 4 }}
+    {{- include "tiphys-principal.objectLabels" (list . .Values.serviceMonitor.additionalLabels) | nindent 4 }}
 spec:
   selector:
     matchLabels:
