@@ -133,7 +133,7 @@ check_second_installation() {
 check_reused_values() { # CHART
   local old=$scratch/old-$1 values
   cp -r "$charts/$1" "$old"
-  sed -i -E '/^(catalog|bus|kafka|join|updateStrategy):/,/^$/d; /^  argocdRedis:/d' "$old/values.yaml"
+  sed -i -E '/^(catalog|bus|kafka|join|updateStrategy|ingress|tlsRoute|prometheusRule):/,/^$/d; /^  argocdRedis:/d' "$old/values.yaml"
   for values in "$charts/$1"/ci/{all,catalog}.yaml; do
     helm template tiphys "$charts/$1" --values "$values" >"$scratch/new.yaml"
     helm template tiphys "$old" --values "$values" | diff "$scratch/new.yaml" - >&2 ||
@@ -216,6 +216,22 @@ pod() { # SPEC
   kubectl create --dry-run=server --validate=strict -f - <<<"{\"apiVersion\":\"v1\",\"kind\":\"Pod\",\"metadata\":{\"name\":\"tried\",\"namespace\":\"argocd\"},\"spec\":$1}"
 }
 
+# Creates a CRD without a schema in the place of another project's. Groups below k8s.io need the annotation.
+stand_in() { # GROUP KIND
+  local plural=${2,,}s
+  kubectl apply -f - >"$scratch/applied.txt" <<END
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: {name: $plural.$1, annotations: {api-approved.kubernetes.io: "unapproved, for a test"}}
+spec:
+  group: $1
+  scope: Namespaced
+  names: {kind: $2, plural: $plural}
+  versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}}]
+END
+  kubectl wait --for condition=Established "crd/$plural.$1" >"$scratch/applied.txt"
+}
+
 check() {
   [ -n "${KUBECONFIG:-}" ] || fail "KUBECONFIG is not set"
   check_rendered
@@ -227,18 +243,9 @@ check() {
   check_parent
   check_second_installation
   check_network
-  # A CRD without a schema stands in for that of the Prometheus Operator.
-  kubectl apply -f - >"$scratch/applied.txt" <<'END'
-apiVersion: apiextensions.k8s.io/v1
-kind: CustomResourceDefinition
-metadata: {name: servicemonitors.monitoring.coreos.com}
-spec:
-  group: monitoring.coreos.com
-  scope: Namespaced
-  names: {kind: ServiceMonitor, plural: servicemonitors}
-  versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}}]
-END
-  kubectl wait --for condition=Established crd/servicemonitors.monitoring.coreos.com >"$scratch/applied.txt"
+  stand_in monitoring.coreos.com ServiceMonitor
+  stand_in monitoring.coreos.com PrometheusRule
+  stand_in gateway.networking.k8s.io TLSRoute
   for name in argocd argocd-runner argocd-runs edge-1 edge-2 shop team-a tiphys-catalog; do
     kubectl get namespace "$name" >"$scratch/applied.txt" 2>&1 || kubectl create namespace --save-config "$name" >"$scratch/applied.txt"
   done

@@ -106,6 +106,26 @@ service:
   # Node port. With 0, Kubernetes chooses one.
   nodePort: 0
 
+# An Ingress for agents. It must pass TLS through, see docs/src/install.md. Also set service.type to ClusterIP.
+ingress:
+  # Creates the Ingress.
+  enabled: false
+  # Required: the DNS name that agents connect to.
+  host: ""
+  # Class of the Ingress.
+  className: ""
+  # Annotations that turn on your controller's TLS passthrough. That of ingress-nginx is always there.
+  annotations: {}
+
+# The same with the Gateway API.
+tlsRoute:
+  # Creates a TLSRoute.
+  enabled: false
+  # Required: the DNS name that agents connect to.
+  host: ""
+  # Required: the Gateways, each with a listener in the TLS mode Passthrough.
+  parentRefs: []
+
 networkPolicy:
   # Creates a NetworkPolicy for the pods.
   enabled: true
@@ -132,6 +152,13 @@ serviceMonitor:
   # Creates a ServiceMonitor.
   enabled: false
   # Labels by which Prometheus selects its ServiceMonitors.
+  additionalLabels: {}
+
+# The alerts for the Prometheus Operator, see docs/src/runbooks.md.
+prometheusRule:
+  # Creates a PrometheusRule. Prometheus must also scrape the principal, as with serviceMonitor, or TiphysPrincipalDown fires.
+  enabled: false
+  # Labels by which Prometheus selects its PrometheusRules.
   additionalLabels: {}
 
 podDisruptionBudget:

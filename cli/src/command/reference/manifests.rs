@@ -234,6 +234,14 @@ fn roles_contain_all_kinds() {
     keep("manifests/helm/tiphys-principal/files/cluster-rules.yaml", &cluster_rules);
 }
 
+/// A chart cannot read files outside its directory.
+#[test]
+fn chart_contains_all_alerts() {
+    let alerts = read("manifests/observability/prometheus-rules.yaml");
+    let copy = format!("# Copied from manifests/observability: make generate\n{alerts}");
+    keep("manifests/helm/tiphys-principal/files/prometheus-rules.yaml", &copy);
+}
+
 #[test]
 fn option_keys_are_unique() {
     let program = definition(Program::Tiphys);

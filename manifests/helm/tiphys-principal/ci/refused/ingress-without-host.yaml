@@ -1,0 +1,2 @@
+# ingress.host is missing
+ingress: {enabled: true}

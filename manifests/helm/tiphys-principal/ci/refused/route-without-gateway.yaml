@@ -1,0 +1,2 @@
+# tlsRoute.parentRefs is missing
+tlsRoute: {enabled: true, host: principal.example.com}
