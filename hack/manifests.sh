@@ -69,6 +69,7 @@ check_rendered() {
 
 check_values() { # CHART
   local chart=$charts/$1 values expected said
+  helm lint --strict --quiet "$chart" || fail "helm lint fails for $1 with its defaults"
   for values in "$chart"/ci/*.yaml; do
     helm lint --strict --quiet --namespace argocd --values "$values" "$chart" || fail "helm lint fails for $1 with $values"
     helm template tiphys "$chart" --namespace argocd --values "$values" >"$scratch/chart.yaml"

@@ -17,7 +17,8 @@ image:
 imagePullSecrets: []
 
 # Options of the agent, as keys of the ConfigMap argocd-agent-params. docs/src/parameters.md lists all of them. agent.mode and
-# agent.server.address are required.
+# agent.server.address are required. A key may also be nested, as in `--set params.agent.mode=managed`, and then overrides the
+# dotted one.
 params:
   agent.creds: "mtls:any"
   agent.server.port: 443

@@ -16,7 +16,8 @@ image:
 # Image pull Secrets, in addition to a parent chart's global.imagePullSecrets.
 imagePullSecrets: []
 
-# Options of the principal, as keys of the ConfigMap argocd-agent-params. docs/src/parameters.md lists all of them.
+# Options of the principal, as keys of the ConfigMap argocd-agent-params. docs/src/parameters.md lists all of them. A key may
+# also be nested, as in `--set params.principal.log.level=debug`, and then overrides the dotted one.
 params:
   principal.auth: "mtls:subject:CN=([^,]+)"
   principal.allowed-namespaces: "*"

@@ -35,7 +35,8 @@ const HEAD: &str = "\
 # Parameters in manifests
 
 Generated from the binary (`make generate`). Manifests and charts read each option from a
-key of the ConfigMap `argocd-agent-params`. Keys that argocd-agent's manifests also have are the same.
+key of the ConfigMap `argocd-agent-params`, to whose name the agent's chart appends a hash. Keys that argocd-agent's manifests
+also have are the same.
 [Options](options.md) describes each option. The Redis password comes from the Secret `argocd-redis`, key `auth`.
 ";
 
@@ -142,6 +143,27 @@ fn value_schema(arg: &Arg) -> Value {
     }
 }
 
+/// Adds the nested spelling of a dotted key to the schema of `params`. It refers to the rules for the dotted key, so that both
+/// spellings accept the same values.
+fn add_nested(params: &mut Value, key: &str) {
+    let mut references = Vec::new();
+    for pointer in [format!("/properties/{key}"), format!("/allOf/0/properties/{key}")] {
+        if params.pointer(&pointer).is_some() {
+            references.push(json!({"$ref": format!("#/properties/params{pointer}")}));
+        }
+    }
+
+    let mut schema = params;
+    for name in key.split('.') {
+        assert!(schema.get("description").is_none(), "{key} begins with the key of another option");
+        schema["type"] = json!("object");
+        schema["additionalProperties"] = json!(false);
+        schema = &mut schema["properties"][name];
+    }
+    assert!(schema.is_null(), "the key of another option begins with {key}");
+    *schema = json!({"allOf": references, "description": format!("The same as {key}")});
+}
+
 /// Returns the text of a chart's `values.schema.json`, in which the properties of `params` are replaced by `parameters`.
 fn with_parameters(chart_schema: &str, parameters: &[Parameter<'_>]) -> String {
     let mut properties = Map::new();
@@ -151,7 +173,11 @@ fn with_parameters(chart_schema: &str, parameters: &[Parameter<'_>]) -> String {
         properties.insert(parameter.key.clone(), schema);
     }
     let mut whole: Value = serde_json::from_str(chart_schema).unwrap();
-    whole["properties"]["params"]["properties"] = Value::Object(properties);
+    let params = &mut whole["properties"]["params"];
+    params["properties"] = Value::Object(properties);
+    for parameter in parameters {
+        add_nested(params, &parameter.key);
+    }
     serde_json::to_string_pretty(&whole).unwrap() + "\n"
 }
 

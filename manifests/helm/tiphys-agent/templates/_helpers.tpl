@@ -73,9 +73,32 @@ labels:
 {{- if kindIs "float64" . }}{{ int64 . }}{{ else }}{{ toString . }}{{ end -}}
 {{- end }}
 
+{{- /* The values of a nested map as JSON, each under its dotted key: (list "agent" $map) */ -}}
+{{- define "tiphys-agent.flatten" -}}
+{{- $flat := dict -}}
+{{- range $name, $value := last . -}}
+{{- $key := printf "%s.%s" (first $) $name -}}
+{{- if kindIs "map" $value -}}
+{{- $flat = mergeOverwrite $flat (include "tiphys-agent.flatten" (list $key $value) | fromJson) -}}
+{{- else -}}
+{{- $_ := set $flat $key $value -}}
+{{- end -}}
+{{- end -}}
+{{- toJson $flat -}}
+{{- end }}
+
+{{- /* The value `params` as JSON, with dotted keys only. A nested key wins, because the defaults are dotted. */ -}}
+{{- define "tiphys-agent.givenParams" -}}
+{{- $params := omit .Values.params "agent" -}}
+{{- range $key, $value := include "tiphys-agent.flatten" (list "agent" (default dict .Values.params.agent)) | fromJson -}}
+{{- $_ := set $params $key $value -}}
+{{- end -}}
+{{- toJson $params -}}
+{{- end }}
+
 {{- /* A parameter as text, or an empty text: (list . "agent.x") */ -}}
 {{- define "tiphys-agent.param" -}}
-{{- $value := get (index . 0).Values.params (index . 1) -}}
+{{- $value := get (include "tiphys-agent.givenParams" (index . 0) | fromJson) (index . 1) -}}
 {{- if not (kindIs "invalid" $value) }}{{ include "tiphys-agent.text" $value }}{{ end -}}
 {{- end }}
 
@@ -174,7 +197,7 @@ labels:
 
 {{- /* The parameters as JSON, with those that other values imply. */ -}}
 {{- define "tiphys-agent.allParams" -}}
-{{- $params := mergeOverwrite (deepCopy .Values.params) (include "tiphys-agent.brokerParams" . | fromJson) -}}
+{{- $params := mergeOverwrite (include "tiphys-agent.givenParams" . | fromJson) (include "tiphys-agent.brokerParams" . | fromJson) -}}
 {{- if (.Values.runner).enabled -}}
 {{- if get $params "agent.runner" }}{{ fail "runner.enabled sets agent.runner: remove it from params" }}{{ end -}}
 {{- $pods := printf "pod:%s/app.kubernetes.io/name=%s" (include "tiphys-agent.runner.namespace" .) (include "tiphys-agent.runner.name" .) -}}

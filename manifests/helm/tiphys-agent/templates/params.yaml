@@ -1,3 +1,6 @@
+{{- /* The schema cannot require these, because they have two spellings, and `helm lint` would fail with the defaults. */ -}}
+{{- $_ := required "agent.mode is missing in params: set it to managed or autonomous" (include "tiphys-agent.param" (list . "agent.mode")) }}
+{{- $_ := required "agent.server.address is missing in params: set it to the principal's DNS name or IP address" (include "tiphys-agent.param" (list . "agent.server.address")) }}
 {{- if and (include "tiphys-agent.port" (list . "agent.repo-server-port" 0) | int) (eq (include "tiphys-agent.param" (list . "agent.mode")) "autonomous") }}
 {{- fail "agent.repo-server-port needs agent.mode: managed" }}
 {{- end -}}
@@ -16,6 +19,6 @@ data:
   {{- range $key, $value := include "tiphys-agent.allParams" . | fromJson }}
   {{ $key }}: {{ include "tiphys-agent.text" $value | quote }}
   {{- end }}
-  {{- if not (hasKey .Values.params "agent.namespace") }}
+  {{- if not (hasKey (include "tiphys-agent.givenParams" . | fromJson) "agent.namespace") }}
   agent.namespace: {{ .Release.Namespace | quote }}
   {{- end }}

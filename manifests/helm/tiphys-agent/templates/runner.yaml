@@ -7,7 +7,7 @@
 {{- $grace := default .Values.terminationGracePeriodSeconds $runner.terminationGracePeriodSeconds | int }}
 {{- /* Only if the folder has nothing but the chart's files: scripts beside them would still be delayed by the kubelet. */}}
 {{- $watches := and $runner.commands .Values.rbac.create (not (regexMatch "--commands|RUNNER_COMMANDS|/etc/tiphys/commands" (toJson (list $runner.args $runner.env $runner.volumeMounts)))) }}
-{{- if and $runner.sessions (has $namespace (list .Release.Namespace (get .Values.params "agent.namespace"))) }}
+{{- if and $runner.sessions (has $namespace (list .Release.Namespace (include "tiphys-agent.param" (list . "agent.namespace")))) }}
 {{- fail "runner.sessions lets the runner create pods, which could read Argo CD's Secrets: choose another runner.namespace" }}
 {{- end }}
 {{- if and (dig "createNamespace" true $runner) (ne $namespace .Release.Namespace) }}

@@ -64,9 +64,32 @@ labels:
 {{- if kindIs "float64" . }}{{ int64 . }}{{ else }}{{ toString . }}{{ end -}}
 {{- end }}
 
+{{- /* The values of a nested map as JSON, each under its dotted key: (list "principal" $map) */ -}}
+{{- define "tiphys-principal.flatten" -}}
+{{- $flat := dict -}}
+{{- range $name, $value := last . -}}
+{{- $key := printf "%s.%s" (first $) $name -}}
+{{- if kindIs "map" $value -}}
+{{- $flat = mergeOverwrite $flat (include "tiphys-principal.flatten" (list $key $value) | fromJson) -}}
+{{- else -}}
+{{- $_ := set $flat $key $value -}}
+{{- end -}}
+{{- end -}}
+{{- toJson $flat -}}
+{{- end }}
+
+{{- /* The value `params` as JSON, with dotted keys only. A nested key wins, because the defaults are dotted. */ -}}
+{{- define "tiphys-principal.givenParams" -}}
+{{- $params := omit .Values.params "principal" -}}
+{{- range $key, $value := include "tiphys-principal.flatten" (list "principal" (default dict .Values.params.principal)) | fromJson -}}
+{{- $_ := set $params $key $value -}}
+{{- end -}}
+{{- toJson $params -}}
+{{- end }}
+
 {{- /* A parameter as text, or an empty text: (list . "principal.x") */ -}}
 {{- define "tiphys-principal.param" -}}
-{{- $value := get (index . 0).Values.params (index . 1) -}}
+{{- $value := get (include "tiphys-principal.givenParams" (index . 0) | fromJson) (index . 1) -}}
 {{- if not (kindIs "invalid" $value) }}{{ include "tiphys-principal.text" $value }}{{ end -}}
 {{- end }}
 
@@ -121,7 +144,7 @@ names can differ, and all pods have part-of.
 
 {{- /* The parameters as JSON, with those that other values imply. */ -}}
 {{- define "tiphys-principal.allParams" -}}
-{{- $params := mergeOverwrite (deepCopy .Values.params) (include "tiphys-principal.brokerParams" . | fromJson) -}}
+{{- $params := mergeOverwrite (include "tiphys-principal.givenParams" . | fromJson) (include "tiphys-principal.brokerParams" . | fromJson) -}}
 {{- if and (.Values.runs).enabled (not (hasKey $params "principal.web-port")) -}}
 {{- $_ := set $params "principal.web-port" 8004 -}}
 {{- end -}}

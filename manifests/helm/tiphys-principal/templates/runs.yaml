@@ -2,7 +2,7 @@
 {{- $name := printf "%s-runs" (include "tiphys-principal.name" .) }}
 {{- $own := default .Release.Namespace (include "tiphys-principal.param" (list . "principal.namespace")) }}
 {{- $namespace := default (printf "%s-runs" $own) (include "tiphys-principal.param" (list . "principal.runs-namespace")) }}
-{{- if and (hasKey .Values.params "principal.web-port") (not (include "tiphys-principal.port" (list . "principal.web-port" 0) | int)) }}
+{{- if and (hasKey (include "tiphys-principal.givenParams" . | fromJson) "principal.web-port") (not (include "tiphys-principal.port" (list . "principal.web-port" 0) | int)) }}
 {{- fail "runs.enabled needs the web port: remove principal.web-port from params, or give it a port" }}
 {{- end }}
 {{- if has $namespace (list $own .Release.Namespace) }}

@@ -1,0 +1,2 @@
+# adress
+params: {agent: {mode: managed, server: {adress: principal.example.com}}}
