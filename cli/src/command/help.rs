@@ -28,7 +28,7 @@ const AGENT: Groups = &[
 const ROOT_EXAMPLES: &str = "\
 Examples:
   tiphys demo                         try Tiphys without Kubernetes
-  tiphys agent add edge-1             print the helm install for a new cluster
+  tiphys agent add edge-1             print the Helm command for a new cluster
   tiphys apps guestbook --problems    find the clusters where it is broken
   source <(tiphys completion bash)    complete commands in this shell
 

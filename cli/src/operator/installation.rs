@@ -50,6 +50,8 @@ pub(crate) struct Installation {
     /// The service account of the pod, or `None` if the process does not run in a pod.
     pub(crate) service_account: Option<String>,
     pub(crate) image: Option<String>,
+    /// The names of the pod's `imagePullSecrets`.
+    pub(crate) pull_secrets: Vec<String>,
     /// The container's arguments that follow the word `principal` or `agent`.
     pub(crate) arguments: Vec<String>,
     /// The container's environment variables by name, each with its value and a description of where that comes from.
@@ -75,6 +77,12 @@ impl Installation {
                 workload: Some(format!("{kind} {name}")),
                 service_account: Some(service_account),
                 image: container.image.clone(),
+                pull_secrets: pod
+                    .image_pull_secrets
+                    .iter()
+                    .flatten()
+                    .map(|secret| secret.name.clone())
+                    .collect(),
                 arguments,
                 environment: variables,
                 problems,

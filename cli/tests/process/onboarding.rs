@@ -16,7 +16,7 @@ impl Operator {
     async fn add(&self, port: &str) -> String {
         let printed = self.does(&format!("agent add edge-1 --server localhost:{port}")).await.stdout;
         let words = shlex::split(&printed).unwrap();
-        assert_eq!(words[..3], ["helm", "install", "tiphys-agent"], "stdout has nothing but the command");
+        assert_eq!(words[..3], ["helm", "upgrade", "--install"], "stdout has nothing but the command");
         assert!(words.contains(&format!(r"params.agent\.server\.port={port}")), "{words:?}");
         words.iter().find_map(|word| word.strip_prefix("join.token=")).unwrap().to_owned()
     }

@@ -23,8 +23,10 @@ use crate::output::{self, Output, Table};
 /// The address of the agent's Helm chart in a registry. Only the build of a release sets it.
 const PUBLISHED_CHART: Option<&str> = option_env!("TIPHYS_AGENT_CHART");
 const CHART_IN_CHECKOUT: &str = "manifests/helm/tiphys-agent";
+/// The version of this binary, which is also that of its chart and the chart's default image tag.
+const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Add a cluster: print the `helm install` that connects it
+/// Add a cluster: print the Helm command that connects it
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Creates the agent's namespace and a single-use join token at the control plane. The agent's pod joins with the token, so its \
@@ -82,7 +84,7 @@ struct Added<'a> {
     command: String,
 }
 
-/// Creates a join token and the agent's namespace at the control plane, and prints the `helm install` for the cluster.
+/// Creates a join token and the agent's namespace at the control plane, and prints the Helm command for the cluster.
 ///
 /// A managed agent gets no namespace if the principal maps by destination. A dry run stores nothing, and prints a placeholder
 /// for the token.
@@ -130,12 +132,17 @@ pub(super) async fn run(site: &Site, targets: &Targets, options: Add) -> Result<
         create_namespace(site, &agent, dry_run).await?;
     }
 
+    let is_published = chart.is_none() && PUBLISHED_CHART.is_some();
+    let image = principal.image.as_deref().map(|image| Image::of(image, is_published));
+    explain_image(image.as_ref(), &principal.pull_secrets, &namespace);
+
     let install = Install {
         chart: chart.as_deref(),
         kubeconfig: cluster.kubeconfig.as_deref(),
         context: cluster.context.as_deref(),
         namespace: &namespace,
-        image: principal.image.as_deref(),
+        image,
+        pull_secrets: &principal.pull_secrets,
         server: &server,
         mode,
         by_destination: by_destination && mode == Mode::Managed,
@@ -166,6 +173,20 @@ async fn discover_address(site: &Site, principal: Option<&Installation>) -> Resu
         .complete()
         .or_fail("the principal's certificate and Service do not show where clusters reach it")
         .remedy("give --server HOST:PORT, with a name that is in the certificate (`tiphys pki inspect`)")
+}
+
+/// Tells the user if the agent's image will not follow its chart, and which Secrets the cluster needs to pull it.
+fn explain_image(image: Option<&Image<'_>>, pull_secrets: &[String], namespace: &str) {
+    if image.is_some_and(|image| image.version != Version::OfChart) {
+        output::say(
+            "note: the command pins the principal's image, so `helm upgrade` keeps it until you add --set image.tag=,image.digest=",
+        );
+    }
+    for secret in pull_secrets {
+        output::say(&format!(
+            "note: the cluster needs the image pull Secret {secret} in namespace {namespace}"
+        ));
+    }
 }
 
 /// Warns if the principal's `--allowed-namespaces` does not include the agent's namespace.
@@ -213,7 +234,7 @@ async fn create_namespace(site: &Site, agent: &AgentName, dry_run: bool) -> Resu
     }
 }
 
-/// The arguments of the `helm install` that installs the agent's chart on a cluster.
+/// The arguments of the Helm command that installs the agent's chart on a cluster.
 struct Install<'a> {
     /// The value of `--chart`. `None` means the published chart of this release, or else the one in a checkout.
     chart: Option<&'a str>,
@@ -223,7 +244,9 @@ struct Install<'a> {
     context: Option<&'a str>,
     namespace: &'a str,
     /// The principal's image, which the agent gets, too. `None` if that is unknown; the chart's default then applies.
-    image: Option<&'a str>,
+    image: Option<Image<'a>>,
+    /// The names of the principal's image pull Secrets.
+    pull_secrets: &'a [String],
     server: &'a HostPort,
     mode: Mode,
     /// True if the agent needs `--destination-based-mapping`, and with it cluster-wide RBAC.
@@ -232,17 +255,18 @@ struct Install<'a> {
 }
 
 impl Install<'_> {
-    /// Returns the `helm install` as text for a POSIX shell, with one option on each line.
+    /// Returns the command as text for a POSIX shell, with one option on each line. It can be repeated, and then keeps the other
+    /// values of the release. `--reuse-values` would also keep the defaults of the earlier chart, including its image.
     fn command(&self) -> String {
         let chart = match (self.chart, PUBLISHED_CHART) {
             (Some(chart), _) => quoted(chart),
-            (None, Some(chart)) => format!("{chart} --version {}", env!("CARGO_PKG_VERSION")),
+            (None, Some(chart)) => format!("{chart} --version {VERSION}"),
             (None, None) => CHART_IN_CHECKOUT.to_owned(),
         };
         let context =
             self.context.map(|name| format!("--kube-context {} ", quoted(name))).unwrap_or_default();
         let mut lines = vec![
-            format!("helm install tiphys-agent {chart}"),
+            format!("helm upgrade --install --reset-then-reuse-values tiphys-agent {chart}"),
             format!("{context}--namespace {}", quoted(self.namespace)),
         ];
         if let Some(file) = self.kubeconfig {
@@ -254,8 +278,20 @@ impl Install<'_> {
             let value = value.replace('\\', "\\\\").replace(',', "\\,");
             lines.push(format!("{flag} {}", quoted(&format!("{key}={value}"))));
         };
-        for (key, value) in self.image.into_iter().flat_map(image_values) {
-            set("--set-string", key, value);
+        if let Some(image) = &self.image {
+            set("--set-string", "image.repository", image.repository);
+            match image.version {
+                Version::OfChart => {}
+                Version::Digest(digest) => set("--set-string", "image.digest", digest),
+                Version::Tag(tag) => {
+                    set("--set-string", "image.tag", tag);
+                    // A published chart has a digest, which would override the tag.
+                    set("--set-string", "image.digest", "");
+                }
+            }
+        }
+        for (index, secret) in self.pull_secrets.iter().enumerate() {
+            set("--set-string", &format!("imagePullSecrets[{index}].name"), secret);
         }
         set("--set", r"params.agent\.mode", self.mode.as_str());
         set("--set", r"params.agent\.server\.address", &self.server.host);
@@ -281,22 +317,43 @@ fn quoted(word: &str) -> String {
     }
 }
 
-/// Splits an image reference into the chart's values: its repository, and its digest or else its tag.
-fn image_values(image: &str) -> Vec<(&'static str, &str)> {
-    let (name, digest) = match image.split_once('@') {
-        Some((name, digest)) => (name, Some(digest)),
-        None => (image, None),
-    };
-    let (repository, tag) = match name.rsplit_once(':') {
-        // A colon before a slash belongs to the port of the registry.
-        Some((repository, tag)) if !tag.contains('/') => (repository, tag),
-        _ => (name, "latest"),
-    };
-    let version = match digest {
-        Some(digest) => ("image.digest", digest),
-        None => ("image.tag", tag),
-    };
-    vec![("image.repository", repository), version]
+/// The image that an agent gets from its principal.
+#[derive(Debug, PartialEq, Eq)]
+struct Image<'a> {
+    repository: &'a str,
+    version: Version<'a>,
+}
+
+/// The version of an agent's image. Helm keeps a tag or a digest through all later upgrades, so one is given only if the chart
+/// would choose another image.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Version<'a> {
+    OfChart,
+    Tag(&'a str),
+    Digest(&'a str),
+}
+
+impl<'a> Image<'a> {
+    /// Splits the reference to the principal's image. `is_published` says that the agent gets the published chart, which names the
+    /// digest of its release as the principal's chart does.
+    fn of(reference: &'a str, is_published: bool) -> Self {
+        let (name, digest) = match reference.split_once('@') {
+            Some((name, digest)) => (name, Some(digest)),
+            None => (reference, None),
+        };
+        let (repository, tag) = match name.rsplit_once(':') {
+            // A colon before a slash belongs to the port of the registry.
+            Some((repository, tag)) if !tag.contains('/') => (repository, tag),
+            _ => (name, "latest"),
+        };
+        let version = match digest {
+            Some(_) if is_published => Version::OfChart,
+            Some(digest) => Version::Digest(digest),
+            None if tag == VERSION => Version::OfChart,
+            None => Version::Tag(tag),
+        };
+        Self { repository, version }
+    }
 }
 
 #[cfg(test)]
@@ -304,13 +361,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn image_is_split_into_the_charts_values() {
-        for (image, repository, version) in [
-            ("tiphys:1.0", "tiphys", ("image.tag", "1.0")),
-            ("registry:5000/tiphys", "registry:5000/tiphys", ("image.tag", "latest")),
-            ("registry:5000/tiphys:1@sha256:ab", "registry:5000/tiphys", ("image.digest", "sha256:ab")),
+    fn image_is_pinned_only_if_the_chart_has_another() {
+        let of_release = format!("tiphys:{VERSION}");
+        for (reference, is_published, repository, version) in [
+            (of_release.as_str(), false, "tiphys", Version::OfChart),
+            ("tiphys:patched", true, "tiphys", Version::Tag("patched")),
+            ("registry:5000/tiphys", false, "registry:5000/tiphys", Version::Tag("latest")),
+            ("registry:5000/tiphys:1@sha256:ab", false, "registry:5000/tiphys", Version::Digest("sha256:ab")),
+            ("mirror/tiphys@sha256:ab", true, "mirror/tiphys", Version::OfChart),
         ] {
-            assert_eq!(image_values(image), [("image.repository", repository), version]);
+            assert_eq!(Image::of(reference, is_published), Image { repository, version }, "{reference}");
         }
     }
 
@@ -321,7 +381,8 @@ mod tests {
             kubeconfig: Some(Path::new("a b")),
             context: Some("it's $(prod)"),
             namespace: "argocd",
-            image: Some("a,b=c:1"),
+            image: Some(Image::of("a,b=c:1", false)),
+            pull_secrets: &["registry".to_owned()],
             server: &HostPort::new("fd00::1", 443).unwrap(),
             mode: Mode::Managed,
             by_destination: true,
@@ -333,6 +394,9 @@ mod tests {
             "a b",
             "it's $(prod)",
             r"image.repository=a\,b=c",
+            "image.tag=1",
+            "image.digest=",
+            "imagePullSecrets[0].name=registry",
             r"params.agent\.server\.address=fd00::1",
             r"params.agent\.destination-based-mapping=true",
             "join.token=tiphys1.edge-1.x",
