@@ -266,7 +266,8 @@ check() {
     kubectl kustomize "$folder" >"$scratch/built.yaml"
     check_objects "$folder" "$scratch/built.yaml"
   done
-  for folder in manifests/{admission,network,kustomize/components/principal-runs/roles.yaml} docs/examples/{catalog,fleet,operators}; do
+  for folder in manifests/{admission,network,kustomize/components/principal-runs/roles.yaml} docs/examples/{catalog,fleet,operators} \
+    docs/examples/platform/{project,agent,argocd-core}.yaml; do
     said=$(kubectl apply --dry-run=server --validate=strict -f "$folder" 2>&1 >"$scratch/applied.txt") || fail "$folder: $said"
     [ -z "$said" ] || fail "$folder: $said"
   done
