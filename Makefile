@@ -7,7 +7,7 @@ SHELL := bash
 .PHONY: compile ignored-tests small-benchmarks tidy format scripts deployment-files dependencies clippy rustdoc
 .PHONY: conformance manifest-check catalog-clients quick-start journeys small-fleet on-nodes first-cluster gitops direct-clusters
 .PHONY: build-distributed docker-up run-distributed
-.PHONY: nightly simulate mutants chaos long-journeys fuzz rules without-kafka providers spire advisories
+.PHONY: nightly simulate mutants chaos long-journeys upgrades fuzz rules without-kafka providers spire advisories
 
 export CARGO_TARGET_DIR ?= $(CURDIR)/target
 # Of the programs in the image.
@@ -163,7 +163,7 @@ bench: ## Builds target/release/tiphys and target/release/bench
 	cargo build --release -p tiphys
 	cargo build --release -p tiphys-test
 
-nightly: simulate mutants chaos long-journeys fuzz rules without-kafka providers spire advisories ## The next nine tasks, and advisories of dependencies
+nightly: simulate mutants chaos long-journeys upgrades fuzz rules without-kafka providers spire advisories ## The next ten tasks, and advisories of dependencies
 
 simulate: bench ## 5,000 fresh seeds of the simulation, each twice, and 500 with rollouts
 	$(CARGO_TARGET_DIR)/release/bench simulate --first $$(date +%s)0000 --seeds 5000 --twice
@@ -183,6 +183,13 @@ chaos: bench ## 20 minutes of kills and broken links
 long-journeys: ## The journeys that `make argocd` leaves out: Applications at rest, restarts, alarms, and rollouts with latecomers and pods
 	$(MAKE) journeys JOURNEYS='quiet alarms restarts window dark'
 	$(MAKE) journeys JOURNEYS='crashing shortlived collapsed imageless scaled'
+
+# The images have a directory of their own, because the nodes of the other tasks load all that are in theirs.
+upgrades: binaries ## Good and bad upgrades of an agent and its Argo CD from Git, in real pods; FAULTS selects some
+	hack/packages.sh jq
+	CRASHING_IMAGE=1 hack/images.sh $(dist) $(CARGO_TARGET_DIR)/upgrade-images
+	ARGOCD_MANIFESTS=$$(hack/argocd-manifests.sh); export ARGOCD_MANIFESTS PATH=$(root)/usr/local/bin:$$PATH; \
+	$(kube) --nodes $(CARGO_TARGET_DIR)/upgrade-images --clusters 2 --namespaces '' -- hack/pods.sh $@
 
 fuzz: ## Two minutes for each decoder
 	cargo fuzz --version || cargo install --locked cargo-fuzz@0.13.2

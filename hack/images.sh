@@ -7,6 +7,7 @@
 #   localhost/tools:test       busybox
 #   localhost/argocd:test      Argo CD from its package, with Git and Helm
 #   localhost/redis:test
+#   localhost/crashing:test    Tiphys, killed 30 seconds after each start; only with CRASHING_IMAGE=1
 set -euo pipefail
 dist=$(realpath -e "${1:?usage: hack/images.sh DIST DIRECTORY}") out=$(mkdir -p "${2:?name a directory}" && realpath "$2")
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -54,6 +55,15 @@ echo 'test:x:999:0::/tmp:/bin/sh' >"$root/etc/passwd"
 cp "$(command -v busybox)" "$root/bin"
 busybox --list | grep -vx busybox | while read -r name; do ln -s busybox "$root/bin/$name"; done
 pack tools 'WORKDIR /tmp' 'CMD ["sleep", "inf"]'
+
+if [ -n "${CRASHING_IMAGE:-}" ]; then
+  cp "$dist/$(dpkg --print-architecture)/usr/local/bin/tiphys" "$root/usr/local/bin"
+  # The end of a container's first process kills the others.
+  printf '%s\n' '#!/bin/sh' 'tiphys "$@" &' 'sleep 30' 'exit 1' >"$root/usr/local/bin/crashing"
+  chmod 755 "$root/usr/local/bin/crashing"
+  pack crashing 'ENTRYPOINT ["crashing"]'
+  rm "$root"/usr/local/bin/{tiphys,crashing}
+fi
 
 add "$(command -v redis-server)"
 pack redis 'ENTRYPOINT ["redis-server"]'

@@ -33,10 +33,10 @@ trap 'echo "pods.sh: failed at ${BASH_SOURCE[0]}:$LINENO: $BASH_COMMAND, in step
 set -o errtrace
 
 eventually() { # COMMAND...
-  local begun=$SECONDS refused=''
+  local begun=$SECONDS refused='' limit=${wait_seconds:-180}
   until "$@" >"$scratch/said" 2>&1; do
     refused=$(cat "$scratch/said")
-    [ $((SECONDS - begun)) -lt 180 ] || { echo "pods.sh: still failing after 3 minutes: $*: $refused" >"$scratch/failure" && exit 1; }
+    [ $((SECONDS - begun)) -lt "$limit" ] || { echo "pods.sh: still failing after $limit s: $*: $refused" >"$scratch/failure" && exit 1; }
     sleep 1
   done
   [ $((SECONDS - begun)) -lt 60 ] || echo "pods.sh: over a minute for $*: $refused"

@@ -16,6 +16,7 @@ jobs:
           - mutants
           - chaos
           - long-journeys
+          - upgrades
           - fuzz
           - rules
           - without-kafka
@@ -28,6 +29,9 @@ jobs:
     timeout-minutes: 180
     steps:
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
+        with:
+          # The task `upgrades` begins with the chart of an earlier commit.
+          fetch-depth: 0
       - uses: ./.github/actions/task
         with:
           task: ${{ matrix.task }}
