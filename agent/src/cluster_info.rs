@@ -1,6 +1,7 @@
 //! Reports about this cluster to the control plane: its health, the statistics that its Argo CD keeps in Redis, and its "facts",
-//! which are the version of Kubernetes and the entries of the ConfigMap `tiphys-cluster-facts`.
+//! which are the versions of Kubernetes and Argo CD, and the entries of the ConfigMap `tiphys-cluster-facts`.
 
+mod argocd_version;
 pub(crate) mod controller;
 mod facts;
 mod health;
@@ -52,7 +53,7 @@ enum HealthSource {
     Machine { problem: watch::Receiver<Option<String>>, interval: Duration },
 }
 
-/// The component that reports this cluster's health, statistics and facts (Kubernetes version and ConfigMap
+/// The component that reports this cluster's health, statistics and facts (versions and ConfigMap
 /// `tiphys-cluster-facts`).
 pub(crate) struct ClusterReports {
     client: kube::Client,
@@ -60,7 +61,8 @@ pub(crate) struct ClusterReports {
     facts: Arc<ReportTopic<ClusterFacts>>,
     health: Arc<ReportTopic<Health>>,
     source: HealthSource,
-    /// Adds a stall of Argo CD's application controller to the health. With `None`, the controller is not checked.
+    /// Adds a stall of Argo CD's application controller to the health. With `None`, the controller is not checked, and its
+    /// version is not read.
     controller: Option<ControllerWatch>,
     /// The Redis with Argo CD's statistics. They are not reported if this is `None`, or if the agent is autonomous.
     cache: Option<ClusterCacheConfig>,
@@ -136,12 +138,17 @@ impl Component for ClusterReports {
                 report_changes(cache, &self.principal, self.connected.clone()).await;
             }
         };
-        let stalls = async {
+        let stalls_and_version = async {
             if let Some(controller) = &self.controller {
-                controller.follow(&self.health).await;
+                tokio::join!(
+                    controller.follow(&self.health),
+                    argocd_version::follow(&self.facts, controller.pods()),
+                );
             }
         };
-        cancel.run_until_cancelled(futures::future::join3(health_and_facts, statistics, stalls)).await;
+        cancel
+            .run_until_cancelled(futures::future::join3(health_and_facts, statistics, stalls_and_version))
+            .await;
     }
 
     fn on_resource(&self, change: &ResourceChange<'_>) {

@@ -102,8 +102,10 @@ async function checkClusters(viewer, fleet) {
     for (const { name, mode, days } of AGENTS) {
       // Here the principal sends autonomous agents nothing that they acknowledge, so they show no lag.
       if (mode === "managed") await viewer.until(async () => / m?s$/.test((await viewer.cluster(name)).lag));
+      await viewer.until(async () => /^v1\.\d+\.\d+$/.test((await viewer.cluster(name)).kubernetes));
       const shown = await viewer.cluster(name);
-      assert.deepEqual([shown.mode, shown.version], [mode, version]);
+      // These agents do not check an application controller, so they know no version of Argo CD.
+      assert.deepEqual([shown.mode, shown.version, shown["argo cd"]], [mode, version, "–"]);
       assert(Math.abs(shown.certificate.match(/^in (\d+) d$/)[1] - days) <= 1, `${name}: ${shown.certificate}`);
     }
   });

@@ -3,10 +3,11 @@
 //!
 //! The answer combines three sources: the cluster Secrets, the sessions, and the registry's own
 //! [stored entries](agent_registry). An entry records whether the agent was ever accepted, which cluster owns its name,
-//! and why it is refused.
+//! which versions run there, and why it is refused.
 
 mod sleep;
 mod state;
+mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -123,8 +124,8 @@ impl Component for AgentRegistry {
         self.store_disconnection(agent);
     }
 
-    /// Records that the agent was accepted, and which cluster has its name. If that is another cluster than before, admission
-    /// has already checked that users allow the replacement.
+    /// Records that the agent was accepted, its version, and which cluster has its name. If that is another cluster than before,
+    /// admission has already checked that users allow the replacement.
     fn on_connect(&self, session: &SessionHandle, claims: &ClusterClaims) {
         let agent = &session.agent.name;
         if let Some(cluster) = claims.cluster.clone()
@@ -135,6 +136,7 @@ impl Component for AgentRegistry {
         }
         let control_planes = claims.control_planes.keys().cloned().collect();
         self.edit(agent, Edit::Accept { cluster: claims.cluster.clone(), control_planes });
+        self.store_agent_version(agent);
     }
 }
 

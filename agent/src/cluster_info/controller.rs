@@ -27,6 +27,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use self::detector::{Action, Detector, Observation};
+pub(super) use self::evidence::POD_LABEL;
 use self::evidence::{Evidence, Heartbeat, read_heartbeat, read_pods};
 use self::stored::Stall;
 use crate::argocd_settings::ArgoCdSettings;
@@ -80,6 +81,11 @@ impl ControllerWatch {
             written: Notify::new(),
             needs_storing: AtomicBool::new(false),
         }
+    }
+
+    /// Returns the API for the pods in Argo CD's namespace, which the agent may list only if it checks the controller.
+    pub(super) fn pods(&self) -> &Api<Pod> {
+        &self.pods
     }
 
     /// Records that a change is a write of the controller. After one such write, no status is read until the next check.

@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 pub(crate) use tiphys_admin::agent_state::AgentState;
 use tiphys_core::model::AgentName;
+use tiphys_core::model::versions::Versions;
 use tiphys_sync::pause::{Command, Record};
 
 use super::{Agent, AgentStatus};
@@ -51,6 +52,8 @@ pub(crate) struct ListedAgent {
     pub(crate) name: AgentName,
     /// The agent's connection and outbox, or `None` if it has not connected since this process started.
     pub(crate) status: Option<AgentStatus>,
+    /// The versions that the agent has last reported, to any principal and at any time.
+    pub(crate) versions: Versions,
     /// How far the agent has carried out its pauses.
     pub(crate) part: AgentState,
     /// The pauses that are in force for the agent, whether it has confirmed them or not.
@@ -148,6 +151,7 @@ mod tests {
         ListedAgent {
             name,
             status: agents.status().pop(),
+            versions: Versions::default(),
             part,
             pauses: Vec::new(),
             refusal: None,

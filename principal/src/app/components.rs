@@ -120,7 +120,7 @@ pub(super) fn assemble(
     list.push(registry.clone());
     list.push(pauses.clone());
     list.push(rollouts.clone());
-    list.extend(cluster_info(config, &inventory, agents));
+    list.extend(cluster_info(config, &inventory, &registry));
     list.push(topology.clone());
     list.push(repo_server);
     list.push(Arc::new(PlainTopic(|agent| Arc::new(RedisTopic(agent)))));
@@ -202,8 +202,9 @@ fn registry(
 fn cluster_info(
     config: &ControlPlaneConfig,
     inventory: &Inventory,
-    agents: &Arc<Agents>,
+    registry: &Arc<AgentRegistry>,
 ) -> [Arc<dyn Component>; 2] {
+    let agents = registry.agents();
     let clusters = &inventory.mapping().clusters;
     let writer = config
         .cluster_view
@@ -211,7 +212,7 @@ fn cluster_info(
         .map(|view| ClusterViewWriter::new(view, agents.clone(), clusters.clone()));
     let reports = ClusterReports { agents: agents.clone(), writer };
     let api = Api::namespaced(config.client.clone(), &config.namespace);
-    let secrets = ClusterSecrets::new(api, agents.clone(), reports.view());
+    let secrets = ClusterSecrets::new(api, registry.clone(), reports.view());
     [Arc::new(secrets), Arc::new(reports)]
 }
 

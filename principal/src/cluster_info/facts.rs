@@ -28,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 use super::ClusterView;
 use crate::agents::{Agent, Agents, SessionHandle};
 use crate::component::Component;
+use crate::registry::AgentRegistry;
 
 /// The label with which users ask for [`KUBERNETES_VERSION`] on a cluster Secret, by the value `true`. Without agents,
 /// Argo CD's application controller would set that label.
@@ -38,8 +39,8 @@ const KUBERNETES_VERSION: &str = "argocd.argoproj.io/kubernetes-version";
 const DELAY: Duration = Duration::from_secs(1);
 const WORKERS: usize = 4;
 
-/// The topic that receives an agent's report about its cluster: the version of Kubernetes, and the key-value pairs (facts) that
-/// become annotations of its cluster Secret.
+/// The topic that receives an agent's report about its cluster: its versions, which the registry keeps, and the key-value pairs
+/// (facts) that become annotations of its cluster Secret.
 pub(crate) struct FactsTopic {
     pub(crate) agent: Arc<Agent>,
     pub(crate) secrets: Arc<ClusterSecrets>,
@@ -53,6 +54,7 @@ impl Topic for FactsTopic {
     fn handle(&self, event: Event) -> BoxFuture<'_, Outcome> {
         let accept = |mut facts: ClusterFacts| {
             facts.drop_invalid();
+            self.secrets.registry.store_cluster_versions(&self.agent.name, &facts);
             self.agent.set_facts(facts);
             self.secrets.check(&self.agent.name);
             if let Some(view) = &self.secrets.view {
@@ -142,6 +144,7 @@ type Key = (AgentName, String);
 pub(crate) struct ClusterSecrets {
     api: Api<Secret>,
     agents: Arc<Agents>,
+    registry: Arc<AgentRegistry>,
     view: Option<Arc<ClusterView>>,
     /// The metadata of each cluster Secret, as the watch last reported it.
     known: Mutex<BTreeMap<Key, ManagedMetadata>>,
@@ -186,8 +189,13 @@ impl Component for ClusterSecrets {
 }
 
 impl ClusterSecrets {
-    pub(crate) fn new(api: Api<Secret>, agents: Arc<Agents>, view: Option<Arc<ClusterView>>) -> Self {
-        Self { api, agents, view, known: Mutex::default(), queue: WorkQueue::default() }
+    pub(crate) fn new(
+        api: Api<Secret>,
+        registry: Arc<AgentRegistry>,
+        view: Option<Arc<ClusterView>>,
+    ) -> Self {
+        let agents = Arc::clone(registry.agents());
+        Self { api, agents, registry, view, known: Mutex::default(), queue: WorkQueue::default() }
     }
 
     /// Returns the agent's reported facts, role and capabilities if it is connected to this principal. Otherwise the result is

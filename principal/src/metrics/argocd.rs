@@ -94,8 +94,7 @@ fn set_clusters(
         }
         let names = applications.mapping.clusters.names(&name);
         if let Some(server) = &names.server {
-            let version = agent.as_ref().and_then(|agent| agent.kubernetes_version());
-            let version = version.unwrap_or_default();
+            let version = registry.entry(&name).versions.kubernetes;
             let works =
                 connected.is_some_and(|agent| agent.cluster_problem().is_none() && agent.stall().is_none());
             cluster.with_label_values(&[server, &version, names.name()]).set(1.0);

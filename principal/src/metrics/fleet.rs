@@ -2,13 +2,14 @@
 
 use jiff::Timestamp;
 use prometheus::{GaugeVec, Opts};
+use tiphys_core::model::versions::Versions;
 use tiphys_core::process::metrics::{Error, Register, ScrapedGauges};
 
 use super::AGENT;
 use crate::agents::roster::ListedAgent;
 
-/// Registers the gauges about each agent's state, connection, certificate and outbox. At each scrape, they are filled
-/// from the result of `roster`, without the agents that are connected to another principal.
+/// Registers the gauges about each agent's state, versions, connection, certificate and outbox. At each scrape, they are
+/// filled from the result of `roster`, without the agents that are connected to another principal.
 pub(crate) fn register_roster(
     registry: &impl Register,
     roster: impl Fn() -> Vec<ListedAgent> + Send + Sync + 'static,
@@ -21,10 +22,15 @@ pub(crate) fn register_roster(
         "tiphys_principal_agent_connected",
         "1 while the agent's stream is open, else 0; the mode is empty until it has connected",
     );
+    let info = Opts::new(
+        "tiphys_principal_agent_info",
+        "Always 1, with the versions of the agent and of its cluster's Argo CD and Kubernetes, as last reported; an unknown one is empty",
+    );
     let gauge = |name: &str, help: &str| GaugeVec::new(Opts::new(name, help), &[AGENT]);
     let gauges = [
         GaugeVec::new(state, &[AGENT, "state", "command"])?,
         GaugeVec::new(connected, &[AGENT, "mode"])?,
+        GaugeVec::new(info, &[AGENT, "version", "argocd_version", "kubernetes_version"])?,
         gauge(
             "tiphys_principal_agent_sleeping",
             "1 while the agent is disconnected, and the grace period in the label of its cluster Secret is not over; otherwise absent",
@@ -55,7 +61,9 @@ pub(crate) fn register_roster(
         )?,
     ];
     ScrapedGauges::register(registry, gauges, move |gauges| {
-        let [state, connected, sleeping, start, expiry, due, lag, entries, oldest] = gauges else { return };
+        let [state, connected, info, sleeping, start, expiry, due, lag, entries, oldest] = gauges else {
+            return;
+        };
         for entry in roster() {
             let name = entry.name.as_str();
             let status = entry.status.as_ref();
@@ -67,6 +75,8 @@ pub(crate) fn register_roster(
             let is_connected = status.is_some_and(|status| status.connected_since.is_some());
             let mode = status.map_or("", |status| status.mode.as_str());
             connected.with_label_values(&[name, mode]).set(f64::from(u8::from(is_connected)));
+            let Versions { agent, argocd, kubernetes } = &entry.versions;
+            info.with_label_values(&[name, agent.as_str(), argocd.as_str(), kubernetes.as_str()]).set(1.0);
             if entry.is_sleeping() {
                 sleeping.with_label_values(&[name]).set(1.0);
             }

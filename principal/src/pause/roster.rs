@@ -28,6 +28,7 @@ impl PauseController {
             ListedAgent {
                 refusal: self.registry.refusal(&name),
                 is_within_grace_period: self.registry.is_within_grace_period(&name, now),
+                versions: self.registry.versions(&name, status.as_ref()),
                 status,
                 name,
                 part,

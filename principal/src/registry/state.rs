@@ -6,6 +6,7 @@ use std::mem::discriminant;
 use jiff::Timestamp;
 use tiphys_admin::agent_registry::{Entries, Entry, Refusal};
 use tiphys_core::model::AgentName;
+use tiphys_core::model::versions::Versions;
 
 /// A change that this principal makes to an agent's entry. Until it is written, it is applied again on top of every
 /// state that other principals store.
@@ -20,6 +21,8 @@ pub(super) enum Edit {
     },
     /// The session of an agent that may sleep has ended at this time.
     Disconnect(Timestamp),
+    /// The agent's cluster runs these versions.
+    Versions(Versions),
     /// The cluster with this UID takes the agent's name from another cluster.
     Replace(String),
     Refuse(Refusal),
@@ -43,12 +46,16 @@ impl Edit {
                 entry.approved.retain(|other| control_planes.contains(other));
             }
             Self::Disconnect(ended) => entry.disconnected = Some(*ended),
+            Self::Versions(versions) if entry.accepted => entry.versions.clone_from(versions),
+            // Versions alone must not make an entry: it would never be forgotten, and would keep a lost one from being restored.
+            Self::Versions(_) => {}
             Self::Replace(cluster) => {
                 let former = entry.cluster.replace(cluster.clone());
                 if let Some(former) = former
                     && former != *cluster
                 {
                     entry.replaced = Some(former);
+                    entry.versions = Versions::default();
                 }
                 entry.replace_until = None;
             }
@@ -197,6 +204,36 @@ mod tests {
         state.set_legacy([("edge".to_owned(), "a".to_owned())].into());
         state.edit(&edge(), accept("a"));
         assert!(state.unwritten.is_empty());
+    }
+
+    fn versions(agent: &str) -> Versions {
+        Versions { agent: agent.to_owned(), ..Versions::default() }
+    }
+
+    #[test]
+    fn versions_are_written_only_when_they_change() {
+        let mut stored = shard("a");
+        stored.get_mut(&edge()).unwrap().versions = versions("1");
+        let mut state = RegistryState::default();
+        state.set_shard(&Entries::new(), Some(&stored), |_| false);
+        state.edit(&edge(), accept("a"));
+        state.edit(&edge(), Edit::Versions(versions("1")));
+        assert!(state.unwritten.is_empty());
+
+        state.edit(&edge(), Edit::Versions(versions("2")));
+        assert_eq!(state.unwritten[&edge()], [Edit::Versions(versions("2"))]);
+        state.edit(&edge(), Edit::Replace("rebuilt".to_owned()));
+        assert!(state.entries[&edge()].versions.is_empty());
+    }
+
+    #[test]
+    fn unwritten_versions_do_not_hinder_a_restore() {
+        let mut state = RegistryState::default();
+        state.set_shard(&Entries::new(), Some(&shard("a")), |_| false);
+        state.edit(&edge(), Edit::Versions(versions("1")));
+        let before = state.entries.clone();
+        state.set_shard(&shard("a"), None, |_| true);
+        assert_eq!(state.entries, before);
     }
 
     #[test]

@@ -11,21 +11,23 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 use tiphys_core::model::AgentName;
+use tiphys_core::model::versions::Versions;
 use tiphys_kube::compare_and_swap;
 
 pub use crate::earlier_releases::LEGACY_CLUSTERS;
 
 /// The label of the registry's ConfigMaps.
 pub const LABEL: &str = "tiphys.io/agent-registry";
-/// Number of ConfigMaps over which the agents' entries are spread. Together they just hold 50,000 entries with the longest
-/// names, even if all agents were replaced and refused.
+/// Number of ConfigMaps over which the agents' entries are spread. Together they hold 50,000 entries with the longest names,
+/// even if all clusters were replaced. They hold 30,000 if all agents are also refused, and report the longest versions.
 const SHARDS: u8 = 16;
 /// While a refused agent keeps trying, a principal renews the refusal in the registry this often.
 pub const REFUSAL_INTERVAL: SignedDuration = SignedDuration::from_mins(5);
 
 pub type Entries = BTreeMap<AgentName, Entry>;
 
-/// The registry's record of one agent: whether it was accepted, which cluster it runs on, and why it was last refused.
+/// The registry's record of one agent: whether it was accepted, which cluster it runs on, the versions there, and why it was
+/// last refused.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Entry {
@@ -36,6 +38,9 @@ pub struct Entry {
     /// unless a user allows a replacement. While it is `None`, any cluster is admitted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
+    /// The versions that the agent has last reported. A principal of an earlier release drops them when it writes the entry.
+    #[serde(skip_serializing_if = "Versions::is_empty")]
+    pub versions: Versions,
     /// When the agent's last session has ended. It is stored only for a cluster with a grace period of its own, and is removed
     /// when the agent connects.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -217,16 +222,42 @@ pub async fn update(
 
 #[cfg(test)]
 mod tests {
+    use tiphys_core::model::versions::MAX_VERSION_BYTES;
+
     use super::*;
 
-    #[test]
-    fn fifty_thousand_refused_agents_fit() {
+    fn replaced_entry() -> Entry {
         let uid = || Some("0".repeat(36));
+        Entry { accepted: true, cluster: uid(), replaced: uid(), ..Entry::default() }
+    }
+
+    fn refusal() -> Option<Refusal> {
         let at = "2026-01-01T00:00:00Z".parse().unwrap();
-        let refused = Some(Refusal { reason: RefusalReason::OtherControlPlane, other: uid(), at });
-        let entry = Entry { accepted: true, cluster: uid(), replaced: uid(), refused, ..Entry::default() };
+        Some(Refusal { reason: RefusalReason::OtherControlPlane, other: Some("0".repeat(36)), at })
+    }
+
+    #[test]
+    fn fifty_thousand_agents_with_versions_fit() {
+        let versions = Versions {
+            agent: "10.10.10-rc.10".to_owned(),
+            argocd: "v10.10.10-rc10".to_owned(),
+            kubernetes: "v1.100.10".to_owned(),
+        };
+        assert_fit(50_000, &Entry { versions, ..replaced_entry() });
+    }
+
+    #[test]
+    fn thirty_thousand_of_the_largest_entries_fit() {
+        let longest = || "9".repeat(MAX_VERSION_BYTES);
+        let versions =
+            Versions { agent: longest(), argocd: longest(), kubernetes: "v65535.65535.65535".to_owned() };
+        assert_fit(30_000, &Entry { versions, refused: refusal(), ..replaced_entry() });
+    }
+
+    /// Asserts that the ConfigMaps hold this entry for that many agents with the longest names.
+    fn assert_fit(agents: usize, entry: &Entry) {
         let (length, mut sizes) = (json!(entry).to_string().len(), BTreeMap::<String, usize>::new());
-        for agent in (0..50_000).map(|number| AgentName::new(format!("{number:063}")).unwrap()) {
+        for agent in (0..agents).map(|number| AgentName::new(format!("{number:063}")).unwrap()) {
             *sizes.entry(shard_of(&agent)).or_default() += agent.as_str().len() + length;
         }
         assert!(sizes.keys().cloned().eq(shards()));

@@ -27,8 +27,14 @@ pub struct AgentSummary {
     /// When the agent's present session began. At most one of this and `disconnected_since` is set.
     pub connected_since: Option<Timestamp>,
     pub disconnected_since: Option<Timestamp>,
-    /// The version of the agent's software. It is empty if the agent has not logged in since this principal started.
+    /// The version of the agent's software. Like the next two, it is the last one reported, or empty if it is unknown.
     pub version: String,
+    /// The version of Argo CD's application controller on the agent's cluster.
+    #[serde(default)]
+    pub argocd_version: String,
+    /// The version of Kubernetes on the agent's cluster.
+    #[serde(default)]
+    pub kubernetes_version: String,
     /// True if the agent is connected to another principal.
     pub is_elsewhere: bool,
     /// The address of the principal that the agent is connected to, if there are several principals.

@@ -21,6 +21,7 @@ pub mod resource_tree;
 pub mod selector;
 pub mod stream_requests;
 pub mod uses;
+pub mod versions;
 
 pub use agent::{AgentName, Mode};
 pub use event::{Event, EventId, EventKind, Payload, Target};

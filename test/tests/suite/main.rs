@@ -47,5 +47,6 @@ mod topology;
 mod traces;
 mod transports;
 mod unreadable;
+mod versions;
 mod web;
 mod without_git;

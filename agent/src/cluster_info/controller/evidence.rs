@@ -15,7 +15,7 @@ use tiphys_sync::redis::Redis;
 use tokio::time::timeout;
 
 /// The label that Argo CD's manifests and its Helm chart give the controller's pods.
-const POD_LABEL: &str = "app.kubernetes.io/name=argocd-application-controller";
+pub(in crate::cluster_info) const POD_LABEL: &str = "app.kubernetes.io/name=argocd-application-controller";
 /// The timeout of each read. A slow Redis or API server must not delay an alarm by more than this.
 const READ_TIMEOUT: Duration = Duration::from_secs(4);
 /// The greatest age of a running controller's heartbeat. Its timer fires every ten seconds, and it skips every other time.

@@ -16,8 +16,9 @@ dashboards keep working. `argocd_app_*` and `argocd_cluster_*` are those of Argo
 by one principal, and `--argocd-metrics=false` turns them off. Its other metrics, such as `argocd_app_sync_total` and `argocd_app_labels`,
 exist only on the clusters.
 
-Label values are bounded: kinds, verbs and causes are fixed sets, and other values from peers become `unknown`. `agent_name`
-has the [listed agents](monitoring.md#agent-states): `tiphys_principal_agent_state` and `tiphys_principal_agent_connected`
+Label values are bounded: kinds, verbs and causes are fixed sets, versions are shortened, and other values from peers become
+`unknown`. `agent_name` has the [listed agents](monitoring.md#agent-states): `tiphys_principal_agent_state`,
+`tiphys_principal_agent_connected` and `tiphys_principal_agent_info`
 from the start of the principal, the other series from an agent's first connection. With several principals, a connected agent is
 reported by its principal, and a disconnected one by all of them.
 

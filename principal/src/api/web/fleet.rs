@@ -228,7 +228,9 @@ impl Agent {
             mode: status.map_or("", |status| status.mode.as_str()).to_owned(),
             connected_since: status.and_then(|status| status.connected_since),
             disconnected_since: status.and_then(|status| status.disconnected_since),
-            version: status.map(|status| status.version.clone()).unwrap_or_default(),
+            version: entry.versions.agent.clone(),
+            argocd_version: entry.versions.argocd.clone(),
+            kubernetes_version: entry.versions.kubernetes.clone(),
             is_elsewhere: status.is_some_and(|status| status.principal.is_some()),
             principal: address.as_deref().map(str::to_owned),
             session: Session {

@@ -1,4 +1,4 @@
-//! An agent's statements about its cluster, which the control plane shows on the cluster Secret: the Kubernetes version,
+//! An agent's statements about its cluster, which the control plane shows: the versions of Kubernetes and Argo CD,
 //! and *facts*. These are free key/value pairs, such as a region, that users write into a ConfigMap on the cluster.
 
 use std::collections::BTreeMap;
@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::selector::is_label_text;
+use super::versions::sanitized;
 
 /// The name of the ConfigMap, in the agent's namespace, whose entries the agent reports as facts about its cluster.
 pub const CONFIG_MAP: &str = "tiphys-cluster-facts";
@@ -17,22 +18,27 @@ pub const LIMITS: &str = "at most 64 keys, each like the name of a label, with v
 const MAX_FACTS: usize = 64;
 const MAX_VALUE_BYTES: usize = 1024;
 
-/// An agent's report of its cluster's Kubernetes version, and of the key/value pairs with which users describe the cluster.
+/// An agent's report of its cluster's versions, and of the key/value pairs with which users describe the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ClusterFacts {
     /// The cluster's Kubernetes version, in the form of [`plain_version`], or `None` if it is unknown.
     pub kubernetes_version: Option<String>,
+    /// The version of the cluster's Argo CD. It is empty if the image of the application controller names none, and `None` if the
+    /// agent has not seen that controller run. The control plane then keeps the version that it has.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub argocd_version: Option<String>,
     /// The entries of the ConfigMap [`CONFIG_MAP`], or `None` if that does not exist. The control plane then keeps the
     /// facts that it has, because templates depend on them.
     pub facts: Option<BTreeMap<String, String>>,
 }
 
 impl ClusterFacts {
-    /// Shortens the version, or clears it if it is invalid, and removes the facts that exceed the [`LIMITS`]. Of too many
-    /// facts, those whose keys sort first stay. Returns the keys of the removed facts.
+    /// Shortens the versions, clears that of Kubernetes if it is invalid, and removes the facts that exceed the [`LIMITS`]. Of too
+    /// many facts, those whose keys sort first stay. Returns the keys of the removed facts.
     pub fn drop_invalid(&mut self) -> Vec<String> {
         self.kubernetes_version = self.kubernetes_version.as_deref().and_then(plain_version);
+        self.argocd_version = self.argocd_version.as_deref().map(sanitized);
         let Some(facts) = &mut self.facts else { return Vec::new() };
         let mut kept = 0;
         let mut dropped = Vec::new();
@@ -76,7 +82,7 @@ mod tests {
         let odd =
             [("a/b", "1".to_owned()), ("big", "x".repeat(1025))].map(|(key, value)| (key.to_owned(), value));
         let many = (0..65).map(|number| (format!("key-{number:02}"), String::new()));
-        let mut facts = ClusterFacts { kubernetes_version: None, facts: Some(many.chain(odd).collect()) };
+        let mut facts = ClusterFacts { facts: Some(many.chain(odd).collect()), ..ClusterFacts::default() };
         assert_eq!(facts.drop_invalid(), ["a/b", "big", "key-64"]);
     }
 }

@@ -175,7 +175,7 @@ wire_names! {
         TlsCerts = "tlsCerts",
         /// The application controller's part of `argocd-cm`. It is only sent between peers with the feature `settings`.
         Settings = "settings",
-        /// The Kubernetes version of the agent's cluster, and the entries of its ConfigMap `tiphys-cluster-facts`. They are
+        /// The versions on the agent's cluster, and the entries of its ConfigMap `tiphys-cluster-facts`. They are
         /// only sent between peers with the feature `cluster-facts`.
         ClusterFacts = "clusterFacts",
         /// A request to the cluster's API server, or the response to it.

@@ -20,7 +20,10 @@ export function showAgent({ details: { agent, applications, waiting, problems },
     tile({ label: "Lag", value: span(it.lag), tone: tone.lag(it), about: "Time until it acknowledged its last change" }),
     tile({ label: "Resynced", value: number(it.repaired), about: "Resources that a resync sent again. A few after a reconnect are normal." }),
     tile({ label: "Certificate expiry", value: until(it.expiry), tone: tone.expiry(it) }),
-    tile({ label: "Agent version", value: it.version || "–", about: it.version }));
+    tile({
+      label: "Agent version", value: it.version || "–", about: it.version,
+      notes: [it.argocdVersion && `Argo CD ${it.argocdVersion}`, it.kubernetesVersion && `Kubernetes ${it.kubernetesVersion}`],
+    }));
   const page = paging(applications.length);
   const rows = onPage(applications, page).map((row) => ({ ...row, agent: it.name, stale: staleReason(it, it.isConnected) }));
   fill("listed", applications.length < it.total ? link(ownApplications(), `${applications.length} of ${number(it.total)}`) : number(it.total));

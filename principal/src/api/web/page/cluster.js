@@ -34,6 +34,7 @@ export function readCluster(agent, now) {
   const problem = [isDisconnected({ state }), BAD.includes(state), degraded > 0, !CALM[state], problems > 0, isDue].indexOf(true);
   return {
     name, state, stateText, mode, version, outbox, repaired, refusal, expiry, isDue, labels,
+    argocdVersion: agent.argocd_version, kubernetesVersion: agent.kubernetes_version,
     total, synced, outOfSync, degraded, problems,
     isConnected: agent.connected_since != null, since: since == null ? null : -since,
     lag: agent.lag_seconds, behind: agent.behind_seconds, clusterProblem: agent.cluster_problem, stall: agent.stall,

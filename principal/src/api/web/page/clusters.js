@@ -46,7 +46,9 @@ const COLUMNS = [
     key: "mode", title: "Mode", class: "dim wide", cell: (it) => it.mode || "–",
     about: "managed: Applications are created at the control plane; autonomous: on the cluster",
   },
-  { key: "version", title: "Version", class: "dim clip widest", cell: (it) => it.version || "–" },
+  { key: "version", title: "Version", class: "dim clip widest", cell: (it) => it.version || "–", about: "Version of the agent" },
+  { key: "argocdVersion", title: "Argo CD", class: "dim clip extra", cell: (it) => it.argocdVersion || "–", about: "Version of the application controller" },
+  { key: "kubernetesVersion", title: "Kubernetes", class: "dim extra", cell: (it) => it.kubernetesVersion || "–" },
   { key: "expiry", title: "Certificate", class: "n wide", cell: (it) => until(it.expiry), tone: tone.expiry, about: "When the agent's certificate expires" },
 ];
 
@@ -55,7 +57,7 @@ const withLabel = (clusters, label) => (label ? clusters.filter((it) => it.label
 export function findClusters(clusters, { find = "", group, show }) {
   const words = find.toLowerCase().split(/\s+/).filter(Boolean);
   const matches = (it) => {
-    const text = [it.name, it.mode, it.version, ...it.labels].join(" ").toLowerCase();
+    const text = [it.name, it.mode, it.version, it.argocdVersion, it.kubernetesVersion, ...it.labels].join(" ").toLowerCase();
     // "connected" must not find the disconnected ones.
     return words.every((word) => text.includes(word) || it.state.startsWith(word) || it.stateText.startsWith(word));
   };
