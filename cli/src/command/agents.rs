@@ -36,7 +36,7 @@ pub(super) enum Verb {
     Add(add::Add),
     /// Register an agent with Argo CD, for `pki issue agent`
     Create(Create),
-    /// List the registered agents with their state
+    /// List the registered agents with their state and versions
     List {
         /// List only agents whose cluster Secrets match this label selector
         #[arg(long, short, visible_alias = "selector", value_name = "LIST", value_delimiter = ',')]
@@ -235,22 +235,29 @@ async fn list(program: Program, site: &Site, selector: &str, output: Option<Form
     print_with_states(site, &summaries, format).await
 }
 
-/// Prints a table of agents, each with the state that the principals report for it. If no principal answers, the states are
-/// `unknown`, which is no failure.
+/// Prints a table of agents, each with the state and the versions that the principals report for it. If no principal answers, the
+/// states are `unknown`, which is no failure.
 async fn print_with_states(site: &Site, summaries: &[Summary], format: Format) -> Result<(), Failure> {
     let rows = status::rows(site).await;
     let by_name: BTreeMap<_, _> = rows.iter().map(|row| (row.agent.as_str(), row)).collect();
     let row = |agent: &Summary| by_name.get(agent.name.as_str()).copied();
     let state = |agent| row(agent).map_or("unknown", status::Row::shown_state);
+    let versions = |agent| row(agent).map_or(["-"; 3], status::Row::version_cells);
     // On a terminal, the URL would leave no room for the state. Output for scripts keeps the URL's column.
     if format == Format::Table && output::is_interactive() {
-        return format.print_rows(summaries, ["AGENT", "STATE", "NOT AFTER"], |agent| {
-            [&agent.name, state(agent), &agent.not_valid_after]
+        let header = ["AGENT", "STATE", "NOT AFTER", "VERSION", "ARGO CD", "KUBERNETES"];
+        return format.print_rows(summaries, header, |agent| {
+            let [version, argocd, kubernetes] = versions(agent);
+            [&agent.name, state(agent), &agent.not_valid_after, version, argocd, kubernetes]
         });
     }
-    let header = ["AGENT", "SERVER", "NOT AFTER", "STATE", "PRINCIPAL", "ROLE", "CAPABILITIES"];
+    #[rustfmt::skip]
+    let header = [
+        "AGENT", "SERVER", "NOT AFTER", "STATE", "PRINCIPAL", "ROLE", "CAPABILITIES", "VERSION", "ARGO CD", "KUBERNETES",
+    ];
     format.print_rows(summaries, header, |agent| {
         let principal = row(agent).and_then(|row| row.principal.as_deref()).unwrap_or_default();
+        let [version, argocd, kubernetes] = versions(agent);
         [
             &agent.name,
             &agent.server,
@@ -259,6 +266,9 @@ async fn print_with_states(site: &Site, summaries: &[Summary], format: Format) -
             principal,
             &agent.role,
             &agent.capabilities,
+            version,
+            argocd,
+            kubernetes,
         ]
     })
 }

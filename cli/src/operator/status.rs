@@ -12,6 +12,7 @@ use futures::future::join_all;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use serde::Serialize;
+use tiphys_core::model::versions::Versions;
 use tiphys_core::process::clock;
 use tiphys_kube::cluster_secret::{Summary, selection};
 
@@ -166,6 +167,8 @@ pub(crate) struct Row {
     /// Why the principal refuses the agent, with the remedy, if its state is `refused`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) refusal: Option<String>,
+    /// The versions of the agent, of Argo CD and of Kubernetes, as the agent has last reported them.
+    versions: Versions,
     mode: Option<String>,
     connected_seconds: Option<f64>,
     /// The number of changes that the agent has not acknowledged yet.
@@ -284,16 +287,18 @@ const HEADER: [&str; 12] = [
     "AGENT", "STATE", "MODE", "FOR", "QUEUE", "OLDEST", "LAG", "HELD", "SENT", "RECEIVED", "PROXY", "CERTIFICATE",
 ];
 
-/// Returns a table with one row for each agent. A wide table also shows the principal that each is connected to.
+/// Returns a table with one row for each agent, which ends with the versions. A wide table also shows the principal that each is
+/// connected to.
 pub(crate) fn table<'a>(rows: impl IntoIterator<Item = &'a Row>, is_wide: bool) -> Table {
     let mut header = HEADER.to_vec();
     if is_wide {
         header.push("PRINCIPAL");
     }
+    header.extend(["VERSION", "ARGO CD", "KUBERNETES"]);
     let mut table = Table::new(&header);
     for row in rows {
         let principal = is_wide.then(|| row.principal.clone().unwrap_or_else(|| "-".to_owned()));
-        table.row(row.cells().into_iter().chain(principal));
+        table.row(row.cells().into_iter().chain(principal).chain(row.version_cells().map(str::to_owned)));
     }
     table
 }
@@ -327,6 +332,12 @@ impl Row {
     /// Returns the word that tables show for the agent's state. In JSON and metrics, a sleeping agent is `away`.
     pub(crate) fn shown_state(&self) -> &str {
         if self.sleeping { "sleeping" } else { state_word(&self.state) }
+    }
+
+    /// Returns the versions of the agent, of Argo CD and of Kubernetes, with a dash for each unknown one.
+    pub(crate) fn version_cells(&self) -> [&str; 3] {
+        let Versions { agent, argocd, kubernetes } = &self.versions;
+        [agent, argocd, kubernetes].map(|version| if version.is_empty() { "-" } else { version.as_str() })
     }
 
     /// Combines the rows that two principals have for one agent. The result is the row with the higher [`Authority`], except for

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 use tiphys_admin::agent_summary::AgentSummary;
+use tiphys_core::model::versions::Versions;
 use tiphys_core::process::clock;
 
 use super::{Report, Row, UNKNOWN, is_wanted};
@@ -88,6 +89,11 @@ fn row_of(agent: AgentSummary, now: Timestamp) -> Row {
         stall: agent.stall,
         refusal: agent.refusal,
         sleeping: agent.is_sleeping,
+        versions: Versions {
+            agent: agent.version,
+            argocd: agent.argocd_version,
+            kubernetes: agent.kubernetes_version,
+        },
         proxy_requests: session.proxy_requests,
         ..Row::default()
     };

@@ -114,9 +114,12 @@ async fn principal_answering(status: u16, body: String) -> ApiClient {
 }
 
 #[test]
-fn api_and_metrics_give_the_same_fleet() {
+fn api_and_metrics_give_the_same_fleet_but_versions() {
     let answer: api::Answer = serde_json::from_value(fleet_answer()).unwrap();
-    let from_api = Fleet::of(vec![answer.into_report(&[], at(1090))], &BTreeSet::new(), at(1090));
+    let mut from_api = Fleet::of(vec![answer.into_report(&[], at(1090))], &BTreeSet::new(), at(1090));
+    for row in &mut from_api.agents {
+        row.versions = Versions::default();
+    }
     let agents = json!([
         {"name": "here", "state": "running", "pauses": [], "principal": "10.0.0.1:8005"},
         {"name": "new", "state": "away", "pauses": [], "refusal": "wrong mode"},
@@ -128,6 +131,21 @@ fn api_and_metrics_give_the_same_fleet() {
     assert!(
         from_api.headline().starts_with("2 of 4 agents connected, 3 changes queued, 6 resyncs, 1 repair,")
     );
+}
+
+#[test]
+fn table_and_json_have_the_known_versions() {
+    let mut answer = fleet_answer();
+    answer["agents"][2]["argocd_version"] = json!("v3.4.3");
+    answer["agents"][2]["kubernetes_version"] = json!("v1.34.3");
+    let rows = serde_json::from_value::<api::Answer>(answer).unwrap().into_report(&[], at(1090)).rows;
+    assert_eq!(rows[0].version_cells(), ["0.1.0", "-", "-"]);
+    let expected = json!({"agent": "0.1.0", "argocd": "v3.4.3", "kubernetes": "v1.34.3"});
+    assert_eq!(json!(rows[2])["versions"], expected);
+
+    let text = table(&rows[2..3], true).render(false);
+    let words: Vec<&str> = text.split_whitespace().collect();
+    assert!(words.ends_with(&["10.0.0.2:8005", "0.1.0", "v3.4.3", "v1.34.3"]), "{text}");
 }
 
 #[test]
