@@ -3,7 +3,6 @@
 //! `gather` first reads everything from the clusters; then pure functions check it.
 
 mod argocd_settings;
-mod argocd_version;
 pub(super) mod check;
 mod clusters;
 mod control;
@@ -17,6 +16,7 @@ pub(super) mod permissions;
 mod snapshot;
 #[cfg(test)]
 mod tests;
+mod versions;
 mod without_git;
 
 use clap::{ArgAction, Args, Subcommand};

@@ -32,6 +32,8 @@ pub(in crate::command) enum Check {
     Rbac,
     /// Your clock and the API server's differ.
     ClockSkew,
+    /// Argo CD or Kubernetes has a version that this release does not support, here or on a cluster whose agent has reported it.
+    VersionUnsupported,
     /// A Secret does not exist.
     SecretMissing,
     /// A Secret lacks a key.

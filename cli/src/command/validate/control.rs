@@ -20,7 +20,7 @@ use super::material::{
     check_trusted,
 };
 use super::snapshot::{ControlPlane, PARAMS, is_repository};
-use super::{clusters, controller, without_git};
+use super::{clusters, controller, versions, without_git};
 use crate::operator::names;
 
 const CA: SecretRemedies = SecretRemedies {
@@ -58,14 +58,15 @@ pub(super) fn check(control: &ControlPlane, now: Timestamp) -> Vec<Finding> {
     check_destinations(&mut findings, control);
     controller::check(&mut findings, control);
     without_git::check_apps_of_apps(&mut findings, control);
+    versions::check_fleet(&mut findings, control);
     check_repositories(&mut findings, control);
     check_rollouts(&mut findings);
     check_held_deletions(&mut findings);
     findings.all
 }
 
-/// Runs the checks that both sides share: options, namespace, workload, CRDs, pods, permissions and clock. It also warns of
-/// each thing that could not be read, and ends early if the namespace does not exist. `part` is `principal` or `agent`.
+/// Runs the checks that both sides share: options, namespace, workload, CRDs, pods, permissions, clock and versions. It also
+/// warns of each thing that could not be read, and ends early if the namespace does not exist. `part` is `principal` or `agent`.
 pub(super) fn check_installation(findings: &mut Findings<'_>, part: &str) {
     let facts = findings.facts;
     let namespace = &facts.namespace;
@@ -103,6 +104,7 @@ pub(super) fn check_installation(findings: &mut Findings<'_>, part: &str) {
     check_pods(findings);
     check_service_account(findings, part);
     check_clock(findings);
+    versions::check_cluster(findings);
 }
 
 /// Reports the pods of Tiphys and Argo CD that do not run, or that the API server refuses to create. A pod that is still

@@ -6,20 +6,21 @@ use k8s_openapi::api::core::v1::{Container, Secret};
 use tiphys_core::model::argocd::annotation::SKIP_RECONCILE;
 use tiphys_core::model::argocd::{self, Application, DUPLICATE_CONTROLLER, IN_CLUSTER, IN_CLUSTER_SERVER};
 use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::versions::MinorVersion;
 use tiphys_core::model::{Kind, Object};
 use tiphys_core::process::options::NamePattern;
 use tiphys_kube::cluster_secret;
 use tiphys_principal::routing::{Destination, Rule};
 
-use super::argocd_version::Version;
 use super::check::Check;
 use super::finding::{Affected, Findings};
 use super::snapshot::{ControlPlane, Facts, is_cluster};
+use super::versions::version_of;
 
 const NAMESPACES_FLAG: &str = "--application-namespaces";
 const NAMESPACES_VARIABLE: &str = "ARGOCD_APPLICATION_NAMESPACES";
 /// The first version of Argo CD that obeys `skip-reconcile` on a cluster Secret.
-const SKIPS_CLUSTERS_SINCE: Version = Version { major: 3, minor: 4 };
+const SKIPS_CLUSTERS_SINCE: MinorVersion = MinorVersion { major: 3, minor: 4 };
 
 /// The reason why the control plane's controller handles an Application of an agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,7 +50,7 @@ impl<'a> Controller<'a> {
     fn new(facts: &'a Facts, container: &Container) -> Self {
         let namespaces = namespace_lists(facts, container).join(",");
         let patterns = namespaces.split(',').filter_map(|text| NamePattern::new(text.trim()).ok());
-        let version = Version::of(container);
+        let version = version_of(container);
         Self {
             namespace: &facts.namespace,
             other_namespaces: patterns.collect(),

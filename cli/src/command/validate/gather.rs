@@ -14,6 +14,7 @@ use serde::de::DeserializeOwned;
 use tiphys_agent::commands::RunnerAddress;
 use tiphys_agent::options as agent_options;
 use tiphys_core::model::argocd::SETTINGS;
+use tiphys_core::model::versions::MinorVersion;
 use tiphys_core::model::{Kind, Object};
 use tiphys_core::process::clock;
 use tiphys_core::process::options::{Problem, Problems};
@@ -236,6 +237,7 @@ async fn facts(site: &Site) -> Result<Facts, Failure> {
         components: components.map(|all| all.into_iter().map(name_and_workload).collect()),
         controller,
         repo_server,
+        kubernetes: kubernetes_version(site).await,
         clock: clocks(site).await,
         unseen,
         ..Facts::default()
@@ -407,6 +409,10 @@ fn component(kind: &str, workload: &Object) -> Option<Component> {
         workload: format!("{kind}/{}", workload.metadata.name.as_deref().unwrap_or_default()),
         container: serde_json::from_value(container).ok(),
     })
+}
+
+async fn kubernetes_version(site: &Site) -> Option<MinorVersion> {
+    MinorVersion::parse(&site.client.apiserver_version().await.ok()?.git_version)
 }
 
 /// Returns the API server's time, from the `Date` header of an answer, and the local time at that moment. Returns `None` if the

@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Container, Secret};
 use kube::ResourceExt as _;
 use tiphys_agent::options::Settings;
 use tiphys_core::model::argocd::label;
+use tiphys_core::model::versions::MinorVersion;
 use tiphys_core::model::{AgentName, Object};
 use tiphys_core::process::options::{NamePattern, Problem};
 use tiphys_kube::credentials::{first_filled, pem_bundle};
@@ -45,6 +46,8 @@ pub(super) struct Facts {
     pub(super) controller: Option<Container>,
     /// The container of Argo CD's repo-server, or `None` if that is not among the `components`.
     pub(super) repo_server: Option<Container>,
+    /// The version of Kubernetes, or `None` if the API server does not tell it.
+    pub(super) kubernetes: Option<MinorVersion>,
     /// The pods of Tiphys and Argo CD that should run and do not, including those that are still starting.
     pub(super) stuck_pods: Vec<NotRunning>,
     /// A problem for each Deployment of Tiphys or Argo CD whose pods the API server refuses to create.

@@ -10,6 +10,7 @@ mod pod_files;
 mod pods;
 mod remedies;
 mod rollouts;
+mod versions;
 mod without_git;
 
 use std::sync::LazyLock;

@@ -3,21 +3,22 @@
 use tiphys_agent::options::Settings;
 use tiphys_core::model::argocd::{Application, ProjectSpec, ResourceStatus};
 use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::versions::MinorVersion;
 use tiphys_core::model::{AgentName, Mode};
 use tiphys_core::text::{counted, joined};
 use tiphys_principal::routing::Destination;
 
 use super::argocd_settings::check_cluster_settings;
-use super::argocd_version::Version;
 use super::check::Check;
 use super::controller::applications_of_agents;
 use super::finding::{Affected, Findings};
 use super::snapshot::{ControlPlane, Facts, PARAMS, is_repository};
+use super::versions::{SAME_VERSION, version_of};
 
 /// The name of the Service in front of the agent's port for manifests.
 const SERVICE: &str = "argocd-agent-agent-repo-server";
 /// The first version of Argo CD that checks an AppProject's `sourceIntegrity`.
-const CHECKS_INTEGRITY_SINCE: Version = Version { major: 3, minor: 5 };
+const CHECKS_INTEGRITY_SINCE: MinorVersion = MinorVersion { major: 3, minor: 5 };
 
 /// Reports the Applications that deploy other Applications to a cluster which `--repo-server-agents` names. It needs only the
 /// control plane, so it finds them while the cluster still has its own repo-server.
@@ -138,8 +139,8 @@ fn check_controller(findings: &mut Findings<'_>, port: u16) {
 /// error if one of them is too old for an AppProject of the cluster. Nothing is checked unless both images name a version.
 fn check_versions(findings: &mut Findings<'_>, control: &Facts) {
     let facts = findings.facts;
-    let Some(controller) = facts.controller.as_ref().and_then(Version::of) else { return };
-    let Some(repo_server) = control.repo_server.as_ref().and_then(Version::of) else { return };
+    let Some(controller) = facts.controller.as_ref().and_then(version_of) else { return };
+    let Some(repo_server) = control.repo_server.as_ref().and_then(version_of) else { return };
     let versions = format!(
         "the cluster's controller has Argo CD {controller}, and the control plane's repo-server {repo_server}"
     );
@@ -158,7 +159,7 @@ fn check_versions(findings: &mut Findings<'_>, control: &Facts) {
         findings.warn(
             Check::ArgocdVersions,
             format!("{versions}: manifests are rendered with the repo-server's Helm and Kustomize, and the older side ignores newer fields"),
-            "run the same minor version on both sides, and upgrade the control plane first",
+            SAME_VERSION,
         );
     }
 }
