@@ -61,6 +61,8 @@ follow() { # PAGE PATTERN
       # The reader pastes the command that the block prints.
       *-paste.sh)
         printed=$(eval "$(cat "$block")")
+        # The binary of a release names a chart that is published only after this test.
+        [ -z "${TIPHYS_AGENT_CHART:-}" ] || printed=${printed//"$TIPHYS_AGENT_CHART"/manifests/helm/tiphys-agent}
         echo "$printed"
         eval "$printed"
         commands=$((commands + 1))
