@@ -4,7 +4,7 @@ SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
 .NOTPARALLEL:
 .PHONY: help demo test test-slow web lint generate api-servers brokers argocd pods peers binaries images build bench
-.PHONY: compile ignored-tests small-benchmarks tidy format scripts deployment-files dependencies clippy rustdoc
+.PHONY: compile ignored-tests small-benchmarks tidy format scripts deployment-files release-dry-run dependencies clippy rustdoc
 .PHONY: conformance manifest-check catalog-clients quick-start journeys small-fleet on-nodes first-cluster gitops direct-clusters
 .PHONY: build-distributed docker-up run-distributed
 .PHONY: nightly simulate mutants chaos long-journeys upgrades fuzz rules without-kafka providers spire advisories
@@ -61,7 +61,7 @@ web: ## ESLint, and the web page in a browser
 	cargo test --workspace --test process --no-run
 	TIPHYS=$(bin)/tiphys hack/tools.sh hack/web.sh
 
-lint: tidy format scripts deployment-files dependencies clippy rustdoc ## Formatter and linters
+lint: tidy format scripts deployment-files release-dry-run dependencies clippy rustdoc ## Formatter and linters
 
 tidy:
 	hack/tidy.sh
@@ -79,6 +79,9 @@ deployment-files:
 	promtool test rules test/alerts.yaml
 	hack/unit.sh
 	hack/argocd-annotations.sh
+
+release-dry-run: ## The steps of a release that neither compile nor publish
+	hack/release/dry-run.sh
 
 dependencies:
 	cargo metadata --locked --format-version 1 --manifest-path test/fuzz/Cargo.toml >/dev/null

@@ -7,6 +7,9 @@ on:
 permissions:
   contents: read
 jobs:
+  binaries:
+    uses: ./.github/workflows/binaries.yml
+
   task:
     strategy:
       fail-fast: false
@@ -24,7 +27,6 @@ jobs:
           - spire
           - advisories
           - argocd pods ARGOCD_VERSION=3.3.2
-          - pods PROFILE=release
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     steps:

@@ -45,7 +45,7 @@ pub(super) struct Options {
     /// Address at which the machine reaches the principal; by default from the principal's certificate and Service
     #[arg(long, value_name = "HOST:PORT")]
     server: Option<String>,
-    /// Directory with tiphys and tiphys-keeper for the machine; by default that of this program. Releases need glibc 2.31
+    /// Directory with tiphys and tiphys-keeper for the machine; by default that of this program. Releases need glibc 2.28
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
     /// Join although the machine has joined before, or another machine has had the name
