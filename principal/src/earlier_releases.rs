@@ -10,7 +10,7 @@
 //! |---|---|---|
 //! | c79e909e | Other principals answer `/api/fleet` without held deletions and most counters. | the serde defaults in `api/web/fleet.rs` and in `tiphys_admin::agent_summary` |
 //! | c79e909e | Agents compare the exact times in statuses, so resyncs count a status that was not written as stored. | `Skipped` in `sync/quiet_statuses.rs` |
-//! | c79e909e | Argo CD's certificates from an intermediate CA lack their chain, and are renewed at once. Join tokens have a hash of the intermediate CA, so it is sent to agents that join. | `lacks_intermediates` in `onboarding/cluster_certificates.rs`; `authorities` in `onboarding/join.rs` |
+//! | c79e909e | Argo CD's certificates from an intermediate CA lack their chain, and are renewed at once. | `lacks_intermediates` in `onboarding/cluster_certificates.rs` |
 //! | 40fe948 | The ConfigMap `tiphys-clusters` names each agent's cluster. It is watched, overrules the registry, is updated with it, and is copied to a standby. | the items with `legacy` in their names in `registry.rs` and `registry/state.rs`; `LegacyClusters` in `site/copied_kind.rs` |
 //! | c12f8e6 | Other principals report sessions without `pauses`, `instance` and `delivery`. | the serde defaults of `SessionReport` in `agents/remote_sessions.rs` |
 //! | c12f8e6 | Other principals close the connection at an unknown line, so dormant agents are reported only on request. | `WITH_DORMANT` in `peers/link.rs` |

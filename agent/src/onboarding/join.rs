@@ -192,7 +192,12 @@ pub(super) fn accept(answer: CertificateResponse, key: Secret) -> Result<Joined,
 async fn authorities(route: &DialOptions, token: &JoinToken) -> Result<Vec<u8>, Error> {
     let mut unverified = connect(route, None).await?;
     let answer = with_timeout(unverified.authorities(AuthoritiesRequest {})).await?;
-    join_token::verified_cas(answer.authorities.as_bytes(), &token.ca_hash)?.ok_or(Error::CaMismatch)
+    let authorities = answer.authorities.into_bytes();
+    if join_token::is_same_hash(&join_token::ca_hash(&authorities)?, &token.ca_hash) {
+        Ok(authorities)
+    } else {
+        Err(Error::CaMismatch)
+    }
 }
 
 /// Connects to the principal's join service, and verifies it with the CAs in `trusted`. With `None`, any certificate is accepted.

@@ -166,7 +166,8 @@ impl Authority {
 
 #[tonic::async_trait]
 impl Join for Enrolment {
-    /// Sends the CA certificates that verify the principal to an agent that is about to join. This needs no token.
+    /// Sends the CA certificates that verify the principal to an agent that is about to join. This needs no token. They
+    /// include the intermediate CAs, as the hash in a token does.
     async fn authorities(
         &self,
         _: Request<AuthoritiesRequest>,

@@ -106,30 +106,14 @@ pub fn is_token_id(text: &str) -> bool {
     text.len() == 10 && text.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b))
 }
 
-/// Computes a hash of the CA certificates in a PEM text. Their order and duplicates make no difference. Intermediate CAs are
-/// left out, so that a token stays valid when they are renewed.
+/// Computes a hash of the CA certificates in a PEM text. Their order and duplicates make no difference.
+///
+/// Intermediate CAs count, too, because agents of every release must compute the same hash. So the renewal of one ends the
+/// single-use tokens that are still unused.
 ///
 /// # Errors
 /// Fails if the text has no certificate, or one that cannot be read.
 pub fn ca_hash(pem: &[u8]) -> Result<String, Error> {
-    hash_of_all(&pki::roots(pem))
-}
-
-/// Returns those of the CA certificates in a PEM text for which a token's `hash` vouches, or `None` if it does not match them.
-///
-/// # Errors
-/// Fails like [`ca_hash`].
-pub fn verified_cas(pem: &[u8], hash: &str) -> Result<Option<Vec<u8>>, Error> {
-    // The hash in a token of c79e909e includes the intermediate CAs.
-    for cas in [pki::roots(pem), pem.to_vec()] {
-        if is_same_hash(&hash_of_all(&cas)?, hash) {
-            return Ok(Some(cas));
-        }
-    }
-    Ok(None)
-}
-
-fn hash_of_all(pem: &[u8]) -> Result<String, Error> {
     let mut fingerprints: Vec<String> =
         Certificate::all_from_pem(pem)?.into_iter().map(|certificate| certificate.fingerprint).collect();
     if fingerprints.is_empty() {
@@ -225,20 +209,12 @@ mod tests {
     }
 
     #[test]
-    fn token_outlasts_renewal_of_intermediate_ca() {
+    fn ca_hash_includes_intermediate_cas() {
         let hour = Duration::from_secs(3600);
         let root = Ca::generate("root", Timestamp::UNIX_EPOCH, hour).unwrap();
-        let bundle = || {
-            let signer = root.issue_intermediate("signer", Timestamp::UNIX_EPOCH, hour).unwrap();
-            [root.certificate_pem(), signer.certificate_pem()].concat().into_bytes()
-        };
-        let (before, after) = (bundle(), bundle());
-        let hash = ca_hash(&before).unwrap();
-        assert_eq!(verified_cas(&after, &hash).unwrap().unwrap(), root.certificate_pem().as_bytes());
-        assert_eq!(verified_cas(ca("root").as_bytes(), &hash).unwrap(), None);
-
-        let of_earlier_release = hash_of_all(&before).unwrap();
-        assert_eq!(verified_cas(&before, &of_earlier_release).unwrap().unwrap(), before);
+        let signer = root.issue_intermediate("signer", Timestamp::UNIX_EPOCH, hour).unwrap();
+        let bundle = [root.certificate_pem(), signer.certificate_pem()].concat();
+        assert_ne!(ca_hash(bundle.as_bytes()).unwrap(), ca_hash(root.certificate_pem().as_bytes()).unwrap());
     }
 
     #[test]

@@ -110,7 +110,7 @@ fn has_alert(figures: &Registry, now: Timestamp) -> bool {
 }
 
 impl World {
-    /// Starts a principal, and lets a cluster join it. With an intermediate CA, that is renewed after the token was created.
+    /// Starts a principal, and lets a cluster join it.
     async fn start(signer: Signer) -> Self {
         let today = clock::now();
         let stop = CancellationToken::new();
@@ -146,9 +146,6 @@ impl World {
         principal.handle.ready().await;
 
         let mut world = Self { today, root, intermediate, control, edge, principal, agent: None };
-        if world.intermediate.is_some() {
-            world.renew_intermediate().await;
-        }
         let joined = join::enrol("127.0.0.1", world.principal.address.port(), None, &token).await.unwrap();
         SecretStore::new(world.edge.clone(), machine::NAMESPACE, false).save(&joined.material).await.unwrap();
         world.start_agent().await;
