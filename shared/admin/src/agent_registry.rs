@@ -18,9 +18,11 @@ pub use crate::earlier_releases::LEGACY_CLUSTERS;
 
 /// The label of the registry's ConfigMaps.
 pub const LABEL: &str = "tiphys.io/agent-registry";
-/// Number of ConfigMaps over which the agents' entries are spread. Together they hold 50,000 entries with the longest names,
-/// even if all clusters were replaced. They hold 30,000 if all agents are also refused, and report the longest versions.
+/// Number of ConfigMaps over which the agents' entries are spread. Together they just hold 50,000 entries with the longest
+/// names, even if all agents were replaced and refused. In that case, no room is left for their versions.
 const SHARDS: u8 = 16;
+/// The size of a ConfigMap's keys and values up to which it keeps all versions. Kubernetes refuses more than 1 MiB.
+const MAX_SHARD_BYTES: usize = 1000 << 10;
 /// While a refused agent keeps trying, a principal renews the refusal in the registry this often.
 pub const REFUSAL_INTERVAL: SignedDuration = SignedDuration::from_mins(5);
 
@@ -38,7 +40,8 @@ pub struct Entry {
     /// unless a user allows a replacement. While it is `None`, any cluster is admitted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
-    /// The versions that the agent has last reported. A principal of an earlier release drops them when it writes the entry.
+    /// The versions that the agent has last reported. They are dropped if the ConfigMap is full, or if a principal of an
+    /// earlier release writes the entry.
     #[serde(skip_serializing_if = "Versions::is_empty")]
     pub versions: Versions,
     /// When the agent's last session has ended. It is stored only for a cluster with a grace period of its own, and is removed
@@ -190,8 +193,24 @@ pub fn change<'a>(
             data.insert(agent.to_string(), json!(entry).to_string());
         }
     }
+    drop_versions_until_fitting(data);
     map.data.take_if(|data| data.is_empty());
     map
+}
+
+/// Removes the versions from as many entries as it takes to fit [`MAX_SHARD_BYTES`]. Versions only inform, so they must not keep
+/// the API server from storing which cluster owns a name.
+fn drop_versions_until_fitting(data: &mut BTreeMap<String, String>) {
+    let mut size: usize = data.iter().map(|(name, text)| name.len() + text.len()).sum();
+    for text in data.values_mut() {
+        if size <= MAX_SHARD_BYTES {
+            return;
+        }
+        let Ok(entry) = serde_json::from_str::<Entry>(text) else { continue };
+        let shorter = json!(Entry { versions: Versions::default(), ..entry }).to_string();
+        size = size - text.len() + shorter.len();
+        *text = shorter;
+    }
 }
 
 /// Reads the entry of one agent from the API server. It is empty if the agent is unknown.
@@ -247,11 +266,24 @@ mod tests {
     }
 
     #[test]
-    fn thirty_thousand_of_the_largest_entries_fit() {
-        let longest = || "9".repeat(MAX_VERSION_BYTES);
-        let versions =
-            Versions { agent: longest(), argocd: longest(), kubernetes: "v65535.65535.65535".to_owned() };
-        assert_fit(30_000, &Entry { versions, refused: refusal(), ..replaced_entry() });
+    fn fifty_thousand_refused_agents_fit() {
+        assert_fit(50_000, &Entry { refused: refusal(), ..replaced_entry() });
+    }
+
+    #[test]
+    fn full_config_map_drops_versions_but_no_entry() {
+        let versions = Versions { agent: "9".repeat(MAX_VERSION_BYTES), ..Versions::default() };
+        let largest = Entry { versions, refused: refusal(), ..replaced_entry() };
+        let agents: Vec<AgentName> = (0..50_000 / usize::from(SHARDS))
+            .map(|number| AgentName::new(format!("{number:063}")).unwrap())
+            .collect();
+        let map = change(None, &agents, |_, entry| entry.clone_from(&largest));
+
+        let size: usize = map.data.iter().flatten().map(|(name, text)| name.len() + text.len()).sum();
+        assert!(size <= MAX_SHARD_BYTES, "{size}");
+        let stored = entries(&map);
+        assert_eq!(stored.values().filter(|entry| entry.cluster == largest.cluster).count(), agents.len());
+        assert!(stored.values().any(|entry| *entry == largest), "all versions are gone");
     }
 
     /// Asserts that the ConfigMaps hold this entry for that many agents with the longest names.
@@ -261,7 +293,7 @@ mod tests {
             *sizes.entry(shard_of(&agent)).or_default() += agent.as_str().len() + length;
         }
         assert!(sizes.keys().cloned().eq(shards()));
-        assert!(sizes.values().all(|size| *size < 1000 << 10), "{sizes:?}");
+        assert!(sizes.values().all(|size| *size < MAX_SHARD_BYTES), "{sizes:?}");
     }
 
     #[test]
