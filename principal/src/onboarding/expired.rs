@@ -6,17 +6,15 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use kube::ResourceExt as _;
-use kube::api::ListParams;
-use tiphys_core::model::AgentName;
 use tiphys_core::model::argocd::label;
-use tiphys_core::process::{clock, options};
+use tiphys_core::process::clock;
 use tiphys_core::security::blocklist::Blocklist;
 use tiphys_core::security::pki::{self, Certificate, Usage};
 use tiphys_proto::join::{CertificateResponse, RenewExpiredRequest};
 
 use super::authority::Authority;
 use super::refusal::Refusal;
+use crate::routing::clusters::Clusters;
 
 /// A certificate that the principal would accept if it had not expired.
 #[derive(Debug)]
@@ -46,8 +44,9 @@ impl Authority {
     pub(super) async fn renew_expired(
         &self,
         request: &RenewExpiredRequest,
+        clusters: &Clusters,
     ) -> Result<CertificateResponse, Refusal> {
-        let outcome = self.issue_after_expiry(request).await;
+        let outcome = self.issue_after_expiry(request, clusters).await;
         self.count("expired", &outcome);
         if let Err(refusal) = &outcome {
             tracing::warn!(cause = refusal.reason(), reason = %refusal, "renewal of an expired certificate refused");
@@ -58,6 +57,7 @@ impl Authority {
     async fn issue_after_expiry(
         &self,
         request: &RenewExpiredRequest,
+        clusters: &Clusters,
     ) -> Result<CertificateResponse, Refusal> {
         let now = clock::now();
         let trusted = self.read_bundle().await?;
@@ -65,7 +65,8 @@ impl Authority {
             Former::verify(request.certificate.as_bytes(), trusted.as_bytes(), &self.blocklist, now)?;
         let old = &former.certificate;
         let agent = self.agent_of(old).map_err(Refusal::NoAgentName)?;
-        if !former.is_renewable(self.allowed_after_expiry(&agent).await?, now) {
+        let allowed = clusters.duration_label(&agent, label::RENEW_EXPIRED_FOR).unwrap_or_default();
+        if !former.is_renewable(allowed, now) {
             return Err(Refusal::NotAllowed { agent, end: former.end });
         }
 
@@ -84,19 +85,11 @@ impl Authority {
         );
         Ok(CertificateResponse { certificate, authorities, warning: String::new() })
     }
-
-    /// Returns for how long after its expiry the agent's certificate may be renewed. That is zero unless a Secret of the agent
-    /// has the label with a valid duration.
-    async fn allowed_after_expiry(&self, agent: &AgentName) -> Result<Duration, Refusal> {
-        let of_agent = ListParams::default().labels(&format!("{}={agent}", label::AGENT_NAME));
-        let secrets = self.config.reader.secrets().list(&of_agent).await?;
-        let values = secrets.items.iter().filter_map(|secret| secret.labels().get(label::RENEW_EXPIRED_FOR));
-        Ok(values.filter_map(|value| options::duration(value).ok()).min().unwrap_or_default())
-    }
 }
 
 #[cfg(test)]
 mod tests {
+    use tiphys_core::model::AgentName;
     use tiphys_core::security::blocklist::Revoked;
     use tiphys_core::security::pki::{Ca, Purpose};
 

@@ -183,7 +183,7 @@ impl Join for Enrolment {
         &self,
         request: Request<RenewExpiredRequest>,
     ) -> Result<Response<CertificateResponse>, Status> {
-        let outcome = self.authority.renew_expired(request.get_ref()).await;
+        let outcome = self.authority.renew_expired(request.get_ref(), self.registry.clusters()).await;
         if outcome.is_err() {
             tokio::time::sleep(REFUSAL_DELAY).await;
         }
