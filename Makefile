@@ -5,9 +5,9 @@ SHELL := bash
 .NOTPARALLEL:
 .PHONY: help demo test test-slow web lint generate api-servers brokers argocd pods peers binaries images build bench
 .PHONY: compile ignored-tests small-benchmarks tidy format scripts deployment-files release-dry-run dependencies clippy rustdoc
-.PHONY: conformance manifest-check catalog-clients quick-start journeys small-fleet on-nodes first-cluster gitops direct-clusters
+.PHONY: conformance manifest-check catalog-clients quick-start journeys small-fleet on-nodes first-cluster direct-clusters
 .PHONY: build-distributed docker-up run-distributed
-.PHONY: nightly simulate mutants chaos long-journeys upgrades fuzz rules without-kafka providers spire advisories
+.PHONY: nightly simulate mutants chaos long-journeys nightly-images gitops upgrades fuzz rules without-kafka providers spire advisories
 
 export CARGO_TARGET_DIR ?= $(CURDIR)/target
 # Of the programs in the image.
@@ -130,12 +130,12 @@ small-fleet: build
 	$(kube) --crds manifests/crds -- $(bin)/bench fleet --agents 5 --applications 50 --projects 3 \
 	  --phases rest,commit,restart --rest 1 --poll-interval 10 --poll-jitter 5 --timeout 120
 
-pods: on-nodes first-cluster gitops direct-clusters ## The charts, the guides and kubectl with real pods
+pods: on-nodes first-cluster direct-clusters ## The charts, the guides and kubectl with real pods
 
 on-nodes: images build
 	hack/brokers.sh $(nodes) --clusters 3 --crds manifests/crds -- $(cargo-test) --test real -- on_nodes::
 
-first-cluster gitops direct-clusters: images build
+first-cluster direct-clusters: images build
 	ARGOCD_MANIFESTS=$$(hack/argocd-manifests.sh); export ARGOCD_MANIFESTS PATH=$(root)/usr/local/bin:$$PATH; \
 	$(nodes) --clusters 2 --namespaces '' -- hack/pods.sh $@
 
@@ -166,7 +166,7 @@ bench: ## Builds target/release/tiphys and target/release/bench
 	cargo build --release -p tiphys
 	cargo build --release -p tiphys-test
 
-nightly: simulate mutants chaos long-journeys upgrades fuzz rules without-kafka providers spire advisories ## The next ten tasks, and advisories of dependencies
+nightly: simulate mutants chaos long-journeys gitops upgrades fuzz rules without-kafka providers spire advisories ## The next eleven tasks, and advisories of dependencies
 
 simulate: bench ## 5,000 fresh seeds of the simulation, each twice, and 500 with rollouts
 	$(CARGO_TARGET_DIR)/release/bench simulate --first $$(date +%s)0000 --seeds 5000 --twice
@@ -187,12 +187,16 @@ long-journeys: ## The journeys that `make argocd` leaves out: Applications at re
 	$(MAKE) journeys JOURNEYS='quiet alarms restarts window dark'
 	$(MAKE) journeys JOURNEYS='crashing shortlived collapsed imageless scaled'
 
-# The images have a directory of their own, because the nodes of the other tasks load all that are in theirs.
-upgrades: binaries ## Good and bad upgrades of an agent and its Argo CD from Git, in real pods; FAULTS selects some
+# These images have a directory of their own, because the nodes of the other tasks load all that are in theirs.
+nightly-images: binaries
 	hack/packages.sh jq
-	CRASHING_IMAGE=1 hack/images.sh $(dist) $(CARGO_TARGET_DIR)/upgrade-images
+	NIGHTLY_IMAGES=1 hack/images.sh $(dist) $(CARGO_TARGET_DIR)/nightly-images
+
+gitops: ## Argo CD installs the principal from Git, and declared clusters join and leave, in real pods
+upgrades: ## Good and bad upgrades of an agent and its Argo CD from Git, in real pods; FAULTS selects some
+gitops upgrades: nightly-images
 	ARGOCD_MANIFESTS=$$(hack/argocd-manifests.sh); export ARGOCD_MANIFESTS PATH=$(root)/usr/local/bin:$$PATH; \
-	$(kube) --nodes $(CARGO_TARGET_DIR)/upgrade-images --clusters 2 --namespaces '' -- hack/pods.sh $@
+	$(kube) --nodes $(CARGO_TARGET_DIR)/nightly-images --clusters 2 --namespaces '' -- hack/pods.sh $@
 
 fuzz: ## Two minutes for each decoder
 	cargo fuzz --version || cargo install --locked cargo-fuzz@0.13.2

@@ -5,9 +5,9 @@
 #
 #   localhost/tiphys:VERSION   from the Dockerfile, with the programs that hack/image.sh has put into DIST/amd64 or DIST/arm64
 #   localhost/tools:test       busybox
-#   localhost/argocd:test      Argo CD from its package, with Git and Helm
+#   localhost/argocd:test      Argo CD from its package, with Git; with NIGHTLY_IMAGES=1 also with Helm
 #   localhost/redis:test
-#   localhost/crashing:test    Tiphys, killed 30 seconds after each start; only with CRASHING_IMAGE=1
+#   localhost/crashing:test    Tiphys, killed 30 seconds after each start; only with NIGHTLY_IMAGES=1
 set -euo pipefail
 dist=$(realpath -e "${1:?usage: hack/images.sh DIST DIRECTORY}") out=$(mkdir -p "${2:?name a directory}" && realpath "$2")
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -56,7 +56,7 @@ cp "$(command -v busybox)" "$root/bin"
 busybox --list | grep -vx busybox | while read -r name; do ln -s busybox "$root/bin/$name"; done
 pack tools 'WORKDIR /tmp' 'CMD ["sleep", "inf"]'
 
-if [ -n "${CRASHING_IMAGE:-}" ]; then
+if [ -n "${NIGHTLY_IMAGES:-}" ]; then
   cp "$dist/$(dpkg --print-architecture)/usr/local/bin/tiphys" "$root/usr/local/bin"
   # The end of a container's first process kills the others.
   printf '%s\n' '#!/bin/sh' 'tiphys "$@" &' 'sleep 30' 'exit 1' >"$root/usr/local/bin/crashing"
@@ -68,7 +68,8 @@ fi
 add "$(command -v redis-server)"
 pack redis 'ENTRYPOINT ["redis-server"]'
 
-add "$(command -v argocd)" "$(command -v git)" "$(command -v helm)" "$(git --exec-path)/git-daemon"
+add "$(command -v argocd)" "$(command -v git)" "$(git --exec-path)/git-daemon"
+[ -z "${NIGHTLY_IMAGES:-}" ] || add "$(command -v helm)"
 for name in server repo-server application-controller applicationset-controller notifications; do
   ln -s argocd "$root/usr/local/bin/argocd-$name"
 done

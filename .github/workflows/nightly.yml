@@ -19,6 +19,7 @@ jobs:
           - mutants
           - chaos
           - long-journeys
+          - gitops
           - upgrades
           - fuzz
           - rules

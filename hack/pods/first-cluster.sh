@@ -26,14 +26,14 @@ argo app get edge-1/guestbook --output tree
 eventually tiphys validate agent
 
 step "upgrade: two principals, a runner and a catalog, as restricted pods"
+# Otherwise each `helm upgrade --wait` would take a minute.
+agent --set updateStrategy.minReadySeconds=0
 for side in hub edge; do $side label namespace argocd pod-security.kubernetes.io/enforce=restricted; done
 (marked high-availability 1 cluster-0 >/dev/null && principal --wait --set replicas=2,runs.enabled=true) &
 marked catalog 1 cluster-1 >/dev/null
 agent --wait --values - <<'YAML'
 params: {agent.proxy-policy: all}
 resourceProxy: {role: all}
-# Otherwise each `helm upgrade --wait` would take a minute.
-updateStrategy: {minReadySeconds: 0}
 runner:
   enabled: true
   image: localhost/tools:test
