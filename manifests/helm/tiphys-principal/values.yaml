@@ -161,6 +161,8 @@ prometheusRule:
   enabled: false
   # Labels by which Prometheus selects its PrometheusRules.
   additionalLabels: {}
+  # Address of the page with the runbooks. By default it is the published manual, or in a checkout a path that a pager cannot open.
+  runbookUrl: ""
 
 podDisruptionBudget:
   # Creates a PodDisruptionBudget.

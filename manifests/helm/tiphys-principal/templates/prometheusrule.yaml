@@ -8,5 +8,8 @@ metadata:
     {{- include "tiphys-principal.selector" . | nindent 4 }}
     {{- include "tiphys-principal.objectLabels" (list . .Values.prometheusRule.additionalLabels) | nindent 4 }}
 spec:
-  {{- .Files.Get "files/prometheus-rules.yaml" | fromYaml | toYaml | nindent 2 }}
+  {{- /* A release replaces this path with the published page, both here and in the rules. */}}
+  {{- $runbooks := "docs/src/runbooks.md" }}
+  {{- $rules := .Files.Get "files/prometheus-rules.yaml" | replace $runbooks (default $runbooks .Values.prometheusRule.runbookUrl) }}
+  {{- $rules | fromYaml | toYaml | nindent 2 }}
 {{- end }}
