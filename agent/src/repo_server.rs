@@ -16,6 +16,7 @@ mod port;
 mod principal;
 mod slots;
 mod store;
+mod unanswered;
 mod wanted;
 
 use std::sync::Arc;
@@ -30,7 +31,7 @@ use tiphys_core::process::work_queue::{Progress, WorkQueue};
 use tiphys_core::process::{clock, tasks};
 use tiphys_kube::informer::Change;
 use tiphys_manifests::packed;
-use tiphys_proto::manifests::{Query, Rendered};
+use tiphys_proto::manifests::Query;
 use tiphys_proto::repository::{ManifestResponse, PathsResponse};
 use tiphys_sync::reconciler::Reconciler;
 use tokio::sync::Semaphore;
@@ -44,6 +45,7 @@ pub use self::port::Port;
 use self::principal::Renderer;
 use self::slots::Found;
 use self::store::{ApplicationAnswers, Store};
+use self::unanswered::UnansweredCall;
 use self::wanted::{Lookup, Wanted};
 use crate::component::{Component, Components, Context, ResourceChange, WaitingFor};
 use crate::connection::Link;
@@ -81,19 +83,10 @@ struct ManifestService<L> {
     principal: Arc<Principal>,
     metrics: Metrics,
     set_warning: SetWarning,
-    /// The application controller's requests for which the principal has given no manifests, at most one for each Application, by
-    /// its name. They are repeated in the background.
-    retries: WorkQueue<String, UnansweredCall>,
+    /// The names of the Applications with a request that is repeated in the background.
+    retries: WorkQueue<String, ()>,
     /// Limits the number of responses that are decompressed at the same time.
     unpackers: Semaphore,
-}
-
-/// A request of the application controller for manifests that the agent repeats at the principal in the background.
-#[derive(Clone)]
-struct UnansweredCall {
-    wanted: Arc<Wanted>,
-    /// The older stored manifests that the application controller has got for this request, or `None` if it has got an error.
-    served: Option<Rendered>,
 }
 
 /// Where the manifests for a request of the application controller came from, as a metric counts it: from the principal, from a
@@ -158,7 +151,7 @@ impl<L: Link> Component for RepoServer<L> {
         tokio::join!(
             // Open connections of the controller must not delay the end.
             cancel.run_until_cancelled(port.serve(Arc::clone(service), &cancel)),
-            service.retries.run(WORKERS, RETRY_DELAY, cancel.clone(), |_, call| service.retry(call)),
+            service.retries.run(WORKERS, RETRY_DELAY, cancel.clone(), |name, ()| service.retry(name)),
             service
                 .store
                 .upkeep
@@ -286,7 +279,8 @@ impl<L: Link> ManifestService<L> {
         tracing::debug!(application = name, error = %failure, stored = fallback.is_some(), "the principal gave no manifests");
         if wanted.is_target() && !failure.is_of_application() {
             let served = fallback.as_ref().map(|found| found.rendered.clone());
-            self.queue_retry(UnansweredCall { wanted: Arc::clone(wanted), served });
+            answers.unanswered.lock().add(UnansweredCall { wanted: Arc::clone(wanted), served });
+            self.retries.enqueue_failed(name.clone(), ());
         }
         let found = fallback.ok_or(failure)?;
         answers.slots.lock().set_checked(found.slot, Instant::now());
@@ -302,17 +296,6 @@ impl<L: Link> ManifestService<L> {
         let found = answers.slots.lock().find(wanted)?;
         let is_usable = found.is_commit || !self.principal.is_passive();
         (is_usable && self.check_integrity(wanted, &found.rendered).is_ok()).then_some(found)
-    }
-
-    /// Queues a request of the application controller to be repeated in the background. Each Application has at most one queued.
-    fn queue_retry(&self, call: UnansweredCall) {
-        let name = call.wanted.query.application.clone();
-        if call.wanted.is_explicit() || call.served.is_none() {
-            self.retries.enqueue_failed(name, call);
-        } else {
-            // A poll must not take the place of a refresh: it would get the branch from the repo-server's cache.
-            self.retries.enqueue_if_absent(name, call);
-        }
     }
 
     /// Records that a query for an Application has ended with `failure` or with an answer, and shows in the Application's status
@@ -401,22 +384,23 @@ impl<L: Link> ManifestService<L> {
     ///
     /// Otherwise a new commit would wait for the controller's next poll, and manifests that take longer than its time limit would
     /// never arrive.
-    async fn retry(self: &Arc<Self>, UnansweredCall { wanted, served }: UnansweredCall) -> Progress {
+    async fn retry(self: &Arc<Self>, name: String) -> Progress {
         self.renderer.until_connected().await;
-        let name = &wanted.query.application;
-        if self.application(name).is_none() {
+        if self.application(&name).is_none() {
             return Progress::Done;
         }
-        let answers = self.store.of(name);
-        let fetched = self.fetch(&wanted, &answers).await;
-        self.report_freshness(name, &answers, fetched.as_ref().err());
+        let answers = self.store.of(&name);
+        let Some(call) = answers.unanswered.lock().get() else { return Progress::Done };
+        let fetched = self.fetch(&call.wanted, &answers).await;
+        self.report_freshness(&name, &answers, fetched.as_ref().err());
         let needs_refresh = match fetched {
-            Ok(found) => served != Some(found.rendered),
+            Ok(found) => call.served != Some(found.rendered),
             Err(failure) if failure.is_transient() => return Progress::Failed,
             Err(failure) => failure.is_of_application(),
         };
+        answers.unanswered.lock().end(&call);
         if needs_refresh {
-            self.reconciler.request_refresh(&self.key(name)).await;
+            self.reconciler.request_refresh(&self.key(&name)).await;
         }
         Progress::Done
     }

@@ -28,6 +28,7 @@ use super::freshness::Freshness;
 use super::history::{earlier_commits, has_same_manifests, is_replaced_by};
 use super::metrics::Metrics;
 use super::slots::{Found, NEWEST, SLOTS, Slot, Slots};
+use super::unanswered::Unanswered;
 use super::wanted::{Lookup, Wanted};
 
 /// Kubernetes' limit for the data of a Secret, in bytes.
@@ -56,6 +57,7 @@ pub(super) struct Store {
 pub(super) struct ApplicationAnswers {
     pub(super) slots: Mutex<Slots>,
     pub(super) freshness: Mutex<Freshness>,
+    pub(super) unanswered: Mutex<Unanswered>,
     /// Is held while a task asks the principal and stores its answer, rewrites a lost Secret, or deletes all of this
     /// Application's Secrets. So an older answer is never stored after a newer one.
     pub(super) write_lock: Arc<tokio::sync::Mutex<()>>,
