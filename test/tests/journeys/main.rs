@@ -63,11 +63,11 @@ async fn walk(options: Options) -> anyhow::Result<()> {
         let outcome = walk_stage(stage, &journeys, options.parallel, folder.path()).await;
         failures.extend(outcome.unwrap_or_else(|error| vec![format!("{error:#}")]));
     }
-    ensure!(failures.is_empty(), "failed: {}; logs: {}", failures.join(", "), folder.keep().display());
+    ensure!(failures.is_empty(), "failed:\n{}\nlogs: {}", failures.join("\n"), folder.keep().display());
     Ok(())
 }
 
-/// Starts the places that the journeys need, and walks them there. Returns the names of those that fail.
+/// Starts the places that the journeys need, and walks them there. Returns the names of those that fail, with the reasons.
 async fn walk_stage(
     stage: &[&'static str],
     journeys: &[(&'static str, &[&str])],
@@ -96,7 +96,7 @@ async fn walk_stage(
         for difference in &outcome {
             println!("  {}", difference.replace('\n', "\n  "));
         }
-        (!outcome.is_empty()).then(|| name.to_owned())
+        (!outcome.is_empty()).then(|| format!("{name}: {}", outcome.join("\n  ")))
     };
     let (exclusive, others): (Vec<_>, _) =
         journeys.iter().partition(|(name, _)| cases::EXCLUSIVE.contains(name));
