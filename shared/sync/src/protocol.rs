@@ -6,6 +6,7 @@ pub mod checksum;
 pub mod closed_project;
 pub mod deferral;
 pub mod finalizers;
+pub mod held_spec;
 pub mod inbox;
 pub mod key_removal;
 pub mod merge;

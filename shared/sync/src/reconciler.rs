@@ -4,10 +4,11 @@
 //! writes to one resource never overlap.
 
 mod background;
+mod gate;
 mod write;
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use kube::api::ObjectMeta;
@@ -27,6 +28,7 @@ use tiphys_kube::informer::{Change, Stores};
 use tiphys_kube::write_result::WriteResult;
 use tokio::time::Instant;
 
+pub use self::gate::Gate;
 use super::backend::{Backend, Error};
 use crate::pause::{self, Record};
 use crate::protocol::mirror::{Desired, Mirror, Refusal};
@@ -141,6 +143,8 @@ pub struct Reconciler {
     pub mirror: Mutex<Mirror>,
     pub rules: Rules,
     backend: Backend,
+    /// Holds back specs and deletions of Applications. Only a managed agent has it.
+    gate: OnceLock<Arc<dyn Gate>>,
     /// A lock for each resource that is being written, so that writes to one resource never overlap.
     busy: Mutex<HashMap<ResourceKey, Arc<tokio::sync::Mutex<()>>>>,
     /// Resources to reconcile in the background.
@@ -165,6 +169,7 @@ impl Reconciler {
             mirror: Mutex::default(),
             rules,
             backend,
+            gate: OnceLock::new(),
             busy: Mutex::default(),
             queue: WorkQueue::default(),
             altered: WorkQueue::default(),
@@ -296,7 +301,7 @@ impl Reconciler {
         self.decide(key, Some(&*visible)) != self.with_windows(key, Decision::Nothing, Some(&*visible))
     }
 
-    /// Decides about a resource from the mirror alone, without regard to pauses or to removed annotations.
+    /// Decides about a resource from the mirror and the gate alone, without regard to pauses or to removed annotations.
     fn decide_about(&self, key: &ResourceKey, existing: Option<&Object>) -> Decision {
         // A user may have replaced a copy by an original, which the watch has not reported yet. That must not be overwritten.
         let is_new = |existing: &Object| {
@@ -306,7 +311,7 @@ impl Reconciler {
         if self.rules.scope == Scope::Whole && existing.is_some_and(is_new) {
             return Decision::Nothing;
         }
-        let wanted = self.mirror.lock().desired_for(key, existing);
+        let wanted = self.allowed(key, existing);
         let policy = self.policy(key.kind);
         let is_used = || self.is_used(key);
         ownership::decide(key.kind, self.rules.scope, existing, wanted.as_ref(), policy, &is_used)

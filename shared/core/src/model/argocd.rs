@@ -107,6 +107,11 @@ pub mod annotation {
     /// Is set on the copy of an Application whose spec a rollout controls. It has a version, by which the agent refuses
     /// an older spec. See `protocol::rollout_mark`.
     pub const ROLLOUT: &str = "tiphys.io/rollout";
+    /// Users set this on an Application to name, separated by commas, those Applications of the same cluster that have to be
+    /// ready before it is deployed.
+    pub const DEPENDS_ON: &str = "tiphys.io/depends-on";
+    /// The spec, in JSON, that a copy gets when its agent stops holding it back. See `protocol::held_spec`.
+    pub const WANTED_SPEC: &str = "tiphys.io/wanted-spec";
     /// A backup, in JSON, of the cluster's own object that an agent has adopted, and so turned into a copy. It is kept on the
     /// copy, so that the object can become the cluster's own again when the original is gone.
     pub const REPLACED: &str = "tiphys.io/replaced";
@@ -172,6 +177,12 @@ pub const AGENT_ERROR: &str = "AgentError";
 pub const DUPLICATE_CONTROLLER: &str = "DuplicateControllerError";
 /// The type of the condition on an Application at the control plane that names the rollout which holds it.
 pub const HELD_BY_ROLLOUT: &str = "HeldByRollout";
+/// The type of the condition on an Application whose deployment or deletion waits for another Application of its cluster.
+pub const WAITING_FOR_DEPENDENCY: &str = "WaitingForDependency";
+/// The type of the condition on an Application whose dependencies form a cycle, or are not on its cluster.
+pub const DEPENDENCY_ERROR: &str = "DependencyError";
+/// The type of the condition on an Application that can be deployed before its dependencies are ready.
+pub const DEPENDENCY_WARNING: &str = "DependencyWarning";
 /// The type of the condition that an agent without Git access adds to the status of an Application that gets no new commits.
 pub const STALE_WARNING: &str = "StaleManifestsWarning";
 /// The type of the condition that an agent adds to the status of an app of apps whose children have problems.

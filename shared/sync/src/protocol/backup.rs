@@ -26,7 +26,7 @@ const RESTORE_WINDOW: SignedDuration = SignedDuration::from_hours(24);
 /// but cannot be restored.
 const MAX_BACKUP_SIZE: usize = 128 * 1024;
 /// Annotations that only copies have.
-pub const COPY_ANNOTATIONS: [&str; 9] = [
+pub const COPY_ANNOTATIONS: [&str; 10] = [
     annotation::SOURCE_UID,
     annotation::PRINCIPAL_UID,
     annotation::AGENT,
@@ -34,6 +34,7 @@ pub const COPY_ANNOTATIONS: [&str; 9] = [
     annotation::GLOBAL_RESTRICTIONS,
     annotation::CHECKSUMS,
     annotation::COPIED_KEYS,
+    annotation::WANTED_SPEC,
     annotation::OPERATION_TAKEN,
     annotation::REPLACED,
 ];

@@ -56,7 +56,7 @@ pub fn last_spec(existing: &Object, last: &Value) -> Option<Value> {
 
 /// Turns off each automatic action of Argo CD that is off in `wanted`. Nothing is turned on, because Argo CD would then
 /// deploy the former source.
-fn stop_automation(next: &mut Object, wanted: &Object) {
+pub fn stop_automation(next: &mut Object, wanted: &Object) {
     if let Some(skip) = wanted.annotation(SKIP_RECONCILE).filter(|value| is_true(value)) {
         next.annotate(SKIP_RECONCILE, skip);
     }

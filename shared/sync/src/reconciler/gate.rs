@@ -1,0 +1,61 @@
+//! The interface through which a feature of a managed agent holds back specs and deletions of Applications.
+//!
+//! The mirror keeps the state that the owner wants, so a resync finds no difference while the gate holds that back.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use serde_json::Value;
+use tiphys_core::model::argocd::Operation;
+use tiphys_core::model::{Kind, Object, ResourceKey};
+
+use super::Reconciler;
+use crate::protocol::mirror::Desired;
+use crate::protocol::operations;
+use crate::protocol::ownership::Decision;
+
+/// Decides how much of an Application's desired state is written now. When its answer changes for another reason than a call of
+/// these methods, the feature has to call [`Reconciler::mark`].
+pub trait Gate: Debug + Send + Sync {
+    /// Returns the state that the Application may have now, or `None` if it must be left as it is. The reconciler calls this for
+    /// each decision, and holds no lock of the mirror or the stores meanwhile.
+    fn allowed(&self, key: &ResourceKey, desired: Desired, existing: Option<&Object>) -> Option<Desired>;
+
+    /// Hears of an operation that is about to be set on an Application. Returns true if that may have changed the allowed state.
+    fn on_operation(&self, key: &ResourceKey, operation: Operation<'_>) -> bool;
+}
+
+impl Reconciler {
+    /// Sets the gate for Applications. A reconciler has only one: further calls are ignored.
+    pub fn set_gate(&self, gate: Arc<dyn Gate>) {
+        self.gate.get_or_init(|| gate);
+    }
+
+    /// Returns the state that a resource may have now, or `None` if it must be left as it is.
+    pub(super) fn allowed(&self, key: &ResourceKey, existing: Option<&Object>) -> Option<Desired> {
+        let desired = self.mirror.lock().desired_for(key, existing)?;
+        match self.gate.get() {
+            Some(gate) if key.kind == Kind::Application => gate.allowed(key, desired, existing),
+            Some(_) | None => Some(desired),
+        }
+    }
+
+    /// Like [`operations::set_operation`], but the same write has the spec that the gate allows because of this operation. With the
+    /// held spec, automated sync would undo the operation.
+    pub fn set_operation(
+        &self,
+        key: &ResourceKey,
+        existing: &Object,
+        operation: &Value,
+        request: Option<&str>,
+    ) -> Decision {
+        let decision = operations::set_operation(existing, operation, request);
+        if let Decision::Replace(started) = &decision
+            && self.gate.get().is_some_and(|gate| gate.on_operation(key, Operation::new(operation)))
+            && let with_spec @ Decision::Replace(_) = self.decide(key, Some(&**started))
+        {
+            return with_spec;
+        }
+        decision
+    }
+}
