@@ -15,7 +15,7 @@ use crate::status::{Assessment, Readiness};
 const SETTLING_TIME: SignedDuration = SignedDuration::from_secs(10);
 /// How long the health of an Application that stays out of sync after a successful sync must be the same before it counts. Argo
 /// CD's times have whole seconds, so its health may be from before the end of the sync.
-const AMBIGUOUS_FOR: SignedDuration = SignedDuration::from_secs(5);
+pub(crate) const AMBIGUOUS_FOR: SignedDuration = SignedDuration::from_secs(5);
 /// `Degraded` is a no after the soak time, but after this time at the latest. An autoscaler is `Degraded` until new pods have
 /// metrics.
 const MAX_DEGRADED_FOR: SignedDuration = SignedDuration::from_mins(1);

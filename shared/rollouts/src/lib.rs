@@ -4,10 +4,12 @@
 //! follows the branches. When they or the originals move, [`plan::plan`] captures that as a change, and gives it to one wave after
 //! the other. The module [`plan`] describes the states and the rules.
 //!
-//! [`spec`] pins Applications, and [`status`] says whether one is ready at a spec. These two know nothing of rollouts.
+//! [`spec`] pins Applications, and [`status`] says whether one is ready at a spec. These two know nothing of rollouts. With
+//! them, [`dependencies`] decides about the order between the Applications of one cluster.
 
 pub mod command;
 pub mod comparison;
+pub mod dependencies;
 pub mod diff;
 mod evidence;
 pub mod plan;

@@ -11,8 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::{SignedDuration, Timestamp};
 use tiphys_core::model::AgentName;
 
-use super::Planner;
 use super::members::{Cluster, Held};
+use super::{Application, Planner};
+use crate::dependencies::found_by_scout;
 use crate::record::{At, Change, Mode, Phase};
 use crate::report::Problem;
 use crate::spec::Revisions;
@@ -216,7 +217,7 @@ impl<'a> Planner<'a> {
                 }
                 let key = held.key;
                 let status = &held.application.status;
-                let (revisions, looked) = match status.resolved(&held.application.original) {
+                let (revisions, looked) = match found_by(held, known) {
                     Ok(resolved) => resolved,
                     Err(why) if status.has_current_error() => {
                         return Err(format!("the scout {scout} has no revision for {key}: {why}"));
@@ -239,6 +240,19 @@ impl<'a> Planner<'a> {
         }
         Ok(newest.into_iter().map(|(branch, (_, _, revision))| (branch, revision)).collect())
     }
+}
+
+/// Returns the revisions that one Application of a scout has found, and the time at which it looked. One that its agent has pinned
+/// to the commit of a dependency has no such time, so that any other Application overrules it.
+fn found_by<'a>(held: &Held<'a>, known: &Revisions) -> Result<(Revisions, Option<Timestamp>), &'a str> {
+    let application: &'a Application = held.application;
+    let Application { object, original, status } = application;
+    if held.stored.at == At::Scout
+        && let Some(revisions) = found_by_scout(object, original, status, known)
+    {
+        return Ok((revisions, None));
+    }
+    status.resolved(original)
 }
 
 /// Returns true if a scout may be without automated sync after a rollback. It must have returned to its accepted specs first, or
