@@ -19,6 +19,7 @@ mod cluster_info;
 pub mod commands;
 mod component;
 pub mod connection;
+mod dependencies;
 mod earlier_releases;
 mod error;
 mod handover;

@@ -42,7 +42,7 @@ use self::late_applications::LateApplications;
 use self::metrics::Metrics;
 use self::options::SyncSettings;
 use self::other_namespaces::{OtherCopy, OtherNamespaces};
-use self::outbound::Outbound;
+use self::outbound::{Outbound, Subject};
 use self::outdated::OutdatedCopies;
 use self::replaced::ReplacedObjects;
 use self::resource_watch::ResourceWatch;
@@ -179,7 +179,12 @@ impl Synchronisation {
     /// Sets or removes a condition in the status that is reported for a copy. The Application on the cluster does not get it, so
     /// it ends with this process.
     pub(crate) fn set_warning(&self, key: &ResourceKey, condition: Option<Value>) {
-        self.outbound.set_warning(key, condition);
+        self.outbound.set_condition(key, Subject::Manifests, condition);
+    }
+
+    /// Like [`Self::set_warning`], for the condition about the dependencies of a copy. A copy can have both.
+    pub(crate) fn set_dependency_condition(&self, key: &ResourceKey, condition: Option<Value>) {
+        self.outbound.set_condition(key, Subject::Dependencies, condition);
     }
 
     /// Takes over from another replica of this agent, whose copies on the cluster become the desired states.

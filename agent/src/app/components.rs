@@ -8,6 +8,7 @@
 
 use std::sync::Arc;
 
+use tiphys_core::model::Mode;
 use tiphys_core::process::readiness::Condition;
 use tiphys_sync::session::topic::Heartbeat;
 
@@ -21,6 +22,7 @@ use crate::cluster_info::controller::ControllerWatch;
 use crate::commands::{RunnerAddress, RunnerLink};
 use crate::component::{Components, Context, PlainTopic};
 use crate::connection::Link;
+use crate::dependencies::{Dependencies, SetCondition};
 use crate::handover::Handover;
 use crate::pause::{PauseFollower, PauseState};
 use crate::redis_proxy::RedisProxy;
@@ -119,6 +121,12 @@ pub(super) fn assemble<L: Link>(config: &Config, context: &Context, base: Base<L
     // This comes after the pauses, which a passive process could not put in force.
     if let Some(pod_name) = config.pod_name.clone() {
         list.push(Arc::new(Handover::new(context, pod_name)));
+    }
+    if config.mode == Mode::Managed {
+        let reported = sync.clone();
+        let set_condition: SetCondition =
+            Box::new(move |key, condition| reported.set_dependency_condition(key, condition));
+        list.push(Arc::new(Dependencies::new(context, reconciler.clone(), set_condition)));
     }
     list.push(sync.identity_reader());
     list.push(Arc::new(reports));

@@ -7,6 +7,7 @@ use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Mode, Object, ResourceKey};
 use tiphys_kube::informer::Change;
 use tiphys_kube::write_result::WriteResult;
+use tiphys_sync::protocol::held_spec;
 use tiphys_sync::protocol::mirror::Mirror;
 use tiphys_sync::protocol::ownership::{self, Decision};
 use tiphys_sync::protocol::resync::digest::Scope;
@@ -159,9 +160,9 @@ impl Copies {
 }
 
 /// Records an existing copy as the desired state, unless the control plane has already sent one for it. Pass the copy without
-/// its preserved annotations and labels, which would count as drift.
+/// its preserved annotations and labels, which would count as drift. If its spec is held back, the wanted one counts.
 fn assume_desired(mirror: &mut Mirror, kind: Kind, copy: &Object) {
-    if let Some(assumed) = ownership::desired_from_copy(kind, Scope::Spec, copy) {
+    if let Some(assumed) = ownership::desired_from_copy(kind, Scope::Spec, &held_spec::as_wanted(copy)) {
         mirror.insert_if_unknown(copy.key(kind), Arc::new(assumed));
     }
 }

@@ -30,6 +30,17 @@ use crate::sync::children::{BrokenChildren, Parents};
 use crate::sync::debouncer::Debouncer;
 use crate::sync::metrics::Metrics;
 
+/// The subject of a condition that is added to the reported status of a copy. A copy has at most one condition about each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Subject {
+    /// The manifests are stale, or have child Applications with problems. The condition about children takes precedence.
+    Manifests,
+    Dependencies,
+}
+
+/// The conditions that are added to the reported status of one copy.
+pub(super) type AddedConditions = BTreeMap<Subject, Value>;
+
 /// The component that puts changed resources into the outbox, and builds their events when they are sent.
 #[derive(Debug)]
 pub(super) struct Outbound {
@@ -46,8 +57,8 @@ pub(super) struct Outbound {
     debouncer: Option<Mutex<Debouncer>>,
     /// Wakes the task that sends delayed updates when the debouncer has held one back.
     debouncer_changed: Notify,
-    /// The condition that another feature adds to the reported status of a copy, by the UID of that copy.
-    warnings: Mutex<BTreeMap<String, Value>>,
+    /// The conditions that other features add to the reported status of a copy, by the UID of that copy. No entry is empty.
+    conditions: Mutex<BTreeMap<String, AddedConditions>>,
 }
 
 #[tonic::async_trait]
@@ -90,7 +101,7 @@ impl Component for Outbound {
         } else if kind == Kind::Application {
             self.child_changed(change, is_listed);
             if let Change::Deleted(last) = change {
-                self.warnings.lock().remove(last.uid());
+                self.conditions.lock().remove(last.uid());
             }
         }
     }
@@ -118,7 +129,7 @@ impl Outbound {
             children: Mutex::new(children),
             debouncer,
             debouncer_changed: Notify::new(),
-            warnings: Mutex::default(),
+            conditions: Mutex::default(),
         }
     }
 
@@ -191,30 +202,41 @@ impl Outbound {
         }
     }
 
-    /// Sets or removes the condition that another feature adds to the status of a copy. Queues the status only if that changes it.
-    pub(super) fn set_warning(&self, key: &ResourceKey, condition: Option<Value>) {
+    /// Sets or removes a condition that another feature adds to the status of a copy. Queues the status only if that changes it.
+    pub(super) fn set_condition(&self, key: &ResourceKey, subject: Subject, condition: Option<Value>) {
         let Some(copy) = self.reconciler.stores.applications().get(key) else { return };
+        let mut by_copy = self.conditions.lock();
+        let mut added = by_copy.remove(copy.uid()).unwrap_or_default();
         let former = match &condition {
-            Some(condition) => self.warnings.lock().insert(copy.uid().to_owned(), condition.clone()),
-            None => self.warnings.lock().remove(copy.uid()),
+            Some(condition) => added.insert(subject, condition.clone()),
+            None => added.remove(&subject),
         };
+        if !added.is_empty() {
+            by_copy.insert(copy.uid().to_owned(), added);
+        }
+        drop(by_copy);
         if former != condition && copy.source_uid().is_some() {
             self.put_debounced(Kind::Application, &copy, false);
         }
     }
 
-    /// Returns the one condition that is added to the status of each copy, by the UID of that copy: the one about its children,
-    /// or else the warning of another feature.
-    pub(super) fn added_conditions(&self) -> BTreeMap<String, Value> {
-        let mut conditions = self.warnings.lock().clone();
-        conditions.extend(self.children_conditions());
-        conditions
+    /// Returns the conditions that are added to the status of each copy, by the UID of that copy: the one about its children, and
+    /// those of other features.
+    pub(super) fn added_conditions(&self) -> BTreeMap<String, AddedConditions> {
+        let mut by_copy = self.conditions.lock().clone();
+        for (uid, of_children) in self.children_conditions() {
+            by_copy.entry(uid).or_default().insert(Subject::Manifests, of_children);
+        }
+        by_copy
     }
 
-    /// Returns the entry of [`Self::added_conditions`] for one copy.
-    fn added_condition(&self, copy: &Object) -> Option<Value> {
-        let of_children = self.children_conditions().remove(copy.uid());
-        of_children.or_else(|| self.warnings.lock().get(copy.uid()).cloned())
+    /// Returns the entry of [`Self::added_conditions`] for one copy, which is empty if it has none.
+    fn conditions_of(&self, copy: &Object) -> AddedConditions {
+        let mut added = self.conditions.lock().get(copy.uid()).cloned().unwrap_or_default();
+        if let Some(of_children) = self.children_conditions().remove(copy.uid()) {
+            added.insert(Subject::Manifests, of_children);
+        }
+        added
     }
 
     /// Returns the condition for each copy whose children have problems, by the UID of that copy.
@@ -226,14 +248,16 @@ impl Outbound {
         children.conditions(&self.parents())
     }
 
-    /// Returns the digest of a copy's status with the `condition` that is added to it, as the control plane has it. Without that
-    /// condition, each resync would find a difference.
-    pub(super) fn status_digest(&self, copy: &Object, condition: Option<&Value>) -> Digest {
-        let Some(condition) = condition else {
+    /// Returns the digest of a copy's status with the conditions that are `added` to it, as the control plane has it. Without
+    /// those, each resync would find a difference.
+    pub(super) fn status_digest(&self, copy: &Object, added: Option<&AddedConditions>) -> Digest {
+        let Some(added) = added else {
             return self.digest(Kind::Application, Scope::Status, copy);
         };
         let mut reported = copy.clone();
-        argocd::add_condition(&mut reported, condition.clone());
+        for condition in added.values() {
+            argocd::add_condition(&mut reported, condition.clone());
+        }
         digest::digest_in(self.principal.status_form(), Kind::Application, Scope::Status, &reported)
     }
 
@@ -380,23 +404,24 @@ impl Outbound {
         (is_same && is_visible).then_some(present)
     }
 
-    /// Returns a resource as the control plane should see it in an event of this `kind`: without kubectl's last-applied
-    /// annotation, and for an argocd-agent principal without its operation. A status gets its added condition, and another
+    /// Returns a resource as the control plane should see it in an event of this `kind`: without the annotations that repeat a
+    /// spec, and for an argocd-agent principal without its operation. A status gets its added conditions, and another
     /// one if the API server keeps refusing the desired state. Under destination-based mapping, an Application gets its namespace
     /// at the control plane.
     fn payload(&self, key: &ResourceKey, object: &Object, kind: &EventKind) -> Object {
         let mut payload = object.clone();
         if let Some(annotations) = &mut payload.metadata.annotations {
             annotations.remove(annotation::LAST_APPLIED);
+            annotations.remove(annotation::WANTED_SPEC);
         }
         if !self.principal.is_tiphys_principal() {
             // An argocd-agent principal would mistake it for an operation requested there, and request it again.
             payload.set_field(field::OPERATION, None);
         }
-        if *kind == EventKind::StatusUpdate
-            && let Some(condition) = self.added_condition(object)
-        {
-            argocd::add_condition(&mut payload, condition);
+        if *kind == EventKind::StatusUpdate {
+            for condition in self.conditions_of(object).into_values() {
+                argocd::add_condition(&mut payload, condition);
+            }
         }
         if *kind == EventKind::StatusUpdate
             && let Some(refusal) = self.reconciler.mirror.lock().refusal(key)

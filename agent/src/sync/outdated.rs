@@ -7,6 +7,7 @@ use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Mode, Object, ResourceKey};
 use tiphys_core::process::work_queue::WorkQueue;
 use tiphys_kube::informer::Change;
+use tiphys_sync::protocol::held_spec;
 use tiphys_sync::protocol::mirror::Desired;
 use tiphys_sync::reconciler::Cause;
 use tokio_util::sync::CancellationToken;
@@ -51,10 +52,11 @@ impl OutdatedCopies {
         Self { outbound, outdated: WorkQueue::default() }
     }
 
-    /// Returns true if a copy on the cluster has to be translated anew. Its preserved annotations and labels are no edit.
+    /// Returns true if a copy on the cluster has to be translated anew. Its preserved annotations and labels are no edit,
+    /// and neither is a spec that is held back.
     fn is_outdated(&self, kind: Kind, copy: &Object) -> bool {
         let visible = self.outbound.reconciler.rules.preserved.hide(copy);
-        to_local::update(kind, &visible, &self.outbound.settings()).is_some()
+        to_local::update(kind, &held_spec::as_wanted(&visible), &self.outbound.settings()).is_some()
     }
 
     /// Queues the copies that do not suit new settings, until cancelled.

@@ -9,6 +9,7 @@ mod cluster_view;
 mod configuration;
 mod conformance;
 mod crossing;
+mod dependencies;
 mod embedded_apiserver;
 mod events;
 mod exports;

@@ -134,7 +134,7 @@ impl SyncTopic {
         };
         match failure {
             Some(why) => Ok(operations::fail_operation(existing, operation, request, &why, clock::now())),
-            None => Ok(operations::set_operation(existing, operation, request)),
+            None => Ok(self.outbound.reconciler.set_operation(key, existing, operation, request)),
         }
     }
 
