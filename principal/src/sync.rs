@@ -8,6 +8,7 @@ pub(crate) mod deletions;
 mod destinations;
 mod duplicate_controller;
 mod foreign_writes;
+mod ignored_dependencies;
 mod inbound;
 pub(crate) mod inventory;
 mod keys;

@@ -25,7 +25,7 @@ use tiphys_sync::reconciler::WRITE_TIMEOUT;
 use tiphys_sync::session::features::{Feature, Features};
 use tiphys_sync::session::topic::{Outcome, Renderer, SYNC_TARGETS, Topic};
 
-use crate::sync::{SyncState, SyncTopic, rollout_notices};
+use crate::sync::{SyncState, SyncTopic, ignored_dependencies, rollout_notices};
 
 impl SyncTopic {
     /// Handles the messages of a resync by hash trees, and passes all other events to the handler for the agent's mode.
@@ -96,10 +96,14 @@ impl SyncTopic {
     }
 
     /// Returns an Application from a cluster with the conditions that only the control plane knows: a shared hydrator
-    /// branch, a held deletion, the hold of a rollout, and an outage of the cluster that this status does not end.
+    /// branch, dependencies that the agent ignores, a held deletion, the hold of a rollout, and an outage of the cluster that this
+    /// status does not end.
     fn with_conditions<'a>(&self, key: &ResourceKey, event: &Event, incoming: &'a Object) -> Cow<'a, Object> {
         let mut incoming = Cow::Borrowed(incoming);
         self.sync.shared_branches.add_condition(&self.agent.name, &mut incoming);
+        if let Some(ignored) = ignored_dependencies::condition(&incoming, self.agent.mode, &self.features) {
+            argocd::add_condition(incoming.to_mut(), ignored);
+        }
         if let Some(shown) = self.sync.inventory.application_store().get(key) {
             if let Some(held) = self.sync.removals.condition(&self.agent.name, &shown) {
                 argocd::add_condition(incoming.to_mut(), held);

@@ -6,6 +6,7 @@ use jiff::{SignedDuration, Timestamp};
 use tiphys_core::model::Object;
 use tiphys_core::model::argocd::{Application, HistoryEntry, Operation, OperationPhase, SyncStatus, label};
 use tiphys_core::process::options;
+use tiphys_rollouts::dependencies::as_pinned;
 use tiphys_rollouts::spec::Spec;
 use tiphys_rollouts::status::is_about_other_spec;
 use tiphys_sync::protocol::annotations::has_refresh;
@@ -116,7 +117,8 @@ impl Grace {
     }
 }
 
-/// Returns true if the status of an original is about another spec than the one that its cluster gets under this `hold`.
+/// Returns true if the status of an original is about another spec than the one that its cluster gets under this `hold`. The
+/// agent's pin of that spec to the commit of a dependency is no other spec.
 pub(super) fn has_unseen_spec(original: &Object, hold: &Hold) -> bool {
     let own_spec = || Spec::of(Application::of(original).spec().json());
     let spec = match hold {
@@ -124,7 +126,7 @@ pub(super) fn has_unseen_spec(original: &Object, hold: &Hold) -> bool {
         Hold::By(entry) => entry.spec(own_spec).unwrap_or_else(own_spec),
         Hold::Awaited => return false,
     };
-    is_about_other_spec(original, &spec)
+    is_about_other_spec(original, &as_pinned(original, &spec).unwrap_or(spec))
 }
 
 /// Returns true if a progressive sync has deployed the Application before, and no operation is under way. During an operation

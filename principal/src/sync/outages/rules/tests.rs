@@ -159,6 +159,21 @@ fn spec_is_unseen_if_the_cluster_gets_other_sources() {
 }
 
 #[test]
+fn pin_of_a_dependent_is_no_unseen_spec() {
+    let spec = |target: &str| json!({"source": {"repoURL": "https://git.example.com/shop.git", "targetRevision": target}});
+    let commit = "4f1c2aa0000000000000000000000000000000ff";
+    for (dependencies, compared, expected) in
+        [("db", commit, false), ("db", "next", true), ("", commit, true)]
+    {
+        let mut application = plain();
+        application.annotate(annotation::DEPENDS_ON, dependencies);
+        application.set_field("spec", Some(spec("main")));
+        application.edit_status(|status| status["sync"]["comparedTo"] = spec(compared));
+        assert_eq!(has_unseen_spec(&application, &Hold::Free), expected, "{compared} with {dependencies:?}");
+    }
+}
+
+#[test]
 fn each_deadline_causes_one_more_check() {
     let start = Instant::now();
     let outage = Outage::beginning(Cause::Disconnected(None), start, at(0));
