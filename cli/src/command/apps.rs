@@ -92,7 +92,10 @@ fn table(rows: &[ApplicationRow], format: Format) -> Table {
         let message = match (&row.error, row.connected) {
             (Some(error), false) if is_wide => format!("cluster is disconnected; {error}"),
             (_, false) => "cluster is disconnected".to_owned(),
-            (error, true) => error.as_ref().or(row.hold.as_ref()).cloned().unwrap_or_default(),
+            (error, true) => {
+                let messages = [error, &row.dependencies, &row.hold];
+                messages.into_iter().flatten().next().cloned().unwrap_or_default()
+            }
         };
         let mut cells =
             vec![row.name.clone(), row.agent.to_string(), row.sync.clone(), row.health.clone(), revision];

@@ -14,6 +14,7 @@ use tiphys_core::model::{AgentName, Kind, Object, ResourceKey};
 use tiphys_core::text::joined;
 use tiphys_kube::client::is_forbidden;
 use tiphys_kube::kinds;
+use tiphys_rollouts::dependencies;
 
 use crate::endpoint::{Parts, Refused, Running};
 use crate::repo_server::RepoServer;
@@ -197,6 +198,7 @@ fn notes(
     if let Some(message) = refusal_message(object) {
         notes.push(format!("it is refused: {message}"));
     }
+    notes.extend(dependencies::message(object).map(str::to_owned));
     if object.source_uid().is_some() {
         let note = "this is a copy from an autonomous agent, whose cluster owns the resource; these rules do not apply";
         notes.push(note.to_owned());
@@ -450,6 +452,13 @@ mod tests {
             .filter(|verdict| !verdict.holds)
             .map(|verdict| (verdict.rule, verdict.because))
             .collect()
+    }
+
+    #[test]
+    fn wait_for_a_dependency_is_a_note() {
+        let conditions = json!([{"type": argocd::WAITING_FOR_DEPENDENCY, "message": "waits for db"}]);
+        let waiting = object(json!({"metadata": {}, "status": {"conditions": conditions}}));
+        assert_eq!(notes(Kind::Application, &waiting, Ok(None)), ["waits for db"]);
     }
 
     #[test]

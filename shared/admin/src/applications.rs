@@ -42,6 +42,9 @@ pub struct ApplicationRow {
     pub revision: String,
     /// The message about a failed comparison or sync, about children with problems, or about a degraded resource.
     pub error: Option<String>,
+    /// The message about its dependencies: which one it waits for, or why their order is not kept.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dependencies: Option<String>,
     /// The message that names the rollout which holds the Application, if one does.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hold: Option<String>,

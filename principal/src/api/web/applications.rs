@@ -7,6 +7,7 @@ use serde::Serialize;
 use tiphys_core::model::argocd::{self, CHILD_WARNING, HealthStatus, STALE_WARNING, SyncStatus, project_of};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Object};
+use tiphys_rollouts::dependencies;
 
 use crate::servers::Principal;
 
@@ -37,6 +38,9 @@ pub(super) struct Application {
     revision: String,
     /// The message about a failed comparison or sync, about stale manifests or children with problems, or about a degraded resource.
     error: Option<String>,
+    /// The message about its dependencies: which one it waits for, or why their order is not kept.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    dependencies: Option<String>,
 }
 
 impl ApplicationCounts {
@@ -126,6 +130,10 @@ fn error(application: &Object) -> Option<String> {
     }
 }
 
+pub(super) fn dependency_message(application: &Object) -> Option<String> {
+    dependencies::message(application).map(shorten)
+}
+
 fn shorten(message: &str) -> String {
     message.chars().take(MAX_ERROR_LENGTH).collect()
 }
@@ -167,6 +175,7 @@ pub(super) fn worst_first(mut applications: Vec<Arc<Object>>, limit: usize) -> V
             health: health_status(&application).into(),
             revision: revisions(&application).join(","),
             error: message(&application),
+            dependencies: dependency_message(&application),
         })
         .collect()
 }
@@ -228,6 +237,14 @@ mod tests {
         let parent = application("a", json!({ "health": { "status": "Healthy" }, "conditions": conditions }));
         assert!(has_problem(&parent));
         assert_eq!(message(&parent).as_deref(), Some("web (Degraded)"));
+    }
+
+    #[test]
+    fn wait_for_a_dependency_is_shown_but_is_no_problem() {
+        let conditions = json!([{ "type": argocd::WAITING_FOR_DEPENDENCY, "message": "waits for db" }]);
+        let waiting = application("a", json!({ "conditions": conditions }));
+        assert!(!has_problem(&waiting));
+        assert_eq!(worst_first(vec![waiting], 1)[0].dependencies.as_deref(), Some("waits for db"));
     }
 
     #[test]

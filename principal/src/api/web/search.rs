@@ -16,7 +16,7 @@ use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::selector::Selector;
 use tiphys_core::model::{AgentName, Object};
 
-use super::applications::{has_problem, health_status, message, revisions, sync_status};
+use super::applications::{dependency_message, has_problem, health_status, message, revisions, sync_status};
 use crate::endpoint::Refused;
 use crate::servers::Principal;
 
@@ -151,6 +151,7 @@ impl Match<'_> {
             health: health_status(application).into(),
             revision: revisions(application).join(","),
             error: message(application),
+            dependencies: dependency_message(application),
             hold: Application::of(application)
                 .condition(HELD_BY_ROLLOUT)
                 .map(|held| held.message().to_owned()),

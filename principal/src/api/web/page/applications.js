@@ -36,7 +36,11 @@ export function applicationTable(rows, argocd, { hasCluster }) {
     href: `${argocd}/applications/${encodeURIComponent(namespace)}/${encodeURIComponent(name)}`,
     target: "_blank", rel: "noopener", "aria-label": `Argo CD: ${name} on ${agent}`,
   }, "Argo CD ↗");
-  const note = ({ error, stale, health }) => [stale && health !== "Unknown" && h("span", "dim", `Last known status: ${stale}`), error && h("span", { class: "bad", title: error }, error)];
+  const note = ({ error, dependencies, stale, health }) => [
+    stale && health !== "Unknown" && h("span", "dim", `Last known status: ${stale}`),
+    error && h("span", { class: "bad", title: error }, error),
+    dependencies && dependencies !== error && h("span", { class: "dim", title: dependencies }, dependencies),
+  ];
   return table("Applications", [
     { title: "Application", class: "name", cell: (it) => h("span", { title: `${it.namespace}/${it.name}, project ${it.project}` }, it.name) },
     hasCluster && { title: "Cluster", class: "cluster clip", cell: (it) => agentLink(it.agent) },
