@@ -16,6 +16,23 @@ tests:
           - {labels: '{alertname="TiphysFleetDisconnected"}', value: 1}
           - {labels: '{alertname="TiphysAgentDisconnected",agent_name="a"}', value: 1}
 
+  - name: a wait for a dependency rings after an hour, unless its cluster is unreachable
+    interval: 1m
+    input_series:
+      - {series: 'argocd_principal_connected_agents', values: 1x90}
+      - {series: 'argocd_app_condition{namespace="a",name="waits",condition="WaitingForDependency"}', values: 1x90}
+      - {series: 'argocd_app_condition{namespace="a",name="mistyped",condition="DependencyError"}', values: 1x90}
+      - {series: 'argocd_app_condition{namespace="a",name="slow",condition="WaitingForDependency"}', values: 1x40}
+      - {series: 'argocd_app_condition{namespace="a",name="unordered",condition="DependencyWarning"}', values: 1x90}
+      - {series: 'argocd_app_condition{namespace="b",name="waits",condition="WaitingForDependency"}', values: 1x90}
+      - {series: 'argocd_app_condition{namespace="b",name="waits",condition="ClusterUnreachableError"}', values: 1x90}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 55m, exp_samples: []}
+      - expr: *firing
+        eval_time: 70m
+        exp_samples:
+          - {labels: '{alertname="TiphysDependencyStuck"}', value: 2}
+
   - name: an agent that three principals miss counts once
     interval: 1m
     input_series:

@@ -39,6 +39,7 @@ tiphys_principal_agent_state{state=\"paused\",command=\"pause\"} 1
 tiphys_principal_agent_state{state=\"pausing\",command=\"shutdown\"} 1
 tiphys_principal_agent_sleeping{agent_name=\"edge-2\"} 1
 tiphys_principal_unrendered_apps_of_apps{agent_name=\"edge-2\"} 1
+argocd_app_condition{namespace=\"edge-2\",name=\"web\",condition=\"WaitingForDependency\"} 1
 tiphys_principal_renderings_total{outcome=\"unknown\"} 1
 argocd_principal_resource_proxy_errors_total{reason=\"agent_disconnected\"} 1
 tiphys_principal_renderings_total{outcome=\"unavailable\"} 1
@@ -109,7 +110,7 @@ fn alarms_and_runbooks_match() {
     let alarms = alarms();
     let alarms = alarms.as_array().unwrap();
     let named: BTreeSet<&str> = alarms.iter().map(|alarm| alarm["alert"].as_str().unwrap()).collect();
-    assert_eq!((written, named.len()), (named.clone(), 32));
+    assert_eq!((written, named.len()), (named.clone(), 33));
     for alarm in alarms {
         let name = alarm["alert"].as_str().unwrap();
         let anchor = format!("docs/src/runbooks.md#{}", name.to_lowercase());
