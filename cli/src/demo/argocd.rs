@@ -16,7 +16,7 @@ use tiphys_core::process::clock;
 use tiphys_kube::client::is_not_found;
 use tiphys_kube::informer::ListWatch;
 use tiphys_kube::kinds;
-use tiphys_sync::protocol::finalizers;
+use tiphys_sync::protocol::{finalizers, held_spec};
 use tokio_util::sync::CancellationToken;
 
 use super::cluster::NAMESPACE;
@@ -28,7 +28,8 @@ use super::site::Site;
 
 /// Acts as the application controller on the cluster of `agent`, until `stop`. It reports every application as synced at the
 /// revision in its spec, and healthy unless that is a bad commit of [`Git`] or [`BROKEN_RELEASE`]. One that follows the demo's
-/// branch without automated sync is `OutOfSync`. Syncs, refreshes and deletions end at once.
+/// branch without automated sync is `OutOfSync`, and one that waits for its first deployment is also `Missing`. Syncs,
+/// refreshes and deletions end at once.
 ///
 /// It also records in `ledger` when each revision has arrived on the cluster.
 pub(super) async fn play(
@@ -79,9 +80,12 @@ fn reaction(application: &Object, git: &Git) -> Option<Value> {
     let head = git.resolve(source);
     let target = source.get("targetRevision");
     let wanted = head.as_deref().or_else(|| target?.as_str()).unwrap_or("HEAD");
-    let is_reported =
-        application.at(&["status", "sync", "revision"]).is_some_and(|reported| reported == wanted)
-            && application.at(&["status", "sync", "comparedTo", "source", "targetRevision"]) == target;
+    let syncs_automatically = Application::of(application).spec().sync_policy().automated().is_some();
+    let is_missing = held_spec::is_held(application) && !syncs_automatically;
+    let was_missing = Application::of(application).health_status() == Some(HealthStatus::Missing);
+    let is_reported = is_missing == was_missing
+        && application.at(&["status", "sync", "revision"]).is_some_and(|reported| reported == wanted)
+        && application.at(&["status", "sync", "comparedTo", "source", "targetRevision"]) == target;
     let operation = Application::of(application).operation();
     let wants_refresh = application.annotation(annotation::REFRESH).is_some();
     if is_reported && operation.is_none() && !wants_refresh {
@@ -90,8 +94,10 @@ fn reaction(application: &Object, git: &Git) -> Option<Value> {
 
     let mut patch = json!({});
     patch["status"] = status(application, wanted);
-    let syncs_automatically = Application::of(application).spec().sync_policy().automated().is_some();
-    if head.is_some() && !syncs_automatically {
+    if is_missing {
+        patch["status"]["sync"]["status"] = json!("OutOfSync");
+        patch["status"]["health"]["status"] = json!(HealthStatus::Missing);
+    } else if head.is_some() && !syncs_automatically {
         // After a rollback, the canary still follows the branch to notice new commits, but does not sync them.
         patch["status"]["sync"]["status"] = json!("OutOfSync");
     } else if is_bad(wanted) {
@@ -228,6 +234,17 @@ mod tests {
                 assert_eq!((found["status"].as_str(), found["message"].as_str()), (Some(health), message));
             }
             assert_eq!(application["status"]["operationState"]["message"].as_str(), message);
+        }
+    }
+
+    #[test]
+    fn held_application_is_missing_until_it_may_sync() {
+        let mut application = json!({"metadata": {"annotations": {annotation::WANTED_SPEC: "{}"}}});
+        for (policy, health) in [(Value::Null, "Missing"), (json!({"automated": {}}), "Healthy")] {
+            application["spec"]["syncPolicy"] = policy;
+            let patch = reaction(&serde_json::from_value(application.clone()).unwrap(), &Git::default());
+            json_patch::merge(&mut application, &patch.unwrap());
+            assert_eq!(application["status"]["health"]["status"], health);
         }
     }
 

@@ -1,10 +1,13 @@
-//! The state in which the demo starts: labels, a broken release on one cluster, and a disconnected cluster.
+//! The state in which the demo starts: labels, a broken release on one cluster, a chain of Applications that waits for it, and a
+//! disconnected cluster.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kube::api::PostParams;
-use tiphys_core::model::Kind;
+use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::object::ObjectExt as _;
+use tiphys_core::model::{Kind, Object};
 use tiphys_kube::kinds;
 
 use super::cluster::Cluster;
@@ -13,6 +16,8 @@ use crate::failure::{Failure, OrFail as _};
 
 /// The name of the Application that runs on every cluster. The demo never changes it, so users can repair it.
 const APPLICATION: &str = "guestbook";
+/// The Applications that wait for the broken release. The first depends on it, and each other on the one before.
+const CHAIN: [&str; 2] = ["gateway", "smoke-test"];
 const STABLE_RELEASE: &str = "v1.4.2";
 pub(super) const BROKEN_RELEASE: &str = "v1.5.0";
 pub(super) const BROKEN_MESSAGE: &str = "Deployment \"guestbook-ui\" exceeded its progress deadline";
@@ -44,14 +49,29 @@ fn labels_of(region: &str, env: &str) -> Labels {
 }
 
 /// Deploys the guestbook to the connected clusters, and waits until each Application has any status. The third cluster gets the
-/// broken release, and the others the stable one.
+/// broken release and the [`CHAIN`], and the others the stable release.
 pub(super) async fn deploy(control: &Cluster, clusters: &[Cluster]) -> Result<(), Failure> {
     for (position, cluster) in clusters.iter().enumerate() {
         let release = if position == BROKEN_CLUSTER { BROKEN_RELEASE } else { STABLE_RELEASE };
-        create(control, &cluster.name, APPLICATION, release).await?;
+        create(control, &guestbook(&cluster.name, APPLICATION, release)).await?;
+    }
+    if let Some(broken) = clusters.get(BROKEN_CLUSTER) {
+        deploy_chain(control, &broken.name).await?;
     }
     for cluster in clusters {
         wait_for_status(control, &cluster.name, APPLICATION).await?;
+    }
+    Ok(())
+}
+
+async fn deploy_chain(control: &Cluster, agent: &str) -> Result<(), Failure> {
+    let mut dependency = APPLICATION;
+    for name in CHAIN {
+        let mut application = guestbook(agent, name, STABLE_RELEASE);
+        application.annotate(annotation::DEPENDS_ON, dependency);
+        create(control, &application).await?;
+        wait_for_status(control, agent, name).await?;
+        dependency = name;
     }
     Ok(())
 }
@@ -60,16 +80,15 @@ pub(super) async fn deploy(control: &Cluster, clusters: &[Cluster]) -> Result<()
 /// plane has a last known state of it.
 pub(super) async fn deploy_before_disconnect(control: &Cluster, agent: &str) -> Result<(), Failure> {
     for name in [APPLICATION, "guestbook-1"] {
-        create(control, agent, name, STABLE_RELEASE).await?;
+        create(control, &guestbook(agent, name, STABLE_RELEASE)).await?;
         wait_for_status(control, agent, name).await?;
     }
     Ok(())
 }
 
-async fn create(control: &Cluster, agent: &str, name: &str, release: &str) -> Result<(), Failure> {
-    let application = guestbook(agent, name, release);
-    let api = kinds::api(&control.client, Kind::Application, Some(agent));
-    api.create(&PostParams::default(), &application).await.map(drop).or_fail(FAILED)
+async fn create(control: &Cluster, application: &Object) -> Result<(), Failure> {
+    let api = kinds::api(&control.client, Kind::Application, Some(application.namespace()));
+    api.create(&PostParams::default(), application).await.map(drop).or_fail(FAILED)
 }
 
 async fn wait_for_status(control: &Cluster, agent: &str, name: &str) -> Result<(), Failure> {

@@ -137,7 +137,7 @@ async fn default_demo_has_labels_problems_and_runners() {
     let mut command = tiphys();
     command.args(["demo", "--apps=1", "--change-every=0"]).env("TMPDIR", folder.path());
     let mut demo = Process::exactly(command);
-    demo.wait_for_each(&["KUBECONFIG=", "3 of 4 agents connected, 11 of 11 applications in sync"]);
+    demo.wait_for_each(&["KUBECONFIG=", "3 of 4 agents connected, 13 of 13 applications in sync"]);
     let kubeconfig = demo.said.iter().find_map(|line| line.split_once("KUBECONFIG=")).unwrap().1.to_owned();
 
     let access = Kubeconfig::read_from(&kubeconfig).unwrap();
@@ -151,6 +151,8 @@ async fn default_demo_has_labels_problems_and_runners() {
         let status = &argo(&client, agent, "Application").get("guestbook").await.unwrap().data["status"];
         assert_eq!([&status["health"]["status"], &status["sync"]["revision"]], [health, revision], "{agent}");
     }
+    let last_of_chain = argo(&client, "cluster-3", "Application").get("smoke-test").await.unwrap();
+    assert_eq!(last_of_chain.data["status"]["health"]["status"], "Missing");
 
     for (line, code, expected) in [
         ("status -l region=us", 0, "1 of 2 agents connected"),
