@@ -183,8 +183,9 @@ mutants: ## Breaks the rules of deletion, ownership, pause and outbox, and expec
 chaos: bench ## 20 minutes of kills and broken links
 	$(CARGO_TARGET_DIR)/release/bench chaos --minutes 20
 
-long-journeys: ## The journeys that `make argocd` leaves out: Applications at rest, restarts, alarms, and rollouts with latecomers and pods
+long-journeys: ## The journeys that `make argocd` leaves out: Applications at rest, restarts, alarms, dependencies, and rollouts with latecomers and pods
 	$(MAKE) journeys JOURNEYS='quiet alarms restarts window dark'
+	$(MAKE) journeys JOURNEYS='trailing crowded staged operated'
 	$(MAKE) journeys JOURNEYS='crashing shortlived collapsed imageless scaled'
 
 # These images have a directory of their own, because the nodes of the other tasks load all that are in theirs.

@@ -4,6 +4,7 @@ mod alarms;
 mod charts;
 mod controllers;
 mod deletions;
+mod dependencies;
 mod destinations;
 mod gates;
 mod guestbook;
@@ -67,6 +68,7 @@ journeys! {
     // With mapping by namespace, the namespace decides: see `docs/src/sync-rules.md`.
     &[ALONE, BY_DESTINATION] => destinations: mistyped, relocated, unreachable;
     &[BY_DESTINATION] => releases: unrelated, vetoed, misapproved;
+    &[BY_NAMESPACE, BY_DESTINATION] => dependencies: ordered;
     COMPARED => deletions: cascade, orphan, confirmed;
     RENDERED => deletions: haunted;
     COMPARED => resources: customized, applied, nested;
@@ -95,15 +97,23 @@ journeys! {
     &[MANAGED, AUTONOMOUS] => quiet: quiet;
     &[APART] => alarms: alarms;
     &[REPLICAS] => restarts: restarts;
+    &[BY_NAMESPACE, MANAGED] => dependencies: trailing;
+    &[BY_NAMESPACE] => dependencies: crowded;
+    &[BY_DESTINATION] => dependencies: staged;
+    &[MANAGED] => dependencies: operated;
     &[BY_DESTINATION] => gates: window, dark;
     &[WITH_PODS] => pods: crashing, shortlived, collapsed, imageless, scaled;
 }
 
 /// Journeys that are too long for CI. They are walked only when they are named, as `make long-journeys` does.
-pub(crate) const LONG: [&str; 10] = [
+pub(crate) const LONG: [&str; 14] = [
     "quiet",
     "alarms",
     "restarts",
+    "trailing",
+    "crowded",
+    "staged",
+    "operated",
     "window",
     "dark",
     "crashing",
@@ -114,7 +124,7 @@ pub(crate) const LONG: [&str; 10] = [
 ];
 
 /// Journeys that would disturb others, and so are walked one at a time.
-pub(crate) const EXCLUSIVE: [&str; 15] = [
+pub(crate) const EXCLUSIVE: [&str; 18] = [
     "offline",
     "large",
     "paused",
@@ -125,6 +135,9 @@ pub(crate) const EXCLUSIVE: [&str; 15] = [
     "canary",
     "overnight",
     "powerless",
+    "trailing",
+    "crowded",
+    "operated",
     "window",
     "dark",
     "hybrid",
