@@ -1,7 +1,7 @@
 //! Compiles the .proto files with protox, a compiler in pure Rust, so that the machine needs no `protoc`.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    const FILES: [&str; 13] = [
+    const FILES: [&str; 14] = [
         "authapi.proto",
         "versionapi.proto",
         "eventstreamapi.proto",
@@ -13,6 +13,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "tiphys/control.proto",
         "tiphys/join.proto",
         "tiphys/manifests.proto",
+        "tiphys/messages.proto",
         "tiphys/site.proto",
         "tiphys/tunnel.proto",
     ];
@@ -38,6 +39,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .btree_map(".")
         .bytes(".tiphys.tunnel")
         .bytes(".tiphys.manifests")
+        .bytes(".tiphys.messages")
         .bytes(".repository")
         // They have credentials.
         .skip_debug([

@@ -6,6 +6,7 @@ mod last_login;
 mod liveness;
 mod log_and_terminal;
 mod manifest_client;
+mod message_client;
 pub(crate) mod monitor;
 pub(crate) mod namespaces;
 mod pause_client;
@@ -50,6 +51,7 @@ use self::last_login::Login;
 pub use self::liveness::Liveness;
 pub use self::log_and_terminal::LogAndTerminalStreams;
 pub use self::manifest_client::ManifestClient;
+pub use self::message_client::MessageClient;
 pub use self::pause_client::PauseClient;
 pub use self::ping::Ping;
 use self::ping::{PrincipalKind, pings};
@@ -248,8 +250,8 @@ pub trait Link: Send + Sync + 'static {
         claims: ClusterClaims,
     ) -> impl Future<Output = Result<OpenStream, Error>> + Send;
 
-    /// Opens a tunnel on a separate connection. Called during a session, and only if both sides have the resource proxy or both
-    /// have remote commands.
+    /// Opens a tunnel on a separate connection. Called during a session, and only if both sides have the resource proxy, remote
+    /// commands, or the receiving of messages.
     fn tunnel(&self, _: Mode) -> impl Future<Output = Result<Tunnel, Error>> + Send {
         std::future::pending()
     }
@@ -270,6 +272,11 @@ pub trait Link: Send + Sync + 'static {
 
     /// Opens a separate connection for manifests. Called only during a session of this process, or of the one that has replaced it.
     fn manifest_client(&self, _: Mode) -> impl Future<Output = Result<ManifestClient, Error>> + Send {
+        std::future::pending()
+    }
+
+    /// Opens a separate connection for messages to other clusters. Called only during a session.
+    fn message_client(&self, _: Mode) -> impl Future<Output = Result<MessageClient, Error>> + Send {
         std::future::pending()
     }
 
@@ -367,6 +374,14 @@ impl Link for Grpc {
         let channel = transport::dial(&dial).await?;
         let answer = self.authenticate(mode, channel.clone()).await?;
         ManifestClient::new(channel, &answer.access_token)
+    }
+
+    async fn message_client(&self, mode: Mode) -> Result<MessageClient, Error> {
+        let mut dial = self.dial_in_use();
+        dial.keepalive_interval.get_or_insert_with(|| self.liveness.keepalive_interval());
+        let channel = transport::dial(&dial).await?;
+        let answer = self.authenticate(mode, channel.clone()).await?;
+        MessageClient::new(channel, &answer.access_token)
     }
 
     /// Waits until the control plane's other site has taken over, or until a newer client certificate should replace an expiring

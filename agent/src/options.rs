@@ -37,6 +37,8 @@ use crate::cluster_info::options::{ControllerOptions, StatisticsOptions};
 use crate::commands::RunnerAddress;
 use crate::commands::options::RunnerOptions;
 use crate::connection::Liveness;
+use crate::messages::options::MessageOptions;
+pub use crate::messages::options::MessageSettings;
 use crate::pause::PauseSettings;
 use crate::pause::options::PauseOptions;
 use crate::redis_proxy::options::RedisOptions;
@@ -74,6 +76,8 @@ pub struct Options {
     runner: RunnerOptions,
     #[command(flatten)]
     catalog: CatalogOptions,
+    #[command(flatten)]
+    messages: MessageOptions,
     #[command(flatten)]
     bus: AgentBusOptions,
     #[command(flatten)]
@@ -122,6 +126,7 @@ pub struct Settings {
     /// The most bytes of other clusters' catalog exports that this cluster accepts. Changes of exports that it has already may
     /// exceed this limit by a quarter.
     pub import_limit: u64,
+    pub messages: MessageSettings,
     /// The namespace of Argo CD in this cluster.
     pub namespace: String,
     /// The name of the agent's pod. With `None`, the agent does not look for another pod of its own.
@@ -162,7 +167,9 @@ impl Options {
         let mut problems = Problems::default();
         let mut notices = self.compatibility.notices.clone();
 
-        let logging = problems.ok_or_record_all(self.process.check(self.repo_server.repo_server_port));
+        let logging = problems.ok_or_record_all(
+            self.process.check(self.repo_server.repo_server_port, self.messages.message_port),
+        );
         let connection = problems.ok_or_record_all(self.connection.check());
         let credentials = match self.tls.spire() {
             Ok(spire) => problems.ok_or_record(self.connection.credentials(spire)),
@@ -192,6 +199,7 @@ impl Options {
         let cache_refresh_interval = problems.ok_or_record(self.statistics.interval());
         let redis = problems.ok_or_record_all(self.redis.check(&mut notices));
         let proxy = problems.ok_or_record(self.proxy.check());
+        let messages = problems.ok_or_record(self.messages.check());
         let collector = problems.ok_or_record(self.process.collector());
         let repo_server = ListenAddress::all_interfaces_unless_zero(self.repo_server.repo_server_port);
         if repo_server.is_some() && mode == Some(Mode::Autonomous) {
@@ -233,6 +241,7 @@ impl Options {
                 runner: self.runner.runner,
                 catalog: self.catalog.catalog,
                 import_limit: self.catalog.catalog_import_limit,
+                messages: messages?,
                 namespace: self.kubernetes.namespace,
                 pod_name: self.kubernetes.pod_name,
                 sync: sync?,

@@ -89,7 +89,7 @@ enum Commands {
     /// Show and steer gated rollouts, which deploy in waves
     #[command(subcommand)]
     Rollout(rollout::Verb),
-    /// Show which cluster looks up whose services
+    /// Show the lookups and messages between clusters
     Topology(topology::Options),
     /// Show the standby site, and fail over to it
     #[command(subcommand)]

@@ -44,13 +44,13 @@ pub(crate) enum Record<'a> {
         #[serde(skip_serializing_if = "std::ops::Not::not")]
         deleted: bool,
     },
-    /// One cluster has looked up services of another one in its edge catalog.
+    /// One cluster has looked up services of another one in its edge catalog, or has sent it messages.
     Uses {
         #[serde(rename = "FromAgentID")]
         from: &'a AgentName,
         #[serde(rename = "ToAgentID")]
         to: &'a AgentName,
-        /// The total number of look-ups so far. It is no increment, so a consumer that gets a record twice counts
+        /// The total number of look-ups and messages so far. It is no increment, so a consumer that gets a record twice counts
         /// nothing twice.
         count: u64,
     },

@@ -42,6 +42,8 @@ pub use crate::agents::token_key::TokenKey;
 use crate::catalog::options::CatalogOptions;
 use crate::kafka::KafkaConfig;
 use crate::kafka::options::KafkaOptions;
+use crate::messages::MessageRules;
+use crate::messages::options::MessageOptions;
 use crate::onboarding::options::OnboardingOptions;
 pub use crate::onboarding::options::{DEFAULT_PROXY_ADDRESS, OnboardingSettings};
 use crate::peers::options::PeerOptions;
@@ -87,6 +89,8 @@ pub struct Options {
     site: SiteOptions,
     #[command(flatten)]
     catalog: CatalogOptions,
+    #[command(flatten)]
+    messages: MessageOptions,
     #[command(flatten)]
     kafka: KafkaOptions,
     #[command(flatten)]
@@ -159,6 +163,8 @@ pub struct Settings {
     pub site: Option<SiteSettings>,
     /// Whether the edge catalog's fleet-wide keys (key-value data) and exported services are exchanged with agents.
     pub catalog: bool,
+    /// The rules for which agents may send messages to which, or `None` if none are relayed.
+    pub message_rules: Option<MessageRules>,
     /// The Kafka cluster that the fleet's events are published to, or `None` if they are not published.
     pub kafka: Option<KafkaConfig>,
     /// The number of threads that run tasks.
@@ -310,6 +316,7 @@ impl Options {
                 peers: self.peers.listen(),
                 site: site?,
                 catalog: self.catalog.catalog,
+                message_rules: self.messages.message_rules,
                 kafka: kafka?,
                 threads: self.process.threads.into(),
                 shutdown_delay: self.process.shutdown_delay,

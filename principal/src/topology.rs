@@ -1,7 +1,7 @@
-//! The topology: a graph of which clusters look up the services of which other clusters in their catalogs. It is only
-//! shown to users, and decides nothing.
+//! The topology: a graph of which clusters look up the services of which other clusters in their catalogs, or send them
+//! messages. Both count alike, as uses. The graph is only shown to users, and decides nothing.
 //!
-//! An edge has full weight when both its agents have just connected, decays over time, and is reinforced by look-ups.
+//! An edge has full weight when both its agents have just connected, decays over time, and is reinforced by uses.
 //! The principal with an agent's session keeps the edges from that agent, and stores a snapshot in Redis for the next
 //! principal.
 
@@ -18,7 +18,7 @@ use futures::future::BoxFuture;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use tiphys_admin::topology::Edge;
-use tiphys_core::model::uses::{MAX_AGE, Uses};
+use tiphys_core::model::uses::{MAX_AGE, Use, Uses};
 use tiphys_core::model::{AgentName, Event, EventKind, Payload, Target};
 use tiphys_core::process::clock;
 use tiphys_core::process::tasks::Tasks;
@@ -52,8 +52,9 @@ pub(crate) struct Topology {
     registry: Arc<AgentRegistry>,
     redis: Option<Redis>,
     feed: Option<Arc<dyn Feed>>,
-    /// The principal runs with `--catalog`. Otherwise no edge is ever used, and changes of edges are not logged.
-    has_catalog: bool,
+    /// The principal runs with `--catalog` or `--message-rules`. Otherwise no edge is ever used, and changes of edges are not
+    /// logged.
+    is_used: bool,
     redis_permits: Semaphore,
     tasks: Tasks,
 }
@@ -65,16 +66,16 @@ struct EdgesFrom(Mutex<Edges>);
 #[tonic::async_trait]
 impl Component for Topology {
     async fn run(&self, cancel: CancellationToken) {
-        if self.has_catalog {
+        if self.is_used {
             cancel.run_until_cancelled(self.log_changes()).await;
         }
     }
 
     fn topic(self: Arc<Self>, session: &SessionHandle) -> Option<Arc<dyn Topic>> {
-        if !session.agent.has(Feature::Uses) {
+        if !reports_uses(&session.agent) {
             return None;
         }
-        let (received, reports) = watch::channel(Uses::new());
+        let (received, reports) = watch::channel(Reports::default());
         let following = Arc::clone(&self).follow_reports(Arc::clone(&session.agent), reports);
         self.tasks.spawn(session.cancel.clone().run_until_cancelled_owned(following));
         Some(Arc::new(UsesTopic(received)))
@@ -86,23 +87,23 @@ impl Topology {
         registry: Arc<AgentRegistry>,
         redis: Option<redis::Config>,
         feed: Option<Arc<dyn Feed>>,
-        has_catalog: bool,
+        is_used: bool,
         tasks: Tasks,
     ) -> Self {
         Self {
             registry,
             redis: redis.map(Redis::new),
             feed,
-            has_catalog,
+            is_used,
             redis_permits: Semaphore::new(MAX_REDIS_REQUESTS),
             tasks,
         }
     }
 
-    /// Adds each of an agent's reports of look-ups to its edges, publishes changed counts to Kafka, and stores a snapshot in
+    /// Adds each of an agent's reports of uses to its edges, publishes changed counts to Kafka, and stores a snapshot in
     /// Redis if the edges have changed. Before the session's first report, the snapshot that another principal may have left
     /// is merged in.
-    async fn follow_reports(self: Arc<Self>, agent: Arc<Agent>, mut reports: watch::Receiver<Uses>) {
+    async fn follow_reports(self: Arc<Self>, agent: Arc<Agent>, mut reports: watch::Receiver<Reports>) {
         let state = agent.state::<EdgesFrom>();
         let EdgesFrom(edges) = &*state;
         let both_joined = |to: &AgentName| {
@@ -119,7 +120,7 @@ impl Topology {
                 merge_snapshot(&mut edges.lock(), snapshot);
             }
 
-            let report = reports.borrow_and_update().clone();
+            let report = reports.borrow_and_update().sum();
             let mut next = edges.lock().clone();
             self.publish(&agent.name, &next, &report);
             weights::add(&mut next, report, both_joined, clock::now());
@@ -134,7 +135,7 @@ impl Topology {
         }
     }
 
-    /// Publishes each count of look-ups in `report` that differs from the `known` one to Kafka.
+    /// Publishes each count of uses in `report` that differs from the `known` one to Kafka.
     fn publish(&self, from: &AgentName, known: &Edges, report: &Uses) {
         let Some(feed) = &self.feed else { return };
         for (to, uses) in report {
@@ -144,7 +145,7 @@ impl Topology {
         }
     }
 
-    /// Logs how the edges from agents with a catalog change, as long as the fleet is small. Never returns.
+    /// Logs how the edges from agents that report their uses change, as long as the fleet is small. Never returns.
     async fn log_changes(&self) {
         let agents = self.registry.agents();
         let could_exist = |edge: &Edge| {
@@ -160,7 +161,7 @@ impl Topology {
             }
             let with_pruned = false;
             let mut after = self.edges(with_pruned);
-            after.retain(|edge| agents.get(&edge.from).is_some_and(|from| from.has(Feature::Uses)));
+            after.retain(|edge| agents.get(&edge.from).is_some_and(|from| reports_uses(&from)));
             for (change, Edge { from, to, weight, .. }) in changes::between(&before, &after, could_exist) {
                 match change {
                     EdgeChange::Created => tracing::info!(%from, %to, weight, "edge created"),
@@ -212,6 +213,10 @@ impl Topology {
     }
 }
 
+fn reports_uses(agent: &Agent) -> bool {
+    agent.has(Feature::Uses) || agent.has(Feature::Messages)
+}
+
 /// Returns the edges from one agent: to the clusters that it has used and, in a small fleet, to all other connected
 /// agents. `joined` has the start of each connected agent's session. `with_pruned` is as in [`Topology::edges`].
 fn edges_from(
@@ -220,8 +225,7 @@ fn edges_from(
     with_pruned: bool,
     now: Timestamp,
 ) -> Vec<Edge> {
-    let used =
-        if from.has(Feature::Uses) { from.state::<EdgesFrom>().0.lock().clone() } else { Edges::new() };
+    let used = if reports_uses(from) { from.state::<EdgesFrom>().0.lock().clone() } else { Edges::new() };
     let mut targets: Vec<&AgentName> = used.keys().collect();
     if joined.len() <= MAX_MESH {
         targets.extend(joined.keys().copied().filter(|to| !used.contains_key(*to)));
@@ -265,13 +269,32 @@ fn key(agent: &AgentName) -> String {
     format!("tiphys|topology|{agent}")
 }
 
-/// The topic that receives an agent's counts of look-ups. It acknowledges a report before that is stored, which is safe
+/// The last report of each kind in an agent's session.
+#[derive(Default)]
+struct Reports {
+    lookups: Uses,
+    messages: Uses,
+}
+
+impl Reports {
+    fn sum(&self) -> Uses {
+        let mut sum = self.lookups.clone();
+        for (to, messages) in &self.messages {
+            let both = sum.entry(to.clone()).or_insert(Use { count: 0, last: messages.last });
+            both.count = both.count.saturating_add(messages.count);
+            both.last = both.last.max(messages.last);
+        }
+        sum
+    }
+}
+
+/// The topic that receives an agent's counts of uses. It acknowledges a report before that is stored, which is safe
 /// because the agent sends it again in each session.
-struct UsesTopic(watch::Sender<Uses>);
+struct UsesTopic(watch::Sender<Reports>);
 
 impl Topic for UsesTopic {
     fn targets(&self) -> &'static [Target] {
-        &[Target::Uses]
+        &[Target::Uses, Target::Messages]
     }
 
     fn handle(&self, event: Event) -> BoxFuture<'_, Outcome> {
@@ -279,11 +302,41 @@ impl Topic for UsesTopic {
             (EventKind::UsesSet, Payload::Document(document)) => {
                 Outcome::of_document(document, |mut uses: Uses| {
                     tiphys_core::model::uses::trim(&mut uses, |used| used.last, clock::now());
-                    self.0.send_replace(uses);
+                    self.0.send_modify(|reports| {
+                        if event.target == Target::Messages {
+                            reports.messages = uses;
+                        } else {
+                            reports.lookups = uses;
+                        }
+                    });
                 })
             }
             (kind, _) => Outcome::unsupported(kind, &event.target),
         };
         Box::pin(std::future::ready(outcome))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lookups_and_messages_add_up() {
+        let uses = |entries: &[(&str, u64, i64)]| {
+            let mut uses = Uses::new();
+            for &(to, count, second) in entries {
+                uses.insert(
+                    to.parse().unwrap(),
+                    Use { count, last: Timestamp::from_second(second).unwrap() },
+                );
+            }
+            uses
+        };
+        let reports = Reports {
+            lookups: uses(&[("a", 1, 10), ("b", 2, 30)]),
+            messages: uses(&[("b", 3, 20), ("c", 4, 5)]),
+        };
+        assert_eq!(reports.sum(), uses(&[("a", 1, 10), ("b", 5, 30), ("c", 4, 5)]));
     }
 }

@@ -46,6 +46,11 @@ pub mod manifests {
     tonic::include_proto!("tiphys.manifests");
 }
 
+/// Messages between clusters.
+pub mod messages {
+    tonic::include_proto!("tiphys.messages");
+}
+
 /// Argo CD's repo-server.
 pub mod repository {
     tonic::include_proto!("repository");

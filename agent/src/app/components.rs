@@ -24,6 +24,7 @@ use crate::component::{Components, Context, PlainTopic};
 use crate::connection::Link;
 use crate::dependencies::{Dependencies, SetCondition};
 use crate::handover::Handover;
+use crate::messages::{Messages, MessagesConfig};
 use crate::pause::{PauseFollower, PauseState};
 use crate::redis_proxy::RedisProxy;
 use crate::repo_server::{Port, RepoServer, SetWarning};
@@ -36,6 +37,8 @@ pub(super) struct Assembly {
     pub(super) sync: Arc<Synchronisation>,
     pub(super) resource_proxy: Arc<ResourceProxy>,
     pub(super) hosts: Hosts,
+    /// The agent has a port or a sink for messages between clusters.
+    pub(super) has_messages: bool,
 }
 
 /// The values that `Agent::run` has before it creates the components, and hands to them.
@@ -47,11 +50,12 @@ pub(super) struct Base<L> {
     pub(super) cluster: Arc<Condition>,
     /// The port at which the agent serves manifests in place of a repo-server. It is `None` on a cluster with Git access.
     pub(super) repo_server: Option<Port>,
+    pub(super) messages: MessagesConfig,
 }
 
 /// Creates all features, and lists their components in the order in which they become ready and hear of changes.
 pub(super) fn assemble<L: Link>(config: &Config, context: &Context, base: Base<L>) -> Assembly {
-    let Base { link, metrics, pauses, cluster, repo_server } = base;
+    let Base { link, metrics, pauses, cluster, repo_server, messages } = base;
 
     // The synchronisation comes first, because the other features work on its stores.
     let settings_watch = Arc::new(SettingsWatch::new(context));
@@ -69,7 +73,7 @@ pub(super) fn assemble<L: Link>(config: &Config, context: &Context, base: Base<L
     let reconciler = sync.reconciler();
     let applications = reconciler.stores.applications();
 
-    // These features answer requests of the control plane or of Argo CD.
+    // These features answer requests of the control plane, of Argo CD or of workloads.
     let runner_namespace = config.runner.as_ref().and_then(RunnerAddress::namespace);
     let resource_proxy = ResourceProxy::new(
         context,
@@ -89,6 +93,9 @@ pub(super) fn assemble<L: Link>(config: &Config, context: &Context, base: Base<L
         let set_warning: SetWarning = Box::new(move |key, condition| sync.set_warning(key, condition));
         RepoServer::new(context, metrics.repo_server, port, link.clone(), reconciler.clone(), set_warning)
     });
+    let messages = Messages::new(context, metrics.messages, messages, link.clone());
+    let has_messages = messages.is_some();
+    let sink = messages.as_ref().and_then(Messages::tunnel_host);
     let redis_proxy = RedisProxy::start(
         context,
         metrics.redis_proxy,
@@ -137,6 +144,9 @@ pub(super) fn assemble<L: Link>(config: &Config, context: &Context, base: Base<L
     if let Some(repo_server) = repo_server {
         list.push(Arc::new(repo_server));
     }
-    let hosts = Hosts { cluster: resource_proxy.tunnel_host(), runner };
-    Assembly { components: list.into(), sync, resource_proxy, hosts }
+    if let Some(messages) = messages {
+        list.push(Arc::new(messages));
+    }
+    let hosts = Hosts { cluster: resource_proxy.tunnel_host(), runner, sink };
+    Assembly { components: list.into(), sync, resource_proxy, hosts, has_messages }
 }

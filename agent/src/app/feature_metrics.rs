@@ -8,13 +8,14 @@ use tiphys_kube::{credentials, event_recorder};
 
 use crate::metrics::SessionMetrics;
 use crate::onboarding::renewal;
-use crate::{redis_proxy, repo_server, resource_proxy, sync};
+use crate::{messages, redis_proxy, repo_server, resource_proxy, sync};
 
 /// The metrics of all features. Those of a feature that is turned off are registered too, so that every agent serves the same ones.
 pub(super) struct FeatureMetrics {
     pub(super) sync: sync::metrics::Metrics,
     pub(super) resource_proxy: resource_proxy::metrics::Metrics,
     pub(super) repo_server: repo_server::metrics::Metrics,
+    pub(super) messages: messages::metrics::Metrics,
     pub(super) redis_proxy: redis_proxy::metrics::Metrics,
 }
 
@@ -24,6 +25,7 @@ impl FeatureMetrics {
             sync: sync::metrics::Metrics::new(registry)?,
             resource_proxy: resource_proxy::metrics::Metrics::new(registry)?,
             repo_server: repo_server::metrics::Metrics::new(registry)?,
+            messages: messages::metrics::Metrics::new(registry)?,
             redis_proxy: redis_proxy::metrics::Metrics::new(registry)?,
         })
     }

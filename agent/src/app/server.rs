@@ -29,6 +29,7 @@ use crate::connection::monitor::SessionMonitor;
 use crate::connection::namespaces::Namespaces;
 use crate::connection::principal::{Principal, SOURCE};
 use crate::connection::{self, Link, Liveness};
+use crate::messages::MessagesConfig;
 use crate::metrics::SessionMetrics;
 use crate::options::SyncSettings;
 use crate::pause::{PauseSettings, PauseState, Shutdown, pages};
@@ -74,6 +75,8 @@ pub struct Config {
     /// The most bytes of other clusters' catalog exports that this cluster accepts. Changes of exports that it has already may
     /// exceed this limit by a quarter.
     pub import_limit: u64,
+    /// The port and the sink for messages between clusters.
+    pub messages: MessagesConfig,
     /// The delays between attempts to connect to the principal.
     pub backoff: Schedule,
     /// Is set on a machine without Kubernetes. It has the machine's current problem, which is reported instead of the API server's
@@ -106,6 +109,7 @@ impl Config {
             runner: None,
             catalog: false,
             import_limit: 48 << 20,
+            messages: MessagesConfig::default(),
             backoff: connection::BACKOFF,
             machine_health: None,
             registry: Registry::new(),
@@ -256,6 +260,7 @@ impl<L: Link> Agent<L> {
         let serves_manifests = config.repo_server.is_some();
         let base = Base {
             repo_server: config.repo_server.take(),
+            messages: std::mem::take(&mut config.messages),
             link: Arc::clone(&link),
             metrics: feature_metrics,
             pauses: pauses.clone(),

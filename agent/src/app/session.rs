@@ -170,13 +170,16 @@ impl<L: Link> Session<L> {
     }
 
     /// Returns the features that this agent offers to the principal. Its options decide about the catalog, the resource proxy,
-    /// remote commands, pauses and manifests.
+    /// remote commands, pauses, manifests and messages.
     fn offered_features(&self) -> Features {
         let mut offer = Features::offered(self.catalog);
         for feature in self.parts.hosts.missing() {
             offer = offer.without(feature);
         }
         offer = offer.without(if self.pause.is_enabled { Feature::NoControl } else { Feature::Control });
+        if !self.parts.has_messages {
+            offer = offer.without(Feature::Messages);
+        }
         if !self.serves_manifests {
             offer = offer.without(Feature::Manifests);
         }

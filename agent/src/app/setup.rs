@@ -34,7 +34,7 @@ pub(super) enum ClientCertificate {
     Optional,
 }
 
-/// Prepares the agent's configuration and the connection to its principal, and binds the repo-server's port, if any. It also
+/// Prepares the agent's configuration and the connection to its principal, and binds the ports of its features, if any. It also
 /// starts the tasks that reload certificates and the proxy's rules, renew the client certificate, and write Events, until
 /// `cancel`.
 ///
@@ -87,6 +87,7 @@ pub async fn prepare(
         }
         None => None,
     };
+    let messages = settings.messages.open().await?;
 
     let config = Config {
         mode: settings.mode,
@@ -105,6 +106,7 @@ pub async fn prepare(
         runner: settings.runner.clone(),
         catalog: settings.catalog,
         import_limit: settings.import_limit,
+        messages,
         backoff: BACKOFF,
         machine_health: None,
         registry,

@@ -7,11 +7,11 @@ use std::time::Duration;
 use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
-use tiphys_core::model::Mode;
+use tiphys_core::model::{Mode, messages};
 use tiphys_core::process::backoff::Backoff;
-use tiphys_net::body::Body;
+use tiphys_net::body::{self, Body};
 use tiphys_net::http::refusal::Refusal;
-use tiphys_net::transport::tunnel;
+use tiphys_net::transport::tunnel::{self, StrictBody};
 use tiphys_runs::runner;
 use tiphys_sync::session::features::{Feature, Features};
 use tokio::sync::watch;
@@ -21,26 +21,32 @@ use tokio_util::sync::CancellationToken;
 use crate::commands::RunnerLink;
 use crate::connection::ping::{TIMEOUT, wait_for_silence};
 use crate::connection::{BACKOFF, Link, Ping, Tunnel};
+use crate::messages::Sink;
 use crate::resource_proxy::Proxy;
 
-/// The two features that answer the principal's requests in the tunnel: the resource proxy and the link to the runner. The host
-/// in a request's URL selects one.
+/// The features that answer the principal's requests in the tunnel: the resource proxy, the link to the runner, and the sink of
+/// messages. The host in a request's URL selects one.
 #[derive(Clone)]
 pub(crate) struct Hosts {
     /// The resource proxy, or `None` if the control plane has no access to this cluster's API.
     pub(crate) cluster: Option<Arc<Proxy>>,
     /// The link to the runner of remote commands, or `None` if the agent has no runner.
     pub(crate) runner: Option<Arc<RunnerLink>>,
+    /// The handler of other clusters' messages, or `None` if the agent has no sink.
+    pub(crate) sink: Option<Arc<Sink>>,
 }
 
 impl Hosts {
     /// Returns each feature that uses the tunnel, and whether this agent serves it.
-    fn features(&self) -> [(Feature, bool); 2] {
-        [(Feature::Tunnel, self.cluster.is_some()), (Feature::Runner, self.runner.is_some())]
+    fn features(&self) -> [(Feature, bool); 3] {
+        [
+            (Feature::Tunnel, self.cluster.is_some()),
+            (Feature::Runner, self.runner.is_some()),
+            (Feature::MessageSink, self.sink.is_some()),
+        ]
     }
 
-    /// Returns those of the features `Tunnel` and `Runner` that this agent does not serve, and so must not offer to the
-    /// principal.
+    /// Returns the features of the tunnel that this agent does not serve, and so must not offer to the principal.
     pub(crate) fn missing(&self) -> impl Iterator<Item = Feature> {
         self.features().into_iter().filter_map(|(feature, is_served)| (!is_served).then_some(feature))
     }
@@ -50,14 +56,20 @@ impl Hosts {
         self.features().iter().any(|(feature, is_served)| *is_served && principal.has(*feature))
     }
 
-    /// Passes a request to the runner if it names the runner's host, and otherwise to the resource proxy. Answers with status 403
-    /// if that feature is turned off. An upgraded connection is closed when `scope` is cancelled.
+    /// Passes a request to the runner or the sink if it names their host, and otherwise to the resource proxy. Answers with
+    /// status 403 if that feature is turned off. An upgraded connection is closed when `scope` is cancelled.
     async fn serve(&self, request: Request<Incoming>, scope: CancellationToken) -> Response<Body> {
         let refuse = |why| Refusal::new(StatusCode::FORBIDDEN, "policy", why).into_response();
         if request.uri().host() == Some(runner::HOST) {
             match &self.runner {
                 Some(runner) => Box::pin(runner.serve(request, scope)).await,
                 None => refuse("the agent was started without --runner"),
+            }
+        } else if request.uri().host() == Some(messages::HOST) {
+            let request = request.map(|incoming| body::boxed(StrictBody::from(incoming)));
+            match &self.sink {
+                Some(sink) => Box::pin(sink.serve(request)).await,
+                None => refuse("the agent was started without --message-sink"),
             }
         } else {
             match &self.cluster {
@@ -68,7 +80,7 @@ impl Hosts {
     }
 }
 
-/// Opens a tunnel if both sides have the resource proxy or both have remote commands, and reopens it with backoff when it breaks.
+/// Opens a tunnel if both sides have a feature that uses it, and reopens it with backoff when it breaks.
 /// `features` are the principal's. One with replicas is pinged at each `ping_interval`, except over WebSocket. Dropping the future
 /// closes the tunnel with all its requests.
 pub(crate) async fn keep_tunnel_open(

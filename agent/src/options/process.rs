@@ -50,12 +50,13 @@ impl ProcessOptions {
     }
 
     /// Checks that no two ports of the process collide, and returns the settings for logging.
-    pub(super) fn check(&self, repo_server_port: u16) -> Result<Logging, Problems> {
+    pub(super) fn check(&self, repo_server_port: u16, message_port: u16) -> Result<Logging, Problems> {
         let mut problems = Problems(check_ports(&[
             ("--metrics-port", self.metrics_port),
             ("--healthz-port", self.healthz_port),
             ("--pprof-port", self.pprof_port),
             ("--repo-server-port", repo_server_port),
+            ("--message-port", message_port),
         ]));
         let logging = problems.ok_or_record_all(Logging::new(&self.log_level, self.log_format));
         problems.finish(|| logging)

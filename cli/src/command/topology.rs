@@ -45,7 +45,9 @@ pub(super) async fn run(Options { all, output }: Options, targets: &Targets) -> 
         GraphFormat::Dot => return output::line(&dot(&topology)),
         GraphFormat::Table | GraphFormat::Wide if used.is_empty() => {
             let period = if all { "within a week" } else { "lately; --all shows the last week" };
-            return output::finish(&format!("no cluster's catalog has looked up another cluster {period}"));
+            return output::finish(&format!(
+                "no cluster has looked up another one or sent it a message {period}"
+            ));
         }
         GraphFormat::Table => Format::Table,
         GraphFormat::Wide => Format::Wide,

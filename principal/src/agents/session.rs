@@ -33,7 +33,7 @@ pub(super) const RUNS_TWICE: &str = "it runs twice: scale it to one replica. If 
      a name and a certificate of its own";
 
 pub(super) fn opens_tunnel(features: &Features) -> bool {
-    features.has(Feature::Tunnel) || features.has(Feature::Runner)
+    features.has(Feature::Tunnel) || features.has(Feature::Runner) || features.has(Feature::MessageSink)
 }
 
 /// The connection state of one agent, at this principal and at others.

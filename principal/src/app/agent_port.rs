@@ -28,6 +28,7 @@ use crate::app::control_plane::ControlPlane;
 use crate::app::event_stream::EventStreamService;
 use crate::app::site_login::{MAX_LOGIN, SiteLogin};
 use crate::app::version::VersionService;
+use crate::messages::service::MessageService;
 use crate::onboarding::cluster_certificates::ClusterCertificates;
 use crate::onboarding::login::AuthService;
 use crate::onboarding::metrics::OnboardingMetrics;
@@ -184,7 +185,7 @@ impl AgentPort {
     }
 }
 
-/// Returns the gRPC services for agents: version, pauses, event stream, manifests, login, and those of the resource
+/// Returns the gRPC services for agents: version, pauses, event stream, manifests, messages, login, and those of the resource
 /// proxy. They authenticate requests as `login` does, except for the event stream's ping.
 fn services(
     login: AuthService,
@@ -204,6 +205,7 @@ fn services(
         .components
         .get()
         .map(|repo_server| ManifestService::server(&authenticator, repo_server));
+    let messages = control_plane.components.get().map(|relay| MessageService::server(&authenticator, relay));
     let events = EventStreamService {
         authenticator: authenticator.clone(),
         control_plane,
@@ -222,6 +224,9 @@ fn services(
     routes.add_service(VersionServer::new(version)).add_service(control).add_service(events);
     if let Some(manifests) = manifests {
         routes.add_service(manifests);
+    }
+    if let Some(messages) = messages {
+        routes.add_service(messages);
     }
     if let Some(site) = site {
         SiteLogin { login, site, role: Role::Active }.add_to(&mut routes, &principal.stop);

@@ -10,6 +10,7 @@ use crate::agents::blocklist;
 use crate::catalog::metrics::CatalogMetrics;
 use crate::commands::metrics::register_runs;
 use crate::kafka::metrics::KafkaMetrics;
+use crate::messages::metrics::MessageMetrics;
 use crate::metrics::{Metrics, register_argocd, register_roster};
 use crate::onboarding::metrics::OnboardingMetrics;
 use crate::pause::metrics::PauseMetrics;
@@ -24,6 +25,7 @@ pub(super) struct FeatureMetrics {
     pub(super) pauses: PauseMetrics,
     pub(super) rollouts: RolloutMetrics,
     pub(super) catalog: Arc<CatalogMetrics>,
+    pub(super) messages: MessageMetrics,
     pub(super) kafka: Arc<KafkaMetrics>,
 }
 
@@ -33,6 +35,7 @@ impl FeatureMetrics {
             pauses: PauseMetrics::new(registry)?,
             rollouts: RolloutMetrics::new(registry)?,
             catalog: Arc::new(CatalogMetrics::new(registry)?),
+            messages: MessageMetrics::new(registry)?,
             kafka: Arc::new(KafkaMetrics::new(registry, common.broker_up.clone())?),
         })
     }

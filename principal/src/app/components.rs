@@ -20,6 +20,7 @@ use crate::commands::metrics::register_runs;
 use crate::component::{Component, Components, PlainTask, PlainTopic};
 use crate::feed::Feed;
 use crate::kafka::{FeedQueue, Kafka};
+use crate::messages::MessageRelay;
 use crate::metrics::Metrics;
 use crate::onboarding::Onboarding;
 use crate::pause::{AgentWindows, PauseController};
@@ -114,7 +115,8 @@ pub(super) fn assemble(
     );
     let rollouts = Arc::new(rollouts.with_renderer(renderer));
     let redis = config.cluster_view.as_ref().map(|view| view.redis.clone());
-    let topology = Arc::new(Topology::new(registry.clone(), redis, feed, *catalog, tasks.clone()));
+    let topology =
+        Arc::new(Topology::new(registry.clone(), redis, feed, config.has_topology(), tasks.clone()));
 
     let mut list = sync.components;
     list.push(registry.clone());
@@ -133,6 +135,9 @@ pub(super) fn assemble(
             feature_metrics.catalog,
             tasks.clone(),
         )));
+    }
+    if let Some(rules) = config.message_rules.clone() {
+        list.push(Arc::new(MessageRelay::new(rules, registry.clone(), feature_metrics.messages)));
     }
     if let Some((config, queue)) = config.kafka.clone().zip(queue) {
         list.push(Kafka::new(

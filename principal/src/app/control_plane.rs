@@ -32,6 +32,7 @@ use crate::app::monitor::AgentMonitor;
 use crate::cluster_info::ClusterViewConfig;
 use crate::component::Components;
 use crate::kafka::KafkaConfig;
+use crate::messages::MessageRules;
 use crate::metrics::{self, Metrics};
 use crate::options::SyncSettings;
 use crate::pause::{PauseController, agent_pauses};
@@ -58,6 +59,8 @@ pub struct ControlPlaneConfig {
     pub sync: SyncSettings,
     /// Whether the edge catalog's fleet-wide keys, and the keys that clusters export, are exchanged with agents.
     pub catalog: bool,
+    /// The rules for which agents may send messages to which, or `None` if none are relayed.
+    pub message_rules: Option<MessageRules>,
     /// The Redis with Argo CD's cluster view, or `None` if that view is not updated.
     pub cluster_view: Option<ClusterViewConfig>,
     /// The repo-server that renders manifests for clusters without Git access, or `None` if no agent gets manifests.
@@ -77,12 +80,18 @@ impl ControlPlaneConfig {
             namespace: namespace.into(),
             sync: SyncSettings::default(),
             catalog: false,
+            message_rules: None,
             cluster_view: None,
             repo_server: None,
             kafka: None,
             max_message_size: MAX_MESSAGE_SIZE as usize,
             registry: Registry::new(),
         }
+    }
+
+    /// Returns true if clusters can use each other, by look-ups in their catalogs or by messages.
+    pub(super) fn has_topology(&self) -> bool {
+        self.catalog || self.message_rules.is_some()
     }
 }
 
@@ -144,7 +153,7 @@ impl ControlPlane {
         let listed = Arc::clone(&pauses);
         metrics::register_roster(&config.registry, move || listed.roster())?;
         register_rollouts(&config.registry, move || rollouts.reports())?;
-        if config.catalog {
+        if config.has_topology() {
             register_topology(&config.registry, move || topology.edges(true))?;
         }
 

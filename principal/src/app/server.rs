@@ -31,7 +31,7 @@ use crate::onboarding::cluster_certificates::ClusterCertificates;
 use crate::onboarding::metrics::OnboardingMetrics;
 use crate::servers::{self, BoundServer, OperatorApi, Principal, Server};
 use crate::site::SharedSite;
-use crate::{Error, api, commands, redis_proxy, resource_proxy};
+use crate::{Error, api, commands, messages, redis_proxy, resource_proxy};
 
 /// At shutdown, open streams get this long to end by themselves. Background tasks then get the same time again.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -206,6 +206,9 @@ fn features(servers: &[BoundServer], config: &ControlPlaneConfig) -> Features {
     if config.sync.unchanged_status_interval.is_none() {
         features = features.without(Feature::QuietStatuses);
     }
+    if config.message_rules.is_none() {
+        features = features.without(Feature::Messages).without(Feature::MessageSink);
+    }
     for feature in [Feature::Tunnel, Feature::Pings, Feature::Runner] {
         let is_served = servers.iter().any(|server| server.port.feature == Some(feature));
         if !is_served {
@@ -291,6 +294,7 @@ impl Bound {
             operator_api: operator_api.clone(),
             forwarded: BTreeMap::from([
                 commands::runner::HANDLER,
+                messages::HANDLER,
                 redis_proxy::other_principal::HANDLER,
                 resource_proxy::other_principal::HANDLER,
             ]),

@@ -227,6 +227,7 @@ pub async fn prepare(
             namespace: settings.namespace.clone(),
             sync: settings.sync.clone(),
             catalog: settings.catalog,
+            message_rules: settings.message_rules.clone(),
             cluster_view,
             repo_server,
             kafka: settings.kafka.clone(),

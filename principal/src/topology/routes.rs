@@ -42,9 +42,8 @@ async fn show(
 
 /// Returns the row that shows the graph.
 pub(crate) fn rows() -> Vec<Row> {
-    vec![Row::get("/api/topology", FLEET, "The graph of service lookups between clusters", show).takes(&[(
-        "all",
-        FLAG,
-        "Also the pruned edges that were used within a week",
-    )])]
+    vec![
+        Row::get("/api/topology", FLEET, "The graph of service lookups and messages between clusters", show)
+            .takes(&[("all", FLAG, "Also the pruned edges that were used within a week")]),
+    ]
 }

@@ -12,6 +12,7 @@ pub mod cluster_facts;
 pub mod event;
 pub mod go_json;
 pub mod managed_resources;
+pub mod messages;
 pub mod object;
 pub mod packed_json;
 pub mod profile;

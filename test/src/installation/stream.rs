@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _};
-use tiphys_agent::connection::{Error, Link, LogAndTerminalStreams, ManifestClient, OpenStream, Tunnel};
+use tiphys_agent::connection::{
+    Error, Link, LogAndTerminalStreams, ManifestClient, MessageClient, OpenStream, Tunnel,
+};
 use tiphys_core::model::Mode;
 use tiphys_core::model::cluster_claims::ClusterClaims;
 use tiphys_proto::event_stream::Event as WireEvent;
@@ -116,6 +118,10 @@ impl<L: Link> Link for Observed<L> {
 
     async fn manifest_client(&self, mode: Mode) -> Result<ManifestClient, Error> {
         self.link.manifest_client(mode).await
+    }
+
+    async fn message_client(&self, mode: Mode) -> Result<MessageClient, Error> {
+        self.link.message_client(mode).await
     }
 
     async fn needs_reconnect(&self) -> Error {

@@ -196,6 +196,9 @@ wire_names! {
         Exports = "exports",
         /// How often a cluster's catalog has looked up other clusters. It is only sent between peers with the feature `uses`.
         Uses = "uses",
+        /// How many messages an agent has delivered to each other cluster. It is only sent between peers with the feature
+        /// `messages`.
+        Messages = "messages",
         /// The acknowledgement of another event.
         EventProcessed = "eventProcessed",
     }
@@ -235,7 +238,7 @@ wire_names! {
         ControlAck = "control-ack",
         /// Reports all services and key/value entries that the catalog of the agent's cluster offers to other clusters.
         ExportsSet = "exports-set",
-        /// Reports how often the agent's cluster has looked up each other cluster.
+        /// Reports how often the agent's cluster has looked up each other cluster, or has sent it a message.
         UsesSet = "uses-set",
         /// Acknowledges another event.
         Processed = "processed",

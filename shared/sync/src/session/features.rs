@@ -79,6 +79,10 @@ pub enum Feature {
     OwnWindows,
     /// The agent reports which other clusters its catalog looks up. Offered with `--catalog`.
     Uses,
+    /// The agent may send messages to other clusters, and reports their numbers. Principals offer it with `--message-rules`.
+    Messages,
+    /// The agent opens a tunnel, and posts the messages that arrive in it to its sink. Agents offer it with `--message-sink`.
+    MessageSink,
     /// The principal renders manifests. Agents offer it with `--repo-server-port`, and then get no repository Secrets.
     Manifests,
 }
@@ -150,7 +154,7 @@ mod tests {
     fn released_names_are_kept_and_others_ignored() {
         let released = "refusals,resync,quiet-statuses,tunnel,endings,impersonation,control,no-control,pings,rare-resyncs,\
                         operation-names,excluding-projects,closed-projects,depends-on,pause-witness,cluster-health,runner,keys,\
-                        exports,git-trust,settings,cluster-facts,own-windows,uses,manifests";
+                        exports,git-trust,settings,cluster-facts,own-windows,uses,messages,message-sink,manifests";
         assert_eq!(Features::parse(&format!("time-travel, {released}")).to_metadata(), released);
         assert_eq!(Features::all().to_metadata(), released, "add the name of each new feature");
         assert!(!Features::parse("").has(Feature::Refusals));
