@@ -11,6 +11,7 @@ pub mod failover;
 pub mod fleet;
 pub mod latency;
 pub mod manifests;
+pub mod messages;
 mod ordinary;
 pub mod pace;
 pub mod pauses;

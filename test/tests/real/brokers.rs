@@ -2,6 +2,7 @@
 
 mod kafka;
 mod kafka_votes;
+mod messages;
 pub(crate) mod nats;
 mod nats_access;
 mod nats_pairs;

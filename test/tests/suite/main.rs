@@ -23,6 +23,7 @@ mod kube;
 mod logs;
 mod managed;
 mod managed_cases;
+mod messages;
 mod mistakes;
 mod operations;
 mod outages;

@@ -9,6 +9,7 @@ mod fleet;
 mod join;
 mod kafka;
 mod manifests;
+mod messages;
 mod moving;
 mod nats;
 mod network;
@@ -45,6 +46,7 @@ enum Bench {
     Join(join::Options),
     Kafka(kafka::Options),
     Manifests(manifests::Options),
+    Messages(messages::Options),
     Moving(moving::Options),
     Nats(nats::Options),
     Network(network::Options),
@@ -74,6 +76,7 @@ fn main() -> ExitCode {
         Bench::Join(options) => join::main(options),
         Bench::Kafka(options) => kafka::main(options),
         Bench::Manifests(options) => manifests::main(options),
+        Bench::Messages(options) => messages::main(options),
         Bench::Moving(options) => moving::main(options),
         Bench::Nats(options) => nats::main(options),
         Bench::Network(options) => program::exit(network::main(&options)),
