@@ -150,6 +150,17 @@ catalog:
   # Tolerations. Default: the agent's.
   tolerations: []
 
+# CloudEvents to and from other clusters, see docs/src/messages.md. The principal needs principal.message-rules.
+messages:
+  # Lets workloads send: an existing Secret in the release's namespace, whose key `token` they have to send as a bearer token.
+  tokenSecret: ""
+  # Peers of the NetworkPolicy that may send. Default: the pods of all namespaces.
+  clientsFrom: []
+  # Lets this cluster receive: the http:// URL to which the agent posts messages.
+  sink: ""
+  # Peers of the NetworkPolicy that the agent may reach for the sink, on any port. Default: the pods of all namespaces.
+  sinkPeers: []
+
 # Reaches the principal through NATS, see docs/src/nats.md.
 bus:
   # URL of NATS, such as tls://nats.example.com:4222. Separate several with commas.

@@ -3,6 +3,7 @@
 {{- $given := dict -}}
 {{- range list
   (list "bus-credentials" (.Values.bus).credentialsSecret (dict "agent.bus-credentials" "credentials"))
+  (list "message-token" (.Values.messages).tokenSecret (dict "agent.message-token-file" "token"))
   (list "bus-ca" (.Values.bus).caSecret (dict "agent.bus-ca" "ca.crt")) -}}
 {{- if index . 1 }}{{ $_ := set $given (first .) (dict "name" (index . 1) "keys" (last .)) }}{{ end -}}
 {{- end -}}

@@ -206,6 +206,10 @@ labels:
 {{- if and (.Values.catalog).enabled (not (include "tiphys-agent.param" (list . "agent.catalog"))) -}}
 {{- $_ := set $params "agent.catalog" true -}}
 {{- end -}}
+{{- if (.Values.messages).tokenSecret -}}
+{{- $_ := set $params "agent.message-port" (include "tiphys-agent.port" (list . "agent.message-port" 8090)) -}}
+{{- end -}}
+{{- with (.Values.messages).sink }}{{ $_ := set $params "agent.message-sink" . }}{{ end -}}
 {{- /* `helm upgrade --wait` would fail during a pause. */ -}}
 {{- if not (include "tiphys-agent.param" (list . "agent.unready-when-paused")) -}}
 {{- $_ := set $params "agent.unready-when-paused" false -}}

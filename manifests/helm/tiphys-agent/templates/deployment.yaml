@@ -113,6 +113,10 @@ spec:
             - name: repo-server
               containerPort: {{ . }}
             {{- end }}
+            {{- if (.Values.messages).tokenSecret }}
+            - name: messages
+              containerPort: {{ include "tiphys-agent.port" (list . "agent.message-port" 8090) }}
+            {{- end }}
             - name: healthz
               containerPort: {{ include "tiphys-agent.port" (list . "agent.healthz.port" 8002) }}
           startupProbe:

@@ -30,6 +30,12 @@ spec:
       ports:
         - {port: repo-server, protocol: TCP}
     {{- end }}
+    {{- if (.Values.messages).tokenSecret }}
+    - from:
+        {{- .Values.messages.clientsFrom | default (list (dict "namespaceSelector" dict)) | toYaml | nindent 8 }}
+      ports:
+        - {port: messages, protocol: TCP}
+    {{- end }}
     {{- with .Values.networkPolicy.extraIngress }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
@@ -53,6 +59,11 @@ spec:
         {{- range splitList "," . }}
         - {port: {{ . }}, protocol: TCP}
         {{- end }}
+    {{- end }}
+    {{- if (.Values.messages).sink }}
+    # The sink of messages. Policies see the port of its pod, which the URL does not tell.
+    - to:
+        {{- .Values.messages.sinkPeers | default (list (dict "namespaceSelector" dict)) | toYaml | nindent 8 }}
     {{- end }}
     {{- with .Values.networkPolicy.extraEgress }}
     {{- toYaml . | nindent 4 }}

@@ -24,6 +24,21 @@ spec:
     {{- include "tiphys-agent.selector" . | nindent 4 }}
   ports:
     - {name: healthz, port: 8002, targetPort: healthz, protocol: TCP}
+{{- if (.Values.messages).tokenSecret }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}-messages
+  {{- include "tiphys-agent.metadata" . | nindent 2 }}
+spec:
+  # A disconnected agent is not ready, and queues messages.
+  publishNotReadyAddresses: true
+  selector:
+    {{- include "tiphys-agent.selector" . | nindent 4 }}
+  ports:
+    - {name: messages, port: 80, targetPort: messages, protocol: TCP}
+{{- end }}
 {{- with include "tiphys-agent.port" (list . "agent.repo-server-port" 0) | int }}
 ---
 apiVersion: v1
