@@ -6,6 +6,7 @@ mod http;
 mod lifeline;
 mod logs;
 mod lookups;
+mod messages;
 mod monitor;
 mod moves;
 mod notices;
@@ -51,6 +52,10 @@ pub(super) struct Launcher {
     children: Vec<Child>,
     /// The children's ports. They stay reserved, so that no other process gets the port of a child that waits for its restart.
     reserved: Vec<Port>,
+    /// The port at which the demo serves the sinks of all agents.
+    sink: Port,
+    /// The address at which each agent accepts messages.
+    message_ports: BTreeMap<String, SocketAddr>,
     /// The states of the agents, as the monitor has last read them from the metrics.
     agents: watch::Sender<Vec<AgentState>>,
     notices: Arc<Notices>,
@@ -66,6 +71,8 @@ impl Launcher {
             logs: Arc::new(logs),
             children: Vec::new(),
             reserved: Vec::new(),
+            sink: Port::reserve().or_fail("cannot find a free port")?,
+            message_ports: BTreeMap::new(),
             agents: watch::Sender::default(),
             notices: Arc::default(),
         })
@@ -90,7 +97,11 @@ impl Launcher {
         setup: &AgentSetup,
         layer: &mut Layer,
     ) -> Result<(), Failure> {
-        let arguments = arguments::agent(&cluster.name, setup, &self.options);
+        let message_port = self.reserve_port()?;
+        self.message_ports.insert(cluster.name.clone(), message_port);
+        let mut arguments = arguments::agent(&cluster.name, setup, &self.options);
+        arguments.push(format!("--message-port={}", message_port.port()));
+        arguments.push(format!("--message-sink=http://{}/{}", self.sink.address, cluster.name));
         self.start(Role::Agent(cluster.name.clone()), cluster, arguments, layer).await
     }
 
@@ -152,8 +163,9 @@ impl Launcher {
         Ok(path)
     }
 
-    /// Publishes the users' `kubeconfig` and Prometheus' targets in the log directory, starts the monitor and the lookups, and
-    /// prints the children's PIDs. Call it when all processes run. `catalogs` has the addresses for each of [`AGENTS`], or is empty.
+    /// Publishes the users' `kubeconfig` and Prometheus' targets in the log directory, starts the monitor, the lookups and the
+    /// messages, and prints the children's PIDs. Call it when all processes run. `catalogs` has the addresses for each of [`AGENTS`],
+    /// or is empty.
     pub(super) fn finish_start(
         &self,
         kubeconfig: &Path,
@@ -166,15 +178,20 @@ impl Launcher {
         let monitor = monitor::run(self.children.clone(), self.agents.clone(), Arc::clone(&self.notices));
         let http_addresses = catalogs.iter().map(|catalog| catalog.http[0]);
         let lookups = lookups::run(AGENTS.into_iter().zip(http_addresses).collect());
+        let sending = messages::send(self.message_ports.clone());
         layer.spawn(|stop| {
-            stop.run_until_cancelled_owned(futures::future::join(monitor, lookups)).map(|_| Ok(()))
+            stop.run_until_cancelled_owned(futures::future::join3(monitor, lookups, sending)).map(|_| Ok(()))
         });
+        layer.spawn(|stop| messages::receive(self.sink.address, Arc::clone(&self.notices), stop));
 
         output::say("[SUCCESS] All processes started!");
         for child in &self.children {
             if let Some(pid) = child.pid() {
                 output::say(&format!("{}: PID {pid}", child.role));
             }
+        }
+        for (agent, address) in &self.message_ports {
+            output::say(&format!("Messages from {agent}: http://{address}/agents/NAME"));
         }
         // Joining an empty name adds the slash.
         output::say(&format!("Logs available in: {}", self.logs.path().join("").display()));

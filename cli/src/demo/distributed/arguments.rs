@@ -1,7 +1,8 @@
-//! The command lines of the child processes. The launcher adds a kubeconfig and the ports for metrics and health checks.
+//! The command lines of the child processes. The launcher adds a kubeconfig and the ports.
 
 use std::collections::BTreeMap;
 
+use super::messages;
 use super::options::DistributedOptions;
 use crate::demo::agent::AgentSetup;
 use crate::demo::installation;
@@ -26,6 +27,7 @@ pub(super) fn principal(mut options: BTreeMap<String, String>, given: &Distribut
     }
     // The proxy would take the port of a Redis on this machine, and the demo has no Argo CD that uses it.
     options.insert("disable-redis-proxy".to_owned(), "true".to_owned());
+    options.insert("message-rules".to_owned(), messages::RULES.to_owned());
     let flags = options.iter().map(|(flag, value)| format!("--{flag}={value}"));
     std::iter::once("principal".to_owned()).chain(flags).collect()
 }

@@ -1,10 +1,12 @@
-//! Reads pages from the demo's own ports.
+//! Sends requests to the demo's own ports.
 
 use std::error::Error;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
+use http::Request;
+use http::request::Builder;
 use http_body_util::{BodyExt as _, Empty};
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
@@ -15,13 +17,18 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Sends a GET, and returns the body of the answer. If the status is not a success, the error has status and body.
 pub(super) async fn get(address: SocketAddr, path: &str) -> Result<String, BoxError> {
-    tokio::time::timeout(TIMEOUT, exchange(address, path)).await?
+    send(Request::get(format!("http://{address}{path}"))).await
 }
 
-async fn exchange(address: SocketAddr, path: &str) -> Result<String, BoxError> {
+/// Like [`get`], for any request without a body.
+pub(super) async fn send(request: Builder) -> Result<String, BoxError> {
+    tokio::time::timeout(TIMEOUT, exchange(request)).await?
+}
+
+async fn exchange(request: Builder) -> Result<String, BoxError> {
     let client = Client::builder(TokioExecutor::new()).build_http::<Empty<Bytes>>();
-    let url = format!("http://{address}{path}").parse()?;
-    let response = client.get(url).await.map_err(|error| root_cause(&error))?;
+    let request = request.body(Empty::new())?;
+    let response = client.request(request).await.map_err(|error| root_cause(&error))?;
 
     let status = response.status();
     let body = response.into_body().collect().await?.to_bytes();

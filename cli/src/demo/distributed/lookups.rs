@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use super::http;
 
-/// The pairs of clusters of which the first looks up a service of the second. These are five of the twelve possible edges; the
-/// principals prune the others 95 seconds after the agents have joined.
-const EDGES: [(&str, &str); 5] = [
+/// The pairs of clusters of which the first looks up a service of the second, and sends it messages. These are five of the twelve
+/// possible edges; the principals prune the others 95 seconds after the agents have joined.
+pub(super) const EDGES: [(&str, &str); 5] = [
     ("sales", "inventory"),
     ("sales", "fraud"),
     ("support", "sales"),
@@ -16,7 +16,7 @@ const EDGES: [(&str, &str); 5] = [
     ("fraud", "sales"),
 ];
 /// How often each lookup is repeated. A lookup adds 0.1 to the weight of its edge, which loses only 0.05 in this time.
-const INTERVAL: Duration = Duration::from_secs(5);
+pub(super) const INTERVAL: Duration = Duration::from_secs(5);
 
 /// Repeats the lookups of [`EDGES`] for ever. `catalogs` has the HTTP address of each cluster's catalog.
 pub(super) async fn run(catalogs: BTreeMap<&str, SocketAddr>) {

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::net::TcpListener;
+use std::io::Write as _;
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -165,6 +166,13 @@ async fn others_go_on_and_end_with_a_killed_launcher() {
         let other_address = target["targets"][0].as_str().unwrap().replace("127.0.0.1", "127.0.0.2");
         assert!(TcpListener::bind(other_address).is_ok(), "{target} is not only on loopback");
     }
+
+    let announced = launcher.said.iter().find_map(|line| line.split_once("Messages from sales: http://"));
+    let (address, _) = announced.unwrap().1.split_once('/').unwrap();
+    let mut workload = TcpStream::connect(address).unwrap();
+    let attributes = "ce-specversion: 1.0\r\nce-id: 1\r\nce-source: /\r\nce-type: test";
+    write!(workload, "POST /agents/fraud HTTP/1.1\r\nhost: localhost\r\n{attributes}\r\n\r\n").unwrap();
+    until_said(&mut launcher, "fraud has received a message from sales");
 
     // Sales has made the load balancer's first connection, so it is at Principal 1.
     for stem in ["agent-fraud", "principal-1"] {
