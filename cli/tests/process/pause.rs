@@ -280,10 +280,16 @@ async fn agent_pauses_by_its_api_and_signals() {
     };
     until_ready(200).await;
     assert_eq!(request(metrics, "POST", "/api/agent/resume").0, 404);
+    let (status, refusal) = request(metrics, "POST", "/api/cluster/pause?reason=all");
+    assert_eq!(status, 404);
+    assert!(refusal["message"].as_str().unwrap().contains("send the request to the principal"), "{refusal}");
+    assert_eq!(request(metrics, "GET", "/api/cluster/control-state").1["command"], "running");
     let (status, paused) = request(metrics, "POST", "/api/agent/pause?reason=disk+is+full");
     assert_eq!((status, &paused["state"], &paused["source"]), (200, &"paused".into(), &"local".into()));
     until_ready(503).await;
     assert_eq!(request(health, "GET", "/healthz").0, 200);
+    assert_eq!(request(metrics, "GET", "/api/cluster/control-state").1["reason"], "disk is full");
+    assert_eq!(request(metrics, "GET", "/api/cluster/stats").1["current_command"], "pause");
     let (status, resumed) = request(metrics, "POST", "/api/agent/resume");
     assert_eq!((status, &resumed["command"]), (200, &"running".into()));
     agent.signal("-USR1");
