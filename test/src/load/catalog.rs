@@ -2,9 +2,10 @@
 
 mod caller;
 mod consul;
+pub mod offload;
 
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
@@ -25,7 +26,7 @@ use self::caller::Caller;
 use super::latency::{Latencies, round};
 use super::principals::process::page;
 use super::procfs;
-use crate::installation::{Servers, create_namespace, until};
+use crate::installation::{ServedCluster, Servers, create_namespace, until};
 use crate::process::{Process, free_port};
 
 /// Of each service.
@@ -103,16 +104,7 @@ pub async fn run(plan: &Plan, servers: Servers) -> anyhow::Result<Report> {
     let _stop_at_end = stop.clone().drop_guard();
     let cluster = servers.next(folder.path(), "cluster", &stop).await?;
     create_namespace(&cluster.client(), NAMESPACE).await?;
-    let start = async |name: &str| {
-        let port = free_port()?;
-        let fixed = ["catalog", "serve", "--datacenter=edge", "--dns-address=off"].map(str::to_owned);
-        let own = cluster.named().into_iter().take(2).chain([format!("--http-address=127.0.0.1:{port}")]);
-        let mut process =
-            Process::new(name, &plan.tiphys, fixed.into_iter().chain(own).collect(), folder.path())?;
-        process.start()?;
-        until("a catalog that is ready", async || page(port, "/healthz").await.is_ok()).await?;
-        anyhow::Ok((process, port))
-    };
+    let start = async |name: &str| start_catalog(&plan.tiphys, name, "edge", &cluster, folder.path()).await;
     let sample = |process: &Process| procfs::sample(process.id().context("the catalog has ended")?);
 
     let (mut process, port) = start("catalog").await?;
@@ -160,6 +152,24 @@ pub async fn run(plan: &Plan, servers: Servers) -> anyhow::Result<Report> {
         idle_mb,
         peak_mb,
     })
+}
+
+/// Starts a catalog whose log has this `name` in `folder`, and returns it with its HTTP port when it is ready.
+async fn start_catalog(
+    tiphys: &Path,
+    name: &str,
+    datacenter: &str,
+    cluster: &ServedCluster,
+    folder: &Path,
+) -> anyhow::Result<(Process, u16)> {
+    let port = free_port()?;
+    let fixed = ["catalog", "serve", "--dns-address=off"].map(str::to_owned);
+    let own = [format!("--datacenter={datacenter}"), format!("--http-address=127.0.0.1:{port}")];
+    let arguments = fixed.into_iter().chain(own).chain(cluster.named().into_iter().take(2));
+    let mut process = Process::new(name, tiphys, arguments.collect(), folder)?;
+    process.start()?;
+    until("a catalog that is ready", async || page(port, "/healthz").await.is_ok()).await?;
+    Ok((process, port))
 }
 
 fn service(name: &str, id: usize) -> Value {
@@ -237,13 +247,16 @@ async fn direct_write(client: Client) -> anyhow::Result<f64> {
     median(times)
 }
 
+/// Returns the CPU time that a real API server has used since its start.
+async fn api_server_cpu_seconds(client: &Client) -> anyhow::Result<f64> {
+    let metrics = client.request_text(http::Request::get("/metrics").body(Vec::new())?).await?;
+    let line = metrics.lines().find_map(|line| line.strip_prefix("process_cpu_seconds_total "));
+    Ok(line.context("the API server does not report its CPU time")?.parse()?)
+}
+
 /// CPU time of the API server, in milliseconds.
 async fn cost_of_a_write(client: &Client, port: u16) -> anyhow::Result<f64> {
-    let used = async || {
-        let metrics = client.request_text(http::Request::get("/metrics").body(Vec::new())?).await?;
-        let line = metrics.lines().find_map(|line| line.strip_prefix("process_cpu_seconds_total "));
-        anyhow::Ok(line.context("the API server does not report its CPU time")?.parse::<f64>()?)
-    };
+    let used = async || api_server_cpu_seconds(client).await;
     let (mut caller, before, writes) = (Caller::connect(port, 0).await?, used().await?, 5 * ROUNDS);
     for round in 0..writes {
         caller.put("/v1/kv/changing", round).await?;

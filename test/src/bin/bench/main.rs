@@ -13,6 +13,7 @@ mod messages;
 mod moving;
 mod nats;
 mod network;
+mod offload;
 mod pause;
 mod principals;
 mod propagation;
@@ -50,6 +51,7 @@ enum Bench {
     Moving(moving::Options),
     Nats(nats::Options),
     Network(network::Options),
+    Offload(offload::Options),
     Pause(pause::Options),
     Principals(principals::Options),
     Propagation(propagation::Options),
@@ -80,6 +82,7 @@ fn main() -> ExitCode {
         Bench::Moving(options) => moving::main(options),
         Bench::Nats(options) => nats::main(options),
         Bench::Network(options) => program::exit(network::main(&options)),
+        Bench::Offload(options) => offload::main(options),
         Bench::Pause(options) => pause::main(options),
         Bench::Principals(options) => principals::main(options),
         Bench::Propagation(options) => propagation::main(options),
