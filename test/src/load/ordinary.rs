@@ -24,19 +24,23 @@ fn destination() -> Value {
     json!({"name": "in-cluster", "namespace": "shop"})
 }
 
-/// Statuses of different turns differ in the message of the health.
-pub(super) fn status(turn: usize) -> Value {
-    let mut status = synced_status(1);
+/// Returns a status that lists this number of resources. Statuses of different turns differ in the message of the health.
+pub(super) fn status(turn: usize, resources: usize) -> Value {
+    let mut status = status_with_resources(1, resources);
     status["health"]["message"] = json!(turn.to_string());
     status
 }
 
 /// Returns the status of a healthy Application. `seed` chooses the names of its resources.
 pub(super) fn synced_status(seed: u64) -> Value {
+    status_with_resources(seed, RESOURCES)
+}
+
+fn status_with_resources(seed: u64, count: usize) -> Value {
     let kinds = [("apps", "Deployment"), ("", "Service"), ("", "ConfigMap"), ("batch", "CronJob")];
     let mut names = fastrand::Rng::with_seed(seed);
     let (mut resources, mut results) = (Vec::new(), Vec::new());
-    for (group, kind) in kinds.into_iter().cycle().take(RESOURCES) {
+    for (group, kind) in kinds.into_iter().cycle().take(count) {
         let name: String =
             "shop-".chars().chain(std::iter::repeat_with(|| names.lowercase()).take(12)).collect();
         resources.push(json!({

@@ -49,6 +49,8 @@ pub struct Plan {
     pub tiphys: PathBuf,
     pub mode: Mode,
     pub applications: usize,
+    /// Number of resources that each status lists.
+    pub resources: usize,
     /// Number of status updates whose CPU time is measured.
     pub updates: usize,
     pub pace: Pace,
@@ -169,7 +171,7 @@ pub async fn run(plan: &Plan, servers: Servers) -> anyhow::Result<Report> {
     let megabytes = |kb: u64| kb as f64 * 1.024 / 1000.0;
     let report = Report {
         applications: plan.applications,
-        status_bytes: ordinary::status(0).to_string().len(),
+        status_bytes: ordinary::status(0, plan.resources).to_string().len(),
         idle_own_mb: idle.with(idle, |idle, _| megabytes(idle.own_kb)),
         propagation,
         own_kb_per_application: idle.with(updated, |idle, full| {
@@ -321,7 +323,7 @@ impl Statuses<'_> {
         let api: Api<Object> = self.realm.at_cluster(Kind::Application);
         let write = async |number| {
             let (name, turn) = (self.name(number), first_turn + number);
-            let patch = Patch::Merge(json!({"status": ordinary::status(turn)}));
+            let patch = Patch::Merge(json!({"status": ordinary::status(turn, self.plan.resources)}));
             // The copy may not have arrived yet.
             let mut outcome = Ok(());
             let has_arrived = async || {

@@ -27,6 +27,9 @@ pub(crate) struct Options {
     /// Number of Applications
     #[arg(long, default_value_t = 3500)]
     applications: usize,
+    /// Number of resources that each status lists
+    #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u8).range(1..=30))]
+    resources: u8,
     /// Number of status updates whose CPU time is measured, and of those in the backlog
     #[arg(long, default_value_t = 1000)]
     updates: usize,
@@ -47,6 +50,7 @@ async fn measure(options: Options) -> anyhow::Result<()> {
         tiphys: program::built(options.tiphys)?,
         mode: if options.autonomous { Mode::Autonomous } else { Mode::Managed },
         applications: options.applications,
+        resources: options.resources.into(),
         updates: options.updates,
         pace: Pace::new(Some(options.rate), 1)?,
     };
