@@ -18,7 +18,8 @@ use crate::chaos::proxy::{Climate, Proxy};
 use crate::installation::Servers;
 use crate::installation::realm::ARGOCD;
 use crate::load::latency::{Latencies, round};
-use crate::process::free_port;
+use crate::load::procfs;
+use crate::process::{Process, free_port};
 
 const AGENT: &str = "edge";
 const ROUNDS: u32 = 50;
@@ -37,6 +38,11 @@ pub struct Report {
     /// On the agent's connections, in both directions.
     pub bytes_per_run: u64,
     pub idle_bytes_per_second: u64,
+    /// The CPU time of agent and runner together, without that of the commands.
+    pub cpu_ms_per_run: f64,
+    /// The same in percent of a core, while one run follows the other.
+    pub busy_cpu_percent: f64,
+    pub idle_cpu_percent: f64,
 }
 
 impl fmt::Display for Report {
@@ -53,6 +59,11 @@ impl fmt::Display for Report {
             f,
             "{megabytes} MB of output: {own:.0} MB/s, {:.2} × kubectl exec ({other:.0} MB/s)",
             own / other
+        )?;
+        writeln!(
+            f,
+            "CPU of agent and runner: {:.1} ms for a run, {:.1} % of a core during the runs, {:.2} % when idle",
+            self.cpu_ms_per_run, self.busy_cpu_percent, self.idle_cpu_percent
         )?;
         write!(
             f,
@@ -72,6 +83,15 @@ async fn time(mut command: Command, bytes: u64) -> anyhow::Result<Duration> {
     let status = child.wait().await?;
     ensure!(status.success() && read == bytes, "{command:?}: {status} after {read} of {bytes} bytes");
     Ok(began.elapsed())
+}
+
+/// Returns the CPU time that these processes have used since their start, in seconds.
+fn cpu_seconds(processes: &[Process]) -> anyhow::Result<f64> {
+    let mut sum = Duration::ZERO;
+    for process in processes {
+        sum += procfs::sample(process.id().context("a process has ended")?)?.cpu;
+    }
+    Ok(sum.as_secs_f64())
 }
 
 fn kubeconfig(stage: &Stage, proxy: u16) -> anyhow::Result<PathBuf> {
@@ -146,12 +166,16 @@ pub async fn run(tiphys: &Path, megabytes: u64) -> anyhow::Result<Report> {
     });
 
     let link = Proxy::open(Some(principal), Climate::Mild, fastrand::Rng::new()).await?;
-    let _counted = stage.edge("counted", link.address().port(), "true").await?;
+    let (_cluster, processes) = stage.edge("counted", link.address().port(), "true").await?;
     let before = link.bytes();
+    let cpu_before = cpu_seconds(&processes)?;
+    let began = Instant::now();
     for _ in 0..ROUNDS {
         time(operator.command(tiphys, &["true", "--agent", "counted"]), 0).await?;
     }
+    let busy = began.elapsed();
     let after = link.bytes();
+    let cpu_after = cpu_seconds(&processes)?;
     sleep(IDLE).await;
     Ok(Report {
         run_ms,
@@ -162,5 +186,8 @@ pub async fn run(tiphys: &Path, megabytes: u64) -> anyhow::Result<Report> {
         kubectl_mb_per_second,
         bytes_per_run: (after - before) / u64::from(ROUNDS),
         idle_bytes_per_second: (link.bytes() - after) / IDLE.as_secs(),
+        cpu_ms_per_run: round(1000.0 * (cpu_after - cpu_before) / f64::from(ROUNDS)),
+        busy_cpu_percent: round(100.0 * (cpu_after - cpu_before) / busy.as_secs_f64()),
+        idle_cpu_percent: round(100.0 * (cpu_seconds(&processes)? - cpu_after) / IDLE.as_secs_f64()),
     })
 }
