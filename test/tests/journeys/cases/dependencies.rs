@@ -15,6 +15,7 @@ use tiphys_core::model::argocd::{WAITING_FOR_DEPENDENCY, annotation};
 use tiphys_rollouts::report::{Report, Stage};
 use tiphys_test::TOOLS_IMAGE;
 use tiphys_test::installation::realm::ARGOCD;
+use tiphys_test::load::procfs::Cost;
 use tiphys_test::rollouts::{rollout, rollouts};
 use tokio::time::{Instant, sleep};
 
@@ -330,9 +331,14 @@ pub(super) async fn crowded(on: &Journey<'_>) -> anyhow::Result<()> {
     root["spec"]["source"]["path"] = json!("root");
     on.create(root).await?;
     converge("1").await?;
+    let before = place.sample_argocd().await?;
+    let began = Instant::now();
     commit("2").await?;
     on.refresh(&name(on, "chain-9")).await?;
     converge("2").await?;
+    for ((process, before), (_, after)) in before.iter().zip(&place.sample_argocd().await?) {
+        println!("  {process}: {}", Cost::between(before, after, began.elapsed()));
+    }
 
     // Argo CD's polls write on the cluster, too, but they leave longer pauses than this.
     let is_still = async || {

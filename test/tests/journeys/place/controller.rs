@@ -1,9 +1,10 @@
-//! The application controller on the cluster of a place with Tiphys.
+//! The application controller on the cluster of a place with Tiphys, and the cost of Argo CD there.
 
-use anyhow::anyhow;
+use anyhow::{Context as _, anyhow};
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
 use tiphys_test::installation::realm::ARGOCD;
+use tiphys_test::load::procfs::{self, Sample};
 use tiphys_test::process::Process;
 use tokio::sync::{MappedMutexGuard, MutexGuard};
 
@@ -37,6 +38,17 @@ impl Place {
             processes.iter_mut().find(|process| process.name == "argocd-application-controller")
         });
         found.map_err(|_| anyhow!("the cluster has no application controller"))
+    }
+
+    /// Returns the memory and the CPU time of each of Argo CD's processes on the cluster, with its name.
+    pub(crate) async fn sample_argocd(&self) -> anyhow::Result<Vec<(String, Sample)>> {
+        let components = self.components.lock().await;
+        let mut samples = Vec::new();
+        for process in &components.get(1).context("the cluster has no Argo CD of its own")?.processes {
+            let pid = process.id().with_context(|| format!("{} does not run", process.name))?;
+            samples.push((process.name.clone(), procfs::sample(pid)?));
+        }
+        Ok(samples)
     }
 
     /// Stops all threads of the controller, or lets them go on.
