@@ -6,7 +6,7 @@ SHELL := bash
 .PHONY: help demo test test-slow web lint generate api-servers brokers argocd pods peers binaries images build bench
 .PHONY: compile ignored-tests small-benchmarks tidy format scripts deployment-files release-dry-run dependencies clippy rustdoc
 .PHONY: conformance manifest-check catalog-clients quick-start journeys small-fleet on-nodes first-cluster direct-clusters
-.PHONY: build-distributed docker-up run-distributed
+.PHONY: build-distributed docker-up run-distributed coverage
 .PHONY: nightly simulate mutants chaos long-journeys nightly-images gitops upgrades fuzz rules without-kafka providers spire advisories
 
 export CARGO_TARGET_DIR ?= $(CURDIR)/target
@@ -42,6 +42,13 @@ run-distributed: build-distributed ## The demo in separate processes, with the b
 
 test: ## The tests that need only Rust
 	$(cargo-test)
+
+# The instrumented build has a directory of its own. The code of test/ is no part of the product.
+coverage: ignored := --ignore-filename-regex '(^|/)test/src/'
+coverage: ## The lines that `make test` reaches, also as a report in target/llvm-cov/html
+	cargo llvm-cov --version || cargo install --locked cargo-llvm-cov@0.8.7
+	cargo llvm-cov --workspace --no-fail-fast --html $(ignored)
+	cargo llvm-cov report $(ignored)
 
 # A task of several parts has them as prerequisites, so that `make --keep-going` reports the failures of all.
 test-slow: ignored-tests small-benchmarks ## Those that take long, or need kubectl, curl or root
