@@ -6,7 +6,8 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::Api;
 use tiphys_core::model::argocd::SETTINGS;
-use tiphys_core::process::options::{duration, non_zero};
+use tiphys_core::process::options::non_zero;
+use tiphys_core::value::go_duration;
 use tiphys_kube::reflector::Reflector;
 use tiphys_sync::protocol::tracking::Tracking;
 use tokio::sync::watch;
@@ -56,7 +57,7 @@ impl Polling {
     fn read(settings: &BTreeMap<String, String>) -> Self {
         let read = |key: &str, default: Duration| match settings.get(key).map(String::as_str) {
             None | Some("") => Some(default),
-            Some(text) => duration(text).ok(),
+            Some(text) => go_duration(text).ok(),
         };
         let interval = read("timeout.reconciliation", Self::DEFAULT_INTERVAL).and_then(non_zero);
         let jitter = read("timeout.reconciliation.jitter", Self::DEFAULT_JITTER);

@@ -92,7 +92,7 @@ impl OnboardingOptions {
         if self.agent_certificate_lifetime < MIN_LIFETIME {
             problems.add(
                 "--agent-certificate-lifetime is shorter than a minute",
-                "give some days, such as 2160h: agents renew their certificates after two thirds of it",
+                "give some days, such as 90d: agents renew their certificates after two thirds of it",
             );
         }
         let client_certificate = if self.enable_self_cluster_registration {

@@ -28,11 +28,12 @@ const NANOS_PER_SECOND: u128 = 1_000_000_000;
 /// The longest duration that Go accepts, about 292 years: it stores nanoseconds in an i64. Sums with longer durations
 /// could overflow elsewhere.
 const MAX_SECONDS: u64 = i64::MAX as u64 / 1_000_000_000;
-/// The most digits that a number in a duration may have on either side of its point. Even as hours, such numbers do not
+/// The most digits that a number in a duration may have on either side of its point. Even as days, such numbers do not
 /// overflow the sum of nanoseconds.
 const MAX_DIGITS: usize = 18;
 
-/// Parses a duration in Go's notation (`30s`, `1h30m`, `500ms`), or a bare number of seconds.
+/// Parses a duration of an option, a label or a field of Tiphys: Go's notation (`30s`, `1h30m`, `500ms`) with the further unit `d`
+/// for 24 hours (`7d`, `1d12h`), or a bare number of seconds.
 pub fn duration(text: &str) -> Result<Duration, InvalidValue> {
     if text.starts_with('-') {
         return Err(InvalidValue::new(
@@ -43,7 +44,7 @@ pub fn duration(text: &str) -> Result<Duration, InvalidValue> {
     let invalid = || {
         InvalidValue::new(
             format!("{text:?} is not a duration"),
-            "write a number with a unit, such as 500ms, 30s, 5m, 1h30m or 72h; a number alone is seconds",
+            "write a number with a unit, such as 500ms, 30s, 5m, 1h30m or 7d; a number alone is seconds",
         )
     };
     let nanos = total_nanos(text.strip_prefix('+').unwrap_or(text)).ok_or_else(invalid)?;
@@ -55,6 +56,17 @@ pub fn duration(text: &str) -> Result<Duration, InvalidValue> {
         ));
     }
     Ok(Duration::new(seconds, (nanos % NANOS_PER_SECOND) as u32))
+}
+
+/// Parses a duration that Argo CD reads, too. Go knows no days, so Argo CD does not follow a value such as `1d`.
+pub fn go_duration(text: &str) -> Result<Duration, InvalidValue> {
+    if text.contains('d') {
+        return Err(InvalidValue::new(
+            format!("{text:?} is not a duration for Argo CD"),
+            "write a number with a unit up to hours, such as 72h",
+        ));
+    }
+    duration(text)
 }
 
 /// Adds up the terms of a duration without a sign, such as `1h` and `30m`. Returns `None` if the text is malformed.
@@ -96,6 +108,7 @@ fn nanos_per_unit(unit: &str) -> Option<u128> {
         "s" => Some(NANOS_PER_SECOND),
         "m" => Some(60 * NANOS_PER_SECOND),
         "h" => Some(3600 * NANOS_PER_SECOND),
+        "d" => Some(24 * 3600 * NANOS_PER_SECOND),
         _ => None,
     }
 }
@@ -168,10 +181,19 @@ mod tests {
             assert_eq!(duration(text), Ok(expected), "{text}");
         }
         for bad in
-            ["", "-1s", "s", ".", "1d", "1h30", "30 1h", "1 s", "abc", "1..2s", "99999999999h", "+", "1sms"]
+            ["", "-1s", "s", ".", "1day", "1h30", "30 1h", "1 s", "abc", "1..2s", "99999999999h", "+", "1sms"]
         {
             assert!(duration(bad).is_err(), "{bad:?} was accepted");
         }
+    }
+
+    #[test]
+    fn day_has_24_hours_except_for_argo_cd() {
+        for (text, hours) in [("1d", 24), ("2d12h", 60), ("1.5d", 36), ("0d", 0)] {
+            assert_eq!(duration(text), Ok(Duration::from_hours(hours)), "{text}");
+            assert!(go_duration(text).is_err(), "{text}");
+        }
+        assert_eq!(go_duration("72h"), duration("3d"));
     }
 
     #[test]

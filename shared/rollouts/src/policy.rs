@@ -352,15 +352,10 @@ fn percent(field: &'static str, number: i64) -> Result<u32, Mistake> {
     valid.ok_or(Mistake::Percentage { field, number })
 }
 
-/// Parses a duration in Go's notation, which may begin with whole days of 24 hours, as in `1d` or `2d12h`.
+/// Parses the duration in a `field` of the spec, if the spec has one.
 fn duration(field: &str, text: Option<&str>) -> Result<Option<SignedDuration>, Mistake> {
     let Some(text) = text else { return Ok(None) };
-    let with_days = text.split_once('d').and_then(|(days, rest)| Some((days.parse::<u32>().ok()?, rest)));
-    let in_hours = match with_days {
-        Some((days, rest)) => format!("{}h{rest}", 24 * u64::from(days)),
-        None => text.to_owned(),
-    };
-    let parsed = value::duration(&in_hours).map_err(|error| Mistake::unreadable(field, error))?;
+    let parsed = value::duration(text).map_err(|error| Mistake::unreadable(field, error))?;
     Ok(Some(parsed.try_into().unwrap_or(SignedDuration::MAX)))
 }
 

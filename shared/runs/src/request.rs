@@ -106,10 +106,7 @@ pub fn length(text: &str) -> Result<Duration, String> {
     if text.parse::<f64>().is_ok_and(|number| number != 0.0) {
         return Err(format!("{text} has no unit; write {text}s, {text}m, {text}h or {text}d"));
     }
-    match text.strip_suffix('d').and_then(|days| days.parse::<u32>().ok()) {
-        Some(days) => Ok(Duration::from_hours(24 * u64::from(days))),
-        None => value::duration(text).map_err(|mistake| format!("{}; {}", mistake.message, mistake.remedy)),
-    }
+    value::duration(text).map_err(|mistake| mistake.to_string())
 }
 
 pub(super) fn queue_seconds(text: &str) -> Result<u64, String> {

@@ -144,7 +144,7 @@ impl Ramp {
 /// probably did not mean seconds.
 fn length(text: &str) -> Result<Duration, String> {
     if text.parse().is_ok_and(|number: u32| (1..60).contains(&number)) {
-        return Err(format!("{text} has no unit; write {text}m or {text}h"));
+        return Err(format!("{text} has no unit; write {text}m, {text}h or {text}d"));
     }
     value::duration(text).map_err(|mistake| format!("{}; {}", mistake.message, mistake.remedy))
 }

@@ -211,7 +211,7 @@ impl Terms<'_> {
 
 pub(super) fn check_ttl(ttl: Duration) -> Result<(), Failure> {
     if ttl.is_zero() || ttl > MAX_TTL {
-        return Err(Failure::usage("--ttl must be more than 0 and at most 720h")
+        return Err(Failure::usage("--ttl must be more than 0 and at most 30d")
             .remedy("give the time until the cluster joins, such as 15m"));
     }
     Ok(())

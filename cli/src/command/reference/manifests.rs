@@ -50,7 +50,7 @@ const ENVIRONMENT_HEAD: &str = "\
     secretKeyRef: {name: argocd-redis, key: auth, optional: true}";
 
 /// The regular expression for a duration: a plain number, or numbers with units as in `1h30m`.
-const DURATION_PATTERN: &str = "^([0-9]+|([0-9]+([.][0-9]+)?(ns|us|ms|s|m|h))*)$";
+const DURATION_PATTERN: &str = "^([0-9]+|([0-9]+([.][0-9]+)?(ns|us|ms|s|m|h|d))*)$";
 
 /// An option that the manifests set from a key of the ConfigMap, through its environment variable.
 struct Parameter<'a> {

@@ -65,7 +65,7 @@ fn check_durations(findings: &mut Findings<'_>, name: &str, secret: &Secret) {
             findings.warn(
                 Check::ClusterDuration,
                 format!("{at}: the label {key} has no effect, because {value:?} is not a duration"),
-                format!("write a number with a unit up to hours, such as 90s, 30m or 72h: {set_label}"),
+                format!("write a number with a unit, such as 90s, 30m, 12h or 3d: {set_label}"),
             );
         }
         if let Some(value) = secret.labels().get(key)

@@ -642,7 +642,7 @@ fn token(text: &str) -> Result<Option<JoinToken>, InvalidValue> {
 fn time(text: &str) -> Result<Duration, InvalidValue> {
     let time = options::duration(text)?;
     if time < Duration::from_millis(10) || time > Duration::from_hours(24 * 7) {
-        return Err(InvalidValue::new(format!("{text} is out of range"), "write a time from 10ms to 168h"));
+        return Err(InvalidValue::new(format!("{text} is out of range"), "write a time from 10ms to 7d"));
     }
     Ok(time)
 }

@@ -82,7 +82,7 @@ const AT_FIRST_SITE: Lines = &[
     // Hidden, but released.
     ("tiphys fleet stats", "change_streams"),
     ("tiphys fleet state && tiphys fleet acks", "cluster-2"),
-    ("tiphys agent add edge-8", "join.token="),
+    ("tiphys agent add edge-8 --ttl 7d", "join.token="),
     ("tiphys agent create edge-9", "created Secret argocd/cluster-edge-9"),
     ("tiphys agent list --output wide", "connected"),
     ("tiphys -n argocd agents", "edge-9"),

@@ -6,6 +6,7 @@ use jiff::{SignedDuration, Timestamp};
 use tiphys_core::model::Object;
 use tiphys_core::model::argocd::{Application, HistoryEntry, Operation, OperationPhase, SyncStatus, label};
 use tiphys_core::process::options;
+use tiphys_core::value::go_duration;
 use tiphys_rollouts::dependencies::as_pinned;
 use tiphys_rollouts::spec::Spec;
 use tiphys_rollouts::status::is_about_other_spec;
@@ -234,9 +235,9 @@ fn retry_time(sync: Operation<'_>) -> Duration {
     let Ok(retries) = u64::try_from(sync.retry_limit().unwrap_or_default()) else { return MAX_RETRY_TIME };
     let backoff = sync.retry_backoff();
     let factor = u32::try_from(backoff.factor().unwrap_or(RETRY_FACTOR)).unwrap_or(u32::MAX);
-    let longest = options::duration(backoff.max_duration()).unwrap_or(RETRY_MAX_DURATION);
+    let longest = go_duration(backoff.max_duration()).unwrap_or(RETRY_MAX_DURATION);
 
-    let mut delay = options::duration(backoff.duration()).unwrap_or(RETRY_DURATION);
+    let mut delay = go_duration(backoff.duration()).unwrap_or(RETRY_DURATION);
     let mut total = Duration::ZERO;
     for _ in 0..retries {
         // Argo CD applies the factor even to the delay before the first retry.

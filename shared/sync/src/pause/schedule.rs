@@ -81,7 +81,7 @@ impl Schedule {
     /// present offset to all times, which moves a window that contains a change to or from summer time.
     pub(super) fn is_active(&self, now: Timestamp) -> bool {
         let Ok(starts) = Starts::parse(&self.schedule) else { return false };
-        let Ok(duration) = value::duration(&self.duration) else { return false };
+        let Ok(duration) = value::go_duration(&self.duration) else { return false };
         let Some(zone) = zone(&self.time_zone) else { return false };
         let end = now.to_zoned(zone).datetime();
         let begin = SignedDuration::try_from(duration).ok().and_then(|length| end.checked_sub(length).ok());

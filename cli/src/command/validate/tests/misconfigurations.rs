@@ -503,6 +503,7 @@ async fn ignored_duration_on_cluster_secret_is_warning() {
             (json!({"labels": {key: "tonight"}}), Some(r#""tonight" is not a duration"#)),
             (json!({"labels": {key: "14"}}), Some(r#""14" counts as seconds"#)),
             (json!({"labels": {key: "1h30m"}}), None),
+            (json!({"labels": {key: "3d"}}), None),
             (json!({"annotations": {key: "12h"}}), Some("no effect as an annotation")),
         ] {
             world.act(Change(Control, "secret", "cluster-edge-1", json!({"metadata": metadata}))).await;

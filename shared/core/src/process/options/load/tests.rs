@@ -157,7 +157,7 @@ fn mistakes_of_all_layers_are_reported_with_place() {
             "options.yaml: on: \"3\" is neither true nor false | write true or false",
             "options.yaml: names: expected a value, found a mapping | write flat keys, one per flag",
             "--wait: \"soon\" is not a duration | write a number with a unit, such as 500ms, 30s, 5m, 1h30m or \
-             72h; a number alone is seconds",
+             7d; a number alone is seconds",
         ]
     );
 }
