@@ -13,7 +13,9 @@ use std::collections::BTreeMap;
 use clap::{ArgAction, ArgMatches, Args, FromArgMatches, Subcommand};
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt;
+use serde::Serialize;
 use tiphys_core::model::AgentName;
+use tiphys_core::model::versions::Versions;
 use tiphys_core::security::pki::Purpose;
 use tiphys_core::security::tls::TlsCredentials;
 use tiphys_kube::cluster_secret::{Cluster, Summary};
@@ -30,6 +32,9 @@ use crate::operator::standby::check_role;
 use crate::operator::write::{self, IfExists};
 use crate::operator::{Consent, DryRun, Site, Targets, refusal, status};
 use crate::output::{self, Format, Table};
+
+/// The cell of a table for a version that is not known.
+const NO_VERSION: &str = "-";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
@@ -217,10 +222,10 @@ async fn list_selector(
 async fn list(program: Program, site: &Site, selector: &str, output: Option<Format>) -> Result<(), Failure> {
     let summaries = registered(site, selector).await?;
     let format = output.unwrap_or(Format::Table);
-    if !format.is_table() {
-        return format.print(&summaries, Table::default);
-    }
     if summaries.is_empty() {
+        if !format.is_table() {
+            return format.print(&summaries, Table::default);
+        }
         if !selector.is_empty() {
             return output::finish(&format!("no agent matches {selector}"));
         }
@@ -235,37 +240,70 @@ async fn list(program: Program, site: &Site, selector: &str, output: Option<Form
     print_with_states(site, &summaries, format).await
 }
 
-/// Prints a table of agents, each with the state and the versions that the principals report for it. If no principal answers, the
-/// states are `unknown`, which is no failure.
+/// One agent in the output of `agent list`: the facts of its cluster Secret, and those that the principals report.
+#[derive(Serialize)]
+struct ListedAgent<'a> {
+    #[serde(flatten)]
+    secret: &'a Summary,
+    /// The word that tables show for the agent's state, such as `disconnected`. It is `unknown` if no principal reports one.
+    state: &'a str,
+    /// The address of the principal that the agent is connected to, if several principals run.
+    principal: Option<&'a str>,
+    versions: Versions,
+}
+
+impl<'a> ListedAgent<'a> {
+    fn new(secret: &'a Summary, row: Option<&'a status::Row>) -> Self {
+        let Some(row) = row else {
+            return Self { secret, state: "unknown", principal: None, versions: Versions::default() };
+        };
+        let known = |cell: &str| if cell == NO_VERSION { String::new() } else { cell.to_owned() };
+        let [agent, argocd, kubernetes] = row.version_cells().map(known);
+        let versions = Versions { agent, argocd, kubernetes };
+        Self { secret, state: row.shown_state(), principal: row.principal.as_deref(), versions }
+    }
+
+    /// Returns the versions of the agent, of Argo CD and of Kubernetes for a table.
+    fn version_cells(&self) -> [&str; 3] {
+        let Versions { agent, argocd, kubernetes } = &self.versions;
+        [agent, argocd, kubernetes]
+            .map(|version| if version.is_empty() { NO_VERSION } else { version.as_str() })
+    }
+}
+
+/// Prints agents, each with the state and the versions that the principals report for it. If no principal answers, the states are
+/// `unknown`, which is no failure.
 async fn print_with_states(site: &Site, summaries: &[Summary], format: Format) -> Result<(), Failure> {
     let rows = status::rows(site).await;
     let by_name: BTreeMap<_, _> = rows.iter().map(|row| (row.agent.as_str(), row)).collect();
-    let row = |agent: &Summary| by_name.get(agent.name.as_str()).copied();
-    let state = |agent| row(agent).map_or("unknown", status::Row::shown_state);
-    let versions = |agent| row(agent).map_or(["-"; 3], status::Row::version_cells);
+    let agents: Vec<ListedAgent<'_>> = summaries
+        .iter()
+        .map(|secret| ListedAgent::new(secret, by_name.get(secret.name.as_str()).copied()))
+        .collect();
     // On a terminal, the URL would leave no room for the state. Output for scripts keeps the URL's column.
     if format == Format::Table && output::is_interactive() {
         let header = ["AGENT", "STATE", "NOT AFTER", "VERSION", "ARGO CD", "KUBERNETES"];
-        return format.print_rows(summaries, header, |agent| {
-            let [version, argocd, kubernetes] = versions(agent);
-            [&agent.name, state(agent), &agent.not_valid_after, version, argocd, kubernetes]
+        return format.print_rows(&agents, header, |agent| {
+            let [version, argocd, kubernetes] = agent.version_cells();
+            let secret = agent.secret;
+            [secret.name.as_str(), agent.state, &secret.not_valid_after, version, argocd, kubernetes]
         });
     }
     #[rustfmt::skip]
     let header = [
         "AGENT", "SERVER", "NOT AFTER", "STATE", "PRINCIPAL", "ROLE", "CAPABILITIES", "VERSION", "ARGO CD", "KUBERNETES",
     ];
-    format.print_rows(summaries, header, |agent| {
-        let principal = row(agent).and_then(|row| row.principal.as_deref()).unwrap_or_default();
-        let [version, argocd, kubernetes] = versions(agent);
+    format.print_rows(&agents, header, |agent| {
+        let [version, argocd, kubernetes] = agent.version_cells();
+        let secret = agent.secret;
         [
-            &agent.name,
-            &agent.server,
-            &agent.not_valid_after,
-            state(agent),
-            principal,
-            &agent.role,
-            &agent.capabilities,
+            secret.name.as_str(),
+            &secret.server,
+            &secret.not_valid_after,
+            agent.state,
+            agent.principal.unwrap_or_default(),
+            &secret.role,
+            &secret.capabilities,
             version,
             argocd,
             kubernetes,
@@ -343,4 +381,25 @@ async fn reconfigure(site: &Site, options: Reconfigure) -> Result<(), Failure> {
     }
     cluster.write_to(&mut secret);
     write::all(site, vec![(secret, IfExists::Replace)], options.dry_run).await
+}
+
+#[cfg(test)]
+mod tests {
+    use jiff::Timestamp;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn listed_agent_has_the_state_of_its_table_in_json() {
+        let page = "tiphys_principal_agent_connected{agent_name=\"edge-1\",mode=\"managed\"} 0\n";
+        let fleet = status::Fleet::of_pages(&[page], &[], Timestamp::UNIX_EPOCH);
+        let secret = Summary { name: "edge-1".to_owned(), ..Summary::new(&Secret::default()) };
+        for (row, state) in [(fleet.row("edge-1"), "disconnected"), (None, "unknown")] {
+            let listed = json!(ListedAgent::new(&secret, row));
+            assert_eq!(listed["name"], "edge-1");
+            assert_eq!(listed["state"], state);
+            assert_eq!(listed["versions"], json!({}));
+        }
+    }
 }

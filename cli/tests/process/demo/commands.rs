@@ -85,6 +85,7 @@ const AT_FIRST_SITE: Lines = &[
     ("tiphys agent add edge-8 --ttl 7d", "join.token="),
     ("tiphys agent create edge-9", "created Secret argocd/cluster-edge-9"),
     ("tiphys agent list --output wide", "connected"),
+    ("tiphys agent list --output json", r#""agent": ""#),
     ("tiphys -n argocd agents", "edge-9"),
     ("tiphys agent inspect edge-9", "https://127.0.0.1:"),
     ("tiphys agent print-tls edge-9", "BEGIN CERTIFICATE"),
