@@ -42,6 +42,7 @@ mod version;
 
 use std::ffi::OsString;
 
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{ArgMatches, Args as _, Command, FromArgMatches as _, Subcommand};
 use futures::FutureExt as _;
 use tiphys_core::process::{options, profile};
@@ -297,7 +298,10 @@ pub(crate) fn run(program: Program, arguments: &[OsString]) -> Result<Option<Ser
         if has_layered_options(&root, &arguments) { options::lenient(root.clone()) } else { root.clone() };
     match parser.try_get_matches_from(&arguments) {
         Ok(given) => dispatch(program, &root, &given),
-        Err(error) => Err(Failure::Usage(clearest_error(&root, &arguments, error))),
+        Err(error) => {
+            let error = clearest_error(&root, &arguments, error);
+            Err(Failure::Usage(suggest_subcommands(&root, &arguments, error)))
+        }
     }
 }
 
@@ -326,6 +330,27 @@ fn clearest_error(root: &Command, arguments: &[OsString], original: clap::Error)
         Err(strict) if strict.kind() == lenient.kind() => strict,
         _ => lenient,
     }
+}
+
+/// If `arguments` begin with a subcommand in the place of a command, makes `error` suggest the whole names, such as `fleet pause`
+/// for `pause`. clap only suggests commands with a similar spelling.
+fn suggest_subcommands(root: &Command, arguments: &[OsString], mut error: clap::Error) -> clap::Error {
+    let Some(word) = arguments.get(1) else { return error };
+    if error.kind() != ErrorKind::InvalidSubcommand || root.find_subcommand(word).is_some() {
+        return error;
+    }
+    let mut names = Vec::new();
+    for command in root.get_subcommands() {
+        if let Some(below) = command.find_subcommand(word)
+            && !below.is_hide_set()
+        {
+            names.push(format!("{} {}", command.get_name(), below.get_name()));
+        }
+    }
+    if !names.is_empty() {
+        error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(names));
+    }
+    error
 }
 
 /// Runs the command in `given`, which was parsed with the definition `root`, or returns the server that it asks for.

@@ -22,6 +22,15 @@ fn unknown_command_is_named() {
 }
 
 #[test]
+fn subcommand_without_its_command_suggests_both() {
+    for (word, meant) in [("pause", "'fleet pause'"), ("rollback", "'rollout rollback'")] {
+        let run = run(&[word]);
+        assert_eq!(run.code, Some(2));
+        assert!(run.stderr.contains(meant) && !run.stderr.contains("'status'"), "{}", run.stderr);
+    }
+}
+
+#[test]
 fn help_contains_examples() {
     for (command, examples) in [
         (&["--help"][..], "tiphys demo"),
