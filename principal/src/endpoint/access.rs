@@ -229,12 +229,9 @@ impl Access {
         if self.login.is_none() {
             return Err(Refused::ReadOnly(User::default()));
         }
-        // A trusted client that may read is told about the option which would allow its change, too.
+        // A trusted client that may read is told about the option which would allow its change, too. That is no reason for a
+        // warning: the CLI repeats such a request at the web port with a token, and the audit log has each refusal.
         if is_trusted && !permission.needs_user && self.without_login != WithoutLogin::Nothing {
-            tracing::warn!(
-                url = permission.url,
-                "refused a change without a token; --metrics-login remote allows it"
-            );
             return Err(Refused::AnonymousChange);
         }
         Err(Refused::MissingCredentials)
