@@ -334,6 +334,28 @@ impl CommandFile {
         self.parameters.keys().cloned().collect()
     }
 
+    /// Returns a mistake for each name in braces that is one typing error away from a parameter, such as `--since={sinse}`. A runner
+    /// passes such a name on as text, and still serves the command.
+    pub fn misspelt_parameters(&self) -> Vec<String> {
+        let mut mistakes = Vec::new();
+        for piece in self.argv.iter().flat_map(|word| word.split_inclusive('}')) {
+            let Some((before, name)) = piece.strip_suffix('}').and_then(|open| open.rsplit_once('{')) else {
+                continue;
+            };
+            // These characters begin the variables of shells, of templates and of curl.
+            let is_foreign = before.ends_with(['$', '{', '%']);
+            if is_foreign || !is_identifier(name) || name == "args" || self.parameters.contains_key(name) {
+                continue;
+            }
+            if let Some(meant) = self.parameters.keys().find(|known| is_typo(name, known)) {
+                mistakes.push(format!(
+                    "argv: {{{name}}} is not under parameters, and would stay text; write {{{meant}}}, or rename that parameter"
+                ));
+            }
+        }
+        mistakes
+    }
+
     fn takes_args(&self) -> bool {
         self.argv.iter().any(|word| word == ARGS)
     }
@@ -393,6 +415,12 @@ impl CommandFile {
 fn near_miss(word: &str, name: &str) -> Option<String> {
     let spellings = [("${{", "}}"), ("${", "}"), ("{{", "}}"), ("{{ ", " }}")];
     spellings.into_iter().map(|(open, close)| format!("{open}{name}{close}")).find(|miss| word.contains(miss))
+}
+
+/// True if `given` differs from the name of a parameter only in case, or by one wrong, missing, surplus or swapped character. Names
+/// of one or two characters resemble too many others.
+fn is_typo(given: &str, name: &str) -> bool {
+    name.len() > 2 && strsim::osa_distance(&given.to_ascii_lowercase(), &name.to_ascii_lowercase()) <= 1
 }
 
 /// True if one of the entries of `allow` names the caller.

@@ -200,8 +200,10 @@ fn inspect(folder: &CommandDirectory, depth: Depth) -> Result<Inspection, Failur
     let mut inspection = Inspection { usable: 0, mistakes: Vec::new() };
     for (name, file) in folder.all().map_err(|error| Failure::new(error.to_string()))? {
         let mistakes = match file {
-            Ok(file) if depth == Depth::SyntaxOnly => file.futile_redactions(),
-            Ok(file) => [file.futile_redactions(), file.trial()].concat(),
+            Ok(file) if depth == Depth::SyntaxOnly => {
+                [file.misspelt_parameters(), file.futile_redactions()].concat()
+            }
+            Ok(file) => [file.misspelt_parameters(), file.futile_redactions(), file.trial()].concat(),
             Err(mistakes) => mistakes,
         };
         if mistakes.is_empty() {

@@ -51,6 +51,25 @@ async fn file_that_cannot_start_here_is_a_mistake() {
 }
 
 #[test]
+fn misspelt_parameter_is_a_mistake() {
+    let machine = Machine::new();
+    for (word, is_right) in [
+        ("--until={sinse}", false),
+        ("--until={Since}", false),
+        ("--until={snice}", false),
+        ("--until={since}", true),
+        ("-ojsonpath={.since}", true),
+        ("echo ${sinse} %{sinse} {{sinse}}", true),
+        ("/error/ {print}", true),
+    ] {
+        machine.write("it.yaml", &format!("argv: [echo, '{{since}}', '{word}']\nparameters: {{since: }}"));
+        let (is_accepted, said) = check(&machine, &["--syntax-only"]);
+        assert_eq!(is_accepted, is_right, "{word}: {said}");
+        assert_eq!(said.contains("write {since}"), !is_right, "{word}: {said}");
+    }
+}
+
+#[test]
 fn redaction_across_lines_is_a_mistake() {
     let machine = Machine::new();
     for (expression, is_right) in [
