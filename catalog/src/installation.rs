@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::Secret as KubeSecret;
 use kube::api::{ObjectMeta, PostParams};
 use kube::{Api, Client};
 use serde_json::json;
-use tiphys_core::model::catalog::{NAMESPACE, SETTINGS};
+use tiphys_core::model::catalog::{DATACENTER_ENTRY, NAMESPACE, SETTINGS};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::security::secret::Secret;
 use tiphys_kube::informer::version;
@@ -17,7 +17,6 @@ use crate::index::DEFAULTS_ENTRY;
 use crate::settings::Defaults;
 use crate::writer::{Error, Expected, Writer};
 
-const DATACENTER_ENTRY: &str = "datacenter";
 const TOKEN_ENTRY: &str = "token";
 /// In the ConfigMap: the cluster has the first defaults, and has got a token. The loss of its Secret must not open the API.
 const HAD_TOKEN: &str = "has-token";

@@ -93,7 +93,8 @@ impl Imports {
                 format!("the exports of {name:?} are refused: {reason}")
             }
             None => format!(
-                "{name:?} has exported nothing to this cluster, or its agent has no room for more exports"
+                "{name:?} has exported nothing to this cluster, or its agent has no room for more exports; ask for another cluster \
+                 by the name of its agent, whatever its own datacenter is"
             ),
         };
         Err(format!("No path to datacenter: {reason}"))

@@ -50,7 +50,8 @@ struct Options {
     /// datacenter, health_checks.check_interval, health_checks.enable_local_execution and resources.memory_limit count
     #[arg(long, env = "TIPHYS_CATALOG_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Name of this cluster in the catalog, best that of its agent; the cluster keeps it, and refuses another
+    /// Name of this cluster for its own clients; best that of its agent, by which other clusters ask for it. The cluster keeps it,
+    /// and refuses another
     #[arg(long, env = "TIPHYS_CATALOG_DATACENTER", value_name = "NAME")]
     datacenter: Option<String>,
     /// Addresses of the HTTP API, separated by commas: IP:PORT, or :PORT for all interfaces

@@ -114,6 +114,7 @@ catalog:
   # the agent out.
   enabled: false
   # This cluster's name in ?dc= and DNS, such as edge-1. It has no default, and the catalog keeps the first one.
+  # Choose the agent's name, because other clusters must ask for this one by that name.
   datacenter: ""
   # Deployment, or DaemonSet for one pod on each node that also listens on the node's port 8500. Pod security allows that only
   # in privileged namespaces.

@@ -69,6 +69,8 @@ impl Exports {
 
 /// The name of the ConfigMap in which a cluster's catalog keeps its settings, such as the name of its datacenter.
 pub const SETTINGS: &str = "catalog";
+/// The entry of [`SETTINGS`] with the name by which the catalog's own clients know their cluster.
+pub const DATACENTER_ENTRY: &str = "datacenter";
 /// The prefix of the names of the ConfigMaps that store a cluster's own key/value entries, one in each.
 pub const KEY_MAPS: &str = "key-";
 /// The prefix of the names of the ConfigMaps that store the services and checks which clients have registered with the
