@@ -235,6 +235,9 @@ const IDLE_ROLLOUT: Lines = &[
     ("tiphys rollout status shop", "scout cluster-1"),
     ("! tiphys rollout status shoq", "shoq"),
     ("tiphys rollout wait shop", "shop"),
+    ("until TIPHYS_COMPLETE=fish tiphys -- tiphys rollout status s | grep .; do sleep 0.2; done", "shop"),
+    ("until TIPHYS_COMPLETE=fish tiphys -- tiphys apps gu | grep .; do sleep 0.2; done", "guestbook"),
+    ("until TIPHYS_COMPLETE=fish tiphys -- tiphys fleet pass '' | grep /; do sleep 0.2; done", "/guestbook"),
     ("tiphys rollout history shop -o json", "["),
     ("! tiphys rollout hotfix shop --revision 0123abc --reason test", "give --yes"),
     (
