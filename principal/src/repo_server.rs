@@ -305,7 +305,7 @@ impl RepoServer {
             holds.without_hearsay(agent, original)
         };
         let hold = hold.ok_or(Error::Held(
-            "a rollout holds this Application at a spec that only a cluster has reported; stored manifests serve it until the \
+            "a rollout pins this Application at a spec that only a cluster has reported; stored manifests serve it until the \
              rollout's next change",
         ))?;
         self.with_rule(agent, original, |rule| rule.plan(&hold, query))

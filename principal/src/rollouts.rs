@@ -256,7 +256,7 @@ impl Rollouts {
             }
         };
         Some(format!(
-            "rollout {rollout} holds it, and gives the cluster {spec}: see `tiphys rollout status {rollout}`"
+            "rollout {rollout} pins it, and gives the cluster {spec}: see `tiphys rollout status {rollout}`"
         ))
     }
 

@@ -208,7 +208,7 @@ fn apply(
         if holds_something {
             tracing::warn!(
                 record = name,
-                "a RolloutRecord is gone, and is written again; `tiphys rollout release` ends a hold"
+                "a RolloutRecord is gone, and is written again; `tiphys rollout release` unpins Applications"
             );
         }
         stored.metadata.remove(&name);

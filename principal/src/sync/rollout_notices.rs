@@ -63,7 +63,7 @@ impl RolloutNotices {
                 true
             }
             Err(error) => {
-                tracing::warn!(%key, %error, "cannot show whether a rollout holds an Application; retrying");
+                tracing::warn!(%key, %error, "cannot show whether a rollout pins an Application; retrying");
                 false
             }
         }
@@ -91,7 +91,7 @@ impl RolloutNotices {
 pub(super) fn with_condition(application: &Object, rollout: Option<&str>) -> Option<Object> {
     let wanted: Option<Value> = rollout.map(|rollout| {
         let message =
-            format!("rollout {rollout} holds this Application: see `tiphys rollout status {rollout}`");
+            format!("rollout {rollout} pins this Application: see `tiphys rollout status {rollout}`");
         json!({"type": HELD_BY_ROLLOUT, "message": message})
     });
     let shown = Application::of(application).condition(HELD_BY_ROLLOUT).map(Condition::json);
@@ -174,7 +174,7 @@ mod tests {
     fn refusal_stays_until_its_time_or_the_next_operation() {
         let at = |second: i64| Timestamp::from_second(second).unwrap();
         let ended = |message: &str, second: i64| json!({"operationState": {"message": message, "finishedAt": at(second)}, "reconciledAt": at(second)});
-        let refused = "this sync was not started, because rollout shop holds the cluster";
+        let refused = "this sync was not started, because rollout shop pins the cluster";
         for (shown, operation, now, is_kept) in [
             (refused, Value::Null, 110, true),
             (refused, Value::Null, 130, false),

@@ -251,8 +251,8 @@ struct Notes {
     waiting_for: Option<String>,
     /// The commit or edit that is newer than the change, and why it waits.
     newer: Option<String>,
-    /// The revisions of that commit or edit, if a user's no holds it back.
-    held: Vec<String>,
+    /// The revisions of that commit or edit, if a user's no blocks it.
+    blocked: Vec<String>,
     /// Why latecomers that are available do not get the accepted change.
     latecomers_wait_for: Option<String>,
     /// The wave whose clusters keep the open change from going on.

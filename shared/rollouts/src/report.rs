@@ -24,16 +24,16 @@ pub struct Report {
     pub waiting_for: Option<String>,
     /// The waves in their order. Clusters that no wave selects follow in a last wave without a name.
     pub waves: Vec<Wave>,
-    /// Number of Applications that the rollout holds.
+    /// Number of Applications that the rollout pins.
     pub applications: usize,
-    /// Number of held Applications that the rollout no longer selects. They stay as they are until they are released.
+    /// Number of pinned Applications that the rollout no longer selects. They stay as they are until they are released.
     pub unselected: usize,
     /// Describes a commit or edit that is newer than the change, and says why it waits.
     #[serde(default)]
     pub newer: Option<String>,
-    /// The newer revisions that a user's no holds back until somebody proposes them.
+    /// The newer revisions that a user's no blocks until somebody proposes them.
     #[serde(default)]
-    pub held: Vec<String>,
+    pub blocked: Vec<String>,
     /// The commands with which a user can move the rollout on.
     #[serde(default)]
     pub remedies: Vec<Remedy>,
@@ -162,9 +162,9 @@ impl Report {
 #[serde(rename_all = "kebab-case")]
 #[strum(serialize_all = "kebab-case")]
 pub enum Stage {
-    /// The rollout has never been ready, and holds no Applications.
+    /// The rollout has never been ready, and pins no Applications.
     Pending,
-    /// The rollout holds its Applications, and has not seen a change yet.
+    /// The rollout pins its Applications, and has not seen a change yet.
     Idle,
     Progressing,
     Accepted,

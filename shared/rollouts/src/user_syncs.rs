@@ -38,7 +38,7 @@ pub fn refusal(original: &Object, entry: &Entry, state: &State) -> Option<String
         format!("To sync {held}, run `argocd app sync {} {note}`", key_of(original))
     };
     Some(format!(
-        "{REFUSED} {rollout} holds the cluster at {held}, and the sync asks for {wanted}. {remedy}. \
+        "{REFUSED} {rollout} pins the cluster at {held}, and the sync asks for {wanted}. {remedy}. \
          To go back, find the change with `tiphys rollout history {rollout}`, \
          and run `tiphys rollout rollback {rollout} --to CHANGE`. To deploy the newest revision without the waves, run \
          `tiphys rollout hotfix {rollout} --revision REVISION --reason TEXT`"
@@ -144,7 +144,7 @@ mod tests {
             assert_eq!(message.is_some(), wanted.is_some(), "{sync}");
             if let (Some(message), Some(wanted)) = (message, wanted) {
                 let cause =
-                    format!("rollout shop holds the cluster at 1111111, and the sync asks for {wanted}.");
+                    format!("rollout shop pins the cluster at 1111111, and the sync asks for {wanted}.");
                 assert!(is_refusal(&message) && message.contains(&cause), "{message}");
                 assert!(
                     message.contains("`argocd app sync eu/web --info tiphys.io/rollout=pinned`"),

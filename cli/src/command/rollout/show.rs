@@ -107,11 +107,10 @@ fn headline(report: &Report) -> String {
     let name = &report.name;
     let Some(change) = &report.change else {
         return match report.state {
-            Stage::Pending | Stage::Released => format!("{name} holds nothing"),
-            _ => format!(
-                "{name} holds {}, and has seen no change",
-                counted(report.applications, "Application")
-            ),
+            Stage::Pending | Stage::Released => format!("{name} pins nothing"),
+            _ => {
+                format!("{name} pins {}, and has seen no change", counted(report.applications, "Application"))
+            }
         };
     };
     let state = match (report.state, &change.wave) {
@@ -133,7 +132,7 @@ pub(super) fn progress(report: &Report) -> String {
 }
 
 /// Describes the rollout's change in one line, with the reason for its rejection or else the votes of its open wave. A newer
-/// commit that waits or is held follows that.
+/// commit that waits or is blocked follows that.
 pub(super) fn outcome(report: &Report) -> String {
     let open = report.waves.iter().find(|wave| wave.state == WaveState::Open);
     let detail =
@@ -184,7 +183,7 @@ pub(super) fn text(report: &Report, now: Timestamp) -> String {
     }
     if report.unselected > 0 && report.unselected < report.applications {
         lines.push(format!(
-            "{} held, but not selected: `tiphys rollout release {} --unselected` ends that",
+            "{} pinned, but not selected: `tiphys rollout release {} --unselected` ends that",
             counted(report.unselected, "Application"),
             report.name
         ));

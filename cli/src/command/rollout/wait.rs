@@ -173,7 +173,7 @@ fn judge_revision(revision: &str, accepted_before: u64, report: &Report, first_c
             Verdict::Rejected(format!("{revision} is rejected: {reason}"))
         }
         Some(_) => Verdict::Undecided(show::progress(report)),
-        None if report.held.iter().any(|held| is_named(held, revision)) => Verdict::Rejected(format!(
+        None if report.blocked.iter().any(|it| is_named(it, revision)) => Verdict::Rejected(format!(
             "{}; let it in with `tiphys rollout propose {} --change {}`",
             report.newer.as_deref().unwrap_or(revision),
             report.name,
@@ -288,8 +288,8 @@ mod tests {
 
     #[test]
     fn wait_for_held_revision_ends_and_names_the_remedy() {
-        let report = report(&["rejected"], &json!({"newer": "1.0.2 is held", "held": ["1.0.2"]}));
-        let line = "1.0.2 is held; let it in with `tiphys rollout propose shop --change 1`";
+        let report = report(&["rejected"], &json!({"newer": "1.0.2 is blocked", "blocked": ["1.0.2"]}));
+        let line = "1.0.2 is blocked; let it in with `tiphys rollout propose shop --change 1`";
         assert_eq!(goal_of("1.0.2", 0).judge(&report, 1), Verdict::Rejected(line.to_owned()));
         assert_eq!(exit_code(&goal_of("1.0.3", 0).judge(&report, 1)), None);
     }

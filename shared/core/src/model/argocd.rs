@@ -175,8 +175,8 @@ pub const SETTINGS: &str = "argocd-cm";
 pub const AGENT_ERROR: &str = "AgentError";
 /// The type of the condition on an agent's Application that the control plane's own application controller has handled, too.
 pub const DUPLICATE_CONTROLLER: &str = "DuplicateControllerError";
-/// The type of the condition on an Application at the control plane that names the rollout which holds it.
-pub const HELD_BY_ROLLOUT: &str = "HeldByRollout";
+/// The type of the condition on an Application at the control plane that names the rollout which pins it.
+pub const HELD_BY_ROLLOUT: &str = "PinnedByRollout";
 /// The type of the condition on an Application whose deployment or deletion waits for another Application of its cluster.
 pub const WAITING_FOR_DEPENDENCY: &str = "WaitingForDependency";
 /// The type of the condition on an Application whose dependencies form a cycle, or are not on its cluster.

@@ -300,7 +300,7 @@ impl Dependent {
         let rollout = held.rollout.as_ref()?;
         rollout_of(&self.original).is_none().then(|| {
             format!(
-                "rollout {rollout} holds {}, but not this Application, whose new commits therefore do not wait: let the \
+                "rollout {rollout} pins {}, but not this Application, whose new commits therefore do not wait: let the \
                  rollout select both",
                 held.name
             )

@@ -312,9 +312,9 @@ impl<'a> Planner<'a> {
             };
             let summary = self.summary(candidate);
             self.notes.newer =
-                Some(format!("{summary} is held: {} has rejected change {number}, and {why}", veto.user));
+                Some(format!("{summary} is blocked: {} has rejected change {number}, and {why}", veto.user));
             let exact = self.exact_revisions(candidate);
-            self.notes.held = candidate.revisions.values().chain(exact.values()).cloned().collect();
+            self.notes.blocked = candidate.revisions.values().chain(exact.values()).cloned().collect();
         }
     }
 

@@ -18,7 +18,7 @@ impl<'a> Planner<'a> {
             (Some(_), Mode::Released) => {
                 return fail(
                     "Released",
-                    format!("it holds nothing: delete it, or run `tiphys rollout propose {name}`"),
+                    format!("it pins nothing: delete it, or run `tiphys rollout propose {name}`"),
                 );
             }
             (None, _) => {
@@ -31,7 +31,7 @@ impl<'a> Planner<'a> {
             (Some(Ok(policy)), _) => policy,
         };
         if self.clusters.is_empty() {
-            let message = "spec.applications selects no Application of a managed agent, or only those that another rollout holds until `tiphys rollout release`";
+            let message = "spec.applications selects no Application of a managed agent, or only those that another rollout pins until `tiphys rollout release`";
             return fail("NoApplications", message.to_owned());
         }
         for (index, wave) in policy.waves.iter().enumerate() {

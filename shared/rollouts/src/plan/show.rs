@@ -68,7 +68,7 @@ impl<'a> Planner<'a> {
             applications: self.held().count() + self.unselected.len(),
             unselected: self.unselected.len(),
             newer: self.notes.newer.clone(),
-            held: self.notes.held.clone(),
+            blocked: self.notes.blocked.clone(),
             remedies: self.remedies(&accepted),
             accepted,
             history: self.state.changes().rev().map(show_past_change).collect(),

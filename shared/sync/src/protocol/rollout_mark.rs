@@ -83,7 +83,7 @@ pub fn refusal(copy: &Object, incoming: &Object, principal_uid: Option<&str>) ->
     Some(match theirs {
         Some(_) => format!("rollout {rollout} has given this cluster a newer spec, which it keeps"),
         None => format!(
-            "rollout {rollout} holds this Application, so the cluster keeps its spec: run `tiphys rollout release {rollout}`, or \
+            "rollout {rollout} pins this Application, so the cluster keeps its spec: run `tiphys rollout release {rollout}`, or \
              at a principal without rollouts, annotate the Application with {ROLLOUT}={RELEASED}"
         ),
     })

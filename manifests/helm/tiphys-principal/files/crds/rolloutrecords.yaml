@@ -19,7 +19,7 @@ spec:
       schema:
         openAPIV3Schema:
           description: >-
-            State of gated rollouts, which only principals write. agent.NAME has the spec of each held Application of an agent, and
+            State of gated rollouts, which only principals write. agent.NAME has the spec of each pinned Application of an agent, and
             rollout.NAME the change, waves and approvals of a rollout.
           type: object
           properties:

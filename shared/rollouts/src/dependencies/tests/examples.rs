@@ -331,7 +331,7 @@ fn pins_of_a_rollout_are_deployed_in_order() {
     let mut cluster = Cluster::running(&PAIR);
     pin(&mut cluster, "db", 0);
     cluster.run(ENOUGH);
-    assert!(cluster.condition("web").starts_with("DependencyWarning: rollout shop holds db"));
+    assert!(cluster.condition("web").starts_with("DependencyWarning: rollout shop pins db"));
 
     pin(&mut cluster, "web", 0);
     cluster.run(ENOUGH);

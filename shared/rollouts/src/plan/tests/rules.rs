@@ -213,9 +213,9 @@ fn going_back_holds_other_manifests_until_a_proposal() {
     fleet.run(2);
     fleet.push(None);
     assert_eq!(fleet.after(200), (RolledBack, vec![0, 0]));
-    assert_eq!(fleet.status().held, [commit(2)]);
+    assert_eq!(fleet.status().blocked, [commit(2)]);
     fleet.command(&Command::Retry { change: 1 }).unwrap();
-    assert_eq!(fleet.status().held, Vec::<String>::new());
+    assert_eq!(fleet.status().blocked, Vec::<String>::new());
     assert_eq!(fleet.after(ENOUGH), (Accepted, vec![2, 2]));
 }
 
