@@ -32,6 +32,7 @@ Examples:
   tiphys apps guestbook --problems    find the clusters where it is broken
   source <(tiphys completion bash)    complete commands in this shell
 
+Each cluster has one agent, and commands name a cluster by its agent.
 `tiphys COMMAND --help` describes a command.";
 
 /// Returns `root` with grouped help for itself and for its command `agent`.

@@ -35,9 +35,14 @@ pub(crate) struct AgentRow {
     pub(crate) refusal: Option<String>,
 }
 
-/// Returns the word that tables show for an agent's state: `disconnected` for the `away` of JSON and metrics.
+/// Returns the word that tables show for an agent's state. Two states have other names in the principal's JSON and metrics: `away`,
+/// and `held`, which tables keep for deletions.
 pub(crate) fn state_word(state: &str) -> &str {
-    if state == "away" { "disconnected" } else { state }
+    match state {
+        "away" => "disconnected",
+        "held" => "partly-paused",
+        other => other,
+    }
 }
 
 /// Asks the principals of a control plane for the states of all agents, and returns the first successful answer.
@@ -64,4 +69,14 @@ pub(crate) fn unreachable(agent: &str, problem: &str) -> String {
 /// Returns the line that reports an agent whose application controller is stalled. `stall` is the agent's explanation.
 pub(crate) fn stalled(agent: &str, stall: &str) -> String {
     format!("{agent} has a stalled application controller: {}", output::visible(stall))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tables_say_neither_away_nor_held() {
+        assert_eq!(["away", "held", "paused"].map(state_word), ["disconnected", "partly-paused", "paused"]);
+    }
 }

@@ -214,7 +214,7 @@ fn line_width(widths: &[usize]) -> usize {
 /// Returns the ANSI colour code for a state, or `None` for words that keep the terminal's own colour.
 fn colour(state: &str) -> Option<u8> {
     const GREEN: &str = "connected running active healthy synced succeeded accepted good";
-    const YELLOW: &str = "paused pausing held dormant sleeping slow advisory opted-out unknown progressing suspended outofsync warning";
+    const YELLOW: &str = "paused pausing partly-paused dormant sleeping slow advisory opted-out unknown progressing suspended outofsync warning";
     const RED: &str = "disconnected refused unreachable stalled stuck unhealthy degraded missing failed rejected expired lost error";
     let has = |words: &str| words.split(' ').any(|word| word.eq_ignore_ascii_case(state));
     [(GREEN, 32), (YELLOW, 33), (RED, 31)].into_iter().find(|(words, _)| has(words)).map(|(_, code)| code)

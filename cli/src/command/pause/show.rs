@@ -115,7 +115,7 @@ fn count_states(agents: &[AgentRow]) -> String {
     for state in [AgentState::Paused, AgentState::Held, AgentState::Dormant, AgentState::Running] {
         let count = agents.iter().filter(|agent| agent.state == state).count();
         if count > 0 {
-            parts.push(format!("{count} {}", state.name()));
+            parts.push(format!("{count} {}", state_word(state.name())));
         }
     }
 
