@@ -43,6 +43,7 @@ pub struct Group {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
 pub struct Resource {
     /// The kind, group, namespace and name, as in `Deployment.apps shop/web`.
     pub name: String,
@@ -65,6 +66,7 @@ pub enum Effect {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
 pub struct Field {
     /// The place in the resource, such as `spec.containers[name=web].image`.
     pub path: String,

@@ -96,9 +96,9 @@ mod tests {
 
     #[test]
     fn text_tells_same_manifests_from_uncompared_ones() {
-        let field = json!({"path": "source.path", "lines": ["- a", "+ \u{1b}b"], "is_volatile": false});
+        let field = json!({"path": "source.path", "lines": ["- a", "+ \u{1b}b"], "isVolatile": false});
         let spec =
-            json!({"name": "Application spec", "effect": "changed", "fields": [field], "omitted_lines": 2});
+            json!({"name": "Application spec", "effect": "changed", "fields": [field], "omittedLines": 2});
         let diff = json!({"change": 2, "summary": "1 edited spec", "pending": 0, "groups": [
             {"applications": ["east/shop"], "spec": spec, "resources": [], "problem": null},
             {"applications": ["west/shop"], "spec": spec, "resources": [], "problem": "it is down"},
