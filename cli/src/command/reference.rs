@@ -9,6 +9,7 @@ mod book;
 mod chart_values;
 mod checks;
 mod commands;
+mod json_style;
 mod manifests;
 mod metrics;
 mod roles;
