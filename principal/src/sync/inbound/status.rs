@@ -17,9 +17,9 @@ use tiphys_sync::protocol::{annotations, finalizers};
 use crate::earlier_releases;
 
 /// The type of the condition of an Application whose cluster cannot be reached.
-pub(crate) const UNREACHABLE: &str = "ClusterUnreachableError";
+pub(crate) const UNREACHABLE: &str = argocd::CLUSTER_UNREACHABLE;
 /// The type of the condition of an Application whose cluster is reachable, but whose application controller does not work.
-pub(crate) const STALLED: &str = "ControllerStalledError";
+pub(crate) const STALLED: &str = argocd::CONTROLLER_STALLED;
 /// The type of the condition that says that the cluster still owes a refresh. Until it has done that, its statuses may
 /// be about an older commit.
 pub(crate) const REFRESH_PENDING: &str = "RefreshPending";

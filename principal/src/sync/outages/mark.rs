@@ -6,12 +6,11 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use tiphys_core::model::Object;
-use tiphys_core::model::argocd::{self, Application, Condition, HealthStatus, SyncStatus, annotation, field};
+use tiphys_core::model::argocd::{
+    self, AT_REVISION, Application, Condition, HealthStatus, LAST_KNOWN_STATE, SyncStatus, annotation, field,
+};
 
 use crate::sync::inbound::status::{REFRESH_PENDING, is_mark};
-
-/// This text separates the cause of an outage from the state before it, in the message of the condition.
-const LAST_KNOWN: &str = "; last known state: ";
 
 /// The conditions about an outage that a principal has written into an Application.
 #[derive(Debug)]
@@ -166,15 +165,15 @@ fn last_known(application: &Object) -> String {
 
     let revisions = all_revisions(status.sync().json()).join(", ");
     if revisions.is_empty() {
-        format!("{LAST_KNOWN}{states}")
+        format!("{LAST_KNOWN_STATE}{states}")
     } else {
-        format!("{LAST_KNOWN}{states} at revision {revisions}")
+        format!("{LAST_KNOWN_STATE}{states}{AT_REVISION}{revisions}")
     }
 }
 
 /// Returns the end of a condition's message that [`last_known`] has written.
 fn last_known_in(message: &str) -> &str {
-    message.rfind(LAST_KNOWN).and_then(|start| message.get(start..)).unwrap_or_default()
+    message.rfind(LAST_KNOWN_STATE).and_then(|start| message.get(start..)).unwrap_or_default()
 }
 
 /// Returns the entries of `revisions` followed by `revision`, without empty ones. Unlike the view, this names both.
@@ -209,6 +208,7 @@ mod tests {
         assert_eq!(status["sync"], json!({"status": "Unknown", "comparedTo": {"destination": {}}}));
         assert_eq!((&status["health"]["status"], &status["resources"]), (&json!("Unknown"), &json!([1])));
         assert_eq!(message(&marked), "off; last known state: Synced, Healthy at revision a1, b2");
+        assert_eq!(Application::of(&marked).overview().revisions, ["a1", "b2"]);
         assert_eq!(mark(&marked, UNREACHABLE, "another cause", Timestamp::MAX), marked);
         assert_eq!(message(&mark(&application(&Value::Null), UNREACHABLE, "off", NOW)), "off");
     }

@@ -5,8 +5,11 @@
 //! a field that is absent or has another type reads as empty, false or `None`. Code that writes edits the JSON.
 
 mod application;
+mod deployed;
 mod operation;
+mod overview;
 mod project;
+mod reason;
 mod source;
 mod spec;
 mod states;
@@ -18,8 +21,11 @@ mod view;
 use serde_json::Value;
 
 pub use self::application::{Application, project_of};
+pub use self::deployed::Deployed;
 pub use self::operation::{Operation, OperationState, RetryBackoff, SyncOperation, SyncResult};
+pub use self::overview::Overview;
 pub use self::project::{GitPolicy, ProjectSpec, SourceIntegrity, SyncWindow};
+pub use self::reason::reason_in_tree;
 pub use self::source::{Revisions, Source, Sources};
 pub use self::spec::{
     ApplicationSpec, AutomatedSync, Destination, SourceHydrator, SyncPolicy, project_or_default,
@@ -173,6 +179,14 @@ pub const SETTINGS: &str = "argocd-cm";
 /// The type of the condition on an Application at the control plane that says why its agent has refused it, or has failed to
 /// apply it.
 pub const AGENT_ERROR: &str = "AgentError";
+/// The type of the condition on an Application whose cluster cannot be reached.
+pub const CLUSTER_UNREACHABLE: &str = "ClusterUnreachableError";
+/// The type of the condition on an Application whose cluster is reachable, but whose application controller does not work.
+pub const CONTROLLER_STALLED: &str = "ControllerStalledError";
+/// In the message of these two conditions, this text separates the cause of the outage from the state before it.
+pub const LAST_KNOWN_STATE: &str = "; last known state: ";
+/// This text follows that state if it had revisions. They end the message, separated by a comma and a space.
+pub const AT_REVISION: &str = " at revision ";
 /// The type of the condition on an agent's Application that the control plane's own application controller has handled, too.
 pub const DUPLICATE_CONTROLLER: &str = "DuplicateControllerError";
 /// The type of the condition on an Application at the control plane that names the rollout which pins it.

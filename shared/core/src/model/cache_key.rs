@@ -4,6 +4,8 @@
 //! namespace. If Argo CD splits a large tree into shards, the number of the shard precedes the version. Publish/subscribe
 //! channels have names of the same form without `.gz`.
 
+use super::cluster::CACHE_VERSION;
+
 /// The prefix of the key under which Argo CD caches the live and desired state of an Application's resources.
 const MANAGED_RESOURCES: &str = "app|managed-resources|";
 /// The prefix of the key under which Argo CD caches the resource tree of an Application.
@@ -78,6 +80,14 @@ impl<'a> CacheKey<'a> {
         let application = CacheKey { namespace, ..*self }.instance_name();
         format!("{}{application}|{}", self.prefix, self.suffix)
     }
+}
+
+/// Returns the keys under which Argo CD may keep the resource tree of an Application, or its first shard: with compression, which
+/// is the default, and without. `None` means Argo CD's own namespace.
+pub fn tree_keys(namespace: Option<&str>, name: &str) -> [String; 2] {
+    let key = CacheKey { prefix: RESOURCES_TREE, namespace, name, suffix: CACHE_VERSION };
+    let plain = key.in_namespace(namespace);
+    [format!("{plain}.gz"), plain]
 }
 
 fn is_suffix(text: &str) -> bool {

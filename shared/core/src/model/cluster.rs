@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 /// The version that Argo CD puts into the keys of its cache entries. Entries of other versions are ignored.
-const CACHE_VERSION: &str = "1.8.3";
+pub(super) const CACHE_VERSION: &str = "1.8.3";
 /// The largest size of an entry after decompression, in bytes. It keeps a bad entry from using much memory.
 const MAX_ENTRY_BYTES: u64 = 1 << 20;
 

@@ -3,6 +3,7 @@
 //! An ordinary status of an Application has 12 kB as text, 74 kB as a tree of `serde_json::Value`, and about 2 kB here.
 //! Most statuses are only compared and passed on.
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, OnceLock, Weak};
@@ -46,6 +47,8 @@ struct Content {
     bytes: Box<[u8]>,
     /// The first of the parts that [`PackedJson::at`] has parsed.
     parts: OnceLock<Box<ParsedPart>>,
+    /// The result of [`PackedJson::summary`].
+    summary: OnceLock<Box<dyn Any + Send + Sync>>,
 }
 
 /// A part of the value that has been parsed. The parts form a linked list that only grows, so that they can be borrowed
@@ -84,7 +87,7 @@ impl PackedJson {
     fn of_text(text: &str) -> Self {
         // The bytes are copied into an allocation of the right size, because the compressor's buffer is larger than the text.
         let bytes = lz4_flex::compress_prepend_size(text.as_bytes()).as_slice().into();
-        Self(Arc::new(Content { bytes, parts: OnceLock::new() }))
+        Self(Arc::new(Content { bytes, parts: OnceLock::new(), summary: OnceLock::new() }))
     }
 
     /// Decompresses the value, and returns its text as Go's encoder writes it.
@@ -108,6 +111,13 @@ impl PackedJson {
     /// Returns true if the value has a part at `path` that is not `null`.
     pub fn has(&self, path: &[&str]) -> bool {
         part(&self.text(), path).is_some()
+    }
+
+    /// Returns the result of `read` for the value's text. It is computed once, and kept as long as this value exists. A value has
+    /// only one summary, so this returns `None` if it has one of another type.
+    pub(super) fn summary<T: Any + Send + Sync>(&self, read: impl FnOnce(&str) -> T) -> Option<&T> {
+        let summary = self.0.summary.get_or_init(|| Box::new(read(&self.text())));
+        summary.downcast_ref()
     }
 
     /// Like [`Self::parse`], but keeps the parsed part in memory as long as this value exists. Use it only for small parts.

@@ -1,16 +1,19 @@
 //! The view of a whole Application, from which the views of its parts are reached.
 
+use std::sync::LazyLock;
+
 use serde_json::Value;
 
 use super::annotation::SKIP_RECONCILE;
 use super::field::{CONDITIONS, HEALTH, OPERATION, OPERATION_STATE, SYNC};
+use super::is_true;
 use super::operation::Operation;
+use super::overview::Overview;
 use super::source::Revisions;
 use super::spec::ApplicationSpec;
 use super::states::{HealthStatus, OperationPhase, SyncStatus};
 use super::status::{Condition, Status};
 use super::view::{list, text};
-use super::{CHILD_WARNING, STALE_WARNING, is_true};
 use crate::model::Object;
 use crate::model::object::ObjectExt as _;
 
@@ -72,30 +75,18 @@ impl<'a> Application<'a> {
         self.conditions().find(|condition| condition.kind() == kind)
     }
 
-    /// Returns a word for each reason why the Application needs attention: it is out of sync, degraded or missing, has an error,
-    /// stale manifests or a child with problems, or its last sync has failed.
-    ///
-    /// `Unknown` alone is no problem: every new Application has it, and Argo CD adds an error when it cannot find out the status.
+    /// Returns the summary of the status that lists of Applications use. The first call for a status reads all of it.
+    pub fn overview(self) -> &'a Overview {
+        static EMPTY: LazyLock<Overview> = LazyLock::new(Overview::default);
+        match self.0.status.as_ref().and_then(|status| status.summary(Overview::read)) {
+            Some(overview) => overview,
+            None => &EMPTY,
+        }
+    }
+
+    /// Returns the [problems](Overview::problems) for which the Application needs attention.
     pub fn problems(self) -> Vec<String> {
-        let mut problems = Vec::new();
-        if let Some(sync @ SyncStatus::OutOfSync) = self.sync_status() {
-            problems.push(sync.to_string());
-        }
-        if let Some(health @ (HealthStatus::Degraded | HealthStatus::Missing)) = self.health_status() {
-            problems.push(health.to_string());
-        }
-        let is_problem = |condition: &Condition<'_>| {
-            condition.is_error() || [CHILD_WARNING, STALE_WARNING].contains(&condition.kind())
-        };
-        if let Some(condition) = self.conditions().find(is_problem) {
-            problems.push(condition.kind().to_owned());
-        }
-        if self.operation_phase().is_some_and(|phase| phase.has_failed())
-            && !self.operation_message().is_empty()
-        {
-            problems.push("failed sync".to_owned());
-        }
-        problems
+        self.overview().problems()
     }
 
     /// Returns the operation that Argo CD has started last, which may have ended.

@@ -1,0 +1,287 @@
+//! The parts of an Application's status that lists of Applications show and search.
+
+use jiff::Timestamp;
+use serde::Deserialize;
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+use super::deployed::{Deployed, LastOperation, SyncRecord};
+use super::reason::reason_in_status;
+use super::source::Revisions;
+use super::states::{HealthStatus, SyncStatus};
+use super::status::Condition;
+use super::view::{list, text, texts, time};
+use super::{
+    AT_REVISION, CHILD_WARNING, CLUSTER_UNREACHABLE, CONTROLLER_STALLED, LAST_KNOWN_STATE, STALE_WARNING,
+};
+
+/// A summary of a status, which is read in one pass and stays in memory beside it. A search of 20,000 Applications would take
+/// seconds if it decompressed each status for each field.
+#[derive(Debug, Default)]
+pub struct Overview {
+    pub sync: Option<SyncStatus>,
+    pub health: Option<HealthStatus>,
+    /// When the health has last changed.
+    pub health_since: Option<Timestamp>,
+    /// The revision of each source in the last comparison. During an outage of the cluster, these are the last known ones.
+    pub revisions: Vec<String>,
+    /// Why the Application is not `Healthy`, if the status says that.
+    pub reason: Option<String>,
+    /// True if the Application is not `Healthy`, and only its resource tree has the health of its resources.
+    pub has_reason_in_tree: bool,
+    /// The images of the Application's pods.
+    pub images: Vec<String>,
+    pub deployed: Option<Deployed>,
+    failed_sync: Option<FailedSync>,
+    conditions: Value,
+}
+
+/// The last operation, if it has failed with a message.
+#[derive(Debug)]
+struct FailedSync {
+    message: String,
+    finished_at: Option<Timestamp>,
+}
+
+/// The fields of a status from which an overview is made. Serde skips the others without building them.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Fields<'a> {
+    sync: Option<ComparisonFields>,
+    health: Value,
+    conditions: Value,
+    summary: Value,
+    resource_health_source: Value,
+    #[serde(borrow)]
+    resources: Option<&'a RawValue>,
+    #[serde(borrow)]
+    history: Option<Vec<SyncRecord<'a>>>,
+    #[serde(borrow)]
+    operation_state: Option<LastOperation<'a>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ComparisonFields {
+    status: Value,
+    revision: Value,
+    revisions: Value,
+}
+
+impl Overview {
+    /// Reads the text of a status. The overview is empty if the status has a form that the CRD of Applications refuses.
+    pub(super) fn read(status: &str) -> Self {
+        let fields: Fields<'_> = serde_json::from_str(status).unwrap_or_default();
+        let comparison = fields.sync.unwrap_or_default();
+        let compared = Revisions::of_fields(&comparison.revision, &comparison.revisions);
+        let operation = fields.operation_state.unwrap_or_default();
+        let failed_sync = FailedSync::of(&operation);
+        let mut overview = Self {
+            sync: SyncStatus::read(&comparison.status),
+            health: HealthStatus::read(&fields.health["status"]),
+            health_since: time(&fields.health["lastTransitionTime"]),
+            revisions: compared.iter().map(str::to_owned).collect(),
+            reason: None,
+            has_reason_in_tree: false,
+            images: texts(&fields.summary["images"]).map(str::to_owned).collect(),
+            deployed: Deployed::find(fields.history.unwrap_or_default(), operation),
+            failed_sync,
+            conditions: fields.conditions,
+        };
+        if overview.revisions.is_empty() {
+            overview.revisions = overview.outage().and_then(last_known_revisions).unwrap_or_default();
+        }
+
+        if let Some(health) = overview.health.clone().filter(needs_reason) {
+            overview.has_reason_in_tree = fields.resource_health_source == "appTree";
+            let of_resources =
+                fields.resources.and_then(|resources| reason_in_status(resources.get(), &health));
+            // Argo CD 3.6 names the resources here, but without their messages.
+            let own = Some(text(&fields.health["message"])).filter(|message| !message.is_empty());
+            overview.reason = of_resources.or_else(|| own.map(str::to_owned));
+        }
+        overview
+    }
+
+    pub fn conditions(&self) -> impl Iterator<Item = Condition<'_>> {
+        list(&self.conditions).iter().map(Condition::new)
+    }
+
+    /// Returns the first condition of this type.
+    pub fn condition(&self, kind: &str) -> Option<Condition<'_>> {
+        self.conditions().find(|condition| condition.kind() == kind)
+    }
+
+    /// Returns the condition that says that the Application's state is unknown, because its cluster is offline or stalled.
+    pub fn outage(&self) -> Option<Condition<'_>> {
+        self.condition(CLUSTER_UNREACHABLE).or_else(|| self.condition(CONTROLLER_STALLED))
+    }
+
+    /// Returns Argo CD's message about the last sync if that has failed.
+    pub fn sync_failure(&self) -> Option<&str> {
+        self.failed_sync.as_ref().map(|failed| failed.message.as_str())
+    }
+
+    /// Returns a word for each reason why the Application needs attention: it is out of sync, degraded or missing, has an error,
+    /// stale manifests or a child with problems, or its last sync has failed.
+    ///
+    /// `Unknown` alone is no problem: every new Application has it, and Argo CD adds an error when it cannot find out the status.
+    pub fn problems(&self) -> Vec<String> {
+        let mut problems = Vec::new();
+        if let Some(sync @ SyncStatus::OutOfSync) = &self.sync {
+            problems.push(sync.to_string());
+        }
+        if let Some(health @ (HealthStatus::Degraded | HealthStatus::Missing)) = &self.health {
+            problems.push(health.to_string());
+        }
+        if let Some(condition) = self.problem_condition() {
+            problems.push(condition.kind().to_owned());
+        }
+        if self.failed_sync.is_some() {
+            problems.push("failed sync".to_owned());
+        }
+        problems
+    }
+
+    /// Returns since when the Application has its health. If it is `Healthy` and has a problem, this is when that began, or `None`
+    /// if Argo CD does not record it, as for `OutOfSync`.
+    pub fn since(&self) -> Option<Timestamp> {
+        let of_condition: Option<Timestamp> =
+            self.problem_condition().and_then(|condition| condition.last_transition_time().parse().ok());
+        let of_error = of_condition.or_else(|| self.failed_sync.as_ref()?.finished_at);
+        if self.health == Some(HealthStatus::Healthy) && !self.problems().is_empty() {
+            return of_error;
+        }
+        self.health_since.or(of_error)
+    }
+
+    fn problem_condition(&self) -> Option<Condition<'_>> {
+        self.conditions().find(|condition| {
+            condition.is_error() || [CHILD_WARNING, STALE_WARNING].contains(&condition.kind())
+        })
+    }
+}
+
+impl FailedSync {
+    fn of(operation: &LastOperation<'_>) -> Option<Self> {
+        let message = text(&operation.message);
+        let has_failed = operation.phase.as_ref()?.has_failed() && !message.is_empty();
+        has_failed.then(|| Self { message: message.to_owned(), finished_at: time(&operation.finished_at) })
+    }
+}
+
+/// Returns true if an Application gets this health from resources that are not healthy.
+fn needs_reason(health: &HealthStatus) -> bool {
+    match health {
+        HealthStatus::Degraded
+        | HealthStatus::Missing
+        | HealthStatus::Progressing
+        | HealthStatus::Suspended => true,
+        HealthStatus::Healthy | HealthStatus::Unknown | HealthStatus::Other(_) => false,
+    }
+}
+
+/// Returns the revisions that the condition of an outage names. The status itself has none during the outage.
+fn last_known_revisions(outage: Condition<'_>) -> Option<Vec<String>> {
+    let (_cause, state) = outage.message().rsplit_once(LAST_KNOWN_STATE)?;
+    let (_words, revisions) = state.split_once(AT_REVISION)?;
+    Some(revisions.split(", ").map(str::to_owned).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn overview(status: &Value) -> Overview {
+        Overview::read(&status.to_string())
+    }
+
+    fn at(minute: i64) -> Timestamp {
+        Timestamp::from_second(60 * minute).unwrap()
+    }
+
+    #[test]
+    fn since_is_the_time_of_the_health_or_of_the_error() {
+        let health = |status: &str| json!({"status": status, "lastTransitionTime": at(1)});
+        let error = json!([{"type": "ComparisonError", "lastTransitionTime": at(2)}]);
+        let failed = json!({"phase": "Failed", "message": "no", "finishedAt": at(3)});
+        for (status, expected) in [
+            (json!({}), None),
+            (json!({"health": health("Healthy")}), Some(1)),
+            (json!({"health": health("Degraded"), "conditions": error}), Some(1)),
+            (json!({"health": {"status": "Degraded"}, "conditions": error}), Some(2)),
+            (json!({"health": health("Healthy"), "conditions": error}), Some(2)),
+            (json!({"health": health("Healthy"), "operationState": failed}), Some(3)),
+            (json!({"health": health("Healthy"), "sync": {"status": "OutOfSync"}}), None),
+        ] {
+            assert_eq!(overview(&status).since(), expected.map(at), "{status}");
+        }
+    }
+
+    #[test]
+    fn reason_is_in_the_status_or_in_the_tree() {
+        let pod =
+            json!([{"kind": "Pod", "name": "web", "health": {"status": "Degraded", "message": "no image"}}]);
+        let named = json!({"status": "Degraded", "message": "Caused by Pod:shop/web"});
+        for (status, reason, is_in_tree) in [
+            (json!({"health": named, "resources": pod}), Some("Pod web: no image"), false),
+            (
+                json!({"health": named, "resourceHealthSource": "appTree"}),
+                Some("Caused by Pod:shop/web"),
+                true,
+            ),
+            (json!({"health": {"status": "Progressing"}, "resourceHealthSource": "appTree"}), None, true),
+            (
+                json!({"health": {"status": "Healthy"}, "resources": pod, "resourceHealthSource": "appTree"}),
+                None,
+                false,
+            ),
+        ] {
+            let found = overview(&status);
+            assert_eq!((found.reason.as_deref(), found.has_reason_in_tree), (reason, is_in_tree), "{status}");
+        }
+    }
+
+    #[test]
+    fn deployed_is_the_sync_that_brought_the_change() {
+        let synced = |revision: &str, path: &str, user: &str| json!({"revision": revision, "source": {"path": path}, "initiatedBy": {"username": user}});
+        let operation = |phase: &str, revision: &str, is_dry_run: bool| {
+            let request = json!({"initiatedBy": {"username": "eve"}, "sync": {"dryRun": is_dry_run}});
+            let result = json!({"revision": revision, "source": {"path": "x"}, "resources": [{}]});
+            json!({"phase": phase, "operation": request, "syncResult": result})
+        };
+        let a = synced("a", "x", "ada");
+        let b = synced("b", "x", "bob");
+        // A result has the previous revision, the user, and the revisions that may run.
+        for (history, operation, expected) in [
+            (json!([]), Value::Null, None),
+            (json!([a]), Value::Null, Some("- ada a")),
+            (json!([a, b]), operation("Succeeded", "b", false), Some("a bob b")),
+            (json!([a, b, synced("b", "x", "eve")]), Value::Null, Some("a bob b")),
+            (json!([a, b, synced("b", "y", "eve")]), Value::Null, Some("b eve b")),
+            (json!([a, b, a]), Value::Null, Some("b ada a")),
+            (json!([a, b]), operation("Failed", "b", false), Some("a bob b")),
+            (json!([a, b]), operation("Failed", "c", false), Some("b eve c+b")),
+            (json!([a, b]), operation("Running", "c", true), Some("a bob b")),
+            (json!([a, b]), operation("Error", "", false), Some("a bob b")),
+            (Value::Null, operation("Succeeded", "c", false), Some("- eve c")),
+        ] {
+            let status = json!({"history": history, "operationState": operation});
+            let found = overview(&status).deployed.map(|it| {
+                let running = it.running().collect::<Vec<_>>().join("+");
+                format!("{} {} {running}", it.previous.as_deref().unwrap_or("-"), it.user.as_deref().unwrap())
+            });
+            assert_eq!(found.as_deref(), expected, "{status}");
+        }
+    }
+
+    #[test]
+    fn automated_sync_of_several_sources_has_no_user() {
+        let entry =
+            json!({"revisions": ["1.2.0", "a"], "deployedAt": at(1), "initiatedBy": {"automated": true}});
+        let expected = json!({"revision": "1.2.0,a", "time": at(1), "automated": true, "succeeded": true});
+        assert_eq!(json!(overview(&json!({"history": [entry]})).deployed), expected);
+    }
+}
