@@ -34,7 +34,7 @@ fn fleet_rows() -> Vec<Row> {
             (
                 "search",
                 TEXT,
-                "Words that all occur in name, namespace, project or agent, name a status or begin a revision",
+                "Words that must all match: AGENT/NAME, a status, the start of a commit or chart version, or a part of a name, namespace, project, agent, ApplicationSet, chart or image",
             ),
             ("problems", FLAG, "Only those that are Degraded, Missing or OutOfSync, or have an error, stale manifests or a broken child"),
             SELECTOR,

@@ -9,6 +9,7 @@ pub(super) mod argocd;
 mod files;
 mod fleet;
 mod history;
+mod reasons;
 pub(super) mod search;
 
 use std::net::SocketAddr;
@@ -29,6 +30,7 @@ use tiphys_sync::session::features::Feature;
 use tokio::net::TcpListener;
 
 use self::agent::AgentDetails;
+pub(crate) use self::applications::OverviewReader;
 use self::fleet::Fleet;
 use self::history::History;
 use crate::agents::other_principals::OtherPrincipal;
@@ -154,6 +156,7 @@ pub(super) async fn agent(
     let mut agent = agent.ok_or((StatusCode::NOT_FOUND, "not found\n"))?;
     if other.is_none() {
         agent.add_remote_session(&parts.principal.agents, &uri).await;
+        reasons::add(&parts.principal, &mut agent.applications).await;
     }
     Ok(Json(agent))
 }

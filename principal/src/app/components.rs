@@ -12,6 +12,7 @@ use tiphys_sync::session::topic::Heartbeat;
 use super::all_metrics::FeatureMetrics;
 use super::fleet_metrics;
 use crate::agents::Agents;
+use crate::api::web::OverviewReader;
 use crate::catalog::Catalog;
 use crate::cluster_info::facts::ClusterSecrets;
 use crate::cluster_info::{ClusterReports, ClusterViewWriter};
@@ -125,6 +126,7 @@ pub(super) fn assemble(
     list.extend(cluster_info(config, &inventory, &registry));
     list.push(topology.clone());
     list.push(repo_server);
+    list.push(Arc::new(OverviewReader));
     list.push(Arc::new(PlainTopic(|agent| Arc::new(RedisTopic(agent)))));
     list.push(Arc::new(PlainTopic(|agent| Arc::new(ApiAnswers(agent)))));
     list.push(Arc::new(PlainTopic(|_| Arc::new(Heartbeat))));

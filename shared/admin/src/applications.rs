@@ -1,8 +1,10 @@
 //! Applications across clusters, as `GET /api/applications` answers them.
 
+use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tiphys_core::model::AgentName;
+use tiphys_core::model::argocd::Deployed;
 
 /// Maximum number of `items` in an answer, if the request names no `limit`.
 pub const DEFAULT_LIMIT: usize = 500;
@@ -14,6 +16,9 @@ pub struct ApplicationList {
     pub total: usize,
     /// Number of matching Applications that have a problem.
     pub problems: usize,
+    /// Number of those problems that say that the state is unknown, because the cluster is offline or stalled.
+    #[serde(default)]
+    pub unknown: usize,
     /// Number of clusters that the matching Applications run on.
     pub clusters: usize,
     /// The requested page of Applications. Those with problems come first, and they are then sorted by name and agent.
@@ -38,10 +43,31 @@ pub struct ApplicationRow {
     pub sync: String,
     /// `Healthy`, `Progressing`, `Degraded`, `Suspended`, `Missing` or `Unknown`.
     pub health: String,
-    /// The commit or chart version that `sync` refers to, one for each source, separated by commas. Empty if unknown.
+    /// The commit or chart version that `sync` refers to, one for each source, separated by commas. While the cluster is offline
+    /// or stalled, it is the last known one. Empty if unknown.
     pub revision: String,
     /// The message about a failed comparison or sync, about children with problems, or about a degraded resource.
     pub error: Option<String>,
+    /// Why the Application is not `Healthy`: the resources that cause its health, with their messages. If the cluster cannot tell
+    /// that in time, the text says so.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    /// Since when the Application has its health. If it is `Healthy` and has a problem, this is when that began. It is absent if
+    /// Argo CD has not recorded the time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub since: Option<Timestamp>,
+    /// The last sync that has changed the revision or the parameters of the sources.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deployed: Option<Deployed>,
+    /// The images of the Application's pods, as the cluster has last reported them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub images: Vec<String>,
+    /// The images and deployed revisions by which the search has found the Application.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub matches: Vec<String>,
+    /// The name of the ApplicationSet that owns the Application, if one does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub set: Option<String>,
     /// The message about its dependencies: which one it waits for, or why their order is not kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dependencies: Option<String>,
@@ -53,10 +79,15 @@ pub struct ApplicationRow {
 impl ApplicationRow {
     /// Returns the revision with commits abbreviated to seven characters.
     pub fn short_revision(&self) -> String {
-        let is_commit = |part: &str| part.len() >= 40 && part.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let parts = self.revision.split(',').map(|part| if is_commit(part) { &part[..7] } else { part });
-        parts.collect::<Vec<_>>().join(",")
+        short_revision(&self.revision)
     }
+}
+
+/// Abbreviates the commits in a list of revisions, which are separated by commas, to seven characters.
+pub fn short_revision(revision: &str) -> String {
+    let is_commit = |part: &str| part.len() >= 40 && part.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let parts = revision.split(',').map(|part| if is_commit(part) { &part[..7] } else { part });
+    parts.collect::<Vec<_>>().join(",")
 }
 
 /// A summary of the Applications of one ApplicationSet. Applications without an ApplicationSet are grouped by their name.

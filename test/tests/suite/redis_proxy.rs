@@ -2,6 +2,7 @@
 
 mod hostile;
 mod other_principal;
+mod reasons;
 mod subscriptions;
 mod trees;
 

@@ -3,13 +3,14 @@
 use http::Uri;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
+use tiphys_admin::applications::ApplicationRow;
 use tiphys_core::model::AgentName;
 use tiphys_core::process::clock;
 use tiphys_sync::protocol::outbox::Key;
 use tiphys_sync::session::features::Feature;
 
 use super::Page;
-use super::applications::{self, Application, ApplicationCounts};
+use super::applications::{self, ApplicationCounts};
 use super::fleet::{Agent, PrincipalInfo, Reported, ask_others};
 use crate::agents::Agents;
 use crate::agents::recent_errors::RecentError;
@@ -26,7 +27,7 @@ pub(in crate::api) struct AgentDetails {
     now: Timestamp,
     principal: PrincipalInfo,
     agent: Agent,
-    applications: Vec<Application>,
+    pub(super) applications: Vec<ApplicationRow>,
     /// The changes that the agent has not acknowledged yet, oldest first.
     waiting: Vec<Waiting>,
     /// The agent's recent errors, newest first.
@@ -73,6 +74,8 @@ pub(super) fn snapshot(
     let entry = controller.roster().into_iter().find(|entry| entry.name == *name)?;
     let applications = applications::of_agent(principal, name);
     let counts = applications.iter().map(AsRef::as_ref).collect::<ApplicationCounts>();
+    let is_connected = applications::is_connected(principal, name);
+    let listed = applications::worst_first(applications, MAX_APPLICATIONS);
     let mut problems = agents.recent_errors.recent();
     problems.retain(|problem| problem.agent.as_ref() == Some(name));
     let waiting = waiting_changes(agents, name);
@@ -80,7 +83,7 @@ pub(super) fn snapshot(
         now: clock::now(),
         principal: PrincipalInfo::new(principal, page),
         agent: Agent::new(entry, counts, &principal.metrics.counters(), principal),
-        applications: applications::worst_first(applications, MAX_APPLICATIONS),
+        applications: listed.iter().map(|listed| applications::row(name, listed, is_connected)).collect(),
         waiting,
         problems,
         has_runner: agents.get(name).is_some_and(|agent| agent.has(Feature::Runner)),

@@ -4,11 +4,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::Serialize;
-use tiphys_core::model::argocd::{self, CHILD_WARNING, HealthStatus, STALE_WARNING, SyncStatus, project_of};
+use tiphys_admin::applications::ApplicationRow;
+use tiphys_core::model::argocd::{
+    Application, CHILD_WARNING, HELD_BY_ROLLOUT, HealthStatus, Overview, STALE_WARNING, SyncStatus,
+    project_of,
+};
 use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{AgentName, Object};
+use tiphys_core::model::{AgentName, Kind, Object};
+use tiphys_kube::informer::Change;
 use tiphys_rollouts::dependencies;
 
+use crate::component::{Component, ResourceChange};
 use crate::servers::Principal;
 
 /// The error of an Application is cut to this many characters.
@@ -23,24 +29,20 @@ pub(super) struct ApplicationCounts {
     degraded: usize,
     /// The number of Applications that are Degraded, Missing or OutOfSync, or have an error, stale manifests or a broken child.
     problems: usize,
+    /// The number of those problems that say that the state is unknown, because the cluster is offline or stalled.
+    unknown: usize,
 }
 
-#[derive(Debug, PartialEq, Eq, Serialize, schemars::JsonSchema)]
-pub(super) struct Application {
-    namespace: String,
-    name: String,
-    project: String,
-    /// The sync status: `Synced`, `OutOfSync` or `Unknown`.
-    sync: String,
-    /// The health: `Healthy`, `Progressing`, `Degraded`, `Suspended`, `Missing` or `Unknown`.
-    health: String,
-    /// The revision of each of the Application's sources, separated by commas.
-    revision: String,
-    /// The message about a failed comparison or sync, about stale manifests or children with problems, or about a degraded resource.
-    error: Option<String>,
-    /// The message about its dependencies: which one it waits for, or why their order is not kept.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    dependencies: Option<String>,
+/// The component that reads the overview of each status when that arrives. Otherwise the first request after a start, or after a
+/// commit to a monorepo, would have to read all statuses of the fleet.
+pub(crate) struct OverviewReader;
+
+impl Component for OverviewReader {
+    fn on_resource(&self, change: &ResourceChange<'_>) {
+        if let (Kind::Application, Change::Applied { new, .. }) = (change.kind, change.change) {
+            overview(new);
+        }
+    }
 }
 
 impl ApplicationCounts {
@@ -57,6 +59,9 @@ impl ApplicationCounts {
         if has_problem(application) {
             self.problems += 1;
         }
+        if overview(application).outage().is_some() {
+            self.unknown += 1;
+        }
     }
 }
 
@@ -70,68 +75,94 @@ impl<'a> FromIterator<&'a Object> for ApplicationCounts {
     }
 }
 
+pub(super) fn overview(application: &Object) -> &Overview {
+    Application::of(application).overview()
+}
+
 /// Returns the sync status of an Application, which is `Unknown` if it has none yet.
 pub(super) fn sync_status(application: &Object) -> SyncStatus {
-    argocd::Application::of(application).sync_status().unwrap_or(SyncStatus::Unknown)
+    overview(application).sync.clone().unwrap_or(SyncStatus::Unknown)
 }
 
 /// Returns the health of an Application, which is `Unknown` if it has none yet.
 pub(super) fn health_status(application: &Object) -> HealthStatus {
-    argocd::Application::of(application).health_status().unwrap_or(HealthStatus::Unknown)
+    overview(application).health.clone().unwrap_or(HealthStatus::Unknown)
 }
 
-/// Returns the revision of each source that an Application was last compared with. The list is empty before the first
-/// comparison.
-pub(super) fn revisions(application: &Object) -> Vec<&str> {
-    argocd::Application::of(application).compared_revisions().iter().collect()
+/// Returns the revision of each source that an Application was last compared with, also during an outage. The list is empty before
+/// the first comparison.
+pub(super) fn revisions(application: &Object) -> &[String] {
+    &overview(application).revisions
 }
 
 /// Returns true if an Application is degraded, missing or out of sync, or has an error, stale manifests or a child with problems.
 pub(super) fn has_problem(application: &Object) -> bool {
-    !argocd::Application::of(application).problems().is_empty()
+    !overview(application).problems().is_empty()
 }
 
-/// Returns the error of an Application, or else the warning of its agent, or else the reason why it is degraded. This can
-/// parse a large part of the status, so it is too slow to call for all Applications.
+/// Returns the name of the ApplicationSet that owns an Application, if one does.
+pub(super) fn set_of(application: &Object) -> Option<&str> {
+    let mut owners = application.metadata.owner_references.iter().flatten();
+    owners.find(|owner| owner.kind == "ApplicationSet").map(|set| set.name.as_str())
+}
+
+/// Returns the error of an Application, or else the warning of its agent, or else the reason why it is degraded, if the status
+/// has that.
 pub(super) fn message(application: &Object) -> Option<String> {
     if let Some(error) = error(application) {
         return Some(error);
     }
+    let overview = overview(application);
     for kind in [CHILD_WARNING, STALE_WARNING] {
-        if let Some(warning) = argocd::Application::of(application).condition(kind) {
+        if let Some(warning) = overview.condition(kind) {
             return Some(shorten(warning.message()));
         }
     }
-    if health_status(application) != HealthStatus::Degraded {
-        return None;
-    }
-
-    // Argo CD 3 has the health of single resources only with `controller.resource.health.persist`.
-    let status = argocd::Application::of(application).status();
-    let of_resources = status.resources().map(|resource| resource.health());
-    let explained = std::iter::once(status.health())
-        .chain(of_resources)
-        .find(|health| health.status() == Some(HealthStatus::Degraded) && !health.message().is_empty())?;
-    Some(shorten(explained.message()))
+    if overview.health == Some(HealthStatus::Degraded) { overview.reason.clone() } else { None }
 }
 
 /// Returns the message of an Application's first error condition, or else that of its last sync if that has failed.
 fn error(application: &Object) -> Option<String> {
-    let application = argocd::Application::of(application);
-    if let Some(condition) = application.conditions().find(|condition| condition.is_error()) {
-        return Some(shorten(condition.message()));
-    }
-    if !application.operation_phase()?.has_failed() {
-        return None;
-    }
-    match application.operation_message() {
-        "" => None,
-        message => Some(shorten(message)),
+    let overview = overview(application);
+    match overview.conditions().find(|condition| condition.is_error()) {
+        Some(condition) => Some(shorten(condition.message())),
+        None => overview.sync_failure().map(shorten),
     }
 }
 
-pub(super) fn dependency_message(application: &Object) -> Option<String> {
+fn dependency_message(application: &Object) -> Option<String> {
+    // Most Applications have no conditions, and this saves decompressing their statuses.
+    overview(application).conditions().next()?;
     dependencies::message(application).map(shorten)
+}
+
+/// Describes an Application with all that the control plane knows. The module `reasons` asks its cluster for the rest.
+pub(super) fn row(agent: &AgentName, application: &Object, connected: bool) -> ApplicationRow {
+    let overview = overview(application);
+    ApplicationRow {
+        agent: agent.clone(),
+        connected,
+        namespace: application.namespace().to_owned(),
+        name: application.name().to_owned(),
+        project: project_of(application).to_owned(),
+        sync: sync_status(application).into(),
+        health: health_status(application).into(),
+        revision: revisions(application).join(","),
+        error: message(application),
+        reason: overview.reason.clone(),
+        since: overview.since(),
+        deployed: overview.deployed.clone(),
+        images: overview.images.clone(),
+        matches: Vec::new(),
+        set: set_of(application).map(str::to_owned),
+        dependencies: dependency_message(application),
+        hold: overview.condition(HELD_BY_ROLLOUT).map(|held| held.message().to_owned()),
+    }
+}
+
+/// Returns true if an agent has a session with any principal.
+pub(super) fn is_connected(principal: &Principal, agent: &AgentName) -> bool {
+    principal.agents.get(agent).is_some_and(|agent| agent.joined().is_some())
 }
 
 fn shorten(message: &str) -> String {
@@ -158,37 +189,31 @@ pub(super) fn of_agent(principal: &Principal, name: &AgentName) -> Vec<Arc<Objec
 
 /// Returns at most `limit` Applications: first the degraded ones, then those with other problems, then those that are not
 /// synced, and then the rest.
-pub(super) fn worst_first(mut applications: Vec<Arc<Object>>, limit: usize) -> Vec<Application> {
+pub(super) fn worst_first(mut applications: Vec<Arc<Object>>, limit: usize) -> Vec<Arc<Object>> {
     // `false` sorts before `true`.
     applications.sort_by_cached_key(|application| {
         let is_degraded = health_status(application) == HealthStatus::Degraded;
         let is_synced = sync_status(application) == SyncStatus::Synced;
         (!is_degraded, !has_problem(application), is_synced)
     });
-    let listed = applications.into_iter().take(limit);
-    listed
-        .map(|application| Application {
-            namespace: application.namespace().to_owned(),
-            name: application.name().to_owned(),
-            project: project_of(&application).to_owned(),
-            sync: sync_status(&application).into(),
-            health: health_status(&application).into(),
-            revision: revisions(&application).join(","),
-            error: message(&application),
-            dependencies: dependency_message(&application),
-        })
-        .collect()
+    applications.truncate(limit);
+    applications
 }
 
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
+    use tiphys_core::model::argocd::{CLUSTER_UNREACHABLE, WAITING_FOR_DEPENDENCY};
 
     use super::*;
 
     fn application(name: &str, status: Value) -> Arc<Object> {
         let metadata = json!({ "namespace": "edge", "name": name });
         Arc::new(serde_json::from_value(json!({ "metadata": metadata, "status": status })).unwrap())
+    }
+
+    fn row_of(application: &Object) -> ApplicationRow {
+        row(&AgentName::new("edge").unwrap(), application, true)
     }
 
     fn applications() -> Vec<Arc<Object>> {
@@ -208,13 +233,21 @@ mod tests {
         let counts: ApplicationCounts = applications().iter().map(AsRef::as_ref).collect();
         assert_eq!(
             counts,
-            ApplicationCounts { total: 5, synced: 2, out_of_sync: 2, degraded: 2, problems: 3 }
+            ApplicationCounts { total: 5, synced: 2, out_of_sync: 2, degraded: 2, problems: 3, unknown: 0 }
         );
     }
 
     #[test]
+    fn application_of_offline_cluster_is_counted_as_unknown() {
+        let offline = application("a", json!({ "conditions": [{ "type": CLUSTER_UNREACHABLE }] }));
+        let failing = application("b", json!({ "conditions": [{ "type": "ComparisonError" }] }));
+        let counts: ApplicationCounts = [&*offline, &*failing].into_iter().collect();
+        assert_eq!((counts.problems, counts.unknown), (2, 1));
+    }
+
+    #[test]
     fn limit_omits_healthy_applications() {
-        let listed = worst_first(applications(), 4);
+        let listed: Vec<_> = worst_first(applications(), 4).iter().map(|it| row_of(it)).collect();
         let names: Vec<_> = listed.iter().map(|it| it.name.as_str()).collect();
         assert_eq!(names, ["worst", "broken", "old", "new"]);
         assert_eq!((listed[3].sync.as_str(), listed[3].health.as_str()), ("Unknown", "Unknown"));
@@ -222,10 +255,9 @@ mod tests {
 
     #[test]
     fn message_of_degraded_application_is_of_its_resource() {
-        let resource =
-            |health: &str, message: &str| json!({ "health": { "status": health, "message": message } });
+        let resource = |health: &str, message: &str| json!({ "kind": "Pod", "name": "web", "health": { "status": health, "message": message } });
         let resources = [resource("Healthy", "ready"), resource("Degraded", "no image")];
-        for (health, expected) in [("Degraded", Some("no image")), ("Healthy", None)] {
+        for (health, expected) in [("Degraded", Some("Pod web: no image")), ("Healthy", None)] {
             let status = json!({ "health": { "status": health }, "resources": resources });
             assert_eq!(message(&application("a", status)).as_deref(), expected);
         }
@@ -241,10 +273,10 @@ mod tests {
 
     #[test]
     fn wait_for_a_dependency_is_shown_but_is_no_problem() {
-        let conditions = json!([{ "type": argocd::WAITING_FOR_DEPENDENCY, "message": "waits for db" }]);
+        let conditions = json!([{ "type": WAITING_FOR_DEPENDENCY, "message": "waits for db" }]);
         let waiting = application("a", json!({ "conditions": conditions }));
         assert!(!has_problem(&waiting));
-        assert_eq!(worst_first(vec![waiting], 1)[0].dependencies.as_deref(), Some("waits for db"));
+        assert_eq!(row_of(&waiting).dependencies.as_deref(), Some("waits for db"));
     }
 
     #[test]

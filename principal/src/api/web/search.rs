@@ -11,12 +11,13 @@ use serde::Deserialize;
 use tiphys_admin::applications::{
     ApplicationGroup, ApplicationList, ApplicationRow, DEFAULT_LIMIT, RevisionUse,
 };
-use tiphys_core::model::argocd::{Application, HELD_BY_ROLLOUT, HealthStatus, project_of};
+use tiphys_core::model::argocd::{Application, Deployed, HealthStatus, project_of};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::selector::Selector;
 use tiphys_core::model::{AgentName, Object};
 
-use super::applications::{dependency_message, has_problem, health_status, message, revisions, sync_status};
+use super::applications::{self, has_problem, health_status, overview, revisions, set_of, sync_status};
+use super::reasons;
 use crate::endpoint::Refused;
 use crate::servers::Principal;
 
@@ -29,8 +30,7 @@ const MAX_REVISIONS: usize = 5;
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(in crate::api) struct Search {
-    /// Words, separated by spaces. Each must occur in the Application's name, namespace, project or agent, be its sync status
-    /// or health, or begin one of its revisions.
+    /// Words, separated by spaces, each of which must match. [`search_words`] says how.
     search: String,
     /// If this is true, only Applications that are Degraded, Missing or OutOfSync, or have an error, stale manifests or a broken child, match.
     problems: bool,
@@ -52,14 +52,16 @@ pub(in crate::api) async fn serve(
 ) -> Result<Json<ApplicationList>, Refused> {
     let selector =
         Selector::parse(&search.selector).map_err(|why| Refused(StatusCode::BAD_REQUEST, why.to_string()))?;
-    // The first request decompresses every status, which takes seconds in a large fleet.
+    let searched = Arc::clone(&principal);
+    // The search of a large fleet would hold up the other tasks of this thread.
     let listing = tokio::task::spawn_blocking(move || {
-        let applications = on_selected_clusters(&principal, &selector);
-        let is_connected =
-            |name: &AgentName| principal.agents.get(name).is_some_and(|agent| agent.joined().is_some());
-        search.list(&applications, is_connected)
+        let selected = on_selected_clusters(&searched, &selector);
+        search.list(&selected, |agent| applications::is_connected(&searched, agent))
     });
-    listing.await.map(Json).map_err(|error| Refused(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))
+    let mut list =
+        listing.await.map_err(|error| Refused(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
+    reasons::add(&principal, &mut list.items).await;
+    Ok(Json(list))
 }
 
 /// Returns the Applications of the agents whose cluster labels match `selector`, each with its agent.
@@ -78,6 +80,8 @@ struct Match<'a> {
     agent: &'a AgentName,
     application: &'a Object,
     has_problem: bool,
+    /// The images and deployed revisions by which it was found.
+    found_by: Vec<&'a str>,
 }
 
 impl Search {
@@ -108,6 +112,7 @@ impl Search {
         ApplicationList {
             total: matches.len(),
             problems: count_problems(&matches),
+            unknown: matches.iter().filter(|found| overview(found.application).outage().is_some()).count(),
             clusters: count_clusters(&matches),
             items,
             groups,
@@ -120,8 +125,7 @@ impl Search {
         let words = self.search.to_lowercase();
         let mut matches = Vec::new();
         for (agent, application) in applications {
-            let passes = words.split_whitespace().all(|word| has_word(agent, application, word))
-                && (self.group.is_empty() || self.group == group_of(application))
+            let passes = (self.group.is_empty() || self.group == group_of(application))
                 && (self.sync.is_empty()
                     || self.sync.eq_ignore_ascii_case(sync_status(application).as_str()))
                 && (self.health.is_empty()
@@ -129,9 +133,10 @@ impl Search {
             if !passes {
                 continue;
             }
+            let Some(found_by) = search_words(agent, application, &words) else { continue };
             let has_problem = has_problem(application);
             if has_problem || !self.problems {
-                matches.push(Match { agent, application, has_problem });
+                matches.push(Match { agent, application, has_problem, found_by });
             }
         }
         matches
@@ -140,45 +145,71 @@ impl Search {
 
 impl Match<'_> {
     fn row(&self, connected: bool) -> ApplicationRow {
-        let Self { agent, application, .. } = *self;
-        ApplicationRow {
-            agent: agent.clone(),
-            connected,
-            namespace: application.namespace().to_owned(),
-            name: application.name().to_owned(),
-            project: project_of(application).to_owned(),
-            sync: sync_status(application).into(),
-            health: health_status(application).into(),
-            revision: revisions(application).join(","),
-            error: message(application),
-            dependencies: dependency_message(application),
-            hold: Application::of(application)
-                .condition(HELD_BY_ROLLOUT)
-                .map(|held| held.message().to_owned()),
-        }
+        let matches = self.found_by.iter().map(|&found| found.to_owned()).collect();
+        ApplicationRow { matches, ..applications::row(self.agent, self.application, connected) }
     }
 }
 
-/// Returns true if a search word occurs in the Application's name, namespace, project or agent, is its sync status or health,
-/// or begins one of its revisions. `word` must be in lower case, like the names in Kubernetes.
-fn has_word(agent: &AgentName, application: &Object, word: &str) -> bool {
-    let names = [application.name(), application.namespace(), project_of(application), agent.as_str()];
-    let begins_with_word =
-        |revision: &&str| revision.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word));
+/// Returns `None` unless each of `words` describes the Application, or matches something that it runs. Otherwise it returns the
+/// images and deployed revisions that have matched, which users would not see in its row. `words` must be in lower case, like the
+/// names in Kubernetes.
+fn search_words<'a>(agent: &AgentName, application: &'a Object, words: &str) -> Option<Vec<&'a str>> {
+    let overview = overview(application);
+    let mut found_by = Vec::new();
+    for word in words.split_whitespace().filter(|word| !describes(word, agent, application)) {
+        let images = overview.images.iter().map(String::as_str).filter(|image| is_in_image(word, image));
+        let deployed = overview.deployed.iter().flat_map(Deployed::running);
+        let mut matching = images.chain(deployed.filter(|revision| begins(word, revision))).peekable();
+        matching.peek()?;
+        found_by.extend(matching);
+    }
+    found_by.sort_unstable();
+    found_by.dedup();
+    Some(found_by)
+}
+
+/// Returns true if a word occurs in one of the Application's names or in that of a chart, is its sync status or health, or begins
+/// a revision that it was compared with. A word with a slash must be its exact name, after its agent or its namespace.
+fn describes(word: &str, agent: &AgentName, application: &Object) -> bool {
+    if let Some((place, name)) = word.split_once('/') {
+        return name == application.name() && [agent.as_str(), application.namespace()].contains(&place);
+    }
+    let names = [
+        application.name(),
+        application.namespace(),
+        project_of(application),
+        agent.as_str(),
+        group_of(application),
+    ];
     names.iter().any(|name| name.contains(word))
         || sync_status(application).as_str().eq_ignore_ascii_case(word)
         || health_status(application).as_str().eq_ignore_ascii_case(word)
-        || revisions(application).iter().any(begins_with_word)
+        || revisions(application).iter().any(|revision| begins(word, revision))
+        || Application::of(application).spec().sources().iter().any(|source| source.chart().contains(word))
+}
+
+fn begins(word: &str, revision: &str) -> bool {
+    revision.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word))
+}
+
+/// Returns true if a word occurs in an image's reference. The registry and the digest count only for a word with `/`, `:` or `@`.
+/// Otherwise `east` would find every image of a registry in that region, and `db` a fifth of all digests.
+fn is_in_image(word: &str, image: &str) -> bool {
+    let image = image.to_lowercase();
+    if word.contains(['/', ':', '@']) {
+        return image.contains(word);
+    }
+    let tagged = image.split_once('@').map_or(image.as_str(), |(tagged, _digest)| tagged);
+    match tagged.split_once('/') {
+        Some((registry, path)) if registry.contains(['.', ':']) => path.contains(word),
+        _ => tagged.contains(word),
+    }
 }
 
 /// Returns the name under which an Application is grouped with its counterparts on other clusters: that of its ApplicationSet,
 /// which usually gives it another name for each cluster, or else its own.
 fn group_of(application: &Object) -> &str {
-    let mut owners = application.metadata.owner_references.iter().flatten();
-    match owners.find(|owner| owner.kind == "ApplicationSet") {
-        Some(set) => &set.name,
-        None => application.name(),
-    }
+    set_of(application).unwrap_or_else(|| application.name())
 }
 
 /// Returns the summaries of the first [`MAX_GROUPS`] groups, and the number of all groups. Groups with problems come first, and
@@ -233,6 +264,7 @@ fn count_clusters(matches: &[&Match]) -> usize {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
+    use tiphys_core::model::argocd::{AT_REVISION, CLUSTER_UNREACHABLE, LAST_KNOWN_STATE};
 
     use super::*;
 
@@ -275,6 +307,9 @@ mod tests {
             (json!({"search": "edcba9"}), ""),
             (json!({"search": "1.2.0-rc 0123"}), "west-shop@west"),
             (json!({"search": "é"}), ""),
+            (json!({"search": "west/guestbook"}), "guestbook@west"),
+            (json!({"search": "teams/east-shop"}), "east-shop@east"),
+            (json!({"search": "west/guest"}), ""),
             (json!({"problems": true}), "guestbook@west west-shop@west"),
             (json!({"group": "shop"}), "west-shop@west east-shop@east"),
             (json!({"health": "degraded"}), "guestbook@west"),
@@ -282,6 +317,37 @@ mod tests {
             (json!({"offset": 1, "limit": 2}), "west-shop@west east-shop@east"),
         ] {
             assert_eq!(found(search.clone()), expected, "{search}");
+        }
+    }
+
+    #[test]
+    fn offline_application_is_found_by_commit_and_image() {
+        let message = format!("off{LAST_KNOWN_STATE}OutOfSync, Healthy{AT_REVISION}{NEW}");
+        let image = "1.dkr.us-east-1.example.com/team/nginx:1.25-RC@sha256:00db";
+        let status = json!({
+            "sync": {"status": "Unknown"},
+            "conditions": [{"type": CLUSTER_UNREACHABLE, "message": message}],
+            "history": [{"revision": "0.9.0"}, {"revision": OLD}],
+            "summary": {"images": [image, "redis:7"]},
+        });
+        let object =
+            json!({"metadata": {"name": "a"}, "spec": {"source": {"chart": "ingress"}}, "status": status});
+        let application: Object = serde_json::from_value(object).unwrap();
+        let agent = AgentName::new("edge").unwrap();
+        for (words, expected) in [
+            ("fedcba9", Some(vec![])),
+            ("ingress", Some(vec![])),
+            ("0123456", Some(vec![OLD])),
+            ("0.9.0", None),
+            ("nginx 1.25-rc", Some(vec![image])),
+            ("nginx:1.25 redis", Some(vec![image, "redis:7"])),
+            ("nginx:1.26", None),
+            ("example.com/team", Some(vec![image])),
+            ("sha256:00db", Some(vec![image])),
+            ("east", None),
+            ("db", None),
+        ] {
+            assert_eq!(search_words(&agent, &application, words), expected, "{words}");
         }
     }
 
