@@ -33,6 +33,7 @@ export const AGENTS = [
 ];
 const APPLICATIONS = { managed: ["billing", "guestbook", "metrics"], autonomous: ["cache", "guestbook"] };
 export const REVISIONS = { old: "4f9c2e71b8a05d63c1e7f2049ab6d385e0c7a912", new: "b71d03a5e96c48f2d0a3b7e1c5f8926d4a0e3c57" };
+export const IMAGE = "registry.example.com/shop/frontend:1.5.0";
 export const FAILURE = 'Deployment "guestbook-ui" exceeded its progress deadline';
 
 /** A tiphys process and the lines of its log. */
@@ -163,10 +164,19 @@ export class Fleet {
 
   /** Sets the statuses as soon as the Applications are on the clusters, where no Argo CD runs. */
   async setStatuses() {
-    const status = (sync, health, revision = REVISIONS.old) => ({ sync: { status: sync, revision }, health: { status: health } });
+    const minutesAgo = (minutes) => new Date(Date.now() - 60_000 * minutes).toISOString().replace(/\.\d+/, "");
+    const first = { id: 0, revision: REVISIONS.old, deployedAt: minutesAgo(4320), initiatedBy: { automated: true } };
+    const second = { id: 1, revision: REVISIONS.new, deployedAt: minutesAgo(14), initiatedBy: { username: "alice" } };
+    const status = (sync, health, history = [first], minutes = 4320) => ({
+      sync: { status: sync, revision: history.at(-1).revision }, health: { status: health, lastTransitionTime: minutesAgo(minutes) }, history,
+    });
+    const updated = (health, minutes) => status("Synced", health, [first, second], minutes);
     const special = {
-      "eu-oslo/guestbook": { ...status("Synced", "Degraded", REVISIONS.new), resources: [{ kind: "Deployment", health: { status: "Degraded", message: FAILURE } }] },
-      "ap-perth/guestbook": status("Synced", "Progressing", REVISIONS.new),
+      "eu-oslo/guestbook": {
+        ...updated("Degraded", 4), summary: { images: [IMAGE] },
+        resources: [{ kind: "Deployment", name: "guestbook-ui", health: { status: "Degraded", message: FAILURE } }],
+      },
+      "ap-perth/guestbook": updated("Progressing", 14),
       "eu-turku/metrics": status("OutOfSync", "Healthy"),
     };
     await Promise.all(AGENTS.map(async ({ name, mode }) => {

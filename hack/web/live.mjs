@@ -4,7 +4,7 @@ import { stat } from "node:fs/promises";
 import { join } from "node:path";
 
 import { check, until, untilEqual } from "./check.mjs";
-import { ADA, AGENTS, ARGOCD, FAILURE, REVISIONS, application } from "./fleet.mjs";
+import { ADA, AGENTS, ARGOCD, FAILURE, IMAGE, REVISIONS, application } from "./fleet.mjs";
 import { DESKTOP, PHONE } from "./viewer.mjs";
 
 const REFUSED = /^error: Failed to load resource: the server responded with a status of 401/;
@@ -138,11 +138,18 @@ async function checkApplications(viewer) {
     const rows = await viewer.rows("applications");
     const { cluster, health, revision, message } = rows[0];
     assert.deepEqual([cluster, health, revision, message], ["eu-oslo", "Degraded", REVISIONS.new.slice(0, 7), FAILURE]);
+    assert.match(`${rows[0].for}, ${rows[0].deployed}`, /^\d+ min, 4f9c2e7 → b71d03aalice · \d+ min ago$/);
     assert.deepEqual(rows.filter((row) => row.message.startsWith("Last known")).map((row) => row.cluster), ["eu-bergen"]);
     assert.equal(await page.getByRole("link", { name: "Argo CD: guestbook on eu-oslo" }).getAttribute("href"), `${ARGOCD}/applications/eu-oslo/guestbook`);
     assert.match(await page.locator("#groups").textContent(), /^guestbook10 clusters1 problem4f9c2e7 × 8b71d03a × 2 \(1 problem\)$/);
     await viewer.expectAccessible();
     await viewer.expectFit();
+  });
+  await check("image leads to its Application on all clusters", async () => {
+    await viewer.search("frontend:1.5");
+    await untilEqual(async () => (await viewer.rows("applications")).map((row) => row.message), [`${FAILURE}Runs ${IMAGE}`]);
+    await page.locator("#applications").getByRole("link", { name: "guestbook", exact: true }).click();
+    await untilEqual(async () => (await places()).length, AGENTS.length);
   });
   await check("Applications are filtered by revision, label, status", async () => {
     await viewer.search(REVISIONS.new.slice(0, 5));

@@ -17,7 +17,7 @@ export function largeFleet(template) {
   const healthy = template.agents.find((it) => it.state === "connected" && !it.applications.problems);
   const agent = (index) => ({
     ...healthy, name: clusterName(index), labels: { region: `r${index % 40}`, rack: `k${index % 2000}`, note: MARKUP },
-    applications: { total: 10, synced: 10, out_of_sync: 0, degraded: Number(index < 120), problems: Number(index < 120) },
+    applications: { total: 10, synced: 10, out_of_sync: 0, degraded: Number(index < 120), problems: Number(index < 120) + Number(index === 157), unknown: Number(index === 157) },
     ...(index % 50 === 7 && { state: "away", connected_since: null, disconnected_since: now }),
   });
   const row = (index) => ({
@@ -95,6 +95,10 @@ export async function checkMocked(open, template) {
       measured.push(`${view}: ${elements} elements, ${height} px`);
     }
     return measured.join("; ");
+  });
+  await check("Applications of offline clusters are called unknown", async () => {
+    const summary = await page.locator("#problems li").first().textContent();
+    assert.match(summary, /^121 Applications120 degraded, 1 in an unknown state on offline or stalled clustersnow$/);
   });
   await check("text of users stays text", async () => {
     for (const id of ["problems", "applications", "rollouts"]) assert((await page.locator(`#${id}`).textContent()).includes(MARKUP), id);

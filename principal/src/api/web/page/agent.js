@@ -27,7 +27,7 @@ export function showAgent({ details: { agent, applications, waiting, problems },
   const page = paging(applications.length);
   const rows = onPage(applications, page).map((row) => ({ ...row, agent: it.name, stale: staleReason(it, it.isConnected) }));
   fill("listed", applications.length < it.total ? link(ownApplications(), `${applications.length} of ${number(it.total)}`) : number(it.total));
-  fill("own-applications", rows.length ? [applicationTable(rows, argocd, { hasCluster: false }), pager(page)] : empty("This cluster has no Applications."));
+  fill("own-applications", rows.length ? [applicationTable(rows, argocd, { hasCluster: false, now }), pager(page)] : empty("This cluster has no Applications."));
   const own = [...ofCluster(it), ...recent(problems, now)].map((entry) => ({ ...entry, title: null }));
   fillList("errors", [...ofApplications(it), ...own], "None since the principal started.");
   fillList("changes", waiting.map(({ what, age_seconds: age }) => ({ text: what, aside: span(age) })), "None.");

@@ -1,10 +1,10 @@
 // Applications across clusters. The principal searches and pages them, because there can be tens of thousands.
-import { changed, otherView, query } from "./address.js";
+import { address, changed, otherView, query } from "./address.js";
 import { meter } from "./charts.js";
 import { NAME_LABEL } from "./cluster.js";
 import { findClusters } from "./clusters.js";
 import { at, fill, h } from "./dom.js";
-import { counted, dotted, number, shortRevision } from "./format.js";
+import { ago, counted, dotted, left, number, shortRevision, span } from "./format.js";
 import { showLabels } from "./labels.js";
 import { PHONE, agentLink, empty, link, pager, paging, pill, table } from "./widgets.js";
 
@@ -30,25 +30,47 @@ export function applicationsPath({ view, find, group, show, app, cluster }) {
 
 const status = (field) => (it) => pill(it[field], `${TONES.get(it[field]) ?? "dim"}${it.stale ? " stale" : ""}`);
 
+/** The last change: which revision has replaced which, and below that by whom and when. */
+function deployedCell({ revision, previous, user, automated, time, succeeded }, now) {
+  const change = previous === revision ? "new parameters" : [previous, revision].filter(Boolean).map(shortRevision).join(" → ");
+  const initiator = user ?? (automated && "automated sync");
+  return [
+    h("code", { title: [previous, revision].filter(Boolean).join(" → ") }, change),
+    h("small", { title: dotted(initiator, time) }, dotted(initiator, time && ago(time, now), !succeeded && "incomplete")),
+  ];
+}
+
 /** A row may have `stale`, the reason why its status is only the last known one. */
-export function applicationTable(rows, argocd, { hasCluster }) {
+export function applicationTable(rows, argocd, { hasCluster, now = Date.now() }) {
   const inArgocd = ({ namespace, name, agent }) => h("a", {
     href: `${argocd}/applications/${encodeURIComponent(namespace)}/${encodeURIComponent(name)}`,
     target: "_blank", rel: "noopener", "aria-label": `Argo CD: ${name} on ${agent}`,
   }, "Argo CD ↗");
-  const note = ({ error, dependencies, stale, health }) => [
+  const note = ({ error, reason, dependencies, matches, stale, health }) => [
     stale && health !== "Unknown" && h("span", "dim", `Last known status: ${stale}`),
     error && h("span", { class: "bad", title: error }, error),
     dependencies && dependencies !== error && h("span", { class: "dim", title: dependencies }, dependencies),
+    reason && reason !== error && h("span", { title: reason }, reason),
+    matches && h("span", "dim", `Runs ${matches.map(shortRevision).join(", ")}`),
   ];
+  const name = (it) => h("span", { title: dotted(`${it.namespace}/${it.name}, project ${it.project}`, ...(it.images ?? [])) },
+    hasCluster ? link(address({ view: "applications", app: it.set ?? it.name }), it.name) : it.name);
   return table("Applications", [
-    { title: "Application", class: "name", cell: (it) => h("span", { title: `${it.namespace}/${it.name}, project ${it.project}` }, it.name) },
+    { title: "Application", class: "name", cell: name },
     hasCluster && { title: "Cluster", class: "cluster clip", cell: (it) => agentLink(it.agent) },
     { title: "Health", class: "state", cell: status("health") },
+    {
+      title: "For", class: "age", about: "Time since the health has changed, or since the problem began",
+      cell: ({ since }) => since && h("time", { datetime: since, title: since }, span(left(since, now))),
+    },
     { title: "Sync", cell: status("sync") },
     {
       title: "Revision", class: "clip", about: "The revision that the sync status refers to",
       cell: (it) => (it.revision ? h("code", { title: it.revision }, shortRevision(it.revision)) : "–"),
+    },
+    {
+      title: "Deployed", class: "clip deployed", about: "The last sync that has changed the revision or the parameters",
+      cell: (it) => it.deployed && deployedCell(it.deployed, now),
     },
     { title: "Message", class: "message", cell: note },
     argocd && { title: "Open in", class: "n out", cell: inArgocd },
@@ -84,17 +106,18 @@ function showGroups({ groups = [], totalGroups }, { groups: isOpen }) {
     groups.length > few && link(changed({ groups: !isOpen && "all" }), isOpen ? "Show fewer" : more, "more"));
 }
 
-export function showApplications({ clusters, applications: list, applicationsFailure: failure, argocd }, place) {
+export function showApplications({ clusters, applications: list, applicationsFailure: failure, argocd, now }, place) {
   at("applications-show").value = SHOW.has(place.show) ? place.show : "";
   showLabels("applications-label", clusters, place.group);
   showGroups(list ?? {}, place);
-  fill("applications-count", list && dotted(`${number(list.total)} on ${counted(list.clusters, "cluster")}`, list.problems && `${number(list.problems)} with problems`),
+  fill("applications-count", list && dotted(`${number(list.total)} on ${counted(list.clusters, "cluster")}`, list.problems && `${number(list.problems)} with problems`,
+    list.unknown && `${number(list.unknown)} of them on offline or stalled clusters`),
     ["app", "cluster"].map((key) => place[key] && h("a", { href: changed({ [key]: null }), class: "chip", title: "Remove this filter" }, `${place[key]} ✕`)));
   const error = failure && h("p", "empty bad", `Cannot list Applications: ${failure.message}`);
   if (!list) return fill("applications", error || empty("Loading…"));
   const outdated = new Map(clusters.filter((it) => STALE.has(it.state)).map((it) => [it.name, it]));
   const rows = list.items.map((it) => ({ ...it, stale: staleReason(outdated.get(it.agent), it.connected) }));
-  fill("applications", error, rows.length ? [applicationTable(rows, argocd, { hasCluster: true }), pager(paging(list.total))] : none(list, clusters, place));
+  fill("applications", error, rows.length ? [applicationTable(rows, argocd, { hasCluster: true, now }), pager(paging(list.total))] : none(list, clusters, place));
 }
 
 function none({ total }, clusters, { find, group, show, app, cluster }) {

@@ -26,7 +26,7 @@ export function readCluster(agent, now) {
   // The API calls a sleeping cluster `away`, too, but its absence is expected.
   const state = agent.is_sleeping ? "sleeping" : agent.state;
   const { expiry, isDue } = certificate(agent.certificate_expiry, agent.certificate_due, now);
-  const { total, synced, out_of_sync: outOfSync, degraded, problems } = agent.applications;
+  const { total, synced, out_of_sync: outOfSync, degraded, problems, unknown = 0 } = agent.applications;
   const since = left(agent.connected_since ?? agent.disconnected_since, now);
   const labels = Object.entries(agent.labels).map(([key, value]) => `${key}=${value}`);
   const stateText = state === "away" ? "disconnected" : state;
@@ -35,7 +35,7 @@ export function readCluster(agent, now) {
   return {
     name, state, stateText, mode, version, outbox, repaired, refusal, expiry, isDue, labels,
     argocdVersion: agent.argocd_version, kubernetesVersion: agent.kubernetes_version,
-    total, synced, outOfSync, degraded, problems,
+    total, synced, outOfSync, degraded, problems, unknown,
     isConnected: agent.connected_since != null, since: since == null ? null : -since,
     lag: agent.lag_seconds, behind: agent.behind_seconds, clusterProblem: agent.cluster_problem, stall: agent.stall,
     hasProblem: problem >= 0, rank: problem >= 0 ? problem : state === "connected" ? 7 : 6,

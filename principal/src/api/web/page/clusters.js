@@ -94,7 +94,7 @@ export function showClusters(data, place) {
 
 export function sumApplications(clusters) {
   const sum = (field) => clusters.reduce((total, it) => total + it[field], 0);
-  return Object.fromEntries(["total", "synced", "outOfSync", "degraded", "problems"].map((field) => [field, sum(field)]));
+  return Object.fromEntries(["total", "synced", "outOfSync", "degraded", "problems", "unknown"].map((field) => [field, sum(field)]));
 }
 
 /** `to` gives the address of a filter. */

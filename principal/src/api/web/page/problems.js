@@ -10,9 +10,13 @@ import { fillList } from "./widgets.js";
 const MAX_LISTED = 20;
 
 /** One entry for all Applications with problems, if there are any. */
-export function ofApplications({ problems, degraded, outOfSync }, href) {
-  const kinds = [degraded && `${number(degraded)} degraded`, outOfSync && `${number(outOfSync)} out of sync`].filter(Boolean);
-  const hasOthers = problems > degraded + outOfSync;
+export function ofApplications({ problems, degraded, outOfSync, unknown }, href) {
+  const kinds = [
+    degraded && `${number(degraded)} degraded`,
+    outOfSync && `${number(outOfSync)} out of sync`,
+    unknown && `${number(unknown)} in an unknown state on offline or stalled clusters`,
+  ].filter(Boolean);
+  const hasOthers = problems > degraded + outOfSync + unknown;
   const text = [...kinds, ...(hasOthers ? [`${kinds.length ? "others " : ""}missing resources or with errors`] : [])].join(", ");
   return problems ? [{ title: counted(problems, "Application"), href, text, aside: "now", tone: degraded ? "bad" : "warn" }] : [];
 }
