@@ -9,7 +9,7 @@ use kube::api::{Patch, PatchParams};
 use kube::core::Request;
 use kube::runtime::watcher::Event;
 use serde_json::{Value, json};
-use tiphys_core::model::argocd::{Application, HealthStatus, annotation};
+use tiphys_core::model::argocd::{Application, HealthStatus, HistoryEntry, annotation, time_text};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object};
 use tiphys_core::process::clock;
@@ -23,13 +23,18 @@ use super::cluster::NAMESPACE;
 use super::git::{Git, is_bad};
 use super::guestbook::{reported_revision, wanted_revision};
 use super::ledger::Ledger;
-use super::scenario::{BROKEN_MESSAGE, BROKEN_RELEASE};
+use super::scenario::{APPLICATION, BROKEN_MESSAGE, BROKEN_RELEASE};
 use super::site::Site;
+
+/// The number of syncs that Argo CD keeps in an Application's history by default.
+const HISTORY_LIMIT: usize = 10;
 
 /// Acts as the application controller on the cluster of `agent`, until `stop`. It reports every application as synced at the
 /// revision in its spec, and healthy unless that is a bad commit of [`Git`] or [`BROKEN_RELEASE`]. One that follows the demo's
 /// branch without automated sync is `OutOfSync`, and one that waits for its first deployment is also `Missing`. Syncs,
 /// refreshes and deletions end at once.
+///
+/// The demo has no Redis, so the health of resources is in the status, where `controller.resource.health.persist` puts it.
 ///
 /// It also records in `ledger` when each revision has arrived on the cluster.
 pub(super) async fn play(
@@ -97,11 +102,23 @@ fn reaction(application: &Object, git: &Git) -> Option<Value> {
     if is_missing {
         patch["status"]["sync"]["status"] = json!("OutOfSync");
         patch["status"]["health"]["status"] = json!(HealthStatus::Missing);
+        for resource in patch["status"]["resources"].as_array_mut().into_iter().flatten() {
+            resource["health"]["status"] = json!(HealthStatus::Missing);
+        }
     } else if head.is_some() && !syncs_automatically {
         // After a rollback, the canary still follows the branch to notice new commits, but does not sync them.
         patch["status"]["sync"]["status"] = json!("OutOfSync");
-    } else if is_bad(wanted) {
+    } else if is_bad(wanted) || wanted == BROKEN_RELEASE {
         patch["status"]["health"]["status"] = json!("Degraded");
+        patch["status"]["resources"][1]["health"] = json!({"status": "Degraded", "message": BROKEN_MESSAGE});
+    }
+    // The time of the last transition stays while the health does.
+    if application.at(&["status", "health", "status"]) == Some(&patch["status"]["health"]["status"]) {
+        patch["status"]["health"] = json!({"status": patch["status"]["health"]["status"]});
+    }
+    // The other Applications change all the time, and a history would only enlarge the statuses that the demo measures.
+    if application.name() == APPLICATION {
+        patch["status"]["history"] = history(application, wanted);
     }
 
     if wants_refresh {
@@ -113,13 +130,6 @@ fn reaction(application: &Object, git: &Git) -> Option<Value> {
         patch["status"]["operationState"] =
             json!({"operation": operation.json(), "phase": "Succeeded", "startedAt": now, "finishedAt": now});
     }
-
-    let had_failed = || application.at(&["status", "health", "message"]).is_some();
-    if wanted == BROKEN_RELEASE {
-        fail_sync(&mut patch["status"]);
-    } else if had_failed() {
-        clear_failure(&mut patch["status"]);
-    }
     Some(patch)
 }
 
@@ -130,21 +140,24 @@ fn without_argocd_finalizers(application: &Object) -> Option<Value> {
     (released != *application).then(|| json!({"metadata": {"finalizers": released.metadata.finalizers}}))
 }
 
-/// Makes the patch of a status remove the traces of [`fail_sync`], after somebody has repaired the release.
-fn clear_failure(status: &mut Value) {
-    status["health"]["message"] = Value::Null;
-    status["operationState"]["phase"] = json!("Succeeded");
-    status["operationState"]["message"] = Value::Null;
-}
-
-/// Makes a status look like that after a sync whose Deployment has exceeded its progress deadline.
-fn fail_sync(status: &mut Value) {
-    let now = status["reconciledAt"].clone();
-    status["health"] = json!({"status": "Degraded", "message": BROKEN_MESSAGE, "lastTransitionTime": now});
-    status["resources"][1]["health"] = json!({"status": "Degraded", "message": BROKEN_MESSAGE});
-    status["operationState"] = json!({
-        "operation": {"sync": {}}, "phase": "Failed", "message": BROKEN_MESSAGE, "startedAt": now, "finishedAt": now,
-    });
+/// Returns an Application's history after a sync to `revision`. It is unchanged if that revision is deployed already.
+fn history(application: &Object, revision: &str) -> Value {
+    let status = Application::of(application).status();
+    let mut entries: Vec<Value> = status.history().map(|entry| entry.json().clone()).collect();
+    let last = status.history().next_back();
+    if last.is_none_or(|last| last.revisions().single() != revision) {
+        let now = time_text(clock::now());
+        entries.push(json!({
+            "id": last.and_then(HistoryEntry::id).map_or(0, |id| id + 1),
+            "revision": revision,
+            "source": application.data["spec"]["source"],
+            "deployStartedAt": now,
+            "deployedAt": now,
+            "initiatedBy": {"automated": true},
+        }));
+    }
+    entries.drain(..entries.len().saturating_sub(HISTORY_LIMIT));
+    entries.into()
 }
 
 /// Watches the Applications of a control plane until `stop`, and records their statuses in the ledger. Deletions are recorded
@@ -221,19 +234,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn repaired_release_loses_its_message() {
-        let mut application = json!({});
-        for (release, health, message) in
-            [(BROKEN_RELEASE, "Degraded", Some(BROKEN_MESSAGE)), ("v1.5.1", "Healthy", None)]
+    fn repaired_release_loses_its_reason_and_has_a_history() {
+        let mut application = json!({"metadata": {"name": APPLICATION}});
+        for (release, reason, previous) in
+            [(BROKEN_RELEASE, Some(BROKEN_MESSAGE), None), ("v1.5.1", None, Some(BROKEN_RELEASE))]
         {
             application["spec"]["source"]["targetRevision"] = json!(release);
             let patch = reaction(&serde_json::from_value(application.clone()).unwrap(), &Git::default());
             json_patch::merge(&mut application, &patch.unwrap());
-            for found in [&application["status"]["health"], &application["status"]["resources"][1]["health"]]
-            {
-                assert_eq!((found["status"].as_str(), found["message"].as_str()), (Some(health), message));
-            }
-            assert_eq!(application["status"]["operationState"]["message"].as_str(), message);
+            let reported: Object = serde_json::from_value(application.clone()).unwrap();
+            let overview = Application::of(&reported).overview();
+            assert_eq!(overview.reason.as_deref(), reason);
+            assert_eq!(overview.deployed.as_ref().unwrap().previous.as_deref(), previous);
+            // Argo CD 3.4 writes neither of these for a Deployment that passes its deadline after the sync.
+            assert!(
+                application["status"]["health"]["message"].is_null() && overview.sync_failure().is_none()
+            );
         }
     }
 

@@ -4,8 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kube::api::PostParams;
-use tiphys_core::model::argocd::annotation;
+use kube::api::{Patch, PatchParams, PostParams};
+use serde_json::json;
+use tiphys_core::model::argocd::{Application, HealthStatus, annotation};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object};
 use tiphys_kube::kinds;
@@ -14,8 +15,8 @@ use super::cluster::Cluster;
 use super::guestbook::guestbook;
 use crate::failure::{Failure, OrFail as _};
 
-/// The name of the Application that runs on every cluster. The demo never changes it, so users can repair it.
-const APPLICATION: &str = "guestbook";
+/// The name of the Application that runs on every cluster. The demo leaves it alone after the start, so users can repair it.
+pub(super) const APPLICATION: &str = "guestbook";
 /// The Applications that wait for the broken release. The first depends on it, and each other on the one before.
 const CHAIN: [&str; 2] = ["gateway", "smoke-test"];
 const STABLE_RELEASE: &str = "v1.4.2";
@@ -48,18 +49,30 @@ fn labels_of(region: &str, env: &str) -> Labels {
     [("region", region), ("env", env)].map(|(key, value)| (key.to_owned(), value.to_owned())).into()
 }
 
-/// Deploys the guestbook to the connected clusters, and waits until each Application has any status. The third cluster gets the
-/// broken release and the [`CHAIN`], and the others the stable release.
+/// Deploys the stable release of the guestbook to the connected clusters, and waits until each Application has any status. The
+/// third cluster then gets the broken release and the [`CHAIN`].
 pub(super) async fn deploy(control: &Cluster, clusters: &[Cluster]) -> Result<(), Failure> {
-    for (position, cluster) in clusters.iter().enumerate() {
-        let release = if position == BROKEN_CLUSTER { BROKEN_RELEASE } else { STABLE_RELEASE };
-        create(control, &guestbook(&cluster.name, APPLICATION, release)).await?;
-    }
-    if let Some(broken) = clusters.get(BROKEN_CLUSTER) {
-        deploy_chain(control, &broken.name).await?;
+    for cluster in clusters {
+        create(control, &guestbook(&cluster.name, APPLICATION, STABLE_RELEASE)).await?;
     }
     for cluster in clusters {
         wait_for_status(control, &cluster.name, APPLICATION).await?;
+    }
+    if let Some(broken) = clusters.get(BROKEN_CLUSTER) {
+        deploy_broken_release(control, &broken.name).await?;
+        deploy_chain(control, &broken.name).await?;
+    }
+    Ok(())
+}
+
+/// Changes the guestbook of one cluster to the broken release, and waits until it is degraded.
+async fn deploy_broken_release(control: &Cluster, agent: &str) -> Result<(), Failure> {
+    let api = kinds::api(&control.client, Kind::Application, Some(agent));
+    let patch = Patch::Merge(json!({"spec": {"source": {"targetRevision": BROKEN_RELEASE}}}));
+    let mut application = api.patch(APPLICATION, &PatchParams::default(), &patch).await.or_fail(FAILED)?;
+    while Application::of(&application).health_status() != Some(HealthStatus::Degraded) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        application = api.get(APPLICATION).await.or_fail(FAILED)?;
     }
     Ok(())
 }
