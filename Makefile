@@ -135,7 +135,7 @@ journeys: images build
 
 small-fleet: build
 	$(kube) --crds manifests/crds -- $(bin)/bench fleet --agents 5 --applications 50 --projects 3 \
-	  --phases rest,commit,restart --rest 1 --poll-interval 10 --poll-jitter 5 --timeout 120
+	  --phases rest,commit,restart,queries --rest 1 --poll-interval 10 --poll-jitter 5 --timeout 120
 
 pods: on-nodes first-cluster direct-clusters ## The charts, the guides and kubectl with real pods
 
@@ -191,7 +191,7 @@ chaos: bench ## 20 minutes of kills and broken links
 	$(CARGO_TARGET_DIR)/release/bench chaos --minutes 20
 
 long-journeys: ## The journeys that `make argocd` leaves out: Applications at rest, restarts, alarms, dependencies, and rollouts with latecomers and pods
-	$(MAKE) journeys JOURNEYS='quiet alarms restarts window dark'
+	$(MAKE) journeys JOURNEYS='quiet alarms restarts paged window dark'
 	$(MAKE) journeys JOURNEYS='trailing crowded staged operated'
 	$(MAKE) journeys JOURNEYS='crashing shortlived collapsed imageless scaled'
 

@@ -11,6 +11,7 @@ mod hub;
 mod objects;
 mod originals;
 mod person;
+mod queries;
 mod report;
 mod stage;
 
@@ -74,6 +75,8 @@ pub enum Phase {
     Commit,
     /// The principal restarts
     Restart,
+    /// A person opens the web page, searches, and runs `tiphys apps`
+    Queries,
 }
 
 impl Phase {
@@ -85,6 +88,7 @@ impl Phase {
             Self::PlainRest => "plain-rest",
             Self::Commit => "commit",
             Self::Restart => "restart",
+            Self::Queries => "queries",
         }
     }
 
@@ -92,7 +96,7 @@ impl Phase {
     fn ends_calm(self) -> bool {
         match self {
             Self::Start | Self::WarmUp | Self::Restart => true,
-            Self::Rest | Self::PlainRest | Self::Commit => false,
+            Self::Rest | Self::PlainRest | Self::Commit | Self::Queries => false,
         }
     }
 }

@@ -12,6 +12,7 @@ mod hybrid;
 mod links;
 mod modes;
 mod nights;
+mod on_call;
 mod operations;
 mod pace;
 mod pauses;
@@ -98,6 +99,7 @@ journeys! {
     &[APART] => alarms: alarms;
     &[REPLICAS] => restarts: restarts;
     &[BY_NAMESPACE, MANAGED] => dependencies: trailing;
+    &[BY_DESTINATION] => on_call: paged;
     &[BY_NAMESPACE] => dependencies: crowded;
     &[BY_DESTINATION] => dependencies: staged;
     &[MANAGED] => dependencies: operated;
@@ -106,10 +108,11 @@ journeys! {
 }
 
 /// Journeys that are too long for CI. They are walked only when they are named, as `make long-journeys` does.
-pub(crate) const LONG: [&str; 14] = [
+pub(crate) const LONG: [&str; 15] = [
     "quiet",
     "alarms",
     "restarts",
+    "paged",
     "trailing",
     "crowded",
     "staged",
@@ -124,7 +127,7 @@ pub(crate) const LONG: [&str; 14] = [
 ];
 
 /// Journeys that would disturb others, and so are walked one at a time.
-pub(crate) const EXCLUSIVE: [&str; 18] = [
+pub(crate) const EXCLUSIVE: [&str; 19] = [
     "offline",
     "large",
     "paused",
@@ -135,6 +138,7 @@ pub(crate) const EXCLUSIVE: [&str; 18] = [
     "canary",
     "overnight",
     "powerless",
+    "paged",
     "trailing",
     "crowded",
     "operated",

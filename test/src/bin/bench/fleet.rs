@@ -32,7 +32,7 @@ pub(crate) struct Options {
     #[arg(long, default_value_t = 200)]
     projects: usize,
     /// Phases to measure, in this order
-    #[arg(long, value_enum, value_delimiter = ',', default_value = "warm-up,rest,commit,restart")]
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "warm-up,rest,commit,restart,queries")]
     phases: Vec<Phase>,
     /// Length of the phase at rest
     #[arg(long, value_name = "SECONDS", default_value_t = 240)]

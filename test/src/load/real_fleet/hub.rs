@@ -41,6 +41,8 @@ pub(super) struct Hub {
     pub(super) control: ControlPlane,
     /// The agents connect through this proxy, which counts their bytes.
     pub(super) link: Proxy,
+    /// The port at which each principal serves the operator API.
+    pub(super) metrics_port: u16,
     size: Size,
     store: Store,
     argocd: Mutex<ArgoCd>,
@@ -85,6 +87,7 @@ impl Hub {
         let agent_port = free_port()?;
         let resource_proxy_port = free_port()?;
         let redis_proxy_port = free_port()?;
+        let metrics_port = free_port()?;
 
         let principal_kubeconfig = write_principal_kubeconfig(&control).await?;
         each(size.agents, |agent| register(&control, size.agent_name(agent), resource_proxy_port)).await?;
@@ -113,7 +116,7 @@ impl Hub {
             format!("--redis-server-address={redis}"),
             format!("--redis-password={REDIS_PASSWORD}"),
             format!("--redis-proxy-port={redis_proxy_port}"),
-            "--metrics-port=0".to_owned(),
+            format!("--metrics-port={metrics_port}"),
             "--healthz-port=0".to_owned(),
         ]);
         principal_arguments.extend_from_slice(options);
@@ -123,6 +126,7 @@ impl Hub {
         Ok(Self {
             control,
             link,
+            metrics_port,
             size,
             store,
             argocd: Mutex::new(argocd),

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use super::Phase;
 use super::etcd::Etcd;
 use super::objects::Size;
+use super::queries::Query;
 use crate::load::latency::{Summary, round, show};
 use crate::load::procfs::{Cost, Sample};
 
@@ -57,6 +58,8 @@ pub(super) struct Details {
     /// The time from the commit until the control plane shows it for all Applications.
     pub(super) shown_s: Option<f64>,
     pub(super) waits: Option<Waits<Option<Summary>>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) queries: Vec<Query>,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -147,6 +150,9 @@ impl fmt::Display for Measurement {
             writeln!(f, "  sync, until on the cluster: {}", show(waits.sync_on_cluster.as_ref()))?;
             writeln!(f, "  sync, until result shown:   {}", show(waits.sync_result.as_ref()))?;
             writeln!(f, "  health, until shown:        {}", show(waits.health.as_ref()))?;
+        }
+        for Query { query, duration_ms } in &self.details.queries {
+            writeln!(f, "  {duration_ms:5.0} ms for {query}")?;
         }
 
         let Self { comparisons, writes, application_writes, sessions, unacknowledged, .. } = self;

@@ -17,6 +17,7 @@ use super::hub::Hub;
 use super::objects::{self, Size};
 use super::originals::Originals;
 use super::person::Person;
+use super::queries;
 use super::report::{Details, Measurement, Reading, seconds};
 use super::{Candidate, Phase, Plan, Trigger};
 use crate::installation::realm::ARGOCD;
@@ -124,6 +125,10 @@ impl<'a> Stage<'a> {
                 Ok(Details::default())
             }
             Phase::Commit => self.while_polling(self.commit()).await?,
+            Phase::Queries => {
+                let queries = self.while_polling(queries::ask(&self.hub, candidate.program)).await??;
+                Ok(Details { queries, ..Details::default() })
+            }
             Phase::Restart => {
                 let details = self.while_polling(self.start_principal(candidate, phase)).await??;
                 self.until_calm().await;
@@ -161,7 +166,7 @@ impl<'a> Stage<'a> {
             revision: &revision,
         };
         let (shown, waits) = tokio::try_join!(spread, person.work(applications, self.plan.syncs, &is_shown))?;
-        Ok(Details { connected_s: None, shown_s: Some(seconds(shown)), waits: Some(waits) })
+        Ok(Details { shown_s: Some(seconds(shown)), waits: Some(waits), ..Details::default() })
     }
 
     /// Lets Argo CD make its periodic comparisons for as long as `work` takes.
