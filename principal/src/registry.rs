@@ -3,8 +3,9 @@
 //!
 //! The answer combines three sources: the cluster Secrets, the sessions, and the registry's own
 //! [stored entries](agent_registry). An entry records whether the agent was ever accepted, which cluster owns its name,
-//! which versions run there, and why it is refused.
+//! which versions run there, when it was disconnected, and why it is refused.
 
+mod outages;
 mod sleep;
 mod state;
 mod versions;
@@ -98,7 +99,8 @@ impl Component for AgentRegistry {
     }
 
     async fn run(&self, cancel: CancellationToken) {
-        cancel.run_until_cancelled(self.keep_written()).await;
+        let working = async { tokio::join!(self.keep_written(), self.keep_outages_stored()) };
+        cancel.run_until_cancelled(working).await;
         // Without a last write, the next principal would not know an agent that has just connected for the first time.
         // A failure is ignored, because the process is ending and the agent will connect again.
         let _ = tokio::time::timeout(WRITE_DELAY, self.write()).await;
@@ -120,10 +122,6 @@ impl Component for AgentRegistry {
         }
     }
 
-    fn on_disconnect(&self, agent: &AgentName) {
-        self.store_disconnection(agent);
-    }
-
     /// Records that the agent was accepted, its version, and which cluster has its name. If that is another cluster than before,
     /// admission has already checked that users allow the replacement.
     fn on_connect(&self, session: &SessionHandle, claims: &ClusterClaims) {
@@ -136,6 +134,7 @@ impl Component for AgentRegistry {
         }
         let control_planes = claims.control_planes.keys().cloned().collect();
         self.edit(agent, Edit::Accept { cluster: claims.cluster.clone(), control_planes });
+        self.store_reconnection(agent, session.since);
         self.store_agent_version(agent);
     }
 }

@@ -52,6 +52,8 @@ pub(crate) struct ListedAgent {
     pub(crate) name: AgentName,
     /// The agent's connection and outbox, or `None` if it has not connected since this process started.
     pub(crate) status: Option<AgentStatus>,
+    /// Since when the agent is disconnected, if that is known. The time can be from before this process started.
+    pub(crate) disconnected_since: Option<Timestamp>,
     /// The versions that the agent has last reported, to any principal and at any time.
     pub(crate) versions: Versions,
     /// How far the agent has carried out its pauses.
@@ -151,6 +153,7 @@ mod tests {
         ListedAgent {
             name,
             status: agents.status().pop(),
+            disconnected_since: None,
             versions: Versions::default(),
             part,
             pauses: Vec::new(),

@@ -27,6 +27,7 @@ impl PauseController {
             }
             ListedAgent {
                 refusal: self.registry.refusal(&name),
+                disconnected_since: self.registry.disconnected_since(&name),
                 is_within_grace_period: self.registry.is_within_grace_period(&name, now),
                 versions: self.registry.versions(&name, status.as_ref()),
                 status,

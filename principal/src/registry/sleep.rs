@@ -1,7 +1,7 @@
 //! Tells whether a disconnected cluster is *sleeping*: its Secret has a grace period of its own, and that is not over yet.
 //!
-//! The time at which such a cluster has disconnected is stored in its entry, so that a restart of the principal does not begin
-//! the grace period anew. Other clusters cause no such writes.
+//! The time at which a cluster has disconnected is stored in its entry, so a restart of the principal does not begin the grace
+//! period anew.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -11,7 +11,6 @@ use tiphys_core::model::AgentName;
 use tiphys_core::model::argocd::label::DISCONNECT_GRACE_PERIOD;
 
 use super::AgentRegistry;
-use super::state::Edit;
 use crate::agents::AgentStatus;
 
 impl AgentRegistry {
@@ -24,9 +23,7 @@ impl AgentRegistry {
     /// unknown, the time counts from this principal's start. The result means nothing while the agent is connected.
     pub(crate) fn is_within_grace_period(&self, agent: &AgentName, now: Timestamp) -> bool {
         let Some(grace_period) = self.own_grace_period(agent) else { return false };
-        let seen = self.agents.get(agent).and_then(|agent| agent.disconnected_since());
-        let stored = self.entry(agent).disconnected;
-        is_within(grace_period, seen.max(stored).unwrap_or(self.started), now)
+        is_within(grace_period, self.disconnected_since(agent).unwrap_or(self.started), now)
     }
 
     /// Returns when the certificate of an agent should have been replaced. A cluster cannot do that while it sleeps.
@@ -42,16 +39,6 @@ impl AgentRegistry {
         let since = status.disconnected_since?;
         let until = since.checked_add(self.own_grace_period(&status.name)?).ok()?;
         Some(since..until)
-    }
-
-    /// Stores when the session of an agent that may sleep has ended, unless it has connected again.
-    pub(super) fn store_disconnection(&self, agent: &AgentName) {
-        if !self.may_sleep(agent) || self.agents.get_connected(agent).is_some() {
-            return;
-        }
-        let Some(ended) = self.agents.get(agent).and_then(|agent| agent.disconnected_since()) else { return };
-        let whole_seconds = Timestamp::from_second(ended.as_second()).unwrap_or(ended);
-        self.edit(agent, Edit::Disconnect(whole_seconds));
     }
 
     fn own_grace_period(&self, agent: &AgentName) -> Option<Duration> {

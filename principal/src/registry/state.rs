@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
 
 use jiff::Timestamp;
-use tiphys_admin::agent_registry::{Entries, Entry, Refusal};
+use tiphys_admin::agent_registry::{Entries, Entry, Outage, Refusal};
 use tiphys_core::model::AgentName;
 use tiphys_core::model::versions::Versions;
 
@@ -19,15 +19,17 @@ pub(super) enum Edit {
         /// The UIDs of the control planes whose copies the cluster has. Approvals of any others are dropped.
         control_planes: BTreeSet<String>,
     },
-    /// The session of an agent that may sleep has ended at this time.
+    /// The agent has been disconnected since this time. If several principals say so, the first one's time stays.
     Disconnect(Timestamp),
+    /// The agent is back from this outage.
+    Reconnect(Outage),
     /// The agent's cluster runs these versions.
     Versions(Versions),
     /// The cluster with this UID takes the agent's name from another cluster.
     Replace(String),
     Refuse(Refusal),
     /// Writes a lost entry again, unless a new one has been written since.
-    Restore(Entry),
+    Restore(Box<Entry>),
     /// Changes nothing, but has the entry written with the cluster that the legacy ConfigMap names for it.
     Import,
     /// Removes the entry, so that another cluster may use the agent's name.
@@ -40,15 +42,17 @@ impl Edit {
             Self::Accept { cluster, control_planes } => {
                 entry.accepted = true;
                 entry.refused = None;
-                entry.disconnected = None;
                 // If two principals have accepted different clusters at once, the first one keeps the name.
                 entry.cluster = entry.cluster.take().or_else(|| cluster.clone());
                 entry.approved.retain(|other| control_planes.contains(other));
             }
-            Self::Disconnect(ended) => entry.disconnected = Some(*ended),
+            Self::Disconnect(ended) if entry.accepted => {
+                entry.disconnected = entry.disconnected.or(Some(*ended));
+            }
+            Self::Reconnect(outage) if entry.accepted => entry.end_outage(*outage),
             Self::Versions(versions) if entry.accepted => entry.versions.clone_from(versions),
-            // Versions alone must not make an entry: it would never be forgotten, and would keep a lost one from being restored.
-            Self::Versions(_) => {}
+            // These alone must not make an entry: it would never be forgotten, and would keep a lost one from being restored.
+            Self::Disconnect(_) | Self::Reconnect(_) | Self::Versions(_) => {}
             Self::Replace(cluster) => {
                 let former = entry.cluster.replace(cluster.clone());
                 if let Some(former) = former
@@ -136,7 +140,7 @@ impl RegistryState {
             if let Some(lost) = self.entries.get(agent)
                 && (new.is_none() || is_connected(agent))
             {
-                self.queue(agent, Edit::Restore(lost.clone()));
+                self.queue(agent, Edit::Restore(Box::new(lost.clone())));
             }
             self.set_stored(agent, Entry::default());
         }
@@ -237,14 +241,24 @@ mod tests {
     }
 
     #[test]
-    fn disconnection_is_kept_until_the_agent_connects() {
+    fn unwritten_outages_survive_a_change_of_the_shard() {
+        let at = |second| Timestamp::from_second(second).unwrap();
+        let outage = Outage { since: at(10), until: at(20) };
         let mut state = RegistryState::default();
-        state.edit(&edge(), accept("a"));
-        state.edit(&edge(), Edit::Disconnect(Timestamp::UNIX_EPOCH));
-        assert_eq!(state.entries[&edge()].disconnected, Some(Timestamp::UNIX_EPOCH));
-        state.edit(&edge(), accept("a"));
-        state.set_shard(&Entries::new(), Some(&shard("a")), |_| true);
-        assert_eq!(state.entries, shard("a"));
+        state.edit(&edge(), Edit::Disconnect(at(5)));
+        assert!(state.entries.is_empty());
+
+        for edit in [accept("a"), Edit::Disconnect(at(10)), Edit::Reconnect(outage), Edit::Disconnect(at(30))]
+        {
+            state.edit(&edge(), edit);
+        }
+        let expected = state.entries.clone();
+        let entry = &expected[&edge()];
+        assert_eq!((entry.disconnected, &entry.outages), (Some(at(30)), &vec![outage]));
+        for stored in [shard("a"), expected.clone()] {
+            state.set_shard(&Entries::new(), Some(&stored), |_| false);
+            assert_eq!(state.entries, expected);
+        }
     }
 
     #[test]

@@ -21,15 +21,17 @@ pub const LABEL: &str = "tiphys.io/agent-registry";
 /// Number of ConfigMaps over which the agents' entries are spread. Together they just hold 50,000 entries with the longest
 /// names, even if all agents were replaced and refused. In that case, no room is left for their versions.
 const SHARDS: u8 = 16;
-/// The size of a ConfigMap's keys and values up to which it keeps all versions. Kubernetes refuses more than 1 MiB.
+/// The size of a ConfigMap's keys and values up to which it keeps all versions and outages. Kubernetes refuses more than 1 MiB.
 const MAX_SHARD_BYTES: usize = 1000 << 10;
+/// The number of past outages in an entry.
+const MAX_OUTAGES: usize = 5;
 /// While a refused agent keeps trying, a principal renews the refusal in the registry this often.
 pub const REFUSAL_INTERVAL: SignedDuration = SignedDuration::from_mins(5);
 
 pub type Entries = BTreeMap<AgentName, Entry>;
 
-/// The registry's record of one agent: whether it was accepted, which cluster it runs on, the versions there, and why it was
-/// last refused.
+/// The registry's record of one agent: whether it was accepted, which cluster it runs on, the versions there, its outages, and
+/// why it was last refused.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Entry {
@@ -44,10 +46,13 @@ pub struct Entry {
     /// earlier release writes the entry.
     #[serde(skip_serializing_if = "Versions::is_empty")]
     pub versions: Versions,
-    /// When the agent's last session has ended. It is stored only for a cluster with a grace period of its own, and is removed
-    /// when the agent connects.
+    /// When the agent's last session has ended. It is stored after a few seconds, and is removed when the agent connects. Earlier
+    /// releases store it only for a cluster with a grace period of its own.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disconnected: Option<Timestamp>,
+    /// The last outages that have ended, the oldest first. Like the versions, they can be dropped.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub outages: Vec<Outage>,
     /// The UID of the cluster that had this agent's name before the present one, and whose agent may still run. It is `None`
     /// if no cluster was ever replaced.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -80,6 +85,17 @@ impl Entry {
                 && self.replaced.as_deref() != Some(cluster))
     }
 
+    /// Ends the present outage, and keeps it among the past ones. One that overlaps those, or ends before it begins, is not kept:
+    /// it is known already, or another principal has taken a connected agent for disconnected.
+    pub fn end_outage(&mut self, outage: Outage) {
+        self.disconnected = None;
+        let is_new = self.outages.last().is_none_or(|last| last.until <= outage.since);
+        if is_new && outage.since < outage.until {
+            self.outages.push(outage);
+            self.outages.drain(..self.outages.len().saturating_sub(MAX_OUTAGES));
+        }
+    }
+
     /// Marks the agent as accepted with the `cluster` that [`LEGACY_CLUSTERS`] has for it. Does nothing if that has none.
     pub fn overlay(&mut self, cluster: Option<&String>) {
         if let Some(cluster) = cluster {
@@ -87,6 +103,13 @@ impl Entry {
             self.cluster = Some(cluster.clone());
         }
     }
+}
+
+/// A time during which an agent was connected to no principal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Outage {
+    pub since: Timestamp,
+    pub until: Timestamp,
 }
 
 /// Says why and when a principal has last refused an agent.
@@ -193,21 +216,22 @@ pub fn change<'a>(
             data.insert(agent.to_string(), json!(entry).to_string());
         }
     }
-    drop_versions_until_fitting(data);
+    // These fields only inform, so they must not keep the API server from storing which cluster owns a name.
+    shorten_until_fitting(data, |entry| Entry { outages: Vec::new(), ..entry });
+    shorten_until_fitting(data, |entry| Entry { versions: Versions::default(), disconnected: None, ..entry });
     map.data.take_if(|data| data.is_empty());
     map
 }
 
-/// Removes the versions from as many entries as it takes to fit [`MAX_SHARD_BYTES`]. Versions only inform, so they must not keep
-/// the API server from storing which cluster owns a name.
-fn drop_versions_until_fitting(data: &mut BTreeMap<String, String>) {
+/// Applies `shorten` to as many entries as it takes to fit [`MAX_SHARD_BYTES`].
+fn shorten_until_fitting(data: &mut BTreeMap<String, String>, shorten: fn(Entry) -> Entry) {
     let mut size: usize = data.iter().map(|(name, text)| name.len() + text.len()).sum();
     for text in data.values_mut() {
         if size <= MAX_SHARD_BYTES {
             return;
         }
         let Ok(entry) = serde_json::from_str::<Entry>(text) else { continue };
-        let shorter = json!(Entry { versions: Versions::default(), ..entry }).to_string();
+        let shorter = json!(shorten(entry)).to_string();
         size = size - text.len() + shorter.len();
         *text = shorter;
     }
@@ -284,6 +308,37 @@ mod tests {
         let stored = entries(&map);
         assert_eq!(stored.values().filter(|entry| entry.cluster == largest.cluster).count(), agents.len());
         assert!(stored.values().any(|entry| *entry == largest), "all versions are gone");
+    }
+
+    fn outage(since: i64, until: i64) -> Outage {
+        let at = |second| Timestamp::from_second(second).unwrap();
+        Outage { since: at(since), until: at(until) }
+    }
+
+    #[test]
+    fn full_config_map_drops_outages_before_versions() {
+        let versions = Versions { agent: "0.1.0".to_owned(), ..Versions::default() };
+        let largest = Entry { versions, outages: vec![outage(1, 2); MAX_OUTAGES], ..replaced_entry() };
+        let agents: Vec<AgentName> = (0..50_000 / usize::from(SHARDS))
+            .map(|number| AgentName::new(format!("{number:063}")).unwrap())
+            .collect();
+        let stored = entries(&change(None, &agents, |_, entry| entry.clone_from(&largest)));
+        assert!(stored.values().all(|entry| entry.versions == largest.versions));
+        assert!(stored.values().any(|entry| entry.outages.is_empty()));
+    }
+
+    #[test]
+    fn entry_keeps_the_last_outages_once_each() {
+        let mut entry = Entry { disconnected: Some(Timestamp::UNIX_EPOCH), ..Entry::default() };
+        for ended in [outage(10, 20), outage(10, 20), outage(15, 25), outage(40, 30)] {
+            entry.end_outage(ended);
+        }
+        assert_eq!(entry, Entry { outages: vec![outage(10, 20)], ..Entry::default() });
+
+        for since in [100, 200, 300, 400, 500] {
+            entry.end_outage(outage(since, since + 10));
+        }
+        assert_eq!((entry.outages.len(), entry.outages[0]), (MAX_OUTAGES, outage(100, 110)));
     }
 
     /// Asserts that the ConfigMaps hold this entry for that many agents with the longest names.

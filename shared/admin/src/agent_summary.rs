@@ -2,6 +2,8 @@
 //!
 //! Both may be of different releases. So a new field is an `Option` or has a default, and states and modes stay text.
 
+use std::collections::BTreeMap;
+
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tiphys_core::model::AgentName;
@@ -26,6 +28,7 @@ pub struct AgentSummary {
     pub mode: String,
     /// When the agent's present session began. At most one of this and `disconnected_since` is set.
     pub connected_since: Option<Timestamp>,
+    /// Since when the agent is disconnected. The time is stored, so it can be from before this principal started.
     pub disconnected_since: Option<Timestamp>,
     /// The version of the agent's software. Like the next two, it is the last one reported, or empty if it is unknown.
     pub version: String,
@@ -39,6 +42,9 @@ pub struct AgentSummary {
     pub is_elsewhere: bool,
     /// The address of the principal that the agent is connected to, if there are several principals.
     pub principal: Option<String>,
+    /// The labels of the agent's cluster Secret.
+    #[serde(default)]
+    pub labels: BTreeMap<String, String>,
     #[serde(flatten)]
     pub session: Session,
 }

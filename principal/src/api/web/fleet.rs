@@ -81,8 +81,6 @@ pub(super) struct Agent {
     /// The strictest command to the fleet that is in force for the agent.
     command: Command,
     applications: ApplicationCounts,
-    /// The labels of the agent's cluster Secret.
-    labels: BTreeMap<String, String>,
 }
 
 /// One agent in another principal's answer to `/api/fleet` or `/api/agents/NAME`, reduced to whether it is connected there, and
@@ -206,7 +204,7 @@ fn distinct_pauses(agents: &Agents, roster: &[ListedAgent]) -> Vec<Record> {
 
 impl Agent {
     /// Builds the page's view of an agent from its entry in the roster, the list of all known agents. The fields about its
-    /// connection are empty if it has not connected since this process started.
+    /// session are empty if it has not connected since this process started.
     pub(super) fn new(
         entry: ListedAgent,
         applications: ApplicationCounts,
@@ -227,12 +225,13 @@ impl Agent {
             stall: status.and_then(|status| status.stall.clone()),
             mode: status.map_or("", |status| status.mode.as_str()).to_owned(),
             connected_since: status.and_then(|status| status.connected_since),
-            disconnected_since: status.and_then(|status| status.disconnected_since),
+            disconnected_since: if connected.is_some() { None } else { entry.disconnected_since },
             version: entry.versions.agent.clone(),
             argocd_version: entry.versions.argocd.clone(),
             kubernetes_version: entry.versions.kubernetes.clone(),
             is_elsewhere: status.is_some_and(|status| status.principal.is_some()),
             principal: address.as_deref().map(str::to_owned),
+            labels: principal.applications.mapping.clusters.user_labels(&entry.name),
             session: Session {
                 lag_seconds: status.and_then(|status| status.lag).map(|lag| lag.as_secs_f64()),
                 outbox: status.map_or(0, |status| status.outbox),
@@ -246,12 +245,6 @@ impl Agent {
                 certificate_due: status.and_then(|status| status.certificate_due),
             },
         };
-        Self {
-            summary,
-            command: entry.command(),
-            pause: entry.part,
-            applications,
-            labels: principal.applications.mapping.clusters.user_labels(&entry.name),
-        }
+        Self { summary, command: entry.command(), pause: entry.part, applications }
     }
 }

@@ -394,11 +394,9 @@ pub(super) async fn agents(Running(fleet): Running<PauseController>) -> Json<Vec
     let mut rows = Vec::new();
     for (name, state) in fleet.states() {
         let mut row = AgentRow::with_pauses(&fleet, &name, state, now);
-        if let Some(status) = statuses.get(&name) {
-            row.disconnected_since = status.disconnected_since;
-            if status.connected_since.is_some() {
-                row.principal = status.principal.clone().or_else(|| fleet.agents.own_address());
-            }
+        match statuses.get(&name).filter(|status| status.connected_since.is_some()) {
+            Some(status) => row.principal = status.principal.clone().or_else(|| fleet.agents.own_address()),
+            None => row.disconnected_since = fleet.registry.disconnected_since(&name),
         }
         if dormant.get(&name).is_some_and(|agent| agent.may_deploy) {
             row.details.may_deploy = true;
