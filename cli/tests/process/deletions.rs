@@ -98,6 +98,9 @@ async fn only_selected_deletions_are_confirmed() {
     assert!(run.stdout.contains("edge-1/shop") && !run.stdout.contains("edge-2/shop"), "{}", run.stdout);
     // An earlier confirmation is kept as long as its deletion is held.
     assert_eq!(confirmed(&operator).await, "uid-edge-1-cart\nuid-edge-1-shop agent=edge-1\n");
+    let history = tiphys_admin::confirmation_history::read(&maps(&operator).get(MAP).await.unwrap());
+    assert_eq!(history.len(), 1);
+    assert_eq!(history[0].names, ["Application edge-1/shop"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -6,10 +6,13 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::json;
+use tiphys_core::process::clock;
 use tiphys_kube::client::{is_conflict, is_forbidden};
 
+use crate::confirmation_history::{self, HISTORY, PastConfirmation};
 use crate::held_deletion::{
-    self, CONFIG_MAP, CONFIRMED, Confirmed, LISTING, Listing, parse_confirmed, write_confirmed,
+    self, CONFIG_MAP, CONFIRMED, Confirmation, Confirmed, HeldDeletion, LISTING, Listing, parse_confirmed,
+    write_confirmed,
 };
 
 /// Maximum number of attempts to write a confirmation. The principal writes to the same ConfigMap, which causes conflicts.
@@ -36,14 +39,27 @@ pub async fn read(maps: &Api<ConfigMap>) -> Result<(Option<ConfigMap>, Listing),
     Ok((map, listing))
 }
 
-/// Records that a user confirms the deletions that were `shown` to them. The principal carries them out later. After a
+/// Like [`confirm_as`], for a user whose name is unknown.
+///
+/// # Errors
+/// As for [`confirm_as`].
+pub async fn confirm(maps: &Api<ConfigMap>, shown: &Confirmed, dry_run: bool) -> Result<(), Error> {
+    confirm_as(maps, shown, "", dry_run).await
+}
+
+/// Records that `user` confirms the deletions that were `shown` to them. The principal carries them out later. After a
 /// conflict with another writer, the list is read and checked again. With `dry_run`, the API server checks the write, but
 /// stores nothing. This is not `compare_and_swap::update`, which has no dry run, and cannot fall back to a patch.
 ///
 /// # Errors
 /// [`Error::Changed`] if any of them is no longer listed with the same reasons, because a confirmation would then have
 /// another effect. None is confirmed then.
-pub async fn confirm(maps: &Api<ConfigMap>, shown: &Confirmed, dry_run: bool) -> Result<(), Error> {
+pub async fn confirm_as(
+    maps: &Api<ConfigMap>,
+    shown: &Confirmed,
+    user: &str,
+    dry_run: bool,
+) -> Result<(), Error> {
     let mut attempts = 1;
     loop {
         let (map, listing) = read(maps).await?;
@@ -51,31 +67,43 @@ pub async fn confirm(maps: &Api<ConfigMap>, shown: &Confirmed, dry_run: bool) ->
         if shown.iter().any(|(confirmation, reasons)| listed.get(confirmation) != Some(reasons)) {
             return Err(Error::Changed);
         }
-        match write(maps, map.unwrap_or_default(), &listing, shown, dry_run).await {
+        match write(maps, map.unwrap_or_default(), &listing, shown, user, dry_run).await {
             Err(error) if is_conflict(&error) && attempts < ATTEMPTS => attempts += 1,
             written => return written.map_err(Error::Kube),
         }
     }
 }
 
-/// Adds the confirmations to `map` and writes it, with a patch if an update is forbidden. Fails with a conflict (409) if the
-/// ConfigMap has changed since it was read.
+/// Adds the confirmations and their record to `map` and writes it, with a patch if an update is forbidden. Fails with a conflict
+/// (409) if the ConfigMap has changed since it was read.
 async fn write(
     maps: &Api<ConfigMap>,
     mut map: ConfigMap,
     listing: &Listing,
     shown: &Confirmed,
+    user: &str,
     dry_run: bool,
 ) -> Result<(), kube::Error> {
+    let is_shown = |held: &&HeldDeletion| {
+        Confirmation::of_copy(&held.uid, &held.agent)
+            .iter()
+            .any(|confirmation| shown.contains_key(confirmation))
+    };
+    let copies: Vec<&HeldDeletion> = listing.held.iter().filter(is_shown).collect();
+    let record = PastConfirmation::new(&copies, user, clock::now());
+    let history = confirmation_history::appended(confirmation_history::read(&map), record);
+
     let data = map.data.get_or_insert_default();
     let confirmed = merged(data.get(CONFIRMED).map_or("", String::as_str), listing, shown);
     data.insert(CONFIRMED.to_owned(), confirmed.clone());
+    data.insert(HISTORY.to_owned(), history.clone());
     let params = PostParams { dry_run, ..PostParams::default() };
     match maps.replace(CONFIG_MAP, &params, &map).await {
         // The RBAC roles of some users allow `patch`, but not `update`.
         Err(error) if is_forbidden(&error) => {
             let version = map.metadata.resource_version;
-            let patch = json!({"metadata": {"resourceVersion": version}, "data": {CONFIRMED: confirmed}});
+            let changed = json!({CONFIRMED: confirmed, HISTORY: history});
+            let patch = json!({"metadata": {"resourceVersion": version}, "data": changed});
             let params = PatchParams { dry_run, ..PatchParams::default() };
             maps.patch(CONFIG_MAP, &params, &Patch::Merge(patch)).await.map(drop)
         }
@@ -103,7 +131,7 @@ mod tests {
     use tiphys_core::model::{AgentName, Kind};
 
     use super::*;
-    use crate::held_deletion::{HeldDeletion, Reason};
+    use crate::held_deletion::Reason;
 
     #[test]
     fn confirmations_are_kept_while_their_deletions_wait() {

@@ -5,6 +5,7 @@ pub mod agent_state;
 pub mod agent_summary;
 pub mod applications;
 pub mod catalog;
+pub mod confirmation_history;
 pub mod declared_token;
 mod earlier_releases;
 pub mod held_deletion;

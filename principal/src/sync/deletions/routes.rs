@@ -1,12 +1,13 @@
 //! Lists the deletions that are held back until a user confirms them, and takes such confirmations.
 
-use axum::Json;
 use axum::extract::{Query, State};
+use axum::{Extension, Json};
 use http::StatusCode;
 use schemars::JsonSchema as _;
 use serde::{Deserialize, Serialize};
 use tiphys_admin::held_deletion::{Confirmed, Listing};
 use tiphys_admin::held_deletions::{self, Error};
+use tiphys_net::http::audit::User;
 
 use crate::endpoint::row::{FLAG, Row};
 use crate::endpoint::{FLEET, Parts, Refused};
@@ -42,9 +43,10 @@ struct Confirmation {
 async fn confirm(
     State(parts): State<Parts>,
     Query(Options { dry_run }): Query<Options>,
+    Extension(User(user)): Extension<User>,
     Json(shown): Json<Confirmed>,
 ) -> Result<Json<Confirmation>, Refused> {
-    held_deletions::confirm(&parts.api(), &shown, dry_run).await?;
+    held_deletions::confirm_as(&parts.api(), &shown, &user, dry_run).await?;
     Ok(Json(Confirmation { confirmed: shown.len() }))
 }
 
