@@ -8,6 +8,7 @@ mod agents;
 pub(crate) mod explain;
 pub(crate) mod openapi;
 mod table;
+pub(crate) mod timeline;
 pub(crate) mod web;
 
 use axum::Router;

@@ -3,7 +3,7 @@
 use schemars::JsonSchema as _;
 use tiphys_core::model::Kind;
 
-use super::{agents, explain, web};
+use super::{agents, explain, timeline, web};
 use crate::endpoint::FLEET;
 use crate::endpoint::row::{FLAG, NUMBER, Row, SELECTOR, TEXT};
 use crate::{catalog, commands, pause, peers, rollouts, site, sync, topology};
@@ -11,6 +11,7 @@ use crate::{catalog, commands, pause, peers, rollouts, site, sync, topology};
 /// Returns all rows of the operator API, in the order in which they are documented.
 pub(super) fn rows() -> Vec<Row> {
     let mut rows = fleet_rows();
+    rows.extend(timeline::rows());
     rows.extend(peers::routes::rows());
     rows.extend(topology::routes::rows());
     rows.extend(catalog::routes::rows());

@@ -12,6 +12,7 @@ use tiphys_sync::session::topic::Heartbeat;
 use super::all_metrics::FeatureMetrics;
 use super::fleet_metrics;
 use crate::agents::Agents;
+use crate::api::timeline::TimelineCache;
 use crate::api::web::OverviewReader;
 use crate::catalog::Catalog;
 use crate::cluster_info::facts::ClusterSecrets;
@@ -125,6 +126,7 @@ pub(super) fn assemble(
     list.push(rollouts.clone());
     list.extend(cluster_info(config, &inventory, &registry));
     list.push(topology.clone());
+    list.push(Arc::new(TimelineCache::default()));
     list.push(repo_server);
     list.push(Arc::new(OverviewReader));
     list.push(Arc::new(PlainTopic(|agent| Arc::new(RedisTopic(agent)))));

@@ -17,4 +17,5 @@ pub mod pause_log;
 pub mod principal_lease;
 pub mod site_record;
 pub mod site_requests;
+pub mod timeline;
 pub mod topology;

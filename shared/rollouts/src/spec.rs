@@ -354,7 +354,7 @@ pub fn confine(operation: &mut Value) {
 }
 
 /// Abbreviates a revision for display: a commit or digest to seven characters, other text to 40.
-pub(crate) fn short(revision: &str) -> String {
+pub fn short(revision: &str) -> String {
     let bare = revision.strip_prefix("sha256:").unwrap_or(revision);
     match bare {
         "" => "HEAD".to_owned(),

@@ -108,7 +108,9 @@ async fn page_is_public_but_fleet_needs_login() {
         assert_eq!(answer.body.contains("\"agents\""), status == 200, "{}", answer.body);
         assert_eq!(answer.head.contains("www-authenticate: basic"), status == 401, "{}", answer.head);
     }
-    for path in ["/api/agents/edge", "/api/applications", "/api/argocd"] {
+    for path in
+        ["/api/agents/edge", "/api/applications", "/api/argocd", "/api/timeline", "/api/agents/edge/timeline"]
+    {
         assert_eq!(ask(&fleet, "GET", path, "").await.status, 401, "{path}");
     }
     let own = ask(&fleet, "GET", "/api/fleet", "X-Tiphys-Page: 1\r\n").await;
@@ -315,6 +317,57 @@ async fn cluster_sleeps_for_its_grace_period_across_restarts() {
     fleet.start_principal().await;
     until_states(&fleet, &[("edge", "connected"), ("far", "away")]).await;
     assert_eq!(fleet.figure("tiphys_principal_agent_sleeping"), 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn timeline_and_time_of_outage_survive_a_restart() {
+    let mut fleet = seen_by(Access::everybody()).await;
+    register(&fleet, "far").await;
+    fleet.create("edge", "guestbook").await;
+    let here = fleet.at_cluster(Kind::Application, "edge");
+    Fleet::until_is(&here, "guestbook", "the copy", |_| true).await;
+    let sync = json!({"id": 1, "deployedAt": "2020-01-01T00:00:00Z", "revision": "v1", "initiatedBy": {"username": "ada"}});
+    here.patch("guestbook", &PatchParams::default(), &Patch::Merge(json!({"status": {"history": [sync]}})))
+        .await
+        .unwrap();
+
+    let maps: Api<ConfigMap> = Api::namespaced(fleet.control_client(), fleet.namespace());
+    let far = AgentName::new("far").unwrap();
+    let entry = async || agent_registry::read(&maps, &far).await.unwrap();
+    Fleet::until("the entry", async || entry().await.accepted.then_some(())).await;
+    fleet.kill_agent("far");
+    let since = Fleet::until("the stored time", async || entry().await.disconnected).await;
+    fleet_control::command(&fleet, Command::Pause).await;
+    fleet.kill_principal();
+    fleet.start_principal().await;
+
+    let paused = json!(["paused all clusters", [], "alice"]);
+    let disconnected = json!(["disconnected", ["far"], ""]);
+    until_timeline(&fleet, "/api/timeline", &json!([paused, disconnected, ["deployed v1", ["edge"], "ada"]]))
+        .await;
+    until_timeline(&fleet, "/api/agents/far/timeline", &json!([paused, disconnected])).await;
+    assert_eq!(
+        ask(&fleet, "GET", "/api/agents/far", "").await.json()["agent"]["disconnected_since"],
+        json!(since)
+    );
+    for (path, status) in [("/api/agents/nobody/timeline", 404), ("/api/timeline?kind=other", 400)] {
+        assert_eq!(ask(&fleet, "GET", path, "").await.status, status, "{path}");
+    }
+
+    fleet.start_agent("far");
+    until_timeline(&fleet, "/api/timeline?kind=outage", &json!([["reconnected", ["far"], ""], disconnected]))
+        .await;
+}
+
+/// Waits until a timeline has these entries, each as its message, its agents and its user.
+async fn until_timeline(fleet: &Fleet, path: &str, expected: &Value) {
+    Fleet::until(&format!("{expected} at {path}"), async || {
+        let timeline = ask(fleet, "GET", path, "").await.json();
+        let entries =
+            timeline["items"].as_array()?.iter().map(|it| json!([it["message"], it["agents"], it["by"]]));
+        (Value::from_iter(entries) == *expected).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

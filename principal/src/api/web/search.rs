@@ -208,7 +208,7 @@ fn is_in_image(word: &str, image: &str) -> bool {
 
 /// Returns the name under which an Application is grouped with its counterparts on other clusters: that of its ApplicationSet,
 /// which usually gives it another name for each cluster, or else its own.
-fn group_of(application: &Object) -> &str {
+pub(in crate::api) fn group_of(application: &Object) -> &str {
     set_of(application).unwrap_or_else(|| application.name())
 }
 
