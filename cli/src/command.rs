@@ -36,6 +36,7 @@ mod service;
 mod session;
 mod status;
 mod system;
+mod timeline;
 mod topology;
 mod validate;
 mod version;
@@ -102,6 +103,7 @@ enum Commands {
     /// Show a live view of all agents, those with problems first
     Top(status::TopOptions),
     Apps(apps::Options),
+    Timeline(timeline::Options),
     Dashboard(dashboard::Options),
     Join(join::Options),
     Kubeconfig(kubeconfig::Options),
@@ -389,6 +391,7 @@ fn dispatch(program: Program, root: &Command, given: &ArgMatches) -> Result<Opti
         Commands::Ha(verb) => operate(ha::run(verb, &targets()?)),
         Commands::Principals(output) => operate(principals::run(output, &targets()?)),
         Commands::Apps(options) => operate(apps::run(options, &targets()?)),
+        Commands::Timeline(options) => operate(timeline::run(options, &targets()?)),
         Commands::Status(options) if options.watch => run_live_view(status::run_status(options, &targets()?)),
         Commands::Status(options) => operate(status::run_status(options, &targets()?)),
         Commands::Top(options) => run_live_view(status::run_top(options, &targets()?)),

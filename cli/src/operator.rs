@@ -26,6 +26,7 @@ pub(crate) mod standby;
 pub(crate) mod status;
 mod subcommand;
 mod targets;
+pub(crate) mod timeline;
 pub(crate) mod write;
 
 pub(crate) use self::client::{ApiClient, with_query};

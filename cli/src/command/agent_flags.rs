@@ -37,7 +37,7 @@ enum Meaning {
 fn meaning(path: &[&str]) -> Option<Meaning> {
     Some(match path {
         ["fleet", "pause" | "resume" | "shutdown" | "wait" | "status" | "acks"]
-        | ["status" | "top" | "apps"]
+        | ["status" | "top" | "apps" | "timeline"]
         | ["deletions", ..]
         | ["agent", "list"] => Meaning::Selection,
         ["kubeconfig"] | ["blocklist", "tls", "add" | "remove"] => Meaning::Name,

@@ -11,7 +11,7 @@ type Groups = &'static [(&'static str, &'static [&'static str])];
 
 const ROOT: Groups = &[
     ("Get started", &["demo", "pki", "agent", "join"]),
-    ("Observe", &["status", "apps", "dashboard", "top", "explain", "validate", "principals"]),
+    ("Observe", &["status", "apps", "timeline", "dashboard", "top", "explain", "validate", "principals"]),
     ("Operate", &["fleet", "rollout", "deletions", "ha", "kubeconfig", "blocklist", "jwt", "export"]),
     ("Remote commands", &["run", "runs", "session", "service", "system", "machine"]),
     ("Edge catalog", &["catalog", "topology"]),

@@ -63,6 +63,7 @@ const AT_FIRST_SITE: Lines = &[
     // Either principal answers, and one learns the states of the other's agents up to a second later.
     ("until tiphys fleet status -o wide | grep '^cluster.* paused'; do sleep 0.2; done", ""),
     ("until tiphys status | grep paused; do sleep 0.2; done", ""),
+    ("tiphys timeline --kind pause --since 1h --limit 5", "paused "),
     ("tiphys fleet pass cluster-1/guestbook-1", "passes"),
     ("! tiphys fleet resume --agent clutser-1", r#"there is no agent "clutser-1""#),
     ("! tiphys fleet undo --agent cluster-1", "takes no --agent"),
