@@ -5,6 +5,8 @@ mod screen;
 use std::time::Duration;
 
 use clap::Args;
+use tiphys_admin::timeline::Timeline;
+use tiphys_core::process::clock;
 use tokio::time::{MissedTickBehavior, interval};
 
 use self::screen::frame;
@@ -12,11 +14,15 @@ use crate::failure::Failure;
 use crate::operator::agent_states::{stalled, unreachable};
 use crate::operator::selection::{Labels, no_such_agent};
 use crate::operator::status::{Fleet, Row, read_fleet, table};
-use crate::operator::{ApiClient, Site, Targets};
+use crate::operator::{ApiClient, Site, Targets, timeline};
 use crate::output::{self, Format, Screen, Table, counted};
 
 /// Time between two refreshes of `status --watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// A table with more rows than this may not fit the terminal, so a note below it counts the problems at its top.
+const MANY_ROWS: usize = 20;
+/// The number of entries of its timeline that the view of one agent shows.
+const RECENT_ENTRIES: usize = 5;
 
 // The agents to show, and the principals to ask. No doc comment here: clap would use it as a description.
 #[derive(Debug, Args)]
@@ -36,6 +42,10 @@ struct Scope {
 Examples:
   # ask all principals of the control plane
   tiphys status
+  # list only the agents that need attention
+  tiphys status --problems
+  # show one agent with its labels and its last events
+  tiphys status edge-1
   # follow the state of one agent
   tiphys status edge-1 --watch
   # read the metrics from a URL
@@ -44,6 +54,9 @@ Examples:
 pub(super) struct StatusOptions {
     #[command(flatten)]
     scope: Scope,
+    /// List only agents with a bad state, a warning, held deletions or an overdue certificate
+    #[arg(long)]
+    problems: bool,
     /// Keep watching, and print an agent again when its state changes
     #[arg(long, short)]
     pub(super) watch: bool,
@@ -64,9 +77,10 @@ pub(super) struct TopOptions {
 /// Runs `status`: prints the fleet once, and with `--watch` goes on to print the agents whose state changes. Disconnected or
 /// refused agents are no failure, and neither is a later refresh that fails.
 pub(super) async fn run_status(options: StatusOptions, targets: &Targets) -> Result<(), Failure> {
-    let StatusOptions { scope, watch, output: format } = options;
+    let StatusOptions { scope, problems: only_problems, watch, output: format } = options;
     let mut view = FleetView::open(scope, targets).await?;
-    let first_rows = view.fleet.agents.clone();
+    let mut first_rows = view.fleet.problems_first();
+    first_rows.retain(|row| !only_problems || row.has_problem());
     let mut previous: Option<Fleet> = None;
     let mut reported_problems = Vec::new();
     loop {
@@ -74,8 +88,13 @@ pub(super) async fn run_status(options: StatusOptions, targets: &Targets) -> Res
             output::say(problem);
         }
         reported_problems.clone_from(&view.problems);
-        print(&view.fleet, previous.as_ref(), &first_rows, format)?;
+        print(&view.fleet, previous.as_ref(), &first_rows, format, only_problems)?;
         if !watch {
+            if format.is_table()
+                && let ([_], [row]) = (view.scope.agents.as_slice(), first_rows.as_slice())
+            {
+                say_details(row, &view.principals).await;
+            }
             return Ok(());
         }
 
@@ -86,9 +105,21 @@ pub(super) async fn run_status(options: StatusOptions, targets: &Targets) -> Res
 }
 
 /// Prints the fleet. With a `previous` state, it prints only if an agent has changed, and a table then has only the
-/// changed rows, aligned with the `first_rows` that were printed under its header.
-fn print(fleet: &Fleet, previous: Option<&Fleet>, first_rows: &[Row], format: Format) -> Result<(), Failure> {
-    let changed = previous.map(|previous| fleet.changed_since(previous));
+/// changed rows, aligned with the `first_rows` that were printed under its header. With `only_problems`, a change counts
+/// only if the agent has a problem before or after it.
+fn print(
+    fleet: &Fleet,
+    previous: Option<&Fleet>,
+    first_rows: &[Row],
+    format: Format,
+    only_problems: bool,
+) -> Result<(), Failure> {
+    let changed = previous.map(|previous| {
+        let had_problem = |row: &Row| previous.row(&row.agent).is_some_and(Row::has_problem);
+        let mut rows = fleet.changed_since(previous);
+        rows.retain(|row| !only_problems || row.has_problem() || had_problem(row));
+        rows
+    });
     if changed.as_ref().is_some_and(Vec::is_empty) {
         return Ok(());
     }
@@ -96,7 +127,9 @@ fn print(fleet: &Fleet, previous: Option<&Fleet>, first_rows: &[Row], format: Fo
         if format == Format::Yaml && changed.is_some() {
             output::line("---")?;
         }
-        return format.print(fleet, Table::default);
+        let mut shown = fleet.clone();
+        shown.agents.retain(|row| !only_problems || row.has_problem());
+        return format.print(&shown, Table::default);
     }
 
     let is_wide = format == Format::Wide;
@@ -112,10 +145,48 @@ fn print(fleet: &Fleet, previous: Option<&Fleet>, first_rows: &[Row], format: Fo
     output::line(&format!("{}\n{table}", fleet.headline()))?;
     output::say_not_shown(&left_out);
     say_problems(fleet);
+
+    let problems = fleet.agents.iter().filter(|row| row.has_problem()).count();
+    if only_problems && problems == 0 {
+        output::say("no agent has a problem; `tiphys apps --problems` lists those of Applications");
+    } else if !only_problems && problems > 0 && first_rows.len() > MANY_ROWS {
+        let agents = counted(problems, "agent");
+        output::say(&format!(
+            "{agents} with problems, at the top: `tiphys status --problems` lists only those"
+        ));
+    }
     Ok(())
 }
 
-/// Reports unreachable and stalled clusters, refused agents and held deletions below the table.
+/// Describes one agent below its row: its labels, since when it is disconnected, and the newest entries of its timeline.
+async fn say_details(row: &Row, principals: &ApiClient) {
+    let agent = &row.agent;
+    let labels = row.label_text();
+    if !labels.is_empty() {
+        output::say(&format!("labels: {labels}"));
+    }
+    if let Some(since) = row.disconnected_since {
+        output::say(&format!("{agent} has been disconnected since {since:.0}"));
+    }
+
+    // Principals of earlier releases and of argocd-agent have no timeline, which is no failure of `status`.
+    let path = format!("/api/agents/{agent}/timeline?limit={RECENT_ENTRIES}");
+    let Timeline { total, mut items, .. } = principals.get(&path).await.unwrap_or_default();
+    if items.is_empty() {
+        return;
+    }
+    items.reverse();
+    let mut table = timeline::table(&items, false);
+    if output::is_interactive() {
+        table.squeeze(output::terminal_size().columns, clock::now());
+    }
+    output::say(&format!("\n{}", table.render(false)));
+    if total > items.len() {
+        output::say(&format!("`tiphys timeline --agent {agent}` lists earlier events"));
+    }
+}
+
+/// Reports unreachable and stalled clusters, refused agents, warnings, overdue certificates and held deletions below the table.
 fn say_problems(fleet: &Fleet) {
     for row in &fleet.agents {
         if let Some(problem) = &row.cluster_problem {
@@ -129,6 +200,9 @@ fn say_problems(fleet: &Fleet) {
         }
         if let Some(warning) = &row.warning {
             output::say(&format!("warning: {warning}"));
+        }
+        if row.is_certificate_due {
+            output::say(&format!("warning: the certificate of {} has not been renewed", row.agent));
         }
     }
     let held = fleet.held_deletions() as usize;

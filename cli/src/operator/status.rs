@@ -171,6 +171,11 @@ pub(crate) struct Row {
     versions: Versions,
     mode: Option<String>,
     connected_seconds: Option<f64>,
+    /// Since when the agent is disconnected. It is `None` if it is connected, or if the principal does not know that time.
+    pub(crate) disconnected_since: Option<Timestamp>,
+    disconnected_seconds: Option<f64>,
+    /// The labels that users have given the agent's cluster Secret.
+    labels: BTreeMap<String, String>,
     /// The number of changes that the agent has not acknowledged yet.
     outbox: Option<u64>,
     /// The age in seconds of the oldest change that the agent has not acknowledged yet.
@@ -187,6 +192,9 @@ pub(crate) struct Row {
     proxy_requests: Option<u64>,
     /// The seconds until the agent's certificate expires, which are negative if it has expired.
     certificate_seconds: Option<f64>,
+    /// True if the agent's certificate should have been renewed by now.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_certificate_due: bool,
 }
 
 impl Fleet {
@@ -266,6 +274,13 @@ impl Fleet {
         self.agents.iter().filter_map(|row| row.held_deletions).sum()
     }
 
+    /// Returns the rows of the agents that have a problem, and then the others. Both parts are sorted by name.
+    pub(crate) fn problems_first(&self) -> Vec<Row> {
+        let mut rows = self.agents.clone();
+        rows.sort_by_key(|row| !row.has_problem());
+        rows
+    }
+
     /// Returns the rows with the worst first: disconnected agents, then those with another state than `connected`, then those
     /// with the most held deletions, then those with the oldest queued changes. Sleeping agents come last.
     pub(crate) fn worst_first(&self) -> Vec<Row> {
@@ -288,17 +303,22 @@ const HEADER: [&str; 12] = [
 ];
 
 /// Returns a table with one row for each agent, which ends with the versions. A wide table also shows the principal that each is
-/// connected to.
+/// connected to, and after the versions its labels.
 pub(crate) fn table<'a>(rows: impl IntoIterator<Item = &'a Row>, is_wide: bool) -> Table {
     let mut header = HEADER.to_vec();
     if is_wide {
         header.push("PRINCIPAL");
     }
     header.extend(["VERSION", "ARGO CD", "KUBERNETES"]);
+    if is_wide {
+        header.push("LABELS");
+    }
     let mut table = Table::new(&header);
     for row in rows {
         let principal = is_wide.then(|| row.principal.clone().unwrap_or_else(|| "-".to_owned()));
-        table.row(row.cells().into_iter().chain(principal).chain(row.version_cells().map(str::to_owned)));
+        let versions = row.version_cells().map(str::to_owned);
+        let labels = is_wide.then(|| row.label_text());
+        table.row(row.cells().into_iter().chain(principal).chain(versions).chain(labels));
     }
     table
 }
@@ -340,6 +360,23 @@ impl Row {
         [agent, argocd, kubernetes].map(|version| if version.is_empty() { "-" } else { version.as_str() })
     }
 
+    /// Returns the labels in the form of a selector, which is empty if the cluster has none.
+    pub(crate) fn label_text(&self) -> String {
+        let labels: Vec<String> = self.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        labels.join(",")
+    }
+
+    /// Returns true if a person should look at the agent. The states that somebody has asked for, such as a pause or a sleep, are
+    /// no problem, and one that this release does not know is.
+    pub(crate) fn has_problem(&self) -> bool {
+        const EXPECTED: [&str; 5] = ["connected", "paused", "held", "advisory", "dormant"];
+        let is_expected = self.sleeping || EXPECTED.contains(&self.state.as_str());
+        !is_expected
+            || self.held_deletions.is_some_and(|held| held > 0)
+            || self.warning.is_some()
+            || self.is_certificate_due
+    }
+
     /// Combines the rows that two principals have for one agent. The result is the row with the higher [`Authority`], except for
     /// the numbers and the warning, which do not belong to a session.
     fn merge(self, other: Self) -> Self {
@@ -373,7 +410,7 @@ impl Row {
             self.agent.clone(),
             self.shown_state().to_owned(),
             self.mode.clone().unwrap_or_else(|| "-".to_owned()),
-            time(self.connected_seconds),
+            time(self.connected_seconds.or(self.disconnected_seconds)),
             number(self.outbox),
             time(self.oldest_seconds),
             time(self.lag_seconds),

@@ -89,6 +89,12 @@ fn row_of(agent: AgentSummary, now: Timestamp) -> Row {
         stall: agent.stall,
         refusal: agent.refusal,
         sleeping: agent.is_sleeping,
+        disconnected_since: agent.disconnected_since,
+        disconnected_seconds: agent
+            .disconnected_since
+            .map(|since| now.duration_since(since).as_secs_f64().max(0.0)),
+        labels: agent.labels,
+        is_certificate_due: session.certificate_due.is_some_and(|due| due < now),
         versions: Versions {
             agent: agent.version,
             argocd: agent.argocd_version,

@@ -148,6 +148,36 @@ fn table_and_json_have_the_known_versions() {
     assert!(words.ends_with(&["10.0.0.2:8005", "0.1.0", "v3.4.3", "v1.34.3"]), "{text}");
 }
 
+fn fleet_of(answer: Value) -> Fleet {
+    let answer: api::Answer = serde_json::from_value(answer).unwrap();
+    Fleet::of(vec![answer.into_report(&[], at(1090))], &BTreeSet::new(), at(1090))
+}
+
+#[test]
+fn agent_unseen_since_a_restart_has_time_and_labels() {
+    let mut answer = fleet_answer();
+    answer["agents"][1]["disconnected_since"] = json!(at(1000));
+    answer["agents"][1]["labels"] = json!({"env": "prod", "region": "eu"});
+    let fleet = fleet_of(answer);
+    let row = fleet.row("new").unwrap();
+    assert_eq!(row.cells()[3], "90s");
+    assert_eq!(json!(row)["disconnectedSince"], json!(at(1000)));
+    assert!(table([row], true).render(false).ends_with("  env=prod,region=eu"));
+}
+
+#[test]
+fn agents_with_problems_come_first() {
+    let mut answer = fleet_answer();
+    answer["agents"][0]["state"] = json!("paused");
+    answer["held_deletions"] = json!({"there": 1});
+    let rows = fleet_of(answer).problems_first();
+    let found: Vec<_> = rows.iter().map(|row| (row.agent.as_str(), row.has_problem())).collect();
+    assert_eq!(found, [("new", true), ("there", true), ("here", false)]);
+
+    assert!(!Row { sleeping: true, ..Row::new("a", "away") }.has_problem());
+    assert!(Row { is_certificate_due: true, ..Row::new("a", "connected") }.has_problem());
+}
+
 #[test]
 fn answer_of_newer_principal_is_read() {
     let mut answer = fleet_answer();

@@ -25,6 +25,8 @@ const AT_FIRST_SITE: Lines = &[
     ),
     ("tiphys status cluster-2 --output wide", "1 of 1 agent connected"),
     ("tiphys status --agent cluster-2", "1 of 1 agent connected"),
+    ("tiphys status --problems", "2 of 2 agents connected"),
+    ("tiphys status -l env=prod -o wide", "env=prod"),
     ("tiphys status -l argocd-agent.argoproj-labs.io/agent-name=cluster-1", "1 of 1 agent connected"),
     ("! tiphys status -l env=prd -l argocd-agent.argoproj-labs.io/agent-name=cluster-1", "no agent matches"),
     ("! tiphys status -l env=prd", "no agent matches env=prd"),
