@@ -245,6 +245,22 @@ async function checkIncidents(viewer, fleet) {
     await fleet.command("fleet", "resume", "--agent=eu-turku");
     await viewer.until(() => viewer.page.locator("#paused").isHidden());
   });
+  await check("timeline has the pause and the outage", async () => {
+    const { page } = viewer;
+    const events = async (id) => (await viewer.rows(id)).map((row) => row.event.replace(/ until .*/, ""));
+    await page.getByRole("link", { name: "Timeline", exact: true }).click();
+    await page.getByLabel("Entries by kind").selectOption("pause");
+    await viewer.until(() => events("timeline"), ["resumed eu-turku", "paused eu-turku"]);
+    await viewer.search("images");
+    await untilEqual(() => events("timeline"), ["paused eu-turku"]);
+    await viewer.go("#/timeline");
+    await viewer.shows("#timeline tr", /eu-bergen.*disconnected/);
+    await viewer.expectAccessible();
+    await viewer.expectFit();
+    await viewer.go("#/agents/eu-turku");
+    await viewer.until(async () => (await events("own-timeline")).includes("paused this cluster"));
+    await viewer.go("#/");
+  });
   await check("resynced resources are counted", async () => {
     await fleet.stop("us-fargo");
     await viewer.untilState("us-fargo", "disconnected");
@@ -284,6 +300,8 @@ async function checkLaterLogins(viewer, fleet) {
     await page.getByLabel("Token").fill(await fleet.token());
     await page.getByRole("button", { name: "Log in" }).click();
     await until("the clusters", async () => (await viewer.clusterNames()).length === AGENTS.length);
+    // The agent of eu-bergen was killed before the restart.
+    await viewer.until(async () => /^\d/.test((await viewer.cluster("eu-bergen")).since));
     for (const line of viewer.said.splice(0)) assert.match(line, /^error: Failed to load resource/);
   });
 }

@@ -50,6 +50,13 @@ export function largeFleet(template) {
       total: APPLICATIONS, problems: 120, clusters: CLUSTERS, groups: many(50, group), totalGroups: 400,
       items: many(Number(query.get("limit")), (index) => row(index + Number(query.get("offset")))),
     }),
+    timeline: (query) => ({
+      total: APPLICATIONS, warnings: [],
+      items: many(Number(query.get("limit")), (index) => ({
+        time: now, lastTime: now, kind: "failure", isProblem: true, subject: `app-${index + Number(query.get("offset"))}`, message: "became Degraded",
+        detail: MARKUP, revision: "", by: MARKUP, clusters: CLUSTERS, agents: many(50, clusterName),
+      })),
+    }),
     argocd: () => ({ url: `${ARGOCD}/from-settings` }),
     topology: () => ({ edges: many(100, (index) => ({ from: clusterName(index), to: clusterName(index + 3), weight: 0.5, lastUsed: now })) }),
     principals: () => [replica("principal-a", "running"), replica("principal-b", "running"), replica("principal-c", "silent")],
@@ -83,7 +90,7 @@ export async function checkMocked(open, template) {
   });
   await check("large fleet has few elements and a short page", async () => {
     const measured = [];
-    for (const view of ["clusters", "applications", "rollouts", "control-plane"]) {
+    for (const view of ["clusters", "applications", "timeline", "rollouts", "control-plane"]) {
       await viewer.go(`#/${view}`);
       await page.locator(`#view-${view}`).waitFor();
       await viewer.resize(DESKTOP);
@@ -101,7 +108,7 @@ export async function checkMocked(open, template) {
     assert.match(summary, /^121 Applications120 degraded, 1 in an unknown state on offline or stalled clustersnow$/);
   });
   await check("text of users stays text", async () => {
-    for (const id of ["problems", "applications", "rollouts"]) assert((await page.locator(`#${id}`).textContent()).includes(MARKUP), id);
+    for (const id of ["problems", "applications", "timeline", "rollouts"]) assert((await page.locator(`#${id}`).textContent()).includes(MARKUP), id);
     assert.equal(await page.locator("#injected").count(), 0);
     assert.deepEqual(viewer.violations, []);
   });
@@ -115,6 +122,12 @@ export async function checkMocked(open, template) {
     }
     assert.match(await page.locator("#problems").textContent(), /1 rolloutaccepted, but broken/);
     await viewer.expectAccessible();
+  });
+  await check("timeline counts clusters and has pages", async () => {
+    await viewer.go("#/timeline?page=2");
+    await untilEqual(async () => (await viewer.rows("timeline"))[0]?.event, `app-50 became Degraded${MARKUP}`);
+    assert.equal((await viewer.rows("timeline"))[0].clusters, "5,000 clusters");
+    await viewer.go("#/rollouts");
   });
   await check("pages lead through clusters and Applications", async () => {
     await viewer.go("#/applications");

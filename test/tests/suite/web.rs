@@ -333,10 +333,11 @@ async fn timeline_and_time_of_outage_survive_a_restart() {
 
     let maps: Api<ConfigMap> = Api::namespaced(fleet.control_client(), fleet.namespace());
     let far = AgentName::new("far").unwrap();
-    let entry = async || agent_registry::read(&maps, &far).await.unwrap();
-    Fleet::until("the entry", async || entry().await.accepted.then_some(())).await;
+    until_states(&fleet, &[("edge", "connected"), ("far", "connected")]).await;
     fleet.kill_agent("far");
-    let since = Fleet::until("the stored time", async || entry().await.disconnected).await;
+    let since =
+        Fleet::until("the stored time", async || agent_registry::read(&maps, &far).await.ok()?.disconnected)
+            .await;
     fleet_control::command(&fleet, Command::Pause).await;
     fleet.kill_principal();
     fleet.start_principal().await;

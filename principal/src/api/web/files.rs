@@ -12,7 +12,7 @@ macro_rules! embedded {
 const SCRIPTS: &[(&str, &str)] = embedded! {
     "address.js" "agent.js" "api.js" "applications.js" "charts.js" "cluster.js" "clusters.js" "control-plane.js" "dom.js"
     "format.js" "labels.js" "login.js" "main.js" "pauses.js" "problems.js" "rollout-diff.js" "rollouts.js" "runs.js"
-    "topology.js" "widgets.js"
+    "timeline.js" "topology.js" "widgets.js"
 };
 
 pub(super) fn router() -> Router {

@@ -1,6 +1,6 @@
 // The state of the page is in its address, as in #/applications?find=guestbook&show=problems, so that a view can be shared.
 
-const VIEWS = ["applications", "rollouts", "control-plane"];
+const VIEWS = ["applications", "timeline", "rollouts", "control-plane"];
 
 /** `view`, `agent` on the page of one, and the parameters. */
 export function place(hash = location.hash) {

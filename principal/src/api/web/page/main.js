@@ -13,6 +13,7 @@ import { showPauses } from "./pauses.js";
 import { showProblems } from "./problems.js";
 import { showRollouts } from "./rollouts.js";
 import { showRunner, showRuns } from "./runs.js";
+import { showOwnTimeline, showTimeline, timelinePath } from "./timeline.js";
 import { showTopology } from "./topology.js";
 import { PHONE } from "./widgets.js";
 
@@ -23,15 +24,16 @@ const feeds = {
   fleet: new Feed(update), agent: new Feed(update), applications: new Feed(update), topology: new Feed(update),
   commands: new Feed(update), runs: new Feed(update),
   // For these, the principal asks the API server.
-  principals: new Feed(update, 15_000), site: new Feed(update, 10_000), argocd: new Feed(update, 60_000),
+  timeline: new Feed(update, 10_000), principals: new Feed(update, 15_000), site: new Feed(update, 10_000), argocd: new Feed(update, 60_000),
 };
 
 const VIEWS = {
   clusters: [showClusters, showProblems, showTopology],
   applications: [showApplications],
+  timeline: [showTimeline],
   rollouts: [showRollouts],
   "control-plane": [showControlPlane, showRuns],
-  agent: [showAgent, (data) => showRunner(data, feeds.commands, feeds.runs)],
+  agent: [showAgent, showOwnTimeline, (data) => showRunner(data, feeds.commands, feeds.runs)],
 };
 
 let isLoggedOut = false;
@@ -49,6 +51,7 @@ function poll(here) {
   const fleet = !here.agent && feeds.fleet.answer;
   const details = here.agent && feeds.agent.isCurrent && feeds.agent.answer;
   feeds.applications.watch(fleet && applicationsPath(here));
+  feeds.timeline.watch((fleet || details) && timelinePath(here));
   feeds.topology.watch(fleet?.has_catalog && here.view === "clusters" && "api/topology?all=true");
   feeds.principals.watch(fleet && "api/principals");
   // A standby answers nothing else.
@@ -68,6 +71,8 @@ function collect(here) {
     answer, fleet, details, now, clusters: fleet ? read.clusters : [],
     certificates: (fleet?.certificates ?? []).map(({ name, expiry, due }) => ({ name, ...certificate(expiry, due, now) })),
     applications: feeds.applications.answer, applicationsFailure: feeds.applications.failure,
+    // The last answer can be about another cluster.
+    timeline: feeds.timeline.isCurrent ? feeds.timeline.answer : null, timelineFailure: feeds.timeline.isCurrent ? feeds.timeline.failure : null,
     principals: feeds.principals.answer, principalsFailure: feeds.principals.failure,
     site: feeds.site.answer, siteFailure: feeds.site.failure, topology: feeds.topology.answer,
     argocd: answer?.principal.argocd_url ?? feeds.argocd.answer?.url,
@@ -86,7 +91,8 @@ function showTabs(counts, { view, find }) {
   const tab = (name, title) => h("a", { href: otherView(name), "aria-current": name === current && "page" },
     title, counts[name] > 0 && h("span", find ? "count matches" : "count", number(counts[name])));
   const hasRollouts = feeds.fleet.answer?.rollouts.length > 0 || view === "rollouts";
-  fill("tabs", tab("clusters", "Clusters"), tab("applications", "Applications"), hasRollouts && tab("rollouts", "Rollouts"), tab("control-plane", "Control plane"));
+  fill("tabs", tab("clusters", "Clusters"), tab("applications", "Applications"), tab("timeline", "Timeline"),
+    hasRollouts && tab("rollouts", "Rollouts"), tab("control-plane", "Control plane"));
 }
 
 function explain({ status, message }, site, agent) {
@@ -138,6 +144,7 @@ function update() {
   if (!typing && at("search").value !== (here.find ?? "")) at("search").value = here.find ?? "";
   for (const name of Object.keys(VIEWS)) at(`view-${name}`).hidden = name !== view;
   at("view-applications").setAttribute("aria-busy", !feeds.applications.isCurrent);
+  at("view-timeline").setAttribute("aria-busy", !feeds.timeline.isCurrent);
   showTabs(counts, { ...here, view: view ?? here.view });
   showStatus(data, failure, here);
   showPauses(data);
@@ -154,7 +161,7 @@ function search() {
   typing = 0;
   isSearchNew = true;
   const find = at("search").value;
-  if (["clusters", "applications"].includes(place().view)) return replace(changed({ find, app: null }));
+  if (["clusters", "applications", "timeline"].includes(place().view)) return replace(changed({ find, app: null }));
   history.pushState(null, "", address({ find }));
   update();
 }
