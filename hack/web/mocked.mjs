@@ -81,6 +81,11 @@ export async function checkMocked(open, template) {
   const { page } = viewer;
   const first = async (id) => (await viewer.rows(id))[0]?.cluster;
 
+  await check("problems stand above the clusters", async () => {
+    await viewer.shows("#problems li", /store-0007disconnected/);
+    const top = async (id) => (await page.locator(id).boundingBox()).y;
+    assert(await top("#problems") < await top("#clusters"));
+  });
   await check("principals and standby are shown with their state", async () => {
     await untilEqual(() => viewer.figure("control-plane"), ["2", "1 not responding", "standby connected"]);
     await page.getByRole("link", { name: "standby connected" }).click();

@@ -52,7 +52,7 @@ function ofControlPlane({ principals, site, certificates, now }) {
 
 export function showProblems(data) {
   const { fleet, clusters, now } = data;
-  const lasting = clusters.filter((it) => it.hasProblem).flatMap(ofCluster);
+  const lasting = clusters.filter((it) => it.hasProblem).sort((a, b) => a.rank - b.rank).flatMap(ofCluster);
   const more = lasting.splice(MAX_LISTED).length;
   const failed = fleet.rollouts.filter((it) => it.problem || it.state === "rejected").length;
   const broken = fleet.rollouts.filter((it) => it.accepted.broken.length > 0).length;
