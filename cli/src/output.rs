@@ -1,6 +1,7 @@
 //! Output: data on stdout, messages on stderr, colours only on terminals without `NO_COLOR`.
 
 pub(crate) mod failure;
+mod quit_key;
 mod screen;
 mod table;
 
@@ -18,6 +19,7 @@ use tiphys_core::text::is_treacherous;
 pub(crate) use tiphys_core::text::{counted, joined};
 
 use self::failure::{Failure, OrFail as _};
+pub(crate) use self::quit_key::QuitKey;
 pub(crate) use self::screen::Screen;
 pub(crate) use self::table::Table;
 

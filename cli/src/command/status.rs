@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use tiphys_admin::timeline::Timeline;
 use tiphys_core::process::clock;
+use tiphys_core::value;
 use tokio::time::{MissedTickBehavior, interval};
 
 use self::screen::frame;
@@ -15,7 +16,7 @@ use crate::operator::agent_states::{stalled, unreachable};
 use crate::operator::selection::{Labels, no_such_agent};
 use crate::operator::status::{Fleet, Row, read_fleet, table};
 use crate::operator::{ApiClient, Site, Targets, timeline};
-use crate::output::{self, Format, Screen, Table, counted};
+use crate::output::{self, Format, QuitKey, Screen, Table, counted};
 
 /// Time between two refreshes of `status --watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -69,9 +70,17 @@ pub(super) struct StatusOptions {
 pub(super) struct TopOptions {
     #[command(flatten)]
     scope: Scope,
-    /// Refresh interval in seconds
-    #[arg(long, value_name = "SECONDS", default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=3600))]
-    interval: u64,
+    /// Time between two refreshes; q or Ctrl-C leaves the view
+    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = refresh_interval)]
+    interval: Duration,
+}
+
+fn refresh_interval(text: &str) -> Result<Duration, String> {
+    let interval = value::duration(text).map_err(|mistake| mistake.to_string())?;
+    if !(Duration::from_secs(1)..=Duration::from_hours(1)).contains(&interval) {
+        return Err("write a time from 1s to 1h".to_owned());
+    }
+    Ok(interval)
 }
 
 /// Runs `status`: prints the fleet once, and with `--watch` goes on to print the agents whose state changes. Disconnected or
@@ -212,23 +221,29 @@ fn say_problems(fleet: &Fleet) {
     }
 }
 
-/// Runs `top`: redraws the fleet at each interval.
+/// Runs `top`: redraws the fleet at each interval, until the user presses `q`.
 pub(super) async fn run_top(options: TopOptions, targets: &Targets) -> Result<(), Failure> {
     if !output::is_interactive() {
         return Err(Failure::usage("stdout is not a terminal").remedy("use `status`, or `status --watch`"));
     }
-    let mut ticks = interval(Duration::from_secs(options.interval));
+    let mut ticks = interval(options.interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks.tick().await;
     let mut view = FleetView::open(options.scope, targets).await?;
+    let quit_key = QuitKey::listen();
     let mut screen = Screen::default();
     loop {
         let terminal = output::terminal_size();
         let trouble = view.problems.first().map(String::as_str);
         let frame = frame(&view.fleet, trouble, terminal, output::colours_on_stdout());
         output::text(&screen.draw(&frame, terminal))?;
-        ticks.tick().await;
-        view.refresh(targets).await;
+        let refresh = async {
+            ticks.tick().await;
+            view.refresh(targets).await;
+        };
+        if quit_key.unless_pressed(refresh).await.is_none() {
+            return Ok(());
+        }
     }
 }
 

@@ -38,6 +38,10 @@ const AT_FIRST_SITE: Lines = &[
          trap 'kill $!' EXIT; until grep -s cluster-2 screen; do sleep 0.2; done",
         "connected",
     ),
+    (
+        "{ until grep -qs cluster-2 top; do sleep 0.2; done; printf q; } | script -qefc 'tiphys top --interval 1h' top",
+        "connected",
+    ),
     ("until [ $(tiphys principals | grep -c running) = 2 ]; do sleep 0.2; done", ""),
     (
         "for to in $(tiphys principals | awk 'NR > 1 { print $2 }'); do tiphys agent move cluster-1 --to $to; done",
