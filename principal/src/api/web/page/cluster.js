@@ -29,7 +29,7 @@ export function readCluster(agent, now) {
   const { total, synced, out_of_sync: outOfSync, degraded, problems, unknown = 0 } = agent.applications;
   const since = left(agent.connected_since ?? agent.disconnected_since, now);
   const labels = Object.entries(agent.labels).map(([key, value]) => `${key}=${value}`);
-  const stateText = state === "away" ? "disconnected" : state;
+  const stateText = { away: "disconnected", held: "partly-paused" }[state] ?? state;
   // The worst first.
   const problem = [isDisconnected({ state }), BAD.includes(state), degraded > 0, !CALM[state], problems > 0, isDue].indexOf(true);
   return {

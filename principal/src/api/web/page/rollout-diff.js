@@ -13,12 +13,12 @@ const INTERVAL = 1000;
 /** The open diff with the login that has requested it, and the last `answer` or `failure`. */
 let opened = null;
 
-function field({ path, lines, is_volatile: isVolatile }) {
+function field({ path, lines, isVolatile }) {
   return h("pre", null, path, isVolatile && h("span", "dim", " (changes with every commit)"),
     lines.map((line) => h("span", line.startsWith("+") ? "good" : "bad", `\n  ${line}`)));
 }
 
-function resource({ name, effect, fields, omitted_lines: omitted }) {
+function resource({ name, effect, fields, omittedLines: omitted }) {
   return [
     h("p", null, name, " ", h("small", null, effect)),
     fields.map(field),
