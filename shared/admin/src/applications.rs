@@ -77,16 +77,19 @@ pub struct ApplicationRow {
 }
 
 impl ApplicationRow {
-    /// Returns the revision with commits abbreviated to seven characters.
+    /// Returns the revision with commits and digests abbreviated to seven characters.
     pub fn short_revision(&self) -> String {
         short_revision(&self.revision)
     }
 }
 
-/// Abbreviates the commits in a list of revisions, which are separated by commas, to seven characters.
+/// Abbreviates the commits and OCI digests in a list of revisions, which are separated by commas, to seven characters.
 pub fn short_revision(revision: &str) -> String {
-    let is_commit = |part: &str| part.len() >= 40 && part.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let parts = revision.split(',').map(|part| if is_commit(part) { &part[..7] } else { part });
+    let parts = revision.split(',').map(|part| {
+        let hash = part.strip_prefix("sha256:").unwrap_or(part);
+        let is_hash = hash.len() >= 40 && hash.bytes().all(|byte| byte.is_ascii_hexdigit());
+        if is_hash { &hash[..7] } else { part }
+    });
     parts.collect::<Vec<_>>().join(",")
 }
 
@@ -111,4 +114,16 @@ pub struct RevisionUse {
     /// Number of Applications at this revision.
     pub total: usize,
     pub problems: usize,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_commits_and_digests_are_abbreviated() {
+        let hash = "0123456789abcdef".repeat(4);
+        let revisions = format!("1.2.0,{hash},sha256:{hash},nginx@sha256:{hash}");
+        assert_eq!(short_revision(&revisions), format!("1.2.0,0123456,0123456,nginx@sha256:{hash}"));
+    }
 }

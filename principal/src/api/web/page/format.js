@@ -23,5 +23,5 @@ export const number = new Intl.NumberFormat("en").format;
 export const counted = (count, noun) => `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
 export const dotted = (...parts) => parts.filter(Boolean).join(" · ");
 
-/** Abbreviates commits. A multi-source Application has several revisions, separated by commas. */
-export const shortRevision = (revision) => revision.split(",").map((it) => (/^[0-9a-f]{40,}$/.test(it) ? it.slice(0, 7) : it)).join(", ");
+/** Abbreviates commits and OCI digests. A multi-source Application has several revisions, separated by commas. */
+export const shortRevision = (revision) => revision.split(",").map((it) => it.replace(/^(?:sha256:)?([0-9a-f]{7})[0-9a-f]{33,}$/, "$1")).join(", ");
