@@ -44,7 +44,6 @@ use tiphys_sync::session::features::Features;
 use tiphys_sync::session::topic::Topic;
 
 use self::backlog::Backlog;
-pub(crate) use self::inbound::status::{STALLED, UNREACHABLE};
 use self::inventory::Inventory;
 use self::inventory::leaves::KeptLeaves;
 use self::mirrors::Mirrors;

@@ -168,10 +168,9 @@ fn deployed(row: &ApplicationRow, now: Timestamp) -> Option<String> {
         Some(previous) => format!("{} → {revision}", short_revision(previous)),
         None => revision,
     };
-    let initiator = match &deployed.user {
-        Some(user) => format!(" by {user}"),
-        None if deployed.automated => " by automated sync".to_owned(),
-        None => String::new(),
+    let initiator = match deployed.initiator() {
+        "" => String::new(),
+        name => format!(" by {name}"),
     };
     let age = deployed.time.map(|time| format!(", {} ago", output::age(time, now))).unwrap_or_default();
     let result = if deployed.succeeded { "" } else { " (incomplete)" };

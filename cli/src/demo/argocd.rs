@@ -247,9 +247,7 @@ mod tests {
             assert_eq!(overview.reason.as_deref(), reason);
             assert_eq!(overview.deployed.as_ref().unwrap().previous.as_deref(), previous);
             // Argo CD 3.4 writes neither of these for a Deployment that passes its deadline after the sync.
-            assert!(
-                application["status"]["health"]["message"].is_null() && overview.sync_failure().is_none()
-            );
+            assert!(application["status"]["health"]["message"].is_null() && overview.failed_sync.is_none());
         }
     }
 

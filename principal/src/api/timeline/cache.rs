@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tiphys_core::model::Object;
-use tiphys_core::model::argocd::Past;
 use tiphys_core::model::object::ObjectExt as _;
 use tokio_util::sync::CancellationToken;
 
@@ -43,7 +42,7 @@ impl TimelineCache {
         if let Some(known) = self.known(application) {
             return known;
         }
-        let facts: Arc<[Fact]> = facts::of_application(&Past::of(application)).into();
+        let facts: Arc<[Fact]> = facts::of_application(application).into();
         let resource_version = application.resource_version().to_owned();
         let cached = Cached { resource_version, facts: Arc::clone(&facts), is_used: true };
         self.0.lock().insert(application.uid().to_owned(), cached);

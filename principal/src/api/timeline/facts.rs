@@ -2,20 +2,21 @@
 
 use jiff::Timestamp;
 use tiphys_admin::agent_registry::Outage;
+use tiphys_admin::applications::short_revision;
 use tiphys_admin::confirmation_history::PastConfirmation;
 use tiphys_admin::timeline::EntryKind;
 use tiphys_core::model::Object;
-use tiphys_core::model::argocd::{Application, HealthStatus, Initiator, Past, PastSync};
+use tiphys_core::model::argocd::{
+    Application, CLUSTER_UNREACHABLE, CONTROLLER_STALLED, FailedSync, HealthStatus, Overview, PastSync,
+};
 use tiphys_core::model::selector::describe_agents;
-use tiphys_core::text::{counted, joined};
+use tiphys_core::text::counted;
 use tiphys_rollouts::record::Decision;
 use tiphys_rollouts::report::{PastChange, Stage};
-use tiphys_rollouts::spec::short;
 use tiphys_sync::pause::{Command, GLOBAL, Record};
 
 use super::entries::Fact;
 use crate::agents::AgentStatus;
-use crate::sync::{STALLED, UNREACHABLE};
 
 /// The detail of a fact is cut to this many characters.
 const MAX_DETAIL_LENGTH: usize = 300;
@@ -33,91 +34,69 @@ fn detail(text: &str) -> Box<str> {
 }
 
 /// Returns the deployments in an Application's history, and the failures that it has now. Argo CD keeps no earlier ones.
-pub(super) fn of_application(past: &Past) -> Vec<Fact> {
-    let mut facts = Vec::new();
-    let mut previous = None;
-    for sync in &past.history {
-        facts.extend(deployment(sync, previous));
-        previous = Some(sync);
-    }
-    facts.extend(failed_sync(past));
-    facts.extend(bad_health(past));
-    facts.extend(error(past));
+pub(super) fn of_application(application: &Object) -> Vec<Fact> {
+    let application = Application::of(application);
+    let overview = application.overview();
+    let mut facts: Vec<Fact> = application.past_syncs().iter().filter_map(deployment).collect();
+    facts.extend(overview.failed_sync.as_ref().and_then(failed_sync));
+    facts.extend(bad_health(overview));
+    facts.extend(error(overview));
     facts
 }
 
-/// Returns the fact of a successful sync. It has the time at which the sync began, because the sync can degrade the Application
-/// before it ends.
-fn deployment(sync: &PastSync, previous: Option<&PastSync>) -> Option<Fact> {
-    let time = sync.deploy_started_at.or(sync.deployed_at)?;
-    let revision = short_revisions(sync);
-    let message = match previous {
-        Some(previous) if previous.revisions() == sync.revisions() => format!("synced {revision} again"),
-        Some(previous) => format!("deployed {revision} after {}", short_revisions(previous)),
+fn deployment(sync: &PastSync) -> Option<Fact> {
+    let deployed = &sync.deployed;
+    let revision = name_revision(&deployed.revision);
+    let message = match &deployed.previous {
+        Some(_) if sync.is_repetition => format!("synced {revision} again"),
+        Some(previous) if *previous == deployed.revision => format!("deployed new parameters for {revision}"),
+        Some(previous) => format!("deployed {revision} after {}", name_revision(previous)),
         None => format!("deployed {revision}"),
     };
     Some(Fact {
-        revision: sync.revisions().join(",").into(),
-        by: initiator(&sync.initiated_by),
-        ..Fact::new(time, EntryKind::Deployment, &message)
+        revision: deployed.revision.as_str().into(),
+        by: deployed.initiator().into(),
+        ..Fact::new(deployed.time?, EntryKind::Deployment, &message)
     })
 }
 
-fn failed_sync(past: &Past) -> Option<Fact> {
-    let state = &past.operation_state;
-    if !state.phase.as_ref()?.has_failed() {
-        return None;
-    }
-    let result = &state.sync_result;
-    let message = match result.revisions() {
-        [] => "sync failed".to_owned(),
-        _ => format!("sync of {} failed", short_revisions(result)),
+fn name_revision(revision: &str) -> String {
+    if revision.is_empty() { "an unknown revision".to_owned() } else { short_revision(revision) }
+}
+
+fn failed_sync(failed: &FailedSync) -> Option<Fact> {
+    let message = match failed.revision.as_str() {
+        "" => "sync failed".to_owned(),
+        revision => format!("sync of {} failed", short_revision(revision)),
     };
     Some(Fact {
-        detail: detail(&state.message),
-        revision: result.revisions().join(",").into(),
-        by: initiator(&state.operation.initiated_by),
-        ..Fact::new(state.finished_at?, EntryKind::Failure, &message)
+        detail: detail(&failed.message),
+        revision: failed.revision.as_str().into(),
+        by: failed.initiator.as_str().into(),
+        ..Fact::new(failed.finished_at?, EntryKind::Failure, &message)
     })
 }
 
-fn bad_health(past: &Past) -> Option<Fact> {
-    let health = &past.health;
-    let status = health
-        .status
-        .as_ref()
-        .filter(|status| matches!(status, HealthStatus::Degraded | HealthStatus::Missing))?;
-    let fact = Fact::new(health.last_transition_time?, EntryKind::Failure, &format!("became {status}"));
-    Some(Fact { detail: detail(&health.message), ..fact })
+fn bad_health(overview: &Overview) -> Option<Fact> {
+    let Some(health @ (HealthStatus::Degraded | HealthStatus::Missing)) = &overview.health else {
+        return None;
+    };
+    let fact = Fact::new(overview.health_since?, EntryKind::Failure, &format!("became {health}"));
+    Some(Fact { detail: detail(overview.reason.as_deref().unwrap_or_default()), ..fact })
 }
 
 /// Returns the fact of an Application's first error. The mark of an outage does not count, because that is a fact of the agent.
-fn error(past: &Past) -> Option<Fact> {
+fn error(overview: &Overview) -> Option<Fact> {
+    let marks = [CLUSTER_UNREACHABLE, CONTROLLER_STALLED];
     let error =
-        past.conditions.iter().find(|condition| condition.is_error() && !is_outage(&condition.kind))?;
-    let fact = Fact::new(error.last_transition_time?, EntryKind::Failure, &error.kind);
-    Some(Fact { detail: detail(&error.message), ..fact })
-}
-
-fn is_outage(condition: &str) -> bool {
-    [UNREACHABLE, STALLED].contains(&condition)
+        overview.conditions().find(|condition| condition.is_error() && !marks.contains(&condition.kind()))?;
+    let fact = Fact::new(error.last_transition_time().parse().ok()?, EntryKind::Failure, error.kind());
+    Some(Fact { detail: detail(error.message()), ..fact })
 }
 
 /// Returns when an Application has got the mark of its cluster's outage, or `None` if it has none.
 pub(super) fn marked_at(application: &Object) -> Option<Timestamp> {
-    let mark = Application::of(application).conditions().find(|condition| is_outage(condition.kind()))?;
-    mark.last_transition_time().parse().ok()
-}
-
-fn short_revisions(sync: &PastSync) -> String {
-    joined(sync.revisions().iter().map(String::as_str).map(short), "an unknown revision")
-}
-
-fn initiator(initiator: &Initiator) -> Box<str> {
-    if initiator.username.is_empty() && initiator.automated {
-        return "automated sync".into();
-    }
-    initiator.username.as_str().into()
+    Application::of(application).overview().outage()?.last_transition_time().parse().ok()
 }
 
 /// Returns the facts of an agent's `past` outages, and of the present one if it is disconnected `since` a known time. They are no
@@ -263,7 +242,7 @@ mod tests {
 
     fn of_status(status: &Value) -> Vec<Fact> {
         let application: Object = serde_json::from_value(json!({"metadata": {}, "status": status})).unwrap();
-        of_application(&Past::of(&application))
+        of_application(&application)
     }
 
     #[test]
@@ -272,11 +251,13 @@ mod tests {
             {"deployedAt": at(1), "revisions": ["1.0.0", COMMIT], "source": {"path": "a"}},
             {"deployStartedAt": at(2), "deployedAt": at(3), "revision": COMMIT, "initiatedBy": {"automated": true}},
             {"deployedAt": at(4), "revision": COMMIT, "initiatedBy": {"username": "ada"}},
+            {"deployedAt": at(5), "revision": COMMIT, "source": {"path": "b"}},
         ]}));
         let expected = [
-            "1 deployed 1.0.0, 4f9c2e7 [] []",
-            "2 deployed 4f9c2e7 after 1.0.0, 4f9c2e7 [] [automated sync]",
+            "1 deployed 1.0.0,4f9c2e7 [] []",
+            "2 deployed 4f9c2e7 after 1.0.0,4f9c2e7 [] [automated sync]",
             "4 synced 4f9c2e7 again [] [ada]",
+            "5 deployed new parameters for 4f9c2e7 [] []",
         ];
         assert_eq!(lines(&facts), expected);
         assert_eq!(&*facts[2].revision, COMMIT);
@@ -291,18 +272,19 @@ mod tests {
                 "operation": {"initiatedBy": {"username": "ada"}, "sync": {}}, "syncResult": {"revision": COMMIT},
             },
             "health": {"status": "Degraded", "lastTransitionTime": at(2)},
-            "conditions": [condition(UNREACHABLE), condition("SharedResourceWarning"), condition("ComparisonError")],
+            "resources": [{"kind": "Pod", "name": "web", "health": {"status": "Degraded", "message": "no image"}}],
+            "conditions": [condition(CLUSTER_UNREACHABLE), condition("SharedResourceWarning"), condition("ComparisonError")],
         });
         let expected = [
             "1! sync of 4f9c2e7 failed [hook] [ada]",
-            "2! became Degraded [] []",
+            "2! became Degraded [Pod web: no image] []",
             "3! ComparisonError [why] []",
         ];
         assert_eq!(lines(&of_status(&status)), expected);
 
         status["operationState"]["phase"] = json!("Running");
         status["health"]["status"] = json!("Progressing");
-        status["conditions"] = json!([condition(STALLED)]);
+        status["conditions"] = json!([condition(CONTROLLER_STALLED)]);
         assert!(of_status(&status).is_empty());
     }
 

@@ -126,7 +126,7 @@ fn error(application: &Object) -> Option<String> {
     let overview = overview(application);
     match overview.conditions().find(|condition| condition.is_error()) {
         Some(condition) => Some(shorten(condition.message())),
-        None => overview.sync_failure().map(shorten),
+        None => overview.failed_sync.as_ref().map(|failed| shorten(&failed.message)),
     }
 }
 

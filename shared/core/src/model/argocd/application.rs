@@ -5,6 +5,7 @@ use std::sync::LazyLock;
 use serde_json::Value;
 
 use super::annotation::SKIP_RECONCILE;
+use super::deployed::PastSync;
 use super::field::{CONDITIONS, HEALTH, OPERATION, OPERATION_STATE, SYNC};
 use super::is_true;
 use super::operation::Operation;
@@ -82,6 +83,11 @@ impl<'a> Application<'a> {
             Some(overview) => overview,
             None => &EMPTY,
         }
+    }
+
+    /// Returns the successful syncs in the history, the oldest first. Each call decompresses the status, and nothing is kept.
+    pub fn past_syncs(self) -> Vec<PastSync> {
+        self.0.status.as_ref().map(|status| PastSync::read_all(&status.text())).unwrap_or_default()
     }
 
     /// Returns the [problems](Overview::problems) for which the Application needs attention.

@@ -1,4 +1,4 @@
-//! Finds the sync that has brought an Application's present revision, and the revision before it.
+//! Reads from an Application's history and last operation which revision has replaced which, when, and by whom.
 
 use jiff::Timestamp;
 use schemars::JsonSchema;
@@ -32,6 +32,26 @@ pub struct Deployed {
     pub succeeded: bool,
 }
 
+/// A successful sync in an Application's history.
+#[derive(Debug)]
+pub struct PastSync {
+    /// The sync, with the revision of the entry before it as the previous one.
+    pub deployed: Deployed,
+    /// True if that entry has the same revisions and parameters.
+    pub is_repetition: bool,
+}
+
+/// The last operation, if it has failed with a message.
+#[derive(Debug)]
+pub struct FailedSync {
+    pub message: String,
+    pub finished_at: Option<Timestamp>,
+    /// The revision of each source, separated by commas. It is empty if the sync has failed before it had one.
+    pub revision: String,
+    /// The same text as [`Deployed::initiator`] returns.
+    pub initiator: String,
+}
+
 /// An entry of `status.history`, or the `syncResult` of an operation, which has only the revisions and the sources.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -51,9 +71,9 @@ pub(super) struct SyncRecord<'a> {
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct LastOperation<'a> {
-    pub(super) phase: Option<OperationPhase>,
-    pub(super) message: Value,
-    pub(super) finished_at: Value,
+    phase: Option<OperationPhase>,
+    message: Value,
+    finished_at: Value,
     started_at: Value,
     operation: Value,
     #[serde(borrow)]
@@ -74,6 +94,21 @@ impl SyncRecord<'_> {
 }
 
 impl<'a> LastOperation<'a> {
+    pub(super) fn failure(&self) -> Option<FailedSync> {
+        let message = text(&self.message);
+        if !self.phase.as_ref()?.has_failed() || message.is_empty() {
+            return None;
+        }
+        let initiated_by = &self.operation["initiatedBy"];
+        let is_automated = initiated_by["automated"] == true;
+        Some(FailedSync {
+            message: message.to_owned(),
+            finished_at: time(&self.finished_at),
+            revision: self.sync_result.as_ref().map(SyncRecord::revision).unwrap_or_default(),
+            initiator: initiator(text(&initiated_by["username"]), is_automated).to_owned(),
+        })
+    }
+
     /// Returns the operation in the form of an entry of the history, or `None` if it has applied nothing.
     fn into_record(self) -> Option<SyncRecord<'a>> {
         let result = self.sync_result?;
@@ -85,7 +120,43 @@ impl<'a> LastOperation<'a> {
     }
 }
 
+impl PastSync {
+    /// Reads the history in the text of a status, the oldest sync first.
+    pub(super) fn read_all(status: &str) -> Vec<Self> {
+        #[derive(Default, Deserialize)]
+        struct Fields<'a> {
+            #[serde(borrow)]
+            history: Option<Vec<SyncRecord<'a>>>,
+        }
+
+        let fields: Fields<'_> = serde_json::from_str(status).unwrap_or_default();
+        let history = fields.history.unwrap_or_default();
+        let mut syncs = Vec::new();
+        let mut previous = None;
+        for sync in &history {
+            let deployed = Deployed::of(sync, previous);
+            let is_repetition = previous.is_some_and(|previous| sync.deploys_the_same(previous));
+            syncs.push(Self { deployed, is_repetition });
+            previous = Some(sync);
+        }
+        syncs
+    }
+}
+
 impl Deployed {
+    /// Describes a successful sync. Its time is that of its beginning, because it can degrade the Application before it ends.
+    fn of(sync: &SyncRecord<'_>, previous: Option<&SyncRecord<'_>>) -> Self {
+        let user = text(&sync.initiated_by["username"]);
+        Self {
+            revision: sync.revision(),
+            previous: previous.map(SyncRecord::revision),
+            time: time(&sync.deploy_started_at).or_else(|| time(&sync.deployed_at)),
+            user: (!user.is_empty()).then(|| user.to_owned()),
+            automated: sync.initiated_by["automated"] == true,
+            succeeded: true,
+        }
+    }
+
     /// Returns `None` if the Application has never been synced. `history` has only the successful syncs, the oldest first.
     pub(super) fn find<'a>(history: Vec<SyncRecord<'a>>, operation: LastOperation<'a>) -> Option<Self> {
         let mut syncs = history;
@@ -101,16 +172,13 @@ impl Deployed {
         let last = syncs.last()?;
         let before = syncs.iter().rposition(|sync| !sync.deploys_the_same(last));
         let position = before.map_or(0, |before| before + 1);
-        let first = &syncs[position];
-        let user = text(&first.initiated_by["username"]);
-        Some(Self {
-            revision: first.revision(),
-            previous: before.map(|before| syncs[before].revision()),
-            time: time(&first.deploy_started_at).or_else(|| time(&first.deployed_at)),
-            user: (!user.is_empty()).then(|| user.to_owned()),
-            automated: first.initiated_by["automated"] == true,
-            succeeded: position < successful,
-        })
+        let previous = before.map(|before| &syncs[before]);
+        Some(Self { succeeded: position < successful, ..Self::of(&syncs[position], previous) })
+    }
+
+    /// Returns the name of the user who has started the sync, or `automated sync`. It is empty if Argo CD has recorded neither.
+    pub fn initiator(&self) -> &str {
+        initiator(self.user.as_deref().unwrap_or_default(), self.automated)
     }
 
     /// Returns the revisions of which the cluster may run something.
@@ -118,4 +186,8 @@ impl Deployed {
         let previous = if self.succeeded { None } else { self.previous.as_deref() };
         std::iter::once(self.revision.as_str()).chain(previous).flat_map(|revisions| revisions.split(','))
     }
+}
+
+fn initiator(user: &str, is_automated: bool) -> &str {
+    if user.is_empty() && is_automated { "automated sync" } else { user }
 }

@@ -5,7 +5,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use super::deployed::{Deployed, LastOperation, SyncRecord};
+use super::deployed::{Deployed, FailedSync, LastOperation, SyncRecord};
 use super::reason::reason_in_status;
 use super::source::Revisions;
 use super::states::{HealthStatus, SyncStatus};
@@ -32,15 +32,8 @@ pub struct Overview {
     /// The images of the Application's pods.
     pub images: Vec<String>,
     pub deployed: Option<Deployed>,
-    failed_sync: Option<FailedSync>,
+    pub failed_sync: Option<FailedSync>,
     conditions: Value,
-}
-
-/// The last operation, if it has failed with a message.
-#[derive(Debug)]
-struct FailedSync {
-    message: String,
-    finished_at: Option<Timestamp>,
 }
 
 /// The fields of a status from which an overview is made. Serde skips the others without building them.
@@ -75,7 +68,7 @@ impl Overview {
         let comparison = fields.sync.unwrap_or_default();
         let compared = Revisions::of_fields(&comparison.revision, &comparison.revisions);
         let operation = fields.operation_state.unwrap_or_default();
-        let failed_sync = FailedSync::of(&operation);
+        let failed_sync = operation.failure();
         let mut overview = Self {
             sync: SyncStatus::read(&comparison.status),
             health: HealthStatus::read(&fields.health["status"]),
@@ -117,11 +110,6 @@ impl Overview {
         self.condition(CLUSTER_UNREACHABLE).or_else(|| self.condition(CONTROLLER_STALLED))
     }
 
-    /// Returns Argo CD's message about the last sync if that has failed.
-    pub fn sync_failure(&self) -> Option<&str> {
-        self.failed_sync.as_ref().map(|failed| failed.message.as_str())
-    }
-
     /// Returns a word for each reason why the Application needs attention: it is out of sync, degraded or missing, has an error,
     /// stale manifests or a child with problems, or its last sync has failed.
     ///
@@ -159,14 +147,6 @@ impl Overview {
         self.conditions().find(|condition| {
             condition.is_error() || [CHILD_WARNING, STALE_WARNING].contains(&condition.kind())
         })
-    }
-}
-
-impl FailedSync {
-    fn of(operation: &LastOperation<'_>) -> Option<Self> {
-        let message = text(&operation.message);
-        let has_failed = operation.phase.as_ref()?.has_failed() && !message.is_empty();
-        has_failed.then(|| Self { message: message.to_owned(), finished_at: time(&operation.finished_at) })
     }
 }
 
