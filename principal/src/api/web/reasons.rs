@@ -17,6 +17,7 @@ use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Kind, Object, ResourceKey};
 use tiphys_core::process::tasks;
 use tokio::sync::Semaphore;
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
@@ -176,7 +177,11 @@ fn join_or_begin(
 async fn read_reason(agent: &Agent, keys: &[String; 2], health: &HealthStatus) -> Outcome {
     for key in keys {
         if let Some(tree) = remote::get(agent, key).await.map_err(|failure| failure.to_string())? {
-            return reason_in_tree(&tree, health).map_err(|error| error.to_string());
+            let health = health.clone();
+            // Unpacking the trees of a large fleet would hold up the other tasks of this thread.
+            let finding = spawn_blocking(move || reason_in_tree(&tree, &health));
+            let found = finding.await.map_err(|error| error.to_string())?;
+            return found.map_err(|error| error.to_string());
         }
     }
     Err("its Redis has no resource tree: refresh the Application".to_owned())
