@@ -335,7 +335,7 @@ fn may_delete_workload(held: &HeldDeletion) -> bool {
 /// Fails if the held deletions have changed since they were `shown`. With `dry_run`, nothing is stored.
 async fn write_confirmation(site: &Site, shown: &Confirmed, dry_run: bool) -> Result<(), Failure> {
     let user = site.user().await;
-    match held_deletions::confirm_as(&site.api(), shown, &user, dry_run).await {
+    match held_deletions::confirm(&site.api(), shown, &user, dry_run).await {
         Err(Error::Kube(error)) if is_forbidden(&error) => {
             let path = format!("/api/deletions/confirm?dry_run={dry_run}");
             ApiClient::of_principals(site).await?.post_once::<Value>(&path, Some(shown)).await?;

@@ -39,14 +39,6 @@ pub async fn read(maps: &Api<ConfigMap>) -> Result<(Option<ConfigMap>, Listing),
     Ok((map, listing))
 }
 
-/// Like [`confirm_as`], for a user whose name is unknown.
-///
-/// # Errors
-/// As for [`confirm_as`].
-pub async fn confirm(maps: &Api<ConfigMap>, shown: &Confirmed, dry_run: bool) -> Result<(), Error> {
-    confirm_as(maps, shown, "", dry_run).await
-}
-
 /// Records that `user` confirms the deletions that were `shown` to them. The principal carries them out later. After a
 /// conflict with another writer, the list is read and checked again. With `dry_run`, the API server checks the write, but
 /// stores nothing. This is not `compare_and_swap::update`, which has no dry run, and cannot fall back to a patch.
@@ -54,7 +46,7 @@ pub async fn confirm(maps: &Api<ConfigMap>, shown: &Confirmed, dry_run: bool) ->
 /// # Errors
 /// [`Error::Changed`] if any of them is no longer listed with the same reasons, because a confirmation would then have
 /// another effect. None is confirmed then.
-pub async fn confirm_as(
+pub async fn confirm(
     maps: &Api<ConfigMap>,
     shown: &Confirmed,
     user: &str,

@@ -118,7 +118,7 @@ pub(crate) async fn confirm_wanted(world: &World) -> anyhow::Result<()> {
     }
 
     let maps = Api::namespaced(world.control.client.clone(), NAMESPACE);
-    match held_deletions::confirm(&maps, &held_deletion::shown(&wanted), false).await {
+    match held_deletions::confirm(&maps, &held_deletion::shown(&wanted), "", false).await {
         // The operator looks at the new list next time.
         Ok(()) | Err(held_deletions::Error::Changed) => Ok(()),
         Err(error) => Err(error.into()),

@@ -117,7 +117,7 @@ async fn until_none_held(fleet: &Fleet) {
 
 /// As `tiphys deletions confirm`.
 async fn confirm(fleet: &Fleet, held: &[HeldDeletion]) {
-    held_deletions::confirm(&records(fleet), &held_deletion::shown(held), false).await.unwrap();
+    held_deletions::confirm(&records(fleet), &held_deletion::shown(held), "", false).await.unwrap();
 }
 
 async fn restart_principal(fleet: &mut Fleet) {

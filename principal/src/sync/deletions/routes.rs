@@ -46,7 +46,7 @@ async fn confirm(
     Extension(User(user)): Extension<User>,
     Json(shown): Json<Confirmed>,
 ) -> Result<Json<Confirmation>, Refused> {
-    held_deletions::confirm_as(&parts.api(), &shown, &user, dry_run).await?;
+    held_deletions::confirm(&parts.api(), &shown, &user, dry_run).await?;
     Ok(Json(Confirmation { confirmed: shown.len() }))
 }
 
