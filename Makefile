@@ -8,6 +8,7 @@ SHELL := bash
 .PHONY: conformance manifest-check catalog-clients quick-start journeys small-fleet on-nodes first-cluster direct-clusters
 .PHONY: build-distributed docker-up run-distributed coverage
 .PHONY: nightly simulate mutants chaos long-journeys nightly-images gitops upgrades fuzz rules without-kafka providers spire advisories
+.PHONY: cert-manager cert-manager-controllers
 
 export CARGO_TARGET_DIR ?= $(CURDIR)/target
 # Of the programs in the image.
@@ -173,7 +174,7 @@ bench: ## Builds target/release/tiphys and target/release/bench
 	cargo build --release -p tiphys
 	cargo build --release -p tiphys-test
 
-nightly: simulate mutants chaos long-journeys gitops upgrades fuzz rules without-kafka providers spire advisories ## The next eleven tasks, and advisories of dependencies
+nightly: simulate mutants chaos long-journeys gitops upgrades cert-manager fuzz rules without-kafka providers spire advisories ## The next twelve tasks, and advisories of dependencies
 
 simulate: bench ## 5,000 fresh seeds of the simulation, each twice, and 500 with rollouts
 	$(CARGO_TARGET_DIR)/release/bench simulate --first $$(date +%s)0000 --seeds 5000 --twice
@@ -200,10 +201,14 @@ nightly-images: binaries
 	hack/packages.sh jq
 	NIGHTLY_IMAGES=1 hack/images.sh $(dist) $(CARGO_TARGET_DIR)/nightly-images
 
+cert-manager-controllers:
+	GOBIN=$(CARGO_TARGET_DIR)/cert-manager go install -C hack/cert-manager .
+
 gitops: ## Argo CD installs the principal from Git, and declared clusters join and leave, in real pods
 upgrades: ## Good and bad upgrades of an agent and its Argo CD from Git, in real pods; FAULTS selects some
-gitops upgrades: nightly-images
-	ARGOCD_MANIFESTS=$$(hack/argocd-manifests.sh); export ARGOCD_MANIFESTS PATH=$(root)/usr/local/bin:$$PATH; \
+cert-manager: cert-manager-controllers ## cert-manager issues the certificates, and renews the intermediate CA twice, in real pods
+gitops upgrades cert-manager: nightly-images
+	ARGOCD_MANIFESTS=$$(hack/argocd-manifests.sh); export ARGOCD_MANIFESTS PATH=$(root)/usr/local/bin:$(CARGO_TARGET_DIR)/cert-manager:$$PATH; \
 	$(kube) --nodes $(CARGO_TARGET_DIR)/nightly-images --clusters 2 --namespaces '' -- hack/pods.sh $@
 
 fuzz: ## Two minutes for each decoder

@@ -21,6 +21,7 @@ jobs:
           - long-journeys
           - gitops
           - upgrades
+          - cert-manager
           - fuzz
           - rules
           - without-kafka
