@@ -194,6 +194,15 @@
 - name: TIPHYS_AGENT_CATALOG_IMPORT_LIMIT
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: agent.catalog-import-limit, optional: true}
+- name: TIPHYS_AGENT_MESSAGE_PORT
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: agent.message-port, optional: true}
+- name: TIPHYS_AGENT_MESSAGE_TOKEN_FILE
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: agent.message-token-file, optional: true}
+- name: TIPHYS_AGENT_MESSAGE_SINK
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: agent.message-sink, optional: true}
 - name: TIPHYS_BUS
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: agent.bus, optional: true}

@@ -278,6 +278,9 @@
 - name: TIPHYS_PRINCIPAL_CATALOG
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: principal.catalog, optional: true}
+- name: TIPHYS_PRINCIPAL_MESSAGE_RULES
+  valueFrom:
+    configMapKeyRef: {name: argocd-agent-params, key: principal.message-rules, optional: true}
 - name: TIPHYS_PRINCIPAL_KAFKA_BROKERS
   valueFrom:
     configMapKeyRef: {name: argocd-agent-params, key: principal.kafka-brokers, optional: true}

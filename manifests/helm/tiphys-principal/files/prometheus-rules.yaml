@@ -152,6 +152,18 @@ groups:
             {{ $value | humanize }} copies are neither updated nor deleted, because a mistake may be the cause. Their workloads
             run on.
           runbook_url: docs/src/runbooks.md#tiphysdeletionsheld
+      - alert: TiphysDependencyStuck
+        # An Application keeps its last conditions during an outage of its cluster, which has alerts of its own.
+        expr: >-
+          max by (namespace, name) (argocd_app_condition{condition=~"WaitingForDependency|DependencyError"})
+          unless on (namespace, name) argocd_app_condition{condition=~"ClusterUnreachableError|ControllerStalledError"}
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: Application {{ $labels.namespace }}/{{ $labels.name }} has waited for another Application for an hour
+          description: Its first deployment, a change or its deletion is held back. If it runs, it keeps its version.
+          runbook_url: docs/src/runbooks.md#tiphysdependencystuck
       - alert: TiphysRolloutNotReady
         expr: max by (rollout) (tiphys_rollout_ready) == 0 unless on (rollout) tiphys_rollout_state{state="released"}
         for: 15m

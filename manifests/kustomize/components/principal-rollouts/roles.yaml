@@ -141,7 +141,7 @@ spec:
       schema:
         openAPIV3Schema:
           description: >-
-            State of gated rollouts, which only principals write. agent.NAME has the spec of each held Application of an agent, and
+            State of gated rollouts, which only principals write. agent.NAME has the spec of each pinned Application of an agent, and
             rollout.NAME the change, waves and approvals of a rollout.
           type: object
           properties:
@@ -159,7 +159,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-principal
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: principal
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: 0.1.0
 rules:
   - apiGroups: [tiphys.io]
     resources: [progressiverollouts]
@@ -184,7 +184,7 @@ metadata:
     app.kubernetes.io/name: argocd-agent-principal
     app.kubernetes.io/part-of: argocd-agent
     app.kubernetes.io/component: principal
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: 0.1.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
