@@ -16,9 +16,11 @@ use tiphys_core::model::{Kind, Object, ResourceKey};
 use tiphys_core::process::clock;
 use tiphys_core::process::work_queue::WorkQueue;
 use tiphys_kube::informer::Change;
-use tiphys_rollouts::dependencies::{Graph, Order, Plan};
+use tiphys_rollouts::dependencies::{Graph, Order, Plan, retries_former_spec};
 use tiphys_sync::protocol::annotations::has_refresh;
 use tiphys_sync::protocol::mirror::Desired;
+use tiphys_sync::protocol::operations::terminate_operation;
+use tiphys_sync::protocol::ownership::Decision;
 use tiphys_sync::reconciler::{Cause, Gate, Reconciler};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -31,7 +33,7 @@ use crate::connection::principal::Principal;
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
 /// The time between two checks of whether this process has taken over from another replica of the agent.
 const TAKEOVER_INTERVAL: Duration = Duration::from_secs(1);
-/// The number of refreshes that are requested at the same time.
+/// The number of refreshes, and of terminations, that are requested at the same time.
 const WORKERS: usize = 4;
 
 /// A function that sets or removes the condition about dependencies in the status that is reported for a copy.
@@ -101,6 +103,7 @@ pub(crate) struct Dependencies {
     /// The Applications that got a condition from the last plan.
     shown: Mutex<BTreeSet<ResourceKey>>,
     refreshes: WorkQueue<ResourceKey, ()>,
+    terminations: WorkQueue<ResourceKey, ()>,
 }
 
 #[tonic::async_trait]
@@ -115,9 +118,14 @@ impl Component for Dependencies {
             self.reconciler.request_refresh(&key).await;
             true
         };
-        // No refresh is repeated, so the queue needs no delay.
+        let terminate = |key: ResourceKey, ()| async move {
+            self.terminate_retries(&key).await;
+            true
+        };
+        // No request is repeated, so the queues need no delay.
         let refreshes = self.refreshes.run(WORKERS, Duration::ZERO, cancel.clone(), refresh);
-        tokio::join!(refreshes, cancel.run_until_cancelled(self.keep_order()));
+        let terminations = self.terminations.run(WORKERS, Duration::ZERO, cancel.clone(), terminate);
+        tokio::join!(refreshes, terminations, cancel.run_until_cancelled(self.keep_order()));
     }
 
     fn on_resource(&self, change: &ResourceChange<'_>) {
@@ -138,7 +146,14 @@ impl Dependencies {
         reconciler.set_gate(shared.clone());
         let observer = Arc::clone(&shared);
         reconciler.stores.applications().observe_own_writes(move |change| observer.on_change(change));
-        Self { shared, reconciler, set_condition, shown: Mutex::default(), refreshes: WorkQueue::default() }
+        Self {
+            shared,
+            reconciler,
+            set_condition,
+            shown: Mutex::default(),
+            refreshes: WorkQueue::default(),
+            terminations: WorkQueue::default(),
+        }
     }
 
     /// Plans after each change, and whenever a plan has asked for the next one. Never returns.
@@ -164,15 +179,30 @@ impl Dependencies {
 
     /// Makes one plan, and queues its work. Returns when the next one is due, unless that takes a change.
     fn plan(&self) -> Option<Timestamp> {
-        let Plan { writes, refreshes, conditions, next } = self.decide();
+        let Plan { writes, refreshes, terminations, conditions, next } = self.decide();
         for key in writes {
             self.reconciler.mark(key, Cause::Unwritten);
         }
         for key in refreshes {
             self.refreshes.enqueue(key, ());
         }
+        for key in terminations {
+            self.terminations.enqueue(key, ());
+        }
         self.show(conditions);
         next
+    }
+
+    /// Terminates a dependent's sync if that still waits to retry a former spec. A failure is only logged, because the sync's next
+    /// attempt leads to another plan.
+    async fn terminate_retries(&self, key: &ResourceKey) {
+        let decide = |existing: Option<&Object>| match existing {
+            Some(copy) if retries_former_spec(copy) => terminate_operation(copy, None),
+            Some(_) | None => Decision::Nothing,
+        };
+        if let Err(error) = self.reconciler.apply(key, decide).await {
+            tracing::warn!(%key, %error, "cannot terminate the sync of a dependent's former commit");
+        }
     }
 
     /// Reads the Applications under the lock of the order, so that a plan is never based on older states than the gate has seen.

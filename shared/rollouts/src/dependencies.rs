@@ -27,10 +27,12 @@ use std::sync::Arc;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 use tiphys_core::model::argocd::{
-    Application, DEPENDENCY_ERROR, DEPENDENCY_WARNING, Operation, WAITING_FOR_DEPENDENCY, annotation,
+    Application, DEPENDENCY_ERROR, DEPENDENCY_WARNING, Operation, OperationPhase, WAITING_FOR_DEPENDENCY,
+    annotation,
 };
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Object, ResourceKey};
+use tiphys_sync::protocol::held_spec;
 use tiphys_sync::protocol::mirror::Desired;
 
 pub(crate) use self::control_plane::found_by_scout;
@@ -40,7 +42,7 @@ pub use self::graph::Graph;
 use self::graph::Node;
 use self::standing::{Ambiguity, Standing};
 use crate::spec::Spec;
-use crate::status::line;
+use crate::status::{Status, line};
 
 /// Changes and deletions that arrive within this time belong together. The control plane sends them one by one.
 const QUIET: SignedDuration = SignedDuration::from_secs(5);
@@ -62,6 +64,20 @@ pub fn is_dependent(application: &Object) -> bool {
 
 fn spec_of(application: &Object) -> Spec {
     Spec::of(Application::of(application).spec().json())
+}
+
+/// Returns true if a held copy waits to retry an automated sync of a spec that it does not have any more.
+///
+/// Such a sync has to be terminated. It keeps the pin with which it began, even with `retry.refresh`, so it would never get the
+/// commit with the fix. An attempt that is under way is left to end.
+pub fn retries_former_spec(copy: &Object) -> bool {
+    let application = Application::of(copy);
+    // Argo CD gives a running operation an end time only between two attempts.
+    held_spec::is_held(copy)
+        && application.operation_finished_at().is_some()
+        && application.last_operation().is_some_and(Operation::is_automated)
+        && application.operation_phase() == Some(OperationPhase::Running)
+        && Status::of(copy).outdated_sync(&spec_of(copy)).is_some()
 }
 
 /// The reason for which a change or a deletion is held back.
@@ -110,6 +126,8 @@ pub struct Plan {
     pub writes: BTreeSet<ResourceKey>,
     /// The Applications that Argo CD should refresh.
     pub refreshes: BTreeSet<ResourceKey>,
+    /// The dependents whose syncs should be terminated, as long as [`retries_former_spec`] is true for them.
+    pub terminations: BTreeSet<ResourceKey>,
     /// The condition that each Application should show at the control plane. The others have none.
     pub conditions: BTreeMap<ResourceKey, Value>,
     /// When the next plan is due if no Application changes until then.
@@ -255,6 +273,9 @@ impl Order {
 
         if step.has_moved {
             pass.plan.writes.insert(key.clone());
+        }
+        if copy.is_some_and(retries_former_spec) {
+            pass.plan.terminations.insert(key.clone());
         }
         if dependent.take_refresh() {
             let floats = |above: &&ResourceKey| pass.standings.get(*above).is_some_and(|it| it.floats);

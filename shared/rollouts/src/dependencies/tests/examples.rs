@@ -143,6 +143,31 @@ fn dry_run_and_automated_sync_pass_nothing() {
 }
 
 #[test]
+fn retries_of_a_former_pin_end_between_two_attempts() {
+    for (synced, is_automated, is_between_attempts, expected) in
+        [(0, true, true, true), (1, true, true, false), (0, false, true, false), (0, true, false, false)]
+    {
+        let mut cluster = Cluster::running(&PAIR);
+        cluster.release(&[]);
+        cluster.run(ENOUGH);
+        let operation =
+            json!({"sync": {"revision": commit(synced)}, "initiatedBy": {"automated": is_automated}});
+        let mut state = json!({"phase": "Running", "retryCount": 1, "operation": operation});
+        if is_between_attempts {
+            state["finishedAt"] = json!(cluster.now);
+        }
+        let web = cluster.copies.get_mut(&key("web")).unwrap();
+        web.set_field("operation", Some(operation));
+        web.edit_status(|status| status["operationState"] = state.clone());
+
+        let applications: Vec<Arc<Object>> = cluster.copies.values().cloned().map(Arc::new).collect();
+        let graph = Graph::new(&cluster.mirror, &applications, |_, name| Some(key(name)));
+        let plan = cluster.order.plan(&graph, false, cluster.now);
+        assert_eq!(plan.terminations.contains(&key("web")), expected, "{state}");
+    }
+}
+
+#[test]
 fn edit_that_arrives_first_waits_for_indirect_dependency() {
     let mut cluster = Cluster::running(&CHAIN);
     cluster.set_version("web", 1);
