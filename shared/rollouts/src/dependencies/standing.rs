@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
-use tiphys_core::model::argocd::{Application, HealthStatus};
+use tiphys_core::model::argocd::{Application, HealthStatus, SyncStatus, annotation};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{Object, ResourceKey};
 use tiphys_sync::protocol::rollout_mark::Mark;
@@ -119,6 +119,15 @@ fn with_hydrated_source(spec: &Spec, copy: &Object) -> Spec {
     with_source.unwrap_or_else(|| spec.clone())
 }
 
+/// Returns true if an Application is out of sync, and its automated sync passes over commits to other Applications' files.
+fn may_stay_out_of_sync(copy: &Object) -> bool {
+    let application = Application::of(copy);
+    copy.annotation(annotation::GENERATE_PATHS).is_some()
+        && application.sync_status() == Some(SyncStatus::OutOfSync)
+        && !application.has_operation()
+        && application.spec().sync_policy().automated().is_some_and(|automated| !automated.heals_itself())
+}
+
 /// Returns why a dependency is not ready at `spec`, or `None` if it is.
 ///
 /// The message has none of Argo CD's own, which can change every second. Each new one would be a write for every dependent.
@@ -147,6 +156,9 @@ fn obstacle(
         }
         Readiness::Pending if !spec.is_automated() && !application.has_operation() => {
             "is not synced, and has no automated sync".to_owned()
+        }
+        Readiness::Pending if status.is_about(spec) && may_stay_out_of_sync(copy) => {
+            "is OutOfSync, and needs a manual sync or selfHeal unless the commit touches its manifest-generate-paths".to_owned()
         }
         Readiness::Pending => "is not synced yet".to_owned(),
         Readiness::Unhealthy | Readiness::Degraded => {

@@ -245,6 +245,27 @@ fn dependency_that_stays_out_of_sync_counts_after_a_while() {
 }
 
 #[test]
+fn dependency_that_argo_cd_passes_over_names_the_remedy() {
+    for (heals_itself, expected) in [(false, "needs a manual sync or selfHeal"), (true, "is not synced yet")]
+    {
+        let mut cluster = Cluster::running(&PAIR);
+        cluster.edit("db", |it| {
+            it.annotate(annotation::GENERATE_PATHS, ".");
+            it.data["spec"]["syncPolicy"]["automated"]["selfHeal"] = json!(heals_itself);
+        });
+        cluster.copies.get_mut(&key("db")).unwrap().edit_status(|status| {
+            status["sync"]["status"] = json!("OutOfSync");
+            status["sync"]["revision"] = json!(commit(1));
+        });
+        cluster.plan();
+        cluster.wait(4);
+        cluster.plan();
+        let condition = cluster.condition("web");
+        assert!(condition.contains(expected), "{condition}");
+    }
+}
+
+#[test]
 fn mistake_is_named_and_changes_nothing() {
     for (names, expected) in [
         ("db, bd", "depends on bd, which is no Application of this cluster"),
