@@ -12,7 +12,7 @@ use tiphys_core::model::argocd::label::{
 };
 use tiphys_core::process::options::duration;
 use tiphys_core::security::pki::{Certificate, Purpose, Usage, VerifyError, verify_chain};
-use tiphys_kube::cluster_secret::Cluster;
+use tiphys_kube::cluster_secret::{Cluster, InvalidSecret, awaits_credentials};
 
 use super::check::Check;
 use super::finding::Findings;
@@ -156,7 +156,9 @@ fn check_secret(
     let cluster = match Cluster::read(secret) {
         Ok(cluster) => cluster,
         Err(what) => {
-            findings.error(Check::ClusterConfig, format!("{at} {what}"), recreate);
+            let is_declared = matches!(what, InvalidSecret::NoConfig);
+            let remedy = if is_declared { remedy_without_config(secret, agent) } else { recreate };
+            findings.error(Check::ClusterConfig, format!("{at} {what}"), remedy);
             return;
         }
     };
@@ -181,6 +183,20 @@ fn check_secret(
     }
     check_server(findings, agent, &at, &cluster, certificates.proxy);
     check_credentials(findings, agent, &at, &cluster, certificates);
+}
+
+/// Returns what the principal needs to add the credentials to a cluster Secret that lacks them. Such a Secret is usually applied
+/// from Git, so it would return if it were deleted.
+fn remedy_without_config(secret: &Secret, agent: &str) -> String {
+    if awaits_credentials(secret).is_some() {
+        return "the principal adds it, if it runs with the resource proxy and with joining or self-registration; its log \
+                says why that fails"
+            .to_owned();
+    }
+    format!(
+        "the principal adds it only if the Secret's name, label and server are for the same agent. The label says {agent}, \
+         which needs the name cluster-{agent}, and agentName={agent} in the server; correct the Secret where it is declared"
+    )
 }
 
 /// Returns true if Argo CD sends a token to the resource proxy. The token then names the agent, and not the certificate.

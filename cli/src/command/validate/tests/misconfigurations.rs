@@ -198,6 +198,25 @@ pub(super) fn cases() -> Vec<Case> {
             &[],
         ),
         (
+            Change(Control, "secret", "cluster-edge-1", data(json!({"config": null}))),
+            "cluster-config",
+            "has no config",
+            "with joining or self-registration",
+            &[],
+        ),
+        (
+            Change(
+                Control,
+                "secret",
+                "cluster-edge-1",
+                data(json!({"config": null, "server": b64(SERVER.replace("edge-1", "edge-2").as_bytes())})),
+            ),
+            "cluster-config",
+            "has no config",
+            "agentName=edge-1 in the server",
+            &[],
+        ),
+        (
             Change(Control, "secret", "cluster-edge-1", data(json!({"config": b64(b"{}")}))),
             "cluster-config",
             "neither a client certificate nor a token",
