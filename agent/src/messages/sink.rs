@@ -66,7 +66,8 @@ impl Verdict {
             300..=399 => Self::Rejected(format!(
                 "the sink has answered {status}, and redirects are not followed: give the final URL in --message-sink"
             )),
-            408 | 429 | 500.. => Self::Failed(format!("the sink has answered {status}")),
+            // A Knative broker answers 404 until its ingress knows it, and so does a gateway until it has the route.
+            404 | 408 | 429 | 500.. => Self::Failed(format!("the sink has answered {status}")),
             _ => Self::Rejected(format!("the sink has answered {status}")),
         }
     }
@@ -238,8 +239,8 @@ mod tests {
     fn status_decides_whether_a_message_comes_again() {
         for (codes, label) in [
             (&[200_u16, 202, 204][..], "delivered"),
-            (&[301, 307, 400, 404, 413][..], "rejected"),
-            (&[408, 429, 500, 503][..], "failed"),
+            (&[301, 307, 400, 409, 413][..], "rejected"),
+            (&[404, 408, 429, 500, 503][..], "failed"),
         ] {
             for code in codes {
                 assert_eq!(Verdict::of_status(StatusCode::from_u16(*code).unwrap()).label(), label, "{code}");
