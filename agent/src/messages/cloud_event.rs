@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use http::header::CONTENT_TYPE;
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http::{HeaderMap, Request, Uri};
 use prost::Message as _;
 use serde_json::value::{RawValue, to_raw_value};
@@ -145,7 +145,8 @@ impl CloudEvent {
         } else {
             request = request.header(format!("{HEADER_PREFIX}{SENDER}"), sender.as_str());
         }
-        request.body(body).map_err(|_| Invalid::Header)
+        // hyper leaves the length of an empty body out, and some servers refuse such a POST with 411.
+        request.header(CONTENT_LENGTH, body.len()).body(body).map_err(|_| Invalid::Header)
     }
 }
 
@@ -179,7 +180,7 @@ mod tests {
         let forged = event(&[&BINARY[..], &extra].concat(), "data").unwrap();
         assert!(forged.names_sender());
         let request = request(forged);
-        assert_eq!(request.headers().len(), BINARY.len() + 1);
+        assert_eq!(request.headers().len(), BINARY.len() + 2);
         assert_eq!(request.headers()["ce-tiphyssender"], "shop");
         assert_eq!(&request.body()[..], b"data");
     }
@@ -190,9 +191,15 @@ mod tests {
         let forged = event(&[&STRUCTURED[..], &BINARY].concat(), body).unwrap();
         assert!(forged.names_sender());
         let request = request(forged);
-        assert_eq!(request.headers().len(), 1);
+        assert_eq!(request.headers().len(), 2);
         let expected = r#"{"data":{"b": 1.10,"a":1},"id":"1","source":"/","specversion":"1.0","tiphyssender":"shop","type":"t"}"#;
         assert_eq!(&request.body()[..], expected.as_bytes());
+    }
+
+    #[test]
+    fn event_without_data_is_posted_with_its_length() {
+        let request = request(event(&BINARY, "").unwrap());
+        assert_eq!(request.headers()[CONTENT_LENGTH], "0");
     }
 
     #[test]
