@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
+use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE};
 use http::{HeaderMap, Request, Uri};
 use prost::Message as _;
 use serde_json::value::{RawValue, to_raw_value};
@@ -30,6 +30,8 @@ pub(super) enum Invalid {
         "batches and other formats than JSON are not supported: send one event, in binary mode or as {JSON_FORMAT}"
     )]
     Format,
+    #[error("the header Content-Encoding is not passed on: send the event uncompressed")]
+    Compressed,
     #[error("the event is not a JSON object with ASCII names")]
     Json,
     #[error("a header is malformed: percent-encode its value")]
@@ -73,6 +75,9 @@ fn is_sender(attribute: &str) -> bool {
 impl CloudEvent {
     /// Reads a workload's request or a sink's answer.
     pub(super) fn from_http(headers: &HeaderMap, body: Bytes) -> Result<Self, Invalid> {
+        if headers.get(CONTENT_ENCODING).is_some_and(|encoding| encoding != "identity") {
+            return Err(Invalid::Compressed);
+        }
         let mut envelope = Envelope { body, ..Envelope::default() };
         for (name, value) in headers.iter().filter(|(name, _)| is_of_event(name.as_str())) {
             let value = str::from_utf8(value.as_bytes()).map_err(|_| Invalid::Header)?;
@@ -200,6 +205,12 @@ mod tests {
     fn event_without_data_is_posted_with_its_length() {
         let request = request(event(&BINARY, "").unwrap());
         assert_eq!(request.headers()[CONTENT_LENGTH], "0");
+    }
+
+    #[test]
+    fn compressed_event_is_refused() {
+        let headers = HeaderMap::from_iter([(CONTENT_ENCODING, http::HeaderValue::from_static("gzip"))]);
+        assert_eq!(CloudEvent::from_http(&headers, Bytes::new()).err(), Some(Invalid::Compressed));
     }
 
     #[test]

@@ -160,7 +160,7 @@ fn bad_request(reason: impl Into<String>) -> Refusal {
 fn refusal_of(invalid: Invalid) -> Refusal {
     let code = match invalid {
         Invalid::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
-        Invalid::Format => StatusCode::UNSUPPORTED_MEDIA_TYPE,
+        Invalid::Format | Invalid::Compressed => StatusCode::UNSUPPORTED_MEDIA_TYPE,
         Invalid::Missing(_) | Invalid::Json | Invalid::Header | Invalid::Sender => StatusCode::BAD_REQUEST,
     };
     Refusal::new(code, "bad_request", invalid.to_string())
