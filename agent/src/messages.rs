@@ -96,6 +96,7 @@ impl<L: Link> Component for Messages<L> {
             }
         };
         tokio::join!(serving, cancel.run_until_cancelled(self.sender.run()));
+        self.sender.log_unsent();
     }
 
     fn topics(self: Arc<Self>) -> Vec<Arc<dyn Topic>> {

@@ -132,6 +132,11 @@ impl Queues {
         expired
     }
 
+    /// Returns the number of waiting messages. One for several receivers counts for each.
+    pub(super) fn waiting(&self) -> usize {
+        self.by_receiver.values().map(|queue| queue.messages.len()).sum()
+    }
+
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -203,5 +208,15 @@ mod tests {
         queues.push(&receivers, of_size(1), start + Duration::from_secs(1));
         assert_eq!(queues.expire(&receivers[0], start + MAX_AGE), 1);
         assert_eq!(sequences(&mut queues, &receivers[0]), [2]);
+    }
+
+    #[test]
+    fn waiting_message_counts_for_each_receiver() {
+        let mut queues = Queues::default();
+        let receivers = ["a", "b"].map(|name| AgentName::new(name).unwrap());
+        queues.push(&receivers, Envelope::default(), Instant::now());
+        assert_eq!(queues.waiting(), 2);
+        queues.remove(&receivers[0], 1);
+        assert_eq!(queues.waiting(), 1);
     }
 }

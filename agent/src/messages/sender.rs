@@ -88,6 +88,18 @@ impl<L: Link> Sender<L> {
         tokio::join!(self.drain_all(), self.report_counts());
     }
 
+    /// Logs the number of messages that are lost because the agent stops. A metric would not be read any more.
+    pub(super) fn log_unsent(&self) {
+        let count = self.outbound.with_queues(|queues| queues.waiting());
+        if count > 0 {
+            tracing::warn!(
+                count,
+                reason = "the agent stops before their delivery is confirmed",
+                "messages dropped"
+            );
+        }
+    }
+
     async fn drain_all(&self) {
         let mut draining = FuturesUnordered::new();
         loop {
