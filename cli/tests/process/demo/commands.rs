@@ -141,6 +141,7 @@ const AT_FIRST_SITE: Lines = &[
     ("tiphys pki propagate --agent-context cluster-1 --force", "replaced Secret"),
     ("tiphys pki delete --yes", "deleted Secret"),
     ("tiphys pki init", "created Secret"),
+    ("tiphys pki renew --days 4000", "the CA is valid until"),
     ("tiphys jwt inspect-key", "RSA"),
     ("tiphys jwt delete-key --yes", "deleted Secret"),
     ("tiphys jwt create-key", "created Secret"),
