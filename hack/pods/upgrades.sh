@@ -50,17 +50,17 @@ deliver() { # VALUE
   edge wait application guestbook --for "jsonpath={.metadata.labels.probe}=$1" --timeout 60s >/dev/null
 }
 
-# Delivers one label after the other until the file `stop` exists, and prints how long the slowest took, with both calls of kubectl.
+# Delivers one label after the other until the file `stop` exists, and prints how long that took. Each time includes two calls of
+# kubectl, so the interruption is the difference between the longest time and the median.
 probe() {
-  local count=0 longest=0 begun taken
+  local count=0 begun
   until [ -e "$scratch/stop" ]; do
     begun=$(date +%s%3N)
     deliver "probe-$((++count))"
-    taken=$(($(date +%s%3N) - begun))
-    [ $taken -le $longest ] || longest=$taken
+    echo $(($(date +%s%3N) - begun)) >>"$scratch/delays"
     sleep 0.2
   done
-  echo "pods.sh: the slowest of $count changes took $longest ms"
+  jq --slurp --raw-output 'sort | "pods.sh: \(length) changes: median \(.[length / 2 | floor]) ms, longest \(last) ms"' "$scratch/delays"
 }
 
 # The objects that an upgrade of the agent must not make anew.
