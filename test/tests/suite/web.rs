@@ -158,7 +158,7 @@ async fn fleet_api_shows_agents_errors_and_certificates() {
     assert!(edge["version"] == env!("CARGO_PKG_VERSION") && edge["certificate_expiry"].is_string(), "{edge}");
     assert_eq!(
         edge["applications"],
-        json!({"total": 1, "synced": 0, "out_of_sync": 0, "degraded": 0, "problems": 0})
+        json!({"total": 1, "synced": 0, "out_of_sync": 0, "degraded": 0, "problems": 0, "unknown": 0})
     );
     let details = ask(&fleet, "GET", "/api/agents/edge", "").await.json();
     assert_eq!(details["agent"]["applications"], edge["applications"]);
