@@ -145,8 +145,9 @@ fn merge<'a>(events: &[Event<'a>]) -> Vec<Group<'a>> {
         let Event { fact, source, origin } = event;
         let is_recent = |time: Timestamp| fact.time.duration_since(time) <= MERGE_TIME;
         if !is_recent(cleaned) {
-            // A new map frees the room of a burst, which `retain` would scan again each time.
-            open = open.into_iter().filter(|(_, group)| is_recent(group.began)).collect();
+            open.retain(|_, group| is_recent(group.began));
+            // The empty room that a burst leaves would be scanned again each time.
+            open.shrink_to_fit();
             cleaned = fact.time;
         }
 
