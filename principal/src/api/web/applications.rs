@@ -121,12 +121,17 @@ pub(super) fn message(application: &Object) -> Option<String> {
     if overview.health == Some(HealthStatus::Degraded) { overview.reason.clone() } else { None }
 }
 
-/// Returns the message of an Application's first error condition, or else that of its last sync if that has failed.
+/// Returns the message of an Application's first error condition, or else that of its last sync if that has failed. The resource
+/// or hook that has failed follows, because these messages often do not name it.
 fn error(application: &Object) -> Option<String> {
     let overview = overview(application);
-    match overview.conditions().find(|condition| condition.is_error()) {
+    let general = match overview.conditions().find(|condition| condition.is_error()) {
         Some(condition) => Some(shorten(condition.message())),
         None => overview.failed_sync.as_ref().map(|failed| shorten(&failed.message)),
+    };
+    match (general, &overview.failed_step) {
+        (Some(general), Some(step)) => Some(format!("{}; {step}", general.trim_end_matches('.'))),
+        (general, step) => general.or_else(|| step.clone()),
     }
 }
 
@@ -291,6 +296,21 @@ mod tests {
         ] {
             let status = json!({ "conditions": conditions, "operationState": operation });
             assert_eq!(error(&application("a", status)).as_deref(), expected);
+        }
+    }
+
+    #[test]
+    fn failed_hook_is_named_during_and_after_retries() {
+        let hook = json!({"kind": "Job", "name": "db", "hookType": "PreSync", "hookPhase": "Failed", "message": "no"});
+        for (phase, expected) in [
+            ("Running", "sync failed at PreSync hook Job db: no"),
+            ("Failed", "a task failed; sync failed at PreSync hook Job db: no"),
+        ] {
+            let operation =
+                json!({"phase": phase, "message": "a task failed.", "syncResult": {"resources": [hook]}});
+            let object = json!({"metadata": {}, "status": {"operationState": operation}});
+            let object: Object = serde_json::from_value(object).unwrap();
+            assert_eq!(message(&object).as_deref(), Some(expected));
         }
     }
 }

@@ -9,6 +9,10 @@ use serde_json::value::RawValue;
 use super::source::Revisions;
 use super::states::OperationPhase;
 use super::view::{text, time};
+use crate::text::with_cause;
+
+/// The description of a failed step is cut to this many characters.
+const MAX_STEP_LENGTH: usize = 300;
 
 /// The last sync that has changed an Application's revision or the parameters of its sources. A later sync of the same, such as
 /// a retry or self-healing, does not count.
@@ -52,7 +56,7 @@ pub struct FailedSync {
     pub initiator: String,
 }
 
-/// An entry of `status.history`, or the `syncResult` of an operation, which has only the revisions and the sources.
+/// An entry of `status.history`, or the `syncResult` of an operation, which has no times and no initiator.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct SyncRecord<'a> {
@@ -65,9 +69,25 @@ pub(super) struct SyncRecord<'a> {
     deploy_started_at: Value,
     deployed_at: Value,
     initiated_by: Value,
+    /// The results of single resources, which only an operation has. They are large, so they stay text until they are needed.
+    #[serde(borrow)]
+    resources: Option<&'a RawValue>,
 }
 
-/// The field `status.operationState` without the results of single resources, which are large.
+/// The result of applying one resource, or of running one hook.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Step {
+    kind: String,
+    name: String,
+    message: String,
+    /// This is empty unless the resource is a hook.
+    hook_type: String,
+    /// Argo CD sets this for other resources, too.
+    hook_phase: Option<OperationPhase>,
+}
+
+/// The field `status.operationState`.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct LastOperation<'a> {
@@ -107,6 +127,22 @@ impl<'a> LastOperation<'a> {
             revision: self.sync_result.as_ref().map(SyncRecord::revision).unwrap_or_default(),
             initiator: initiator(text(&initiated_by["username"]), is_automated).to_owned(),
         })
+    }
+
+    /// Describes the first resource or hook that has failed, also while Argo CD waits to retry the sync. Returns `None` if the
+    /// operation has failed with a message that says the same.
+    pub(super) fn failed_step(&self) -> Option<String> {
+        let phase = self.phase.as_ref().filter(|phase| **phase != OperationPhase::Succeeded)?;
+        let steps: Vec<Step> = serde_json::from_str(self.sync_result.as_ref()?.resources?.get()).ok()?;
+        let failed =
+            steps.iter().find(|step| step.hook_phase.as_ref().is_some_and(OperationPhase::has_failed))?;
+        let Step { kind, name, message, hook_type, .. } = failed;
+        if phase.has_failed() && !message.is_empty() && text(&self.message).contains(message.as_str()) {
+            return None;
+        }
+        let hook = if hook_type.is_empty() { String::new() } else { format!("{hook_type} hook ") };
+        let description = with_cause(&format!("sync failed at {hook}{kind} {name}"), message);
+        Some(description.chars().take(MAX_STEP_LENGTH).collect())
     }
 
     /// Returns the operation in the form of an entry of the history, or `None` if it has applied nothing.

@@ -33,6 +33,8 @@ pub struct Overview {
     pub images: Vec<String>,
     pub deployed: Option<Deployed>,
     pub failed_sync: Option<FailedSync>,
+    /// The resource or hook at which the last sync has failed, unless the message of `failed_sync` has its message.
+    pub failed_step: Option<String>,
     conditions: Value,
 }
 
@@ -69,6 +71,7 @@ impl Overview {
         let compared = Revisions::of_fields(&comparison.revision, &comparison.revisions);
         let operation = fields.operation_state.unwrap_or_default();
         let failed_sync = operation.failure();
+        let failed_step = operation.failed_step();
         let mut overview = Self {
             sync: SyncStatus::read(&comparison.status),
             health: HealthStatus::read(&fields.health["status"]),
@@ -79,6 +82,7 @@ impl Overview {
             images: texts(&fields.summary["images"]).map(str::to_owned).collect(),
             deployed: Deployed::find(fields.history.unwrap_or_default(), operation),
             failed_sync,
+            failed_step,
             conditions: fields.conditions,
         };
         if overview.revisions.is_empty() {
@@ -263,5 +267,23 @@ mod tests {
             json!({"revisions": ["1.2.0", "a"], "deployedAt": at(1), "initiatedBy": {"automated": true}});
         let expected = json!({"revision": "1.2.0,a", "time": at(1), "automated": true, "succeeded": true});
         assert_eq!(json!(overview(&json!({"history": [entry]})).deployed), expected);
+    }
+
+    #[test]
+    fn failed_step_is_named_unless_the_error_has_it() {
+        let applied = json!({"kind": "Service", "name": "web", "hookPhase": "Running"});
+        let refused = json!({"kind": "Pod", "name": "web", "hookPhase": "Failed", "message": "no room"});
+        let hook = json!({"kind": "Job", "name": "migrate", "hookType": "PreSync", "hookPhase": "Failed", "message": "no table"});
+        for (phase, step, expected) in [
+            ("Failed", &hook, Some("sync failed at PreSync hook Job migrate: no table")),
+            ("Running", &refused, Some("sync failed at Pod web: no room")),
+            ("Failed", &refused, None),
+            ("Running", &applied, None),
+            ("Succeeded", &hook, None),
+        ] {
+            let operation = json!({"phase": phase, "message": "reason: no room", "syncResult": {"resources": [applied, step]}});
+            let found = overview(&json!({"operationState": operation}));
+            assert_eq!(found.failed_step.as_deref(), expected, "{phase} {step}");
+        }
     }
 }
