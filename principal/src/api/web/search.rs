@@ -11,7 +11,7 @@ use serde::Deserialize;
 use tiphys_admin::applications::{
     ApplicationGroup, ApplicationList, ApplicationRow, DEFAULT_LIMIT, RevisionUse,
 };
-use tiphys_core::model::argocd::{Application, Deployed, HealthStatus, project_of};
+use tiphys_core::model::argocd::{Application, Deployed, HealthStatus, SyncStatus, project_of};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::selector::Selector;
 use tiphys_core::model::{AgentName, Object};
@@ -223,7 +223,7 @@ fn groups(matches: &[&Match]) -> (Vec<ApplicationGroup>, usize) {
 
 /// Counts the Applications of one group, and lists the revisions that most of them have.
 fn summarise(name: &str, members: &[&Match]) -> ApplicationGroup {
-    let mut by_revision = split_by(members, revisions);
+    let mut by_revision = split_by(members, running_revisions);
     by_revision.retain(|(revision, _)| !revision.is_empty());
     by_revision.sort_by_key(|(_, users)| Reverse(users.len()));
     let listed = by_revision.iter().take(MAX_REVISIONS).map(|(revision, users)| RevisionUse {
@@ -238,6 +238,17 @@ fn summarise(name: &str, members: &[&Match]) -> ApplicationGroup {
         clusters: count_clusters(members),
         revisions: listed.collect(),
         total_revisions: by_revision.len(),
+    }
+}
+
+/// Returns the revision of each source that an Application runs. One that is not Synced, as after a rollback, does not run the
+/// revisions with which it was compared, so those only count if it has never been synced.
+fn running_revisions(application: &Object) -> Vec<&str> {
+    match &overview(application).deployed {
+        Some(deployed) if sync_status(application) != SyncStatus::Synced => {
+            deployed.revision.split(',').filter(|revision| !revision.is_empty()).collect()
+        }
+        Some(_) | None => revisions(application).iter().map(String::as_str).collect(),
     }
 }
 
@@ -371,5 +382,17 @@ mod tests {
         let items = list(json!({})).items;
         assert_eq!(items[1].short_revision(), "1.2.0-RC1,0123456");
         assert_eq!(Vec::from_iter(items.iter().map(|it| it.connected)), [true, true, true, true, false]);
+    }
+
+    #[test]
+    fn group_counts_what_an_unsynced_application_has_deployed() {
+        for (sync, expected) in [("Synced", NEW), ("OutOfSync", OLD), ("Unknown", OLD)] {
+            let status = json!({"sync": {"status": sync, "revision": NEW}, "history": [{"revision": OLD}]});
+            let application: Object =
+                serde_json::from_value(json!({"metadata": {}, "status": status})).unwrap();
+            let applications = [(AgentName::new("edge").unwrap(), Arc::new(application))];
+            let list = Search::default().list(&applications, |_| true);
+            assert_eq!(list.groups[0].revisions[0].revision, expected, "{sync}");
+        }
     }
 }
