@@ -3,6 +3,7 @@
 use clap::Args;
 use jiff::Timestamp;
 use tiphys_admin::applications::{ApplicationList, ApplicationRow, RevisionUse, short_revision};
+use tiphys_core::model::argocd::SyncStatus;
 use tiphys_core::process::clock;
 
 use crate::failure::Failure;
@@ -130,7 +131,7 @@ fn print_on_terminal(rows: &[ApplicationRow], now: Timestamp) -> Result<(), Fail
 }
 
 /// Inserts the messages of each of `rows` into their rendered `table`. If that has had no room for the column [`DEPLOYED`], a row
-/// with a message also gets that cell below it.
+/// that has a message or is not Synced also gets that cell below it.
 fn with_messages(table: &str, rows: &[ApplicationRow], now: Timestamp) -> String {
     let mut table = table.split('\n');
     let header = table.next().unwrap_or_default();
@@ -138,7 +139,8 @@ fn with_messages(table: &str, rows: &[ApplicationRow], now: Timestamp) -> String
     for (line, row) in table.zip(rows) {
         lines.push(line.to_owned());
         let mut below = messages(row, Format::Table);
-        if !below.is_empty() && !header.contains(DEPLOYED) {
+        let needs_change = !below.is_empty() || row.sync != SyncStatus::Synced.as_str();
+        if needs_change && !header.contains(DEPLOYED) {
             below.extend(deployed(row, now).map(|cell| format!("deployed: {cell}")));
         }
         lines.extend(below.iter().map(|message| format!("  {}", output::visible(message))));
@@ -253,15 +255,18 @@ mod tests {
         });
         let broken =
             json!({"error": "no\nimage", "reason": "no\nimage", "since": at(16), "deployed": change});
-        let rows = [row(&broken), row(&json!({"health": "Healthy"}))];
+        let unsynced = json!({"sync": "Unknown", "health": "Healthy", "deployed": change});
+        let rows = [row(&broken), row(&unsynced), row(&json!({"health": "Healthy", "deployed": change}))];
         let mut table = Table::of(COLUMNS, &rows, |row| cells(row, Format::Table, at(20)));
         assert_eq!(table.fit(60), [DEPLOYED]);
         let expected = [
-            "NAME  AGENT  SYNC    HEALTH    REVISION  FOR",
-            "shop  edge   Synced  Degraded  v2         4m",
+            "NAME  AGENT  SYNC     HEALTH    REVISION  FOR",
+            "shop  edge   Synced   Degraded  v2         4m",
             "  no\\nimage",
             "  deployed: 0123456 → v2 by alice, 14m ago",
-            "shop  edge   Synced  Healthy   v2          -",
+            "shop  edge   Unknown  Healthy   v2          -",
+            "  deployed: 0123456 → v2 by alice, 14m ago",
+            "shop  edge   Synced   Healthy   v2          -",
         ];
         assert_eq!(with_messages(&table.render(false), &rows, at(20)), expected.join("\n"));
     }
