@@ -86,10 +86,15 @@ fn bad_health(overview: &Overview) -> Option<Fact> {
 }
 
 /// Returns the fact of an Application's first error. The mark of an outage does not count, because that is a fact of the agent.
+/// The condition in which Argo CD repeats the message of a failed automated sync gives no second fact.
 fn error(overview: &Overview) -> Option<Fact> {
     let marks = [CLUSTER_UNREACHABLE, CONTROLLER_STALLED];
     let error =
         overview.conditions().find(|condition| condition.is_error() && !marks.contains(&condition.kind()))?;
+    let failed = overview.failed_sync.as_ref();
+    if error.kind() == "SyncError" && failed.is_some_and(|failed| error.message().contains(&failed.message)) {
+        return None;
+    }
     let fact = Fact::new(error.last_transition_time().parse().ok()?, EntryKind::Failure, error.kind());
     Some(Fact { detail: detail(error.message()), ..fact })
 }
@@ -350,5 +355,14 @@ mod tests {
             "1 confirmed 2 held deletions [among them Application far/shop] [ada]"
         );
         assert_eq!(of(Audience::OneAgent), "1 confirmed held deletions [] [ada]");
+    }
+
+    #[test]
+    fn failed_automated_sync_is_one_fact() {
+        let status = json!({
+            "operationState": {"phase": "Failed", "message": "hook", "finishedAt": at(1)},
+            "conditions": [{"type": "SyncError", "message": "last attempt: hook", "lastTransitionTime": at(1)}],
+        });
+        assert_eq!(lines(&of_status(&status)), ["1! sync failed [hook] []"]);
     }
 }
