@@ -103,8 +103,14 @@ impl Filter {
 }
 
 /// Returns true if a word, which must not be empty, occurs in a fact or in a name of its source. The case of ASCII letters does
-/// not matter.
+/// not matter. `AGENT/NAME` stands for all facts of that Application.
 fn has_word(source: &Source, fact: &Fact, word: &str) -> bool {
+    if let Some((place, name)) = word.split_once('/')
+        && name == source.application
+        && source.agents.iter().any(|agent| agent.as_str() == place)
+    {
+        return true;
+    }
     let is_in = |text: &str| {
         text.as_bytes().windows(word.len()).any(|part| part.eq_ignore_ascii_case(word.as_bytes()))
     };
@@ -258,5 +264,12 @@ mod tests {
         for (filter, expected) in cases {
             assert_eq!(lines(&filter, &sources), expected, "{filter:?}");
         }
+    }
+
+    #[test]
+    fn agent_and_name_select_one_application() {
+        let shop = |agent: &str| Source { application: "shop".to_owned(), ..source(agent, &[(0, "down")]) };
+        let filter = Filter { search: "edge/shop".to_owned(), ..Filter::default() };
+        assert_eq!(lines(&filter, &[shop("edge"), shop("far")]), ["0 down edge"]);
     }
 }
