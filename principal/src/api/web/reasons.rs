@@ -184,7 +184,8 @@ async fn read_reason(agent: &Agent, keys: &[String; 2], health: &HealthStatus) -
             return found.map_err(|error| error.to_string());
         }
     }
-    Err("its Redis has no resource tree: refresh the Application".to_owned())
+    Err("its Redis has no resource tree; after a restart of Redis, Argo CD may need 15 minutes to write it"
+        .to_owned())
 }
 
 /// Puts the outcome of a read into a row. `None` means that the read is still under way. A row without any message gets one that
