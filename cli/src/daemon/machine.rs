@@ -70,7 +70,7 @@ const MAX_PROBLEM_BYTES: usize = 400;
 enum Phase {
     /// The agent does not run. This has the state to report, and the reason for it.
     Waiting(ConnectionState, Option<String>),
-    Running(Handle),
+    Running(Box<Handle>),
 }
 
 /// The state of the process, which the agent, the control socket and the HTTP pages share.
@@ -279,7 +279,7 @@ impl Machine {
         };
 
         let agent = Agent::new(config, link);
-        *self.phase.lock() = Phase::Running(agent.handle());
+        *self.phase.lock() = Phase::Running(Box::new(agent.handle()));
         // An error does not end the process for good: the address may lead to a principal later, when no person is near the
         // machine.
         if let Err(error) = agent.run(end.clone()).await {

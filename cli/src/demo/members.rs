@@ -20,14 +20,14 @@ use crate::failure::Failure;
 /// The running principals and agents: tasks of this process or, with `--distributed`, child processes.
 pub(super) enum Members {
     InProcess(InProcess),
-    Distributed(Launcher),
+    Distributed(Box<Launcher>),
 }
 
 impl Members {
     /// Prepares the way of running that the options choose. `folder` is the demo's temporary directory.
     pub(super) fn new(options: &Options, levels: &LevelControl, folder: &Path) -> Result<Self, Failure> {
         if options.distributed.is_on {
-            Ok(Self::Distributed(Launcher::new(&options.distributed, folder)?))
+            Ok(Self::Distributed(Box::new(Launcher::new(&options.distributed, folder)?)))
         } else {
             Ok(Self::InProcess(InProcess::new(levels.clone())))
         }
