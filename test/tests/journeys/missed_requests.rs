@@ -4,8 +4,10 @@
 //! versions. A request that is written just after that patch can so vanish from the cache until the Application's next change.
 //! This hits about one in 1,000 requests for a busy Application, with and without Tiphys.
 //!
-//! Only requests that are on the cluster count, and the write changes no field that an agent reports. So a request or a
-//! status that Tiphys loses still fails its journey.
+//! The same cache can hide the controller's own last write. Its next patch then lacks the sync status, and leaves the Application
+//! `OutOfSync` until the next poll, although all resources are synced. That status is corrected here, too.
+//!
+//! Only the Applications on the cluster count. So a request or a status that Tiphys loses still fails its journey.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,9 +16,9 @@ use anyhow::Context as _;
 use futures::future::try_join_all;
 use kube::Client;
 use kube::api::{Api, ListParams, Patch, PatchParams};
-use serde_json::json;
+use serde_json::{Value, json};
 use tiphys_core::model::Object;
-use tiphys_core::model::argocd::annotation;
+use tiphys_core::model::argocd::{Application, SyncStatus, annotation};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_sync::protocol::operations;
 
@@ -44,10 +46,16 @@ async fn wake_controller(place: &str, cluster: &Client) -> anyhow::Result<()> {
     loop {
         tokio::time::sleep(INTERVAL).await;
         let mut waiting = all.list(&ListParams::default()).await?.items;
-        waiting.retain(has_open_request);
+        waiting.retain(|it| has_open_request(it) || has_outdated_sync_status(it));
         for application in waiting.iter().filter(|it| before.contains(&state(it))) {
-            println!("{place}: waking Argo CD, which has not begun a request for {}", application.name());
-            touch(cluster, application).await?;
+            let name = application.name();
+            if has_open_request(application) {
+                println!("{place}: waking Argo CD, which has not begun a request for {name}");
+                touch(cluster, application).await?;
+            } else {
+                println!("{place}: Argo CD has left {name} OutOfSync, although all its resources are synced");
+                mark_synced(cluster, application).await?;
+            }
         }
         before = waiting.iter().map(state).collect();
     }
@@ -58,15 +66,33 @@ fn has_open_request(application: &Object) -> bool {
         || (application.field("operation").is_some() && !operations::is_running(application))
 }
 
+fn has_outdated_sync_status(application: &Object) -> bool {
+    let status = Application::of(application).status();
+    status.sync().status() == Some(SyncStatus::OutOfSync)
+        && status.resources().next().is_some()
+        && status.resources().all(|resource| resource.sync_status() == Some(SyncStatus::Synced))
+}
+
 /// Sets and removes a field that has no meaning after an object's creation.
 async fn touch(cluster: &Client, application: &Object) -> anyhow::Result<()> {
-    let api = place::workloads(cluster, "Application", application.namespace());
     for value in [Some("touched-"), None] {
-        let patch = Patch::Merge(json!({"metadata": {"generateName": value}}));
-        match api.patch(application.name(), &PatchParams::default(), &patch).await {
-            Err(kube::Error::Api(status)) if status.is_not_found() => break,
-            outcome => outcome?,
-        };
+        merge(cluster, application, json!({"metadata": {"generateName": value}})).await?;
     }
     Ok(())
+}
+
+/// Makes the write that the controller has left out, unless the Application has changed meanwhile.
+async fn mark_synced(cluster: &Client, application: &Object) -> anyhow::Result<()> {
+    let metadata = json!({"resourceVersion": application.metadata.resource_version});
+    merge(cluster, application, json!({"metadata": metadata, "status": {"sync": {"status": "Synced"}}})).await
+}
+
+/// Patches an Application. One that is gone, or has another resource version than the patch names, needs no patch.
+async fn merge(cluster: &Client, application: &Object, patch: Value) -> anyhow::Result<()> {
+    let api = place::workloads(cluster, "Application", application.namespace());
+    match api.patch(application.name(), &PatchParams::default(), &Patch::Merge(patch)).await {
+        Ok(_) => Ok(()),
+        Err(kube::Error::Api(status)) if status.is_not_found() || status.is_conflict() => Ok(()),
+        Err(error) => Err(error.into()),
+    }
 }
