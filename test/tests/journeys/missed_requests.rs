@@ -26,6 +26,8 @@ use super::place::{self, Place};
 
 /// A request counts as missed if its Application does not change for this long.
 const INTERVAL: Duration = Duration::from_secs(5);
+/// If more Applications than this wait on a cluster, its controller has a backlog, and is left alone.
+const MAX_WAITING: usize = 10;
 
 /// Returns only after an error, or without places.
 pub(crate) async fn wake_controllers(places: &[Place]) -> anyhow::Result<()> {
@@ -47,6 +49,9 @@ async fn wake_controller(place: &str, cluster: &Client) -> anyhow::Result<()> {
         tokio::time::sleep(INTERVAL).await;
         let mut waiting = all.list(&ListParams::default()).await?.items;
         waiting.retain(|it| has_open_request(it) || has_outdated_sync_status(it));
+        if waiting.len() > MAX_WAITING {
+            continue;
+        }
         for application in waiting.iter().filter(|it| before.contains(&state(it))) {
             let name = application.name();
             if has_open_request(application) {
