@@ -50,10 +50,10 @@ struct SharedOrder {
 }
 
 impl SharedOrder {
-    /// Locks the order. While another replica of this agent is connected, that one moves the pins, so nothing is remembered.
+    /// Locks the order. While this process is passive, another replica of the agent moves the pins, so nothing is remembered.
     fn lock(&self) -> MutexGuard<'_, Order> {
         let mut order = self.order.lock();
-        if self.principal.is_replaced() {
+        if self.principal.is_passive() {
             order.clear();
             self.changed.notify_one();
         }
@@ -168,7 +168,7 @@ impl Dependencies {
                 }
                 None => changed.await,
             }
-            while self.shared.principal.is_replaced() {
+            while self.shared.principal.is_passive() {
                 self.shared.order.lock().clear();
                 tokio::time::sleep(TAKEOVER_INTERVAL).await;
             }
