@@ -146,6 +146,8 @@ struct Dependency {
 pub struct Order {
     /// False on a cluster without Git access. The principal renders only the original's spec for it, so no other one can be held.
     has_git: bool,
+    /// False until the first plan has found the dependencies.
+    is_planned: bool,
     dependents: BTreeMap<ResourceKey, Dependent>,
     dependencies: BTreeMap<ResourceKey, Dependency>,
     waiting_since: BTreeMap<ResourceKey, Timestamp>,
@@ -155,6 +157,7 @@ impl Order {
     pub fn new(has_git: bool) -> Self {
         Self {
             has_git,
+            is_planned: false,
             dependents: BTreeMap::new(),
             dependencies: BTreeMap::new(),
             waiting_since: BTreeMap::new(),
@@ -189,6 +192,10 @@ impl Order {
                 Some(Desired::Present(wanted))
             }
             Desired::Absent(requested) => {
+                if !self.is_planned {
+                    // Any Application may be a dependency. The first plan lets the deletions of the others through.
+                    self.dependencies.entry(key.clone()).or_default();
+                }
                 let stage = self.dependencies.get(key).map(|dependency| dependency.deletion);
                 deletion::allowed(requested, existing, stage).map(Desired::Absent)
             }
@@ -223,6 +230,7 @@ impl Order {
             waits: BTreeMap::new(),
             plan: Plan::default(),
         };
+        self.is_planned = true;
         self.forget_others(&mut pass);
         for (key, node) in graph.in_order() {
             let step = self.plan_dependent(key, node, &mut pass);

@@ -306,6 +306,19 @@ fn deletions_that_arrive_together_go_in_reverse() {
 }
 
 #[test]
+fn deletions_before_the_first_plan_keep_their_order() {
+    let mut cluster = Cluster::running(&PAIR);
+    cluster.order.clear();
+    cluster.delete("db", &[CASCADE]);
+    cluster.delete("web", &[CASCADE]);
+    cluster.run(ENOUGH);
+    assert_eq!(cluster.deleting(), ["web"]);
+    cluster.finish_deletion("web");
+    cluster.run(1);
+    assert_eq!(cluster.deleting(), ["db"]);
+}
+
+#[test]
 fn deletion_is_not_held_for_ever() {
     // The dependent stays.
     let mut cluster = Cluster::running(&PAIR);
