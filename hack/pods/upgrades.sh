@@ -161,11 +161,12 @@ eventually says "^$core_version\$" hub get application argocd-core-edge-1 --outp
 
 step "the cluster gives up its Git access by a commit"
 follow without-git '1\.'
+change=$(rollout change)
 values+=(params.agent.repo-server-port=8081)
 publish 'without Git'
 eventually has_agents 2
 edge rollout status deployment argocd-agent-agent --timeout 3m
-eventually says '^accepted$' rollout state
+eventually has_ended_as accepted "$change"
 edge patch configmap argocd-cmd-params-cm --type merge --patch '{"data": {"repo.server": "argocd-agent-agent-repo-server:8081"}}'
 edge rollout restart statefulset argocd-application-controller
 edge rollout status statefulset argocd-application-controller --timeout 5m
