@@ -170,7 +170,8 @@ impl<L: Link> PrincipalClient<L> {
         self.call(DELIVERY_TIMEOUT, move |client| client.deliver(delivery)).await
     }
 
-    /// Makes one call, and drops the connection if that fails. The call ends with the session, which notices a dead link first.
+    /// Makes one call, and drops the connection if the call returns an error. A timeout keeps the connection. The call ends with
+    /// the session, which notices a dead link first.
     async fn call<T, F>(
         &self,
         time_limit: Duration,
