@@ -122,7 +122,8 @@ mod tests {
 
     #[test]
     fn roots_lack_only_intermediates_with_their_issuer() {
-        let (first, second) = (root("first"), root("second"));
+        let first = root("first");
+        let second = root("second");
         let signer = first.issue_intermediate("signer", now(), DAY).unwrap();
         for (cas, expected) in [
             (vec![&first, &signer], vec!["first"]),
@@ -136,7 +137,8 @@ mod tests {
 
     #[test]
     fn ca_is_replaced_only_by_later_one_with_its_key() {
-        let (old, other) = (root("root"), root("other"));
+        let old = root("root");
+        let other = root("other");
         let renewed = old.with_validity(now(), 200 * DAY).unwrap();
         let namesake = Ca::generate("root", now(), 300 * DAY).unwrap();
         let replaced = with_renewed_cas(&bundle(&[&old, &other]), &bundle(&[&namesake, &renewed]));
