@@ -262,7 +262,7 @@ impl Order {
         self.dependencies.retain(|key, _| {
             let is_named = graph.get(key).is_some_and(|node| !node.dependents.is_empty());
             if !is_named {
-                // Its deletion may have waited for the last dependent.
+                // This Application's deletion may have waited for its last dependent, or for the first plan.
                 pass.plan.writes.insert(key.clone());
             }
             is_named
