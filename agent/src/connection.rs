@@ -2,6 +2,7 @@
 //! `app/session.rs`.
 
 mod authorized_channel;
+pub(crate) mod client_cache;
 mod last_login;
 mod liveness;
 mod log_and_terminal;
@@ -46,6 +47,7 @@ use tonic::codec::CompressionEncoding;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status, Streaming};
 
+pub use self::client_cache::TokenClient;
 pub use self::last_login::LastLogin;
 use self::last_login::Login;
 pub use self::liveness::Liveness;

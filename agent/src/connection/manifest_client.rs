@@ -9,6 +9,7 @@ use tonic::Status;
 
 use super::Error;
 use super::authorized_channel::AuthorizedChannel;
+use super::client_cache::TokenClient;
 
 /// A connection on which the agent asks the principal to render manifests.
 #[derive(Clone, Debug)]
@@ -21,11 +22,6 @@ impl ManifestClient {
     /// Returns [`Error::BadToken`] if the token is not ASCII.
     pub fn new(channel: Channel, token: &str) -> Result<Self, Error> {
         AuthorizedChannel::new(channel, token).map(Self)
-    }
-
-    /// Returns true while the token is young enough for new requests.
-    pub fn is_fresh(&self) -> bool {
-        self.0.is_fresh()
     }
 
     /// Asks the principal to render manifests. The call has no timeout, because the principal has one, and pings find a dead
@@ -54,5 +50,11 @@ impl ManifestClient {
             return Err(Status::data_loss("the answer is empty"));
         }
         Ok(answer)
+    }
+}
+
+impl TokenClient for ManifestClient {
+    fn is_fresh(&self) -> bool {
+        self.0.is_fresh()
     }
 }

@@ -7,6 +7,7 @@ use tonic::Response;
 
 use super::Error;
 use super::authorized_channel::AuthorizedChannel;
+use super::client_cache::TokenClient;
 
 /// A connection on which the agent sends messages to other clusters. Its calls have no timeout.
 #[derive(Clone, Debug)]
@@ -16,11 +17,6 @@ impl MessageClient {
     /// Creates a client with a token, which must have been issued just now.
     pub(super) fn new(channel: Channel, token: &str) -> Result<Self, Error> {
         AuthorizedChannel::new(channel, token).map(Self)
-    }
-
-    /// Returns true while the token is young enough for new requests.
-    pub(crate) fn is_fresh(&self) -> bool {
-        self.0.is_fresh()
     }
 
     /// Asks the principal which agents a name or a selector stands for.
@@ -35,5 +31,11 @@ impl MessageClient {
         let mut client = MessagesClient::new(self.0.channel.clone());
         let answer = client.deliver(self.0.request(delivery)).await;
         answer.map(Response::into_inner).map_err(|status| Error::Refused(Box::new(status)))
+    }
+}
+
+impl TokenClient for MessageClient {
+    fn is_fresh(&self) -> bool {
+        self.0.is_fresh()
     }
 }

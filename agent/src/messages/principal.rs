@@ -11,9 +11,10 @@ use tiphys_core::model::messages::RECEIPT_TIMEOUT;
 use tiphys_net::http::refusal::Refusal;
 use tiphys_proto::messages::{Delivery, Query, Receipt, Receivers};
 use tiphys_sync::session::features::Feature;
-use tokio::sync::{Mutex as AsyncMutex, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
+use crate::connection::client_cache::ClientCache;
 use crate::connection::principal::Principal;
 use crate::connection::{Error, Link, MessageClient};
 
@@ -63,14 +64,8 @@ pub(super) struct PrincipalClient<L> {
     link: Arc<L>,
     connected: watch::Receiver<bool>,
     principal: Arc<Principal>,
-    connection: AsyncMutex<Option<Connection>>,
+    clients: ClientCache<MessageClient>,
     addresses: Mutex<Addresses>,
-}
-
-struct Connection {
-    client: MessageClient,
-    /// Changes when the session ends in which the connection was opened. The next one may be with another site.
-    session: watch::Receiver<bool>,
 }
 
 /// The last answers of the principal. They only decide whether a message is queued: the principal applies its rules to each batch.
@@ -123,7 +118,8 @@ impl Known {
 
 impl<L: Link> PrincipalClient<L> {
     pub(super) fn new(link: Arc<L>, connected: watch::Receiver<bool>, principal: Arc<Principal>) -> Self {
-        Self { link, connected, principal, connection: AsyncMutex::default(), addresses: Mutex::default() }
+        let clients = ClientCache::new(connected.clone());
+        Self { link, connected, principal, clients, addresses: Mutex::default() }
     }
 
     /// Returns the agents that get a message for this address, which are at least one. While the principal gives no answer, its
@@ -189,7 +185,7 @@ impl<L: Link> PrincipalClient<L> {
             return Err(Unavailable::TurnedOff);
         }
         let asking = async move {
-            let client = self.client().await?;
+            let client = self.clients.get_or_open(|| self.link.message_client(self.principal.mode())).await?;
             ask(client).await
         };
         let answer = tokio::select! {
@@ -197,30 +193,10 @@ impl<L: Link> PrincipalClient<L> {
             _ = session.changed() => return Err(Unavailable::Disconnected),
             answer = timeout(time_limit, asking) => answer.map_err(|_| Unavailable::TimedOut)?,
         };
-        // If the lock is taken, another call is opening a new connection already.
-        if answer.is_err()
-            && let Ok(mut connection) = self.connection.try_lock()
-        {
-            *connection = None;
+        if answer.is_err() {
+            self.clients.discard();
         }
         Ok(answer?)
-    }
-
-    /// Returns the open connection, or opens a new one if its token is old or the session has changed.
-    async fn client(&self) -> Result<MessageClient, Error> {
-        let mut connection = self.connection.lock().await;
-        if let Some(Connection { client, session }) = &*connection
-            && client.is_fresh()
-            && session.has_changed().is_ok_and(|has_changed| !has_changed)
-        {
-            return Ok(client.clone());
-        }
-        let mut session = self.connected.clone();
-        session.mark_unchanged();
-        // The future is boxed, because each queue's task would otherwise have room for it.
-        let client = Box::pin(self.link.message_client(self.principal.mode())).await?;
-        *connection = Some(Connection { client: client.clone(), session });
-        Ok(client)
     }
 }
 

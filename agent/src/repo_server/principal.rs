@@ -6,9 +6,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tiphys_proto::manifests::{Answer, Query};
 use tiphys_sync::session::features::Feature;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::watch;
 
 use super::failure::Failure;
+use crate::connection::client_cache::ClientCache;
 use crate::connection::principal::Principal;
 use crate::connection::{Error, Link, ManifestClient};
 
@@ -17,14 +18,13 @@ pub(super) struct Renderer<L> {
     link: Arc<L>,
     connected: watch::Receiver<bool>,
     principal: Arc<Principal>,
-    /// The open connection, with a receiver that shows whether the session has changed since it was opened. A new session may be
-    /// with another site, and so needs a new connection.
-    client: Mutex<Option<(ManifestClient, watch::Receiver<bool>)>>,
+    clients: ClientCache<ManifestClient>,
 }
 
 impl<L: Link> Renderer<L> {
     pub(super) fn new(link: Arc<L>, connected: watch::Receiver<bool>, principal: Arc<Principal>) -> Self {
-        Self { link, connected, principal, client: Mutex::default() }
+        let clients = ClientCache::new(connected.clone());
+        Self { link, connected, principal, clients }
     }
 
     pub(super) fn is_connected(&self) -> bool {
@@ -95,26 +95,11 @@ impl<L: Link> Renderer<L> {
 
     /// Sends a query on the open connection, and drops that connection if the call fails.
     async fn ask_once(&self, query: Query) -> Result<Answer, Error> {
-        let answer = self.client().await?.render(query).await;
+        let client = self.clients.get_or_open(|| self.link.manifest_client(self.principal.mode())).await?;
+        let answer = client.render(query).await;
         if answer.is_err() {
-            self.client.lock().await.take();
+            self.clients.discard();
         }
         answer
-    }
-
-    /// Returns the open connection, or opens a new one if its token is old or the session has changed.
-    async fn client(&self) -> Result<ManifestClient, Error> {
-        let mut known = self.client.lock().await;
-        if let Some((client, session)) = &*known
-            && client.is_fresh()
-            && session.has_changed().is_ok_and(|has_changed| !has_changed)
-        {
-            return Ok(client.clone());
-        }
-        let mut session = self.connected.clone();
-        session.mark_unchanged();
-        let client = self.link.manifest_client(self.principal.mode()).await?;
-        *known = Some((client.clone(), session));
-        Ok(client)
     }
 }
