@@ -1,6 +1,6 @@
 //! Posts the batches that arrive in the tunnel to this cluster's sink, one message after the other, and queues the sink's answers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,6 +29,8 @@ const POST_TIMEOUT: Duration = Duration::from_secs(30);
 const BATCH_TIME: Duration = Duration::from_secs(10);
 /// How many batches are handled at a time, each of another sender. Further senders try again, which bounds the memory.
 const MAX_BATCHES: usize = 64;
+/// How many rejected messages of one sender are remembered. It is above the number of valid messages in a batch.
+const MAX_REJECTED: usize = 4096;
 
 /// The handler of the batches in the tunnel. Its HTTP client follows no redirects and uses no proxy, so it reaches only `url`.
 pub(crate) struct Sink {
@@ -45,6 +47,31 @@ pub(crate) struct Sink {
 struct Progress {
     instance: String,
     sequence: u64,
+    /// The sequence numbers of the last rejected messages, because the sender may have missed their receipt.
+    rejected: BTreeSet<u64>,
+}
+
+impl Progress {
+    /// Returns the verdict on a message that was handled in an earlier batch, or `None` if the message is new.
+    fn recall(&self, sequence: u64) -> Option<Verdict> {
+        let was_rejected = self.rejected.contains(&sequence);
+        (sequence <= self.sequence).then_some(Verdict::Duplicate { was_rejected })
+    }
+
+    /// Records the verdict on a new message.
+    fn advance(&mut self, sequence: u64, verdict: &Verdict) {
+        match verdict {
+            Verdict::Failed(_) | Verdict::Duplicate { .. } => return,
+            Verdict::Delivered => {}
+            Verdict::Rejected(_) => {
+                self.rejected.insert(sequence);
+            }
+        }
+        self.sequence = sequence;
+        if self.rejected.len() > MAX_REJECTED {
+            self.rejected.pop_first();
+        }
+    }
 }
 
 /// The fate of one message.
@@ -52,7 +79,9 @@ struct Progress {
 enum Verdict {
     Delivered,
     /// The message was handled in an earlier batch.
-    Duplicate,
+    Duplicate {
+        was_rejected: bool,
+    },
     /// Sending the message again would not help.
     Rejected(String),
     /// The sender has to try again.
@@ -75,7 +104,7 @@ impl Verdict {
     fn label(&self) -> &'static str {
         match self {
             Self::Delivered => "delivered",
-            Self::Duplicate => "duplicate",
+            Self::Duplicate { .. } => "duplicate",
             Self::Rejected(_) => "rejected",
             Self::Failed(_) => "failed",
         }
@@ -115,7 +144,7 @@ impl Sink {
         };
         let Batch { instance, messages } = Batch::decode(bytes).map_err(|_| "the batch is malformed")?;
         if progress.instance != instance {
-            *progress = Progress { instance, sequence: 0 };
+            *progress = Progress { instance, ..Progress::default() };
         }
         Ok(self.post_all(&sender, messages, &mut progress).await)
     }
@@ -128,7 +157,12 @@ impl Sink {
             let verdict = self.post_unless_known(sender, encoded, progress).await;
             self.record(sender, &verdict);
             match verdict {
-                Verdict::Delivered | Verdict::Duplicate => {}
+                Verdict::Delivered | Verdict::Duplicate { was_rejected: false } => {}
+                Verdict::Duplicate { was_rejected: true } => {
+                    receipt.rejected += 1;
+                    "an earlier attempt was rejected, and the receiver has logged why"
+                        .clone_into(&mut receipt.rejection);
+                }
                 Verdict::Rejected(reason) => {
                     receipt.rejected += 1;
                     receipt.rejection = reason;
@@ -156,15 +190,13 @@ impl Sink {
             return Verdict::Rejected("the message is malformed".to_owned());
         };
         let sequence = envelope.sequence;
-        if sequence <= progress.sequence {
-            return Verdict::Duplicate;
+        if let Some(verdict) = progress.recall(sequence) {
+            return verdict;
         }
         let posted = timeout(POST_TIMEOUT, self.post(sender, envelope)).await;
         let verdict =
             posted.unwrap_or_else(|_| Verdict::Failed("the sink has not answered in time".to_owned()));
-        if !matches!(verdict, Verdict::Failed(_)) {
-            progress.sequence = sequence;
-        }
+        progress.advance(sequence, &verdict);
         verdict
     }
 
@@ -248,18 +280,35 @@ mod tests {
         }
     }
 
+    #[test]
+    fn progress_recalls_the_newest_rejections() {
+        let mut progress = Progress::default();
+        let last = MAX_REJECTED as u64 + 1;
+        for sequence in 1..=last {
+            progress.advance(sequence, &Verdict::Rejected(String::new()));
+        }
+        progress.advance(last + 1, &Verdict::Delivered);
+        progress.advance(last + 2, &Verdict::Failed(String::new()));
+        assert_eq!(progress.rejected.len(), MAX_REJECTED);
+        assert_eq!(progress.recall(last), Some(Verdict::Duplicate { was_rejected: true }));
+        assert_eq!(progress.recall(last + 1), Some(Verdict::Duplicate { was_rejected: false }));
+        assert_eq!(progress.recall(last + 2), None);
+    }
+
     /// The messages lack all attributes, so each new one is rejected without a request to the sink.
     #[tokio::test]
     async fn repeated_batch_is_skipped_unless_the_sender_restarted() {
         let outbound = Arc::new(Outbound::new(Metrics::new(&prometheus::Registry::new()).unwrap()));
         let sink = Sink::new(Uri::from_static("http://sink.invalid/"), outbound);
         let encode = |sequence| Bytes::from(Envelope { sequence, ..Envelope::default() }.encode_to_vec());
-        for (instance, last, new) in [("first", 2_u64, 2_u32), ("first", 3, 1), ("second", 3, 3)] {
+        for (instance, last, posted) in [("first", 2_u64, 2_u64), ("first", 3, 3), ("second", 3, 6)] {
             let batch = Batch { instance: instance.to_owned(), messages: (1..=last).map(encode).collect() };
             let request =
                 Request::post("http://messages/shop").body(body::full(batch.encode_to_vec())).unwrap();
             let receipt = sink.receive(request).await.unwrap();
-            assert_eq!((u64::from(receipt.handled), receipt.rejected), (last, new), "{instance} {last}");
+            // The sender may have missed the first receipt, so a repeated message counts as rejected again.
+            assert_eq!([receipt.handled, receipt.rejected].map(u64::from), [last, last], "{instance} {last}");
+            assert_eq!(sink.outbound.metrics.received.with_label_values(&["rejected"]).get(), posted);
         }
     }
 }
