@@ -24,7 +24,9 @@ const JSON_FORMAT: &str = "application/cloudevents+json";
 /// The reason why a request or an answer is no message. No variant quotes the event, because these texts are logged.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Invalid {
-    #[error("the attribute {0} is missing: send the header ce-{0}, or an event of the type {JSON_FORMAT}")]
+    #[error(
+        "the attribute {0} is missing, empty or no string: send the header ce-{0}, or an event of the type {JSON_FORMAT}"
+    )]
     Missing(&'static str),
     #[error(
         "batches and other formats than JSON are not supported: send one event, in binary mode or as {JSON_FORMAT}"
@@ -106,28 +108,37 @@ impl CloudEvent {
 
         let event = Self { envelope, members };
         for required in REQUIRED {
-            if !event.has_attribute(|name| name == required) {
+            if !event.has_text(required) {
                 return Err(Invalid::Missing(required));
             }
         }
         Ok(event)
     }
 
-    fn has_attribute(&self, is_wanted: impl Fn(&str) -> bool) -> bool {
+    /// Returns true if an attribute is a string that is not empty.
+    fn has_text(&self, attribute: &str) -> bool {
+        let is_text =
+            |json: &RawValue| serde_json::from_str(json.get()).is_ok_and(|text: String| !text.is_empty());
         match &self.members {
-            Some(members) => members.keys().map(String::as_str).any(is_wanted),
-            None => self
-                .envelope
-                .headers
-                .keys()
-                .filter_map(|name| name.strip_prefix(HEADER_PREFIX))
-                .any(is_wanted),
+            Some(members) => members.get(attribute).is_some_and(|json| is_text(json)),
+            None => {
+                let header = self.envelope.headers.get(&format!("{HEADER_PREFIX}{attribute}"));
+                header.is_some_and(|value| !value.is_empty())
+            }
         }
     }
 
     /// Returns true if the event has the attribute that only the receiving agent may set.
     pub(super) fn names_sender(&self) -> bool {
-        self.has_attribute(is_sender)
+        match &self.members {
+            Some(members) => members.keys().any(|name| is_sender(name)),
+            None => self
+                .envelope
+                .headers
+                .keys()
+                .filter_map(|name| name.strip_prefix(HEADER_PREFIX))
+                .any(is_sender),
+        }
     }
 
     pub(super) fn into_envelope(self) -> Envelope {
@@ -216,7 +227,11 @@ mod tests {
     #[test]
     fn malformed_event_is_refused_with_its_reason() {
         let batch = [("content-type", "application/cloudevents-batch+json")];
+        let empty_id = [BINARY[0], ("ce-id", ""), BINARY[2], BINARY[3]];
         for (headers, body, reason) in [
+            (&empty_id[..], "", Invalid::Missing("id")),
+            (&STRUCTURED[..], r#"{"specversion":"1.0","id":""}"#, Invalid::Missing("id")),
+            (&STRUCTURED[..], r#"{"specversion":"1.0","id":null}"#, Invalid::Missing("id")),
             (&BINARY[..3], "", Invalid::Missing("type")),
             (&STRUCTURED[..], "{}", Invalid::Missing("specversion")),
             (&STRUCTURED[..], "[]", Invalid::Json),
