@@ -15,6 +15,7 @@ use tiphys_core::model::messages::{MAX_MESSAGE, MAX_SELECTOR};
 use tiphys_core::model::selector::Selector;
 use tiphys_core::security::secret::Secret;
 use tiphys_net::body::{self, Body, ReadError};
+use tiphys_net::http::bearer;
 use tiphys_net::http::refusal::Refusal;
 use tiphys_net::http::server::HttpServer;
 use tiphys_proto::messages::Envelope;
@@ -126,7 +127,7 @@ fn digest(token: &[u8]) -> Vec<u8> {
 /// Refuses a request unless it has the bearer token with the digest `expected`, or none is expected.
 fn check_token(expected: Option<&[u8]>, headers: &HeaderMap) -> Result<(), Refusal> {
     let Some(expected) = expected else { return Ok(()) };
-    let given = headers.get(AUTHORIZATION).and_then(|value| value.as_bytes().strip_prefix(b"Bearer "));
+    let given = headers.get(AUTHORIZATION).and_then(|value| bearer::token(value.as_bytes()));
     if given.is_some_and(|token| digest(token) == expected) {
         return Ok(());
     }
@@ -191,7 +192,9 @@ mod tests {
         let expected = digest(b"secret");
         assert!(check_token(None, &HeaderMap::new()).is_ok());
         assert!(check_token(Some(&expected[..]), &HeaderMap::new()).is_err());
-        for (value, passes) in [("Bearer secret", true), ("Bearer secre", false), ("secret", false)] {
+        for (value, passes) in
+            [("Bearer secret", true), ("bearer secret", true), ("Bearer secre", false), ("secret", false)]
+        {
             let mut headers = HeaderMap::new();
             headers.insert(AUTHORIZATION, HeaderValue::from_static(value));
             assert_eq!(check_token(Some(&expected[..]), &headers).is_ok(), passes, "{value}");

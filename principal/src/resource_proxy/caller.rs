@@ -19,6 +19,7 @@ use tiphys_core::model::AgentName;
 use tiphys_core::process::options::NamePattern;
 use tiphys_core::security::pki::{Certificate, Purpose};
 use tiphys_core::security::token::Issuer;
+use tiphys_net::http::bearer;
 use tiphys_net::http::refusal::Refusal;
 
 use super::bad_request;
@@ -123,7 +124,7 @@ impl UnverifiedRequest<'_> {
         operators: &'a [Operator],
         now: Timestamp,
     ) -> Result<Authenticated<'a>, Refusal> {
-        if let Some(token) = self.authorization.and_then(bearer) {
+        if let Some(token) = self.authorization.and_then(bearer::token) {
             let token =
                 std::str::from_utf8(token).map_err(|_| unauthenticated("the bearer token is not text"))?;
             let agent = issuer
@@ -165,12 +166,6 @@ fn reach_of<'a>(
         unauthenticated(format!("the client certificate is neither an agent's nor an operator's: {error}"))
     })?;
     Ok(Reach::Agent(agent))
-}
-
-/// Returns the token in an `Authorization` header, or `None` if its scheme is not `Bearer`.
-fn bearer(header: &[u8]) -> Option<&[u8]> {
-    let (scheme, token) = header.split_at_checked("Bearer ".len())?;
-    scheme.eq_ignore_ascii_case(b"Bearer ").then_some(token)
 }
 
 /// Splits a path into the agent that it names, if any, and the path on that agent's cluster.

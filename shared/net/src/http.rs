@@ -2,6 +2,7 @@
 //! both ends of the resource proxy share: refusals, the audit log, and the channels of `kubectl exec`.
 
 pub mod audit;
+pub mod bearer;
 pub mod coalesced_body;
 pub mod exec_channels;
 pub mod local_account;
