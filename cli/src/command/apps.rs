@@ -221,7 +221,7 @@ fn summary(list: &ApplicationList) -> String {
 }
 
 fn describe_use(used: &RevisionUse) -> String {
-    let count = format!("{} × {}", short_revision(&used.revision), used.total);
+    let count = format!("{} × {}", output::visible(&short_revision(&used.revision)), used.total);
     if used.problems == 0 { count } else { format!("{count} ({} with problems)", used.problems) }
 }
 
@@ -290,7 +290,7 @@ mod tests {
     fn summary_counts_offline_clusters_and_revisions() {
         let used =
             |revision: &str, total, problems| RevisionUse { revision: revision.to_owned(), total, problems };
-        let revisions = vec![used("v2", 3, 3), used(OLD, 2, 0)];
+        let revisions = vec![used("v2\n", 3, 3), used(OLD, 2, 0)];
         let groups = vec![ApplicationGroup { revisions, total_revisions: 2, ..ApplicationGroup::default() }];
         let list = ApplicationList {
             total: 5,
@@ -301,7 +301,7 @@ mod tests {
             ..ApplicationList::default()
         };
         let expected = "5 Applications on 5 clusters, 3 with problems (1 of them on offline or stalled clusters)\n\
-                        revisions: v2 × 3 (3 with problems), 0123456 × 2";
+                        revisions: v2\\n × 3 (3 with problems), 0123456 × 2";
         assert_eq!(summary(&list), expected);
     }
 }
