@@ -102,6 +102,8 @@ fn reaction(application: &Object, git: &Git) -> Option<Value> {
     if is_missing {
         patch["status"]["sync"]["status"] = json!("OutOfSync");
         patch["status"]["health"]["status"] = json!(HealthStatus::Missing);
+        // Argo CD takes the images from the pods that run.
+        patch["status"]["summary"]["images"] = Value::Null;
         for resource in patch["status"]["resources"].as_array_mut().into_iter().flatten() {
             resource["health"]["status"] = json!(HealthStatus::Missing);
         }
