@@ -94,6 +94,20 @@ pub fn with_cause(what: &str, cause: &str) -> String {
     if cause.is_empty() { what.to_owned() } else { format!("{what}: {cause}") }
 }
 
+/// Shortens a message of Argo CD to 600 characters by leaving out its middle. Kubernetes names the cause at the beginning, and Helm
+/// and Kustomize at the end.
+pub fn abridged(message: &str) -> String {
+    const HEAD: usize = 300;
+    const TAIL: usize = 300;
+    let length = message.chars().count();
+    if length <= HEAD + TAIL {
+        return message.to_owned();
+    }
+    let head: String = message.chars().take(HEAD).collect();
+    let tail: String = message.chars().skip(length - TAIL + 1).collect();
+    format!("{head}…{tail}")
+}
+
 /// Writes a number with its noun in singular or plural, such as `1 error` and `2 errors`.
 pub fn counted(count: usize, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
@@ -141,6 +155,14 @@ mod tests {
     #[test]
     fn other_encoding_is_refused_with_its_line() {
         assert_eq!(decode(b"rules: []\n# Gr\xfc\xdfe\n".to_vec()), Err(NotText { line: 2 }));
+    }
+
+    #[test]
+    fn long_message_keeps_its_beginning_and_its_cause() {
+        let short = abridged(&format!("helm has failed: {}: no such value", "ü".repeat(1000)));
+        assert_eq!(short.chars().count(), 600);
+        assert!(short.starts_with("helm has failed: ü") && short.ends_with("ü: no such value"), "{short}");
+        assert_eq!(abridged(&short), short);
     }
 
     proptest! {

@@ -10,6 +10,7 @@ use tiphys_core::model::argocd::{
     Application, CLUSTER_UNREACHABLE, CONTROLLER_STALLED, FailedSync, HealthStatus, Overview, PastSync,
 };
 use tiphys_core::model::selector::describe_agents;
+use tiphys_core::text::abridged;
 use tiphys_core::text::counted;
 use tiphys_rollouts::record::Decision;
 use tiphys_rollouts::report::{PastChange, Stage};
@@ -17,9 +18,6 @@ use tiphys_sync::pause::{Command, GLOBAL, Record};
 
 use super::entries::Fact;
 use crate::agents::AgentStatus;
-
-/// The detail of a fact is cut to this many characters.
-const MAX_DETAIL_LENGTH: usize = 300;
 
 /// The permission of the timeline's reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +28,7 @@ pub(super) enum Audience {
 }
 
 fn detail(text: &str) -> Box<str> {
-    text.chars().take(MAX_DETAIL_LENGTH).collect::<String>().into()
+    abridged(text).into()
 }
 
 /// Returns the deployments in an Application's history, and the failures that it has now. Argo CD keeps no earlier ones.

@@ -11,14 +11,12 @@ use tiphys_core::model::argocd::{
 };
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Kind, Object};
+use tiphys_core::text::abridged;
 use tiphys_kube::informer::Change;
 use tiphys_rollouts::dependencies;
 
 use crate::component::{Component, ResourceChange};
 use crate::servers::Principal;
-
-/// The error of an Application is cut to this many characters.
-const MAX_ERROR_LENGTH: usize = 300;
 
 /// The numbers of an agent's Applications, by their status.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, schemars::JsonSchema)]
@@ -115,7 +113,7 @@ pub(super) fn message(application: &Object) -> Option<String> {
     let overview = overview(application);
     for kind in [CHILD_WARNING, STALE_WARNING] {
         if let Some(warning) = overview.condition(kind) {
-            return Some(shorten(warning.message()));
+            return Some(abridged(warning.message()));
         }
     }
     if overview.health == Some(HealthStatus::Degraded) { overview.reason.clone() } else { None }
@@ -126,8 +124,8 @@ pub(super) fn message(application: &Object) -> Option<String> {
 fn error(application: &Object) -> Option<String> {
     let overview = overview(application);
     let general = match overview.conditions().find(|condition| condition.is_error()) {
-        Some(condition) => Some(shorten(condition.message())),
-        None => overview.failed_sync.as_ref().map(|failed| shorten(&failed.message)),
+        Some(condition) => Some(abridged(condition.message())),
+        None => overview.failed_sync.as_ref().map(|failed| abridged(&failed.message)),
     };
     match (general, &overview.failed_step) {
         (Some(general), Some(step)) => Some(format!("{}; {step}", general.trim_end_matches('.'))),
@@ -138,7 +136,7 @@ fn error(application: &Object) -> Option<String> {
 fn dependency_message(application: &Object) -> Option<String> {
     // Most Applications have no conditions, and this saves decompressing their statuses.
     overview(application).conditions().next()?;
-    dependencies::message(application).map(shorten)
+    dependencies::message(application).map(abridged)
 }
 
 /// Describes an Application with all that the control plane knows. The module `reasons` asks its cluster for the rest.
@@ -168,10 +166,6 @@ pub(super) fn row(agent: &AgentName, application: &Object, connected: bool) -> A
 /// Returns true if an agent has a session with any principal.
 pub(super) fn is_connected(principal: &Principal, agent: &AgentName) -> bool {
     principal.agents.get(agent).is_some_and(|agent| agent.joined().is_some())
-}
-
-fn shorten(message: &str) -> String {
-    message.chars().take(MAX_ERROR_LENGTH).collect()
 }
 
 /// Counts the Applications of each agent by their status.

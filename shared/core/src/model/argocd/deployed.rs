@@ -9,10 +9,7 @@ use serde_json::value::RawValue;
 use super::source::Revisions;
 use super::states::OperationPhase;
 use super::view::{text, time};
-use crate::text::with_cause;
-
-/// The description of a failed step is cut to this many characters.
-const MAX_STEP_LENGTH: usize = 300;
+use crate::text::{abridged, with_cause};
 
 /// The last sync that has changed an Application's revision or the parameters of its sources. A later sync of the same, such as
 /// a retry or self-healing, does not count.
@@ -142,7 +139,7 @@ impl<'a> LastOperation<'a> {
         }
         let hook = if hook_type.is_empty() { String::new() } else { format!("{hook_type} hook ") };
         let description = with_cause(&format!("sync failed at {hook}{kind} {name}"), message);
-        Some(description.chars().take(MAX_STEP_LENGTH).collect())
+        Some(abridged(&description))
     }
 
     /// Returns the operation in the form of an entry of the history, or `None` if it has applied nothing.

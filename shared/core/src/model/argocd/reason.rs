@@ -10,12 +10,11 @@ use serde::Deserialize;
 
 use super::states::HealthStatus;
 use crate::model::cache_value;
+use crate::text::abridged;
 
 /// Size limit of the JSON text of a tree, in bytes, which is enough for about 8,000 resources. An agent could exhaust the
 /// principal's memory with a small value that unpacks to a huge one.
 const MAX_TREE_BYTES: u64 = 4 << 20;
-/// The description of one resource is cut to this many characters.
-const MAX_DESCRIPTION_LENGTH: usize = 300;
 /// How many owners of a resource are followed. The limit ends the search among resources that own each other.
 const MAX_GENERATIONS: usize = 8;
 
@@ -71,7 +70,7 @@ impl Resource {
         } else {
             format!("{kind} {name}: {message}")
         };
-        description.chars().take(MAX_DESCRIPTION_LENGTH).collect()
+        abridged(&description)
     }
 }
 
