@@ -7,7 +7,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::source::Revisions;
-use super::states::OperationPhase;
+use super::states::{OperationPhase, SyncStatus};
 use super::view::{text, time};
 use crate::text::{abridged, with_cause};
 
@@ -53,7 +53,7 @@ pub struct FailedSync {
     pub initiator: String,
 }
 
-/// An entry of `status.history`, or the `syncResult` of an operation, which has no times and no initiator.
+/// An entry of `status.history`. The `syncResult` of an operation and the `comparedTo` of a comparison have some of its fields.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct SyncRecord<'a> {
@@ -69,6 +69,18 @@ pub(super) struct SyncRecord<'a> {
     /// The results of single resources, which only an operation has. They are large, so they stay text until they are needed.
     #[serde(borrow)]
     resources: Option<&'a RawValue>,
+}
+
+/// The field `status.sync`.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct LastComparison<'a> {
+    pub(super) status: Value,
+    revision: Value,
+    revisions: Value,
+    /// Only the sources are read from this.
+    #[serde(borrow)]
+    compared_to: Option<SyncRecord<'a>>,
 }
 
 /// The result of applying one resource, or of running one hook.
@@ -102,15 +114,59 @@ impl SyncRecord<'_> {
         Revisions::of_fields(&self.revision, &self.revisions).iter().collect::<Vec<_>>().join(",")
     }
 
-    /// Returns true if both syncs have the same revisions and sources. Equal sources have the same text in a packed status.
+    /// Returns the JSON text of the sources. Equal sources have the same text in a packed status.
+    fn sources(&self) -> Option<&str> {
+        self.sources.or(self.source).map(RawValue::get)
+    }
+
+    /// Returns true if both syncs have the same revisions and sources.
     fn deploys_the_same(&self, other: &Self) -> bool {
-        self.revision() == other.revision()
-            && self.sources.or(self.source).map(RawValue::get)
-                == other.sources.or(other.source).map(RawValue::get)
+        self.revision() == other.revision() && self.sources() == other.sources()
+    }
+
+    /// Returns the resources and hooks that have failed, in the order of the sync.
+    fn failed_steps(&self) -> Vec<Step> {
+        let steps = self.resources.and_then(|resources| serde_json::from_str(resources.get()).ok());
+        let mut steps: Vec<Step> = steps.unwrap_or_default();
+        steps.retain(|step| step.hook_phase.as_ref().is_some_and(OperationPhase::has_failed));
+        steps
+    }
+}
+
+impl LastComparison<'_> {
+    /// Returns the revision of each source.
+    pub(super) fn revisions(&self) -> Vec<String> {
+        Revisions::of_fields(&self.revision, &self.revisions).iter().map(str::to_owned).collect()
+    }
+
+    /// Returns true if the cluster is in sync with other revisions or sources than those of `sync`.
+    fn is_synced_to_other_than(&self, sync: &SyncRecord<'_>) -> bool {
+        let Some(compared_to) = &self.compared_to else { return false };
+        let is_other =
+            self.revisions().join(",") != sync.revision() || compared_to.sources() != sync.sources();
+        is_other && SyncStatus::read(&self.status) == Some(SyncStatus::Synced)
     }
 }
 
 impl<'a> LastOperation<'a> {
+    /// Returns false if the operation says nothing about the cluster's present state. That is so for a dry run, and for a failed
+    /// sync whose change has been reverted: the Application is then `Synced`, and Argo CD starts no sync that would replace it.
+    ///
+    /// A failed `Sync` or `PostSync` hook still counts. The change may have been applied by then, so any later commit to the
+    /// repository would look like a revert.
+    pub(super) fn is_relevant(&self, comparison: &LastComparison<'_>) -> bool {
+        if self.operation["sync"]["dryRun"] == true {
+            return false;
+        }
+        let Some(result) = &self.sync_result else { return true };
+        let is_late_hook = |step: &Step| ["Sync", "PostSync"].contains(&step.hook_type.as_str());
+        let is_reverted = self.phase.as_ref().is_some_and(OperationPhase::has_failed)
+            && !result.revision().is_empty()
+            && comparison.is_synced_to_other_than(result)
+            && !result.failed_steps().iter().any(is_late_hook);
+        !is_reverted
+    }
+
     pub(super) fn failure(&self) -> Option<FailedSync> {
         let message = text(&self.message);
         if !self.phase.as_ref()?.has_failed() || message.is_empty() {
@@ -130,10 +186,8 @@ impl<'a> LastOperation<'a> {
     /// operation has failed with a message that says the same.
     pub(super) fn failed_step(&self) -> Option<String> {
         let phase = self.phase.as_ref().filter(|phase| **phase != OperationPhase::Succeeded)?;
-        let steps: Vec<Step> = serde_json::from_str(self.sync_result.as_ref()?.resources?.get()).ok()?;
-        let failed =
-            steps.iter().find(|step| step.hook_phase.as_ref().is_some_and(OperationPhase::has_failed))?;
-        let Step { kind, name, message, hook_type, .. } = failed;
+        let steps = self.sync_result.as_ref()?.failed_steps();
+        let Step { kind, name, message, hook_type, .. } = steps.first()?;
         if phase.has_failed() && !message.is_empty() && text(&self.message).contains(message.as_str()) {
             return None;
         }
@@ -145,7 +199,7 @@ impl<'a> LastOperation<'a> {
     /// Returns the operation in the form of an entry of the history, or `None` if it has applied nothing.
     fn into_record(self) -> Option<SyncRecord<'a>> {
         let result = self.sync_result?;
-        if self.operation["sync"]["dryRun"] == true || result.revision().is_empty() {
+        if result.revision().is_empty() {
             return None;
         }
         let initiated_by = self.operation["initiatedBy"].clone();

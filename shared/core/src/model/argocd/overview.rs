@@ -5,9 +5,8 @@ use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use super::deployed::{Deployed, FailedSync, LastOperation, SyncRecord};
+use super::deployed::{Deployed, FailedSync, LastComparison, LastOperation, SyncRecord};
 use super::reason::reason_in_status;
-use super::source::Revisions;
 use super::states::{HealthStatus, SyncStatus};
 use super::status::Condition;
 use super::view::{list, text, texts, time};
@@ -42,7 +41,8 @@ pub struct Overview {
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Fields<'a> {
-    sync: Option<ComparisonFields>,
+    #[serde(borrow)]
+    sync: Option<LastComparison<'a>>,
     health: Value,
     conditions: Value,
     summary: Value,
@@ -55,28 +55,20 @@ struct Fields<'a> {
     operation_state: Option<LastOperation<'a>>,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct ComparisonFields {
-    status: Value,
-    revision: Value,
-    revisions: Value,
-}
-
 impl Overview {
     /// Reads the text of a status. The overview is empty if the status has a form that the CRD of Applications refuses.
     pub(super) fn read(status: &str) -> Self {
         let fields: Fields<'_> = serde_json::from_str(status).unwrap_or_default();
         let comparison = fields.sync.unwrap_or_default();
-        let compared = Revisions::of_fields(&comparison.revision, &comparison.revisions);
-        let operation = fields.operation_state.unwrap_or_default();
+        let operation =
+            fields.operation_state.filter(|operation| operation.is_relevant(&comparison)).unwrap_or_default();
         let failed_sync = operation.failure();
         let failed_step = operation.failed_step();
         let mut overview = Self {
             sync: SyncStatus::read(&comparison.status),
             health: HealthStatus::read(&fields.health["status"]),
             health_since: time(&fields.health["lastTransitionTime"]),
-            revisions: compared.iter().map(str::to_owned).collect(),
+            revisions: comparison.revisions(),
             reason: None,
             has_reason_in_tree: false,
             images: texts(&fields.summary["images"]).map(str::to_owned).collect(),
@@ -259,6 +251,40 @@ mod tests {
             });
             assert_eq!(found.as_deref(), expected, "{status}");
         }
+    }
+
+    #[test]
+    fn failed_sync_is_no_problem_after_a_revert() {
+        let failed = |hook_type: &str| {
+            let step = json!({"kind": "Job", "name": "a", "hookType": hook_type, "hookPhase": "Failed"});
+            let result = json!({"revision": "bad", "source": {"path": "x"}, "resources": [step]});
+            json!({"phase": "Failed", "message": "no", "syncResult": result})
+        };
+        for (sync, revision, path, hook_type, is_problem) in [
+            ("Synced", "revert", "x", "", false),
+            ("Synced", "revert", "x", "PreSync", false),
+            ("Synced", "bad", "y", "", false),
+            ("Synced", "bad", "x", "PreSync", true),
+            ("Synced", "unrelated", "x", "PostSync", true),
+            ("OutOfSync", "unrelated", "x", "", true),
+        ] {
+            let comparison =
+                json!({"status": sync, "revision": revision, "comparedTo": {"source": {"path": path}}});
+            let status = json!({"sync": comparison, "history": [{"revision": "good"}], "operationState": failed(hook_type)});
+            let found = overview(&status);
+            assert_eq!(
+                [found.failed_sync.is_some(), found.failed_step.is_some()],
+                [is_problem; 2],
+                "{status}"
+            );
+            assert_eq!(found.deployed.unwrap().revision, if is_problem { "bad" } else { "good" }, "{status}");
+        }
+    }
+
+    #[test]
+    fn failed_dry_run_is_no_problem() {
+        let operation = json!({"phase": "Failed", "message": "no", "operation": {"sync": {"dryRun": true}}});
+        assert!(overview(&json!({"operationState": operation})).problems().is_empty());
     }
 
     #[test]
