@@ -11,7 +11,7 @@ use serde::Deserialize;
 use tiphys_admin::applications::{
     ApplicationGroup, ApplicationList, ApplicationRow, DEFAULT_LIMIT, RevisionUse,
 };
-use tiphys_core::model::argocd::{Application, Deployed, HealthStatus, SyncStatus, project_of};
+use tiphys_core::model::argocd::{Application, Deployed, HealthStatus, Source, SyncStatus, project_of};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::selector::Selector;
 use tiphys_core::model::{AgentName, Object};
@@ -168,7 +168,7 @@ fn search_words<'a>(agent: &AgentName, application: &'a Object, words: &str) -> 
     Some(found_by)
 }
 
-/// Returns true if a word occurs in one of the Application's names or in that of a chart, is its sync status or health, or begins
+/// Returns true if a word occurs in one of the Application's names, names a source, is its sync status or health, or begins
 /// a revision that it was compared with. A word with a slash must be its exact name, after its agent or its namespace.
 fn describes(word: &str, agent: &AgentName, application: &Object) -> bool {
     if let Some((place, name)) = word.split_once('/') {
@@ -185,11 +185,25 @@ fn describes(word: &str, agent: &AgentName, application: &Object) -> bool {
         || sync_status(application).as_str().eq_ignore_ascii_case(word)
         || health_status(application).as_str().eq_ignore_ascii_case(word)
         || revisions(application).iter().any(|revision| begins(word, revision))
-        || Application::of(application).spec().sources().iter().any(|source| source.chart().contains(word))
+        || Application::of(application).spec().sources().iter().any(|source| names_source(word, source))
 }
 
+/// Returns true if a word occurs in the name of a source's chart or OCI artifact, or is a version that begins its
+/// `targetRevision`. The status has only a hash for the tag of an OCI artifact or of a commit.
+fn names_source(word: &str, source: Source<'_>) -> bool {
+    let artifact = source.repo_url().strip_prefix("oci://").and_then(|url| url.rsplit('/').next());
+    source.chart().contains(word)
+        || artifact.is_some_and(|name| name.contains(word))
+        || (word.contains('.') && begins(word, source.target_revision()))
+}
+
+/// Returns true if a word begins a revision. It may leave out the algorithm of a digest, as the lists do, and the `v` of a version.
 fn begins(word: &str, revision: &str) -> bool {
-    revision.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word))
+    let forms = [Some(revision), revision.strip_prefix("sha256:"), revision.strip_prefix('v')];
+    forms
+        .into_iter()
+        .flatten()
+        .any(|form| form.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word)))
 }
 
 /// Returns true if a word occurs in an image's reference. The registry and the digest count only for a word with `/`, `:` or `@`.
@@ -359,6 +373,26 @@ mod tests {
             ("db", None),
         ] {
             assert_eq!(search_words(&agent, &application, words), expected, "{words}");
+        }
+    }
+
+    #[test]
+    fn oci_artifact_is_found_by_name_tag_and_digest() {
+        let source =
+            json!({"repoURL": "oci://quay.example.com/charts/cert-manager", "targetRevision": "v1.14.2"});
+        let status = json!({"sync": {"revision": format!("sha256:{NEW}")}});
+        let object = json!({"metadata": {"name": "a"}, "spec": {"source": source}, "status": status});
+        let application: Object = serde_json::from_value(object).unwrap();
+        let agent = AgentName::new("edge").unwrap();
+        for (words, is_found) in [
+            ("cert-manager 1.14", true),
+            ("v1.14.2", true),
+            ("fedcba9", true),
+            ("sha256:fedcba9", true),
+            ("1.15", false),
+            ("quay", false),
+        ] {
+            assert_eq!(search_words(&agent, &application, words).is_some(), is_found, "{words}");
         }
     }
 
