@@ -15,6 +15,10 @@ use tokio::time::Instant;
 const MAX_QUEUE: usize = 4 << 20;
 /// The size limit of all queues together, in bytes. A message for several receivers counts once.
 const MAX_TOTAL: usize = 32 << 20;
+/// While all queues together are larger than this, the rest is kept for receivers that take their messages.
+const CROWDED_TOTAL: usize = 24 << 20;
+/// The size limit of one queue during that time, in bytes. An empty queue still takes a message of any size.
+const MAX_CROWDED_QUEUE: usize = 64 << 10;
 /// A message that has waited this long is dropped.
 const MAX_AGE: Duration = Duration::from_mins(10);
 /// The memory that a message takes besides its encoding, in bytes.
@@ -66,13 +70,14 @@ impl Queues {
             return receivers.to_vec();
         }
 
+        let limit = if self.bytes > CROWDED_TOTAL { MAX_CROWDED_QUEUE } else { MAX_QUEUE };
         let mut full = Vec::new();
         for receiver in receivers {
             if !self.by_receiver.contains_key(receiver) {
                 self.opened.push(receiver.clone());
             }
             let queue = self.by_receiver.entry(receiver.clone()).or_default();
-            if queue.bytes + size > MAX_QUEUE {
+            if !queue.messages.is_empty() && queue.bytes + size > limit {
                 full.push(receiver.clone());
                 continue;
             }
@@ -188,6 +193,16 @@ mod tests {
         assert!(queues.bytes() <= MAX_QUEUE);
         assert_eq!(queues.push(&both, of_size(MAX_MESSAGE), Instant::now()), names(["slow"]));
         assert_eq!(sequences(&mut queues, &both[1]).len(), 1);
+    }
+
+    #[test]
+    fn many_full_queues_leave_room_for_a_connected_receiver() {
+        let mut queues = Queues::default();
+        for number in 0..50 {
+            let offline = names([format!("shop-{number}").as_str()]);
+            while queues.push(&offline, of_size(1000), Instant::now()).is_empty() {}
+        }
+        assert!(queues.push(&names(["warehouse"]), of_size(MAX_MESSAGE), Instant::now()).is_empty());
     }
 
     #[test]
