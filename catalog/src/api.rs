@@ -27,6 +27,7 @@ use kube::Client;
 use prometheus::Registry;
 use subtle::ConstantTimeEq as _;
 use tiphys_core::process::metrics;
+use tiphys_net::http::bearer;
 use tokio_util::sync::CancellationToken;
 use tower::Service;
 
@@ -161,11 +162,11 @@ impl Api {
                 self.state.read().err().unwrap_or_else(|| "the token is not read yet".to_owned()),
             )),
             Access::Token(token) => {
-                let bearer = header(AUTHORIZATION.as_str()).and_then(|value| value.split_once(' '));
                 let bearer =
-                    bearer.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")).map(|it| it.1.trim());
-                let mut given = [call.text("token"), header("x-consul-token"), bearer].into_iter().flatten();
-                match given.any(|given| given.as_bytes().ct_eq(token.expose()).into()) {
+                    head.headers.get(AUTHORIZATION).and_then(|value| bearer::token(value.as_bytes()));
+                let others =
+                    [call.text("token"), header("x-consul-token")].into_iter().flatten().map(str::as_bytes);
+                match others.chain(bearer).any(|given| given.ct_eq(token.expose()).into()) {
                     true => Ok(()),
                     false => Err(Refusal::forbidden(
                         "Permission denied: send the catalog's token as X-Consul-Token",

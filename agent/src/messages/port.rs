@@ -193,7 +193,7 @@ mod tests {
         assert!(check_token(None, &HeaderMap::new()).is_ok());
         assert!(check_token(Some(&expected[..]), &HeaderMap::new()).is_err());
         for (value, passes) in
-            [("Bearer secret", true), ("bearer secret", true), ("Bearer secre", false), ("secret", false)]
+            [("Bearer secret", true), ("bearer  secret", true), ("Bearer secre", false), ("secret", false)]
         {
             let mut headers = HeaderMap::new();
             headers.insert(AUTHORIZATION, HeaderValue::from_static(value));
