@@ -15,6 +15,8 @@ use crate::text::abridged;
 /// Size limit of the JSON text of a tree, in bytes, which is enough for about 8,000 resources. An agent could exhaust the
 /// principal's memory with a small value that unpacks to a huge one.
 const MAX_TREE_BYTES: u64 = 4 << 20;
+/// How many further resources a reason names. The tree does not say which ones Argo CD ignores, so the first may not be the cause.
+const MAX_NAMED: usize = 3;
 /// How many owners of a resource are followed. The limit ends the search among resources that own each other.
 const MAX_GENERATIONS: usize = 8;
 
@@ -95,7 +97,7 @@ pub(super) fn reason_in_status(resources: &str, health: &HealthStatus) -> Option
     reason(&resources, health)
 }
 
-/// Describes one resource with this health, and counts the others. A degraded resource that belongs to the first is described,
+/// Describes one resource with this health, and names others. A degraded resource that belongs to the first is described,
 /// too: a Deployment only says that it makes no progress, and its Pod says why.
 fn reason(resources: &[Resource], health: &HealthStatus) -> Option<String> {
     let with_health = || resources.iter().filter(|resource| resource.is(health));
@@ -107,12 +109,25 @@ fn reason(resources: &[Resource], health: &HealthStatus) -> Option<String> {
     if let Some(below) = degraded_below(cause, resources) {
         parts.push(below.describe(&HealthStatus::Degraded));
     }
-    match with_health().filter(|resource| !resource.is_owned()).count() {
-        0 | 1 => {}
-        2 => parts.push(format!("1 more resource is {health}")),
-        all => parts.push(format!("{} more resources are {health}", all - 1)),
+    let others: Vec<&Resource> =
+        with_health().filter(|other| !other.is_owned() && !std::ptr::eq(*other, cause)).collect();
+    if !others.is_empty() {
+        parts.push(format!("also {health}: {}", name_some(&others)));
     }
     Some(parts.join("; "))
+}
+
+/// Names the first few resources, and counts the others.
+fn name_some(resources: &[&Resource]) -> String {
+    let mut names: Vec<String> = resources
+        .iter()
+        .take(MAX_NAMED)
+        .map(|resource| format!("{} {}", resource.kind, resource.name))
+        .collect();
+    if resources.len() > MAX_NAMED {
+        names.push(format!("and {} more", resources.len() - MAX_NAMED));
+    }
+    abridged(&names.join(", "))
 }
 
 /// Returns the first degraded resource that has a message, and that `top` owns directly or through others.
@@ -172,9 +187,9 @@ mod tests {
             (vec![pod("web-1-a"), deployment("Degraded", "late")], "Degraded", Some("Deployment web: late")),
             (vec![pod("other")], "Degraded", Some("Pod web-1-a: no image")),
             (
-                vec![missing("a"), missing("b"), missing("c")],
+                Vec::from(["a", "b", "c", "d", "e"].map(missing)),
                 "Missing",
-                Some("Service a is Missing; 2 more resources are Missing"),
+                Some("Service a is Missing; also Missing: Service b, Service c, Service d, and 1 more"),
             ),
         ];
         for (nodes, health, expected) in cases {
