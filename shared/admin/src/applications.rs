@@ -49,7 +49,7 @@ pub struct ApplicationRow {
     /// The message about a failed comparison or sync, about children with problems, or about a degraded resource.
     pub error: Option<String>,
     /// Why the Application is not `Healthy`: the resources that cause its health, with their messages. If the cluster cannot tell
-    /// that in time, the text says so.
+    /// that in time, the text says so. For a `Healthy` one, this is the message of its running sync.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
     /// Since when the Application has its health. If it is `Healthy` and has a problem, this is when that began. It is absent if

@@ -133,6 +133,15 @@ fn error(application: &Object) -> Option<String> {
     }
 }
 
+/// Returns why an Application is not healthy. For a healthy one, it returns what its running sync waits for, such as a hook.
+fn reason(overview: &Overview) -> Option<String> {
+    if overview.health == Some(HealthStatus::Healthy) {
+        overview.progress.clone()
+    } else {
+        overview.reason.clone()
+    }
+}
+
 fn dependency_message(application: &Object) -> Option<String> {
     // Most Applications have no conditions, and this saves decompressing their statuses.
     overview(application).conditions().next()?;
@@ -152,7 +161,7 @@ pub(super) fn row(agent: &AgentName, application: &Object, connected: bool) -> A
         health: health_status(application).into(),
         revision: revisions(application).join(","),
         error: message(application),
-        reason: overview.reason.clone(),
+        reason: reason(overview),
         since: overview.since(),
         deployed: overview.deployed.clone(),
         images: overview.images.clone(),
@@ -290,6 +299,17 @@ mod tests {
         ] {
             let status = json!({ "conditions": conditions, "operationState": operation });
             assert_eq!(error(&application("a", status)).as_deref(), expected);
+        }
+    }
+
+    #[test]
+    fn healthy_application_says_what_its_sync_waits_for() {
+        for (phase, expected) in
+            [("Running", Some("sync is running: waiting for a hook")), ("Succeeded", None)]
+        {
+            let operation = json!({"phase": phase, "message": "waiting for a hook"});
+            let status = json!({"health": {"status": "Healthy"}, "operationState": operation});
+            assert_eq!(reason(overview(&application("a", status))).as_deref(), expected);
         }
     }
 

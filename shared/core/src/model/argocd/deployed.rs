@@ -182,6 +182,13 @@ impl<'a> LastOperation<'a> {
         })
     }
 
+    /// Returns the message of a sync that has not ended, which says what it waits for.
+    pub(super) fn progress(&self) -> Option<String> {
+        let message = text(&self.message);
+        let is_running = self.phase == Some(OperationPhase::Running);
+        (is_running && !message.is_empty()).then(|| abridged(&format!("sync is running: {message}")))
+    }
+
     /// Describes the first resource or hook that has failed, also while Argo CD waits to retry the sync. Returns `None` if the
     /// operation has failed with a message that says the same.
     pub(super) fn failed_step(&self) -> Option<String> {

@@ -34,6 +34,8 @@ pub struct Overview {
     pub failed_sync: Option<FailedSync>,
     /// The resource or hook at which the last sync has failed, unless the message of `failed_sync` has its message.
     pub failed_step: Option<String>,
+    /// The message of a sync that is still running.
+    pub progress: Option<String>,
     conditions: Value,
 }
 
@@ -64,6 +66,7 @@ impl Overview {
             fields.operation_state.filter(|operation| operation.is_relevant(&comparison)).unwrap_or_default();
         let failed_sync = operation.failure();
         let failed_step = operation.failed_step();
+        let progress = operation.progress();
         let mut overview = Self {
             sync: SyncStatus::read(&comparison.status),
             health: HealthStatus::read(&fields.health["status"]),
@@ -75,6 +78,7 @@ impl Overview {
             deployed: Deployed::find(fields.history.unwrap_or_default(), operation),
             failed_sync,
             failed_step,
+            progress,
             conditions: fields.conditions,
         };
         if overview.revisions.is_empty() {
