@@ -159,7 +159,13 @@ fn search_words<'a>(agent: &AgentName, application: &'a Object, words: &str) -> 
     for word in words.split_whitespace().filter(|word| !describes(word, agent, application)) {
         let images = overview.images.iter().map(String::as_str).filter(|image| is_in_image(word, image));
         let deployed = overview.deployed.iter().flat_map(Deployed::running);
-        let mut matching = images.chain(deployed.filter(|revision| begins(word, revision))).peekable();
+        let deployed = deployed.filter(|revision| begins(word, revision));
+        let tags = overview
+            .deployed_targets
+            .iter()
+            .map(String::as_str)
+            .filter(|target| begins_version(word, target));
+        let mut matching = images.chain(deployed).chain(tags).peekable();
         matching.peek()?;
         found_by.extend(matching);
     }
@@ -194,7 +200,12 @@ fn names_source(word: &str, source: Source<'_>) -> bool {
     let artifact = source.repo_url().strip_prefix("oci://").and_then(|url| url.rsplit('/').next());
     source.chart().contains(word)
         || artifact.is_some_and(|name| name.contains(word))
-        || (word.contains('.') && begins(word, source.target_revision()))
+        || begins_version(word, source.target_revision())
+}
+
+/// Returns true if a word with a dot begins a `targetRevision`. Other words would find every Application on the branch `main`.
+fn begins_version(word: &str, target: &str) -> bool {
+    word.contains('.') && begins(word, target)
 }
 
 /// Returns true if a word begins a revision. It may leave out the algorithm of a digest, as the lists do, and the `v` of a version.
@@ -380,7 +391,8 @@ mod tests {
     fn oci_artifact_is_found_by_name_tag_and_digest() {
         let source =
             json!({"repoURL": "oci://quay.example.com/charts/cert-manager", "targetRevision": "v1.14.2"});
-        let status = json!({"sync": {"revision": format!("sha256:{NEW}")}});
+        let history = json!([{"revision": OLD, "source": {"targetRevision": "v1.13.0"}}]);
+        let status = json!({"sync": {"revision": format!("sha256:{NEW}")}, "history": history});
         let object = json!({"metadata": {"name": "a"}, "spec": {"source": source}, "status": status});
         let application: Object = serde_json::from_value(object).unwrap();
         let agent = AgentName::new("edge").unwrap();
@@ -389,6 +401,7 @@ mod tests {
             ("v1.14.2", true),
             ("fedcba9", true),
             ("sha256:fedcba9", true),
+            ("cert-manager 1.13", true),
             ("1.15", false),
             ("quay", false),
         ] {

@@ -119,6 +119,23 @@ impl SyncRecord<'_> {
         self.sources.or(self.source).map(RawValue::get)
     }
 
+    /// Returns the `targetRevision` of each source, such as a tag.
+    pub(super) fn targets(&self) -> Vec<String> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "camelCase")]
+        struct Source {
+            #[serde(default)]
+            target_revision: String,
+        }
+
+        let sources: Option<Vec<Source>> = match (self.sources, self.source) {
+            (Some(sources), _) => serde_json::from_str(sources.get()).ok(),
+            (None, Some(source)) => serde_json::from_str(source.get()).ok().map(|source| vec![source]),
+            (None, None) => None,
+        };
+        sources.into_iter().flatten().map(|source| source.target_revision).collect()
+    }
+
     /// Returns true if both syncs have the same revisions and sources.
     fn deploys_the_same(&self, other: &Self) -> bool {
         self.revision() == other.revision() && self.sources() == other.sources()

@@ -31,6 +31,8 @@ pub struct Overview {
     /// The images of the Application's pods.
     pub images: Vec<String>,
     pub deployed: Option<Deployed>,
+    /// The `targetRevision` of each source in the last successful sync. A tag is missing from `deployed`, which has its hash.
+    pub deployed_targets: Vec<String>,
     pub failed_sync: Option<FailedSync>,
     /// The resource or hook at which the last sync has failed, unless the message of `failed_sync` has its message.
     pub failed_step: Option<String>,
@@ -67,6 +69,8 @@ impl Overview {
         let failed_sync = operation.failure();
         let failed_step = operation.failed_step();
         let progress = operation.progress();
+        let history = fields.history.unwrap_or_default();
+        let deployed_targets = history.last().map(SyncRecord::targets).unwrap_or_default();
         let mut overview = Self {
             sync: SyncStatus::read(&comparison.status),
             health: HealthStatus::read(&fields.health["status"]),
@@ -75,7 +79,8 @@ impl Overview {
             reason: None,
             has_reason_in_tree: false,
             images: texts(&fields.summary["images"]).map(str::to_owned).collect(),
-            deployed: Deployed::find(fields.history.unwrap_or_default(), operation),
+            deployed: Deployed::find(history, operation),
+            deployed_targets,
             failed_sync,
             failed_step,
             progress,
