@@ -14,6 +14,7 @@ use tiphys_core::model::uses::{self, Use, Uses};
 use tiphys_core::model::{AgentName, EventKind, Target};
 use tiphys_core::process::backoff::{Backoff, Schedule};
 use tiphys_core::process::clock;
+use tiphys_core::text::with_cause;
 use tiphys_proto::messages::{Batch, Delivery, Receipt};
 use tiphys_sync::session::features::Feature;
 use tiphys_sync::session::pump::SharedOutbox;
@@ -113,34 +114,36 @@ impl<L: Link> Sender<L> {
         }
     }
 
-    /// Sends a queue's messages until it is empty. After a failure, only the oldest is tried, which spares the link.
+    /// Sends a queue's messages until it is empty.
     async fn drain(&self, receiver: AgentName) {
         let mut backoff = Backoff::random(BACKOFF);
-        let mut is_failing = false;
+        let mut failure = None;
         loop {
-            let most = if is_failing { 1 } else { usize::MAX };
-            match self.attempt(&receiver, most).await {
+            match self.attempt(&receiver, failure.as_deref()).await {
                 Attempt::Closed => return,
                 Attempt::Progress => {
-                    is_failing = false;
+                    failure = None;
                     backoff.reset();
                 }
                 Attempt::Failed(reason) => {
-                    if !is_failing && self.outbound.may_warn("waiting") {
+                    if failure.is_none() && self.outbound.may_warn("waiting") {
                         tracing::warn!(%receiver, reason, "messages cannot be delivered; retrying");
                     }
-                    is_failing = true;
+                    failure = Some(reason);
                     sleep(backoff.next_delay(Duration::ZERO)).await;
                 }
             }
         }
     }
 
-    /// Drops the expired messages of a queue, and sends up to `most` of the others as one batch.
-    async fn attempt(&self, receiver: &AgentName, most: usize) -> Attempt {
+    /// Drops the expired messages of a queue, and sends the next batch. If the last attempt has ended with a `failure`, only the
+    /// oldest message is sent, which spares the link.
+    async fn attempt(&self, receiver: &AgentName, failure: Option<&str>) -> Attempt {
         let _permit = self.calls.acquire().await;
         let expired = self.outbound.with_queues(|queues| queues.expire(receiver, Instant::now()));
-        self.outbound.record_loss(Loss::Expired, receiver, expired, "they have waited too long");
+        let reason = with_cause("they have waited too long", failure.unwrap_or_default());
+        self.outbound.record_loss(Loss::Expired, receiver, expired, &reason);
+        let most = if failure.is_some() { 1 } else { usize::MAX };
         let Some(messages) = self.outbound.with_queues(|queues| queues.batch(receiver, most)) else {
             return Attempt::Closed;
         };

@@ -160,7 +160,7 @@ impl Sink {
                 Verdict::Delivered | Verdict::Duplicate { was_rejected: false } => {}
                 Verdict::Duplicate { was_rejected: true } => {
                     receipt.rejected += 1;
-                    "an earlier attempt was rejected, and the receiver has logged why"
+                    "an earlier attempt was rejected: see the log of the receiver"
                         .clone_into(&mut receipt.rejection);
                 }
                 Verdict::Rejected(reason) => {
