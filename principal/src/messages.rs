@@ -15,7 +15,7 @@ use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
 use prost::Message as _;
 use tiphys_core::model::AgentName;
-use tiphys_core::model::messages::{HOST, MAX_CALLS, RECEIPT_TIMEOUT};
+use tiphys_core::model::messages::{HOST, MAX_CALLS, NO_ANSWERS, RECEIPT_TIMEOUT};
 use tiphys_core::model::selector::Selector;
 use tiphys_net::body::{self, Body, ReadError};
 use tiphys_net::http::refusal::Refusal;
@@ -178,8 +178,11 @@ impl MessageRelay {
         }
         let tunnel = receiver.tunnel().await.map_err(|_| Failure::NoTunnel)?;
 
-        let request = Request::post(format!("http://{HOST}/{}", sender.name)).body(body::full(batch))?;
-        let response = tunnel.send(request).await?;
+        let mut request = Request::post(format!("http://{HOST}/{}", sender.name));
+        if !sender.has(Feature::MessageSink) {
+            request = request.header(NO_ANSWERS, "true");
+        }
+        let response = tunnel.send(request.body(body::full(batch))?).await?;
         if response.status() != StatusCode::OK {
             return Err(Failure::Status(response.status()));
         }

@@ -14,7 +14,7 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 use parking_lot::Mutex;
 use prost::Message as _;
 use tiphys_core::model::AgentName;
-use tiphys_core::model::messages::{MAX_BATCH, MAX_MESSAGE, RECEIPT_TIMEOUT};
+use tiphys_core::model::messages::{MAX_BATCH, MAX_MESSAGE, NO_ANSWERS, RECEIPT_TIMEOUT};
 use tiphys_net::body::{self, Body};
 use tiphys_proto::messages::{Batch, Envelope, Receipt};
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
@@ -40,6 +40,13 @@ pub(crate) struct Sink {
     /// Has an entry for each agent that has sent something, which is locked while a batch of that agent is handled.
     senders: Mutex<BTreeMap<AgentName, Arc<AsyncMutex<Progress>>>>,
     batches: Semaphore,
+}
+
+/// The agent that has sent a batch.
+struct Origin {
+    name: AgentName,
+    /// False if it has no sink. The answers to its messages could then never be delivered.
+    takes_answers: bool,
 }
 
 /// The last handled message of one sender. A batch comes again if its receipt is lost, and is then skipped up to here.
@@ -131,8 +138,9 @@ impl Sink {
     /// Reads a batch and posts its messages. Fails with a reason for the sender if it cannot begin.
     async fn receive(&self, request: Request<Body>) -> Result<Receipt, &'static str> {
         let name = request.uri().path().trim_start_matches('/').to_owned();
-        let sender = AgentName::new(name).map_err(|_| "the batch names no sender")?;
-        let progress = Arc::clone(self.senders.lock().entry(sender.clone()).or_default());
+        let name = AgentName::new(name).map_err(|_| "the batch names no sender")?;
+        let sender = Origin { name, takes_answers: !request.headers().contains_key(NO_ANSWERS) };
+        let progress = Arc::clone(self.senders.lock().entry(sender.name.clone()).or_default());
         let mut progress =
             progress.try_lock_owned().map_err(|_| "the receiver still handles an earlier batch")?;
         let _permit = self.batches.try_acquire().map_err(|_| "the receiver is busy with other senders")?;
@@ -150,12 +158,12 @@ impl Sink {
     }
 
     /// Posts messages in order, until one fails or the time for the batch is over.
-    async fn post_all(&self, sender: &AgentName, messages: Vec<Bytes>, progress: &mut Progress) -> Receipt {
+    async fn post_all(&self, sender: &Origin, messages: Vec<Bytes>, progress: &mut Progress) -> Receipt {
         let deadline = Instant::now() + BATCH_TIME;
         let mut receipt = Receipt::default();
         for encoded in messages {
             let verdict = self.post_unless_known(sender, encoded, progress).await;
-            self.record(sender, &verdict);
+            self.record(&sender.name, &verdict);
             match verdict {
                 Verdict::Delivered | Verdict::Duplicate { was_rejected: false } => {}
                 Verdict::Duplicate { was_rejected: true } => {
@@ -180,12 +188,7 @@ impl Sink {
         receipt
     }
 
-    async fn post_unless_known(
-        &self,
-        sender: &AgentName,
-        encoded: Bytes,
-        progress: &mut Progress,
-    ) -> Verdict {
+    async fn post_unless_known(&self, sender: &Origin, encoded: Bytes, progress: &mut Progress) -> Verdict {
         let Ok(envelope) = Envelope::decode(encoded) else {
             return Verdict::Rejected("the message is malformed".to_owned());
         };
@@ -200,10 +203,11 @@ impl Sink {
         verdict
     }
 
-    async fn post(&self, sender: &AgentName, envelope: Envelope) -> Verdict {
-        let is_answer = envelope.is_answer;
+    async fn post(&self, sender: &Origin, envelope: Envelope) -> Verdict {
+        // Two sinks that answer everything would never stop if answers could be answered.
+        let may_answer = sender.takes_answers && !envelope.is_answer;
         let request =
-            CloudEvent::from_envelope(envelope).and_then(|event| event.into_request(&self.url, sender));
+            CloudEvent::from_envelope(envelope).and_then(|event| event.into_request(&self.url, &sender.name));
         let request = match request {
             Ok(request) => request.map(Full::new),
             Err(invalid) => return Verdict::Rejected(invalid.to_string()),
@@ -216,13 +220,12 @@ impl Sink {
         };
         // The body is always read, because the connection could not be used again otherwise.
         let body = body::read_limited(body::boxed(incoming), MAX_MESSAGE).await;
-        // Two sinks that answer everything would never stop if answers could be answered.
-        if head.status.is_success() && !is_answer && cloud_event::is_announced(&head.headers) {
+        if head.status.is_success() && may_answer && cloud_event::is_announced(&head.headers) {
             match body {
-                Ok(body) => self.queue_answer(sender, &head.headers, body),
+                Ok(body) => self.queue_answer(&sender.name, &head.headers, body),
                 Err(error) => {
                     let reason = format!("the sink's answer cannot be read: {error}");
-                    self.outbound.record_loss(Loss::Invalid, sender, 1, &reason);
+                    self.outbound.record_loss(Loss::Invalid, &sender.name, 1, &reason);
                 }
             }
         }

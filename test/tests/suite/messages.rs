@@ -82,6 +82,19 @@ async fn selector_reaches_shops_and_answers_return_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn answer_to_a_sender_without_sink_is_not_queued() {
+    let installation = Installation::start(&[ALL]).await.unwrap();
+    let shop = Workload::start_without_sink(&installation.control, "shop").await.unwrap();
+    let store = workload(&installation, "store").await;
+    store.sink.behave(Behaviour { answers: true, ..Behaviour::default() });
+
+    shop.until_reaches(&store).await.unwrap();
+    // The receiver queues an answer before it sends the receipt.
+    until_counted(&shop, "sent", "delivered", 1).await;
+    assert!(figure(&store.edge.figures, "tiphys_agent_message_queue_bytes", &[]) < 1.0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bad_messages_are_refused_with_a_reason() {
     let installation = Installation::start(&["--message-rules=shop -> store-*"]).await.unwrap();
     let shop = workload(&installation, "shop").await;

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 /// The host name that marks a request in a tunnel as a batch of messages. The request's path is the name of the sender.
 pub const HOST: &str = "messages";
+/// The header with which the principal marks a batch whose sender has no sink, and so cannot get answers.
+pub const NO_ANSWERS: &str = "tiphys-no-answers";
 /// The size limit of a message with its attributes, in bytes. A batch of several messages is no larger.
 pub const MAX_MESSAGE: usize = 256 << 10;
 /// The size limit of a batch on the wire, in bytes. It leaves room for the fields around the largest message.

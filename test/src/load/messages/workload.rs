@@ -121,8 +121,23 @@ impl Workload {
     /// Starts an agent with a port, a sink and these additional options, and waits until it is connected.
     pub async fn start(control: &ControlPlane, name: &str, extra: &[&str]) -> anyhow::Result<Self> {
         let listener = TcpListener::bind(ANY_PORT).await?;
-        let port = free_port()?;
         let sink_option = format!("--message-sink=http://{}/", listener.local_addr()?);
+        Self::start_beside(listener, control, name, &[&[sink_option.as_str()][..], extra].concat()).await
+    }
+
+    /// Starts an agent that only sends, and waits until it is connected.
+    pub async fn start_without_sink(control: &ControlPlane, name: &str) -> anyhow::Result<Self> {
+        Self::start_beside(TcpListener::bind(ANY_PORT).await?, control, name, &[]).await
+    }
+
+    /// Serves a sink on `listener`, and starts an agent with a port and these options.
+    async fn start_beside(
+        listener: TcpListener,
+        control: &ControlPlane,
+        name: &str,
+        options: &[&str],
+    ) -> anyhow::Result<Self> {
+        let port = free_port()?;
         let port_option = format!("--message-port={port}");
 
         let sink = Arc::new(Sink { numbers: watch::Sender::default(), behaviour: Mutex::default() });
@@ -133,7 +148,7 @@ impl Workload {
             HttpServer::new(listener, None).serve(service, &CancellationToken::new()).await;
         });
 
-        let line = [&[sink_option.as_str(), port_option.as_str()][..], extra].concat();
+        let line = [&[port_option.as_str()][..], options].concat();
         let edge = control.edge(name, &line).await?;
         until(&format!("the connection of {name}"), async || edge.handle.is_connected()).await?;
         let mut connector = HttpConnector::new();
