@@ -80,7 +80,10 @@ each() { # FUNCTION, called with the number of a cluster, in its directory and w
 fill() {
   local namespace
   for namespace in ${namespaces//,/ }; do kubectl create namespace "$namespace"; done
-  [ -z "$crds" ] || kubectl apply --server-side --filename "$crds" --output name | xargs kubectl wait --for condition=Established
+  [ -n "$crds" ] || return 0
+  kubectl apply --server-side --filename "$crds"
+  # kubectl fails at once if a CRD has no conditions yet.
+  await kubectl wait --for condition=Established --filename "$crds"
 } >/dev/null
 
 [ -z "$crds" ] || crds=$(realpath -e "$crds")
