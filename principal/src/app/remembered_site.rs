@@ -6,6 +6,7 @@ use kube::Api;
 use kube::api::ListParams;
 use tiphys_admin::site_record::{self, Role};
 use tiphys_core::process::options::Problem;
+use tiphys_kube::client::api_message;
 
 use crate::options::SiteSettings;
 
@@ -36,7 +37,7 @@ pub(super) async fn remembered_site(
     // Keeping the role takes the permission to get the ConfigMap, not only to list it.
     if let Err(error) = maps.get_opt(site_record::NAME).await {
         tracing::warn!(
-            %error,
+            error = api_message(&error),
             remedy,
             "this site is one of two, but --ha-enabled is not set, and its role cannot be read: do not promote the other site"
         );

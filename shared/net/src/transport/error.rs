@@ -263,9 +263,10 @@ impl Error {
                 Self::UnknownIssuer { target }
             }
             CertificateError::NotValidForName => Self::NameMismatch { target, presented: Vec::new() },
-            CertificateError::NotValidForNameContext { presented, .. } => {
-                Self::NameMismatch { target, presented }
-            }
+            CertificateError::NotValidForNameContext { presented, .. } => Self::NameMismatch {
+                target,
+                presented: presented.iter().map(|name| bare_name(name).to_owned()).collect(),
+            },
             CertificateError::Expired | CertificateError::ExpiredContext { .. } => Self::Expired { target },
             CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
                 Self::NotYetValid { target }
@@ -299,9 +300,21 @@ impl Error {
     }
 }
 
+/// Returns a certificate's name without the wrapping in which rustls reports it, as in `DnsName("example.com")`.
+fn bare_name(reported: &str) -> &str {
+    let inner = reported.strip_suffix(')').and_then(|rest| rest.split_once('('));
+    inner.map_or(reported, |(_kind, name)| name.trim_matches('"'))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn names_of_a_certificate_are_shown_bare() {
+        let reported = [r#"DnsName("example.com")"#, "IpAddress(10.0.0.1)", "DirectoryName"];
+        assert_eq!(reported.map(bare_name), ["example.com", "10.0.0.1", "DirectoryName"]);
+    }
 
     #[test]
     fn broken_pipe_means_overload() {
