@@ -12,7 +12,9 @@ use crate::earlier_releases;
 /// The reason for which an Application cannot be synced during a pause.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("there is no Application {0}")]
+    #[error(
+        "there is no Application {0}: write its namespace before the slash, which `tiphys apps -o wide` shows"
+    )]
     Missing(String),
     #[error(
         "AppProject {0} has an allow window without manualSync, so Argo CD refuses all syncs during a pause: set manualSync in \
