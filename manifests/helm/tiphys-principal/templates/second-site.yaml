@@ -1,3 +1,7 @@
+{{- $promotes := include "tiphys-principal.param" (list . "principal.ha-auto-promote") | int }}
+{{- if and (eq (include "tiphys-principal.param" (list . "principal.ha-enabled")) "true") $promotes (gt (int .Values.replicas) 1) }}
+{{- fail "principal.ha-auto-promote needs a single principal: set replicas to 1, or remove it from params" }}
+{{- end }}
 {{- if and (eq (include "tiphys-principal.param" (list . "principal.ha-enabled")) "true") .Values.rbac.create }}
 {{- $name := include "tiphys-principal.name" . }}
 # A standby copies Argo CD's resources of the other site. The active site reads them for it.
