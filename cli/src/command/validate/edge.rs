@@ -7,6 +7,7 @@ use tiphys_agent::options::Settings;
 use tiphys_core::model::argocd::annotation;
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::{AgentName, Kind, Mode};
+use tiphys_core::security::passwords::Credentials;
 use tiphys_core::security::pki::{Certificate, Usage};
 use tiphys_principal::routing::Rule;
 
@@ -117,12 +118,17 @@ fn check_secrets(
     let facts = findings.facts;
     let secrets = agent_secrets(&options.transport);
     let agent_ca = secrets.ca.and_then(|name| check_ca(findings, name, CA));
-    let certificate =
-        secrets.certificate.and_then(|name| check_key_pair(findings, name, "agent", CERTIFICATE));
+    // An agent with other credentials uses a certificate only if it has one.
+    let needs_certificate = options.credentials == Credentials::Mtls;
+    let key_pair = secrets
+        .certificate
+        .filter(|name| needs_certificate || facts.secret_entry(name, &["tls.crt"]).is_some());
+    let certificate = key_pair.and_then(|name| check_key_pair(findings, name, "agent", CERTIFICATE));
 
-    // The agent must accept the principal's certificate.
+    // The agent must accept the principal's certificate, unless a proxy terminates TLS. Only the test connection can show that.
+    let may_see_proxy = options.websocket && !needs_certificate;
     let server = control.options.tls.as_ref().and_then(|name| control.facts.secret_entry(name, &["tls.crt"]));
-    if let (Some(ca), Some(server)) = (&agent_ca, server) {
+    if !may_see_proxy && let (Some(ca), Some(server)) = (&agent_ca, server) {
         let trust = Trust { ca, ca_name: "the CA that the agent has", usage: Usage::Server };
         let remake = "`pki issue principal --dns HOST --upsert`";
         check_trusted(findings, server, "the principal's certificate", trust, remake);

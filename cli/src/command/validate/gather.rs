@@ -450,6 +450,7 @@ async fn test_connection(
 
     let mut dial = DialOptions::new(server.host.clone(), server.port, tls);
     dial.connect_timeout = CONNECT_TIMEOUT;
+    dial.websocket = settings.websocket;
     dial.bus = bus;
     let Err(error) = transport::dial(&dial).await else { return None };
     let remedy = match dial.bus {

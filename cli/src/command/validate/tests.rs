@@ -5,6 +5,7 @@ mod controller;
 mod destinations;
 mod misconfigurations;
 mod modes;
+mod passwords;
 mod permissions;
 mod pod_files;
 mod pods;
