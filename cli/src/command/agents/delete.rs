@@ -195,7 +195,7 @@ async fn until_disconnected(site: &Site, agent: &AgentName, force: bool) -> Resu
                     "agent {agent} is still connected, so it stays registered"
                 ))
                 .remedy(
-                    "stop the agent, or remove its password if it logs in with one, and run this again",
+                    "stop the agent, and run this again; for one with a password, see \"Withdraw a password\" in the manual",
                 ));
             }
             Err(_) if force => return Ok(()),
