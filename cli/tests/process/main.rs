@@ -36,6 +36,8 @@ use std::process::{Command, Output};
 fn tiphys() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tiphys"));
     command.env_clear().env("HOME", "/nonexistent").env("NO_COLOR", "1");
+    // Without this variable, a build for coverage writes its profile into the working directory.
+    command.envs(std::env::vars_os().filter(|(name, _)| name == "LLVM_PROFILE_FILE"));
     command
 }
 
