@@ -126,7 +126,8 @@ fn check_direct(site: &Site, agent: &AgentName, secrets: &[Secret]) -> Result<()
 /// principal's options cannot be read. An agent that comes back would carry out the deletions that follow its removal.
 /// Nothing is checked if no installation of a principal is found.
 async fn check_login(site: &Site, agent: &AgentName) -> Result<(), Failure> {
-    let remedy = "remove its password or uninstall it, and run this again with --force";
+    let remedy =
+        "uninstall it, or follow \"Withdraw a password\" in the manual, and run this again with --force";
     let Some(installation) = Installation::find(site, Part::Principal).await? else { return Ok(()) };
     // The options are not validated: the files that they name, such as that of the passwords, are in the principal's pod.
     let Ok(loaded) = installation.load(Part::Principal, site, |_: PrincipalOptions| Ok(())) else {
