@@ -115,6 +115,7 @@ impl Synchronisation {
         let other_namespaces = Arc::new(OtherNamespaces::new(outbound.clone(), client));
         let topic = SyncTopic {
             outbound: outbound.clone(),
+            copies: copies.clone(),
             resync: resync.clone(),
             late: late.clone(),
             replaced: replaced.clone(),
@@ -217,6 +218,7 @@ fn reconciler_rules(settings: &SyncSettings, recorder: &ResourceEventRecorder) -
 /// those for it.
 struct SyncTopic {
     outbound: Arc<Outbound>,
+    copies: Arc<Copies>,
     resync: Arc<Resync>,
     late: Arc<LateApplications>,
     replaced: Arc<ReplacedObjects>,

@@ -80,7 +80,7 @@ impl Copies {
 
     /// Follows up on a write of the reconciler. If it has reverted a local change, that is counted, logged and recorded as a
     /// Kubernetes Event. A written Application, and on an autonomous cluster any updated original, is queued for the principal.
-    fn report_write(&self, key: &ResourceKey, cause: &Cause, done: &WriteResult) {
+    pub(super) fn report_write(&self, key: &ResourceKey, cause: &Cause, done: &WriteResult) {
         let outbound = &self.outbound;
         if cause.is_local_change() {
             outbound.metrics.reverted.with_label_values(&[key.kind.target().label()]).inc();
@@ -109,6 +109,7 @@ impl Copies {
         let reconciler = &self.outbound.reconciler;
         let key = change.object().key(kind);
         reconciler.copy_changed(&key, change);
+        reconciler.mirror.lock().record_copy(&key, change.object());
         match change {
             Change::Applied { old, new } => {
                 let is_new = old.is_none();
@@ -163,6 +164,8 @@ impl Copies {
 /// its preserved annotations and labels, which would count as drift. If its spec is held back, the wanted one counts.
 fn assume_desired(mirror: &mut Mirror, kind: Kind, copy: &Object) {
     if let Some(assumed) = ownership::desired_from_copy(kind, Scope::Spec, &held_spec::as_wanted(copy)) {
-        mirror.insert_if_unknown(copy.key(kind), Arc::new(assumed));
+        let key = copy.key(kind);
+        mirror.insert_if_unknown(key.clone(), Arc::new(assumed));
+        mirror.record_copy(&key, copy);
     }
 }

@@ -19,6 +19,7 @@ use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::resource::Counted;
 use tiphys_core::model::{Event, EventKind, Kind, Mode, Object, ResourceKey, SourceUid, Target};
 use tiphys_core::process::retry::retry_as_asked;
+use tiphys_kube::write_result::WriteResult;
 use tiphys_sync::backend::Error;
 use tiphys_sync::protocol::key_removal::KeyRemoval;
 use tiphys_sync::protocol::mirror::{Deletion, Desired, Mirror};
@@ -464,7 +465,8 @@ impl SyncTopic {
         ))
     }
 
-    /// Records a desired state in the mirror by calling `accept`, and writes it to the cluster. A lasting refusal is reported.
+    /// Records a desired state in the mirror by calling `accept`, and writes it to the cluster. A lasting refusal is reported, and
+    /// so is a local deletion that the write reverts.
     ///
     /// `requests` are a user's annotations for Argo CD, such as a refresh, which are added to the copy. `watermark` receives the
     /// resource version that has them.
@@ -487,7 +489,15 @@ impl SyncTopic {
                 _ => annotations::add_requests(decision, existing, requests),
             }
         };
+        let mut has_had_copy = false;
+        let accept = |mirror: &mut Mirror| {
+            accept(mirror);
+            has_had_copy = mirror.has_had_copy(key);
+        };
         let done = reconciler.accept(key, accept, decide).await;
+        if has_had_copy && let Ok(created @ WriteResult::Created(copy)) = &done {
+            self.copies.report_write(key, &Cause::Deleted(copy.origin_uid()), created);
+        }
         let refusal = reconciler.mirror.lock().refusal(key).filter(|refusal| refusal.is_lasting()).cloned();
         if let (Err(_), Some(refusal)) = (&done, refusal) {
             self.outbound.report_failure(key, &refusal.reason);

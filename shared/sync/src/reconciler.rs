@@ -14,7 +14,7 @@ use std::time::Duration;
 use kube::api::ObjectMeta;
 use parking_lot::Mutex;
 use serde_json::Value;
-use tiphys_core::model::argocd::{Application, annotation};
+use tiphys_core::model::argocd::{Application, annotation, field};
 use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::model::resource::{Adoption, Published};
 use tiphys_core::model::{Kind, Object, ResourceKey, SourceUid};
@@ -290,8 +290,22 @@ impl Reconciler {
                     decision => decision,
                 },
             };
-            self.with_windows(key, decision, visible)
+            self.with_windows(key, self.with_recreate_operation(key, decision), visible)
         })
+    }
+
+    /// Adds the operation of [`Rules::on_recreate`] to a decision that creates the copy of an Application once more.
+    ///
+    /// Any write may be the one that does so: a change by the owner can come before the watch has reported the deletion.
+    fn with_recreate_operation(&self, key: &ResourceKey, mut decision: Decision) -> Decision {
+        if let Decision::Create(copy) = &mut decision
+            && let Some(operation) = &self.rules.on_recreate
+            && key.kind == Kind::Application
+            && self.mirror.lock().has_had_copy(key)
+        {
+            copy.set_field(field::OPERATION, Some(operation.clone()));
+        }
+        decision
     }
 
     /// Returns true if the object differs from the state that its owner wants, in more than the windows of pauses and the
@@ -374,6 +388,9 @@ impl Reconciler {
                 && store.get(key).is_some_and(|copy| self.mirror.lock().refuse_last_spec(key, &copy))
             {
                 done = self.write(key, &decide).await;
+            }
+            if let Ok(WriteResult::Created(copy) | WriteResult::Updated { object: copy, .. }) = &done {
+                self.mirror.lock().record_copy(key, copy);
             }
             match &done {
                 Ok(done) => store.record_write(done, generation),

@@ -43,7 +43,7 @@ async fn known_cluster(fleet: &Fleet, agent: &str, name: &str) -> Secret {
 }
 
 /// Waits for an Event with this reason about the object with this UID.
-async fn until_told(
+pub(crate) async fn until_told(
     events: &Api<Event>,
     uid: Option<&str>,
     reason: &str,

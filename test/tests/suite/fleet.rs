@@ -78,6 +78,8 @@ pub(crate) struct Fleet {
     pub(crate) taking_part: BTreeMap<String, tiphys_agent::pause::PauseSettings>,
     /// How agents treat existing resources.
     pub(crate) adoption: AdoptionPolicy,
+    /// The operation that agents start on an Application that they recreate.
+    pub(crate) on_recreate: Option<Value>,
     /// The annotations and labels that agents leave on their copies.
     pub(crate) preserved: PreservedKeys,
     /// Minimum interval between two changes of an Application that an agent sends.
@@ -218,6 +220,7 @@ impl Fleet {
             served: Served::default(),
             taking_part: BTreeMap::new(),
             adoption: AdoptionPolicy::Always,
+            on_recreate: None,
             preserved: PreservedKeys::default(),
             buffer_interval: None,
             cluster_view: None,

@@ -31,6 +31,7 @@ mod pairs;
 mod proxy;
 mod quiet_statuses;
 mod raw;
+mod recreation;
 mod redis_proxy;
 mod redis_server;
 mod refusals;

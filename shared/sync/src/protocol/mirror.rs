@@ -119,6 +119,8 @@ struct MirroredResource {
     refusal: Option<Refusal>,
     /// Set if the API server stores something else than the owner's state. `wanted` is then the stored form.
     altered: Option<Altered>,
+    /// True once a copy of the wanted original has existed on this side. It stays true when that copy is deleted.
+    has_had_copy: bool,
 }
 
 /// An owner's state that the API server did not store as it was sent.
@@ -131,7 +133,7 @@ struct Altered {
 
 impl From<Desired> for MirroredResource {
     fn from(wanted: Desired) -> Self {
-        Self { wanted, refusal: None, altered: None }
+        Self { wanted, refusal: None, altered: None, has_had_copy: false }
     }
 }
 
@@ -159,7 +161,7 @@ impl Mirror {
     /// `name` returns the owner's name for the resource. If the API server refused the state, or an AppProject had to be
     /// narrowed, the leaf has a digest that differs from the owner's. Other changes by the API server do not show in it.
     pub fn leaf(&self, key: &ResourceKey, name: impl FnOnce(&Object) -> Option<LeafName>) -> Option<Leaf> {
-        let MirroredResource { wanted: Desired::Present(object), refusal, altered } =
+        let MirroredResource { wanted: Desired::Present(object), refusal, altered, .. } =
             self.desired.get(key)?
         else {
             return None;
@@ -191,9 +193,11 @@ impl Mirror {
     /// Makes the state that the owner has reported the desired one. An original that it deletes or replaces gets a tombstone, so
     /// that a late copy of it is deleted; one that is present again loses its tombstone.
     pub fn accept(&mut self, key: ResourceKey, mut wanted: Desired) {
+        let mut has_had_copy = false;
         if let Some(Desired::Present(old)) = self.get(&key) {
             match &mut wanted {
                 Desired::Present(new) if new.source_uid() == old.source_uid() => {
+                    has_had_copy = self.has_had_copy(&key);
                     // The copy must remember which operation it has started, or it would start that again.
                     if let Some(request) = old.annotation(annotation::OPERATION_TAKEN) {
                         Arc::make_mut(new).annotate(annotation::OPERATION_TAKEN, request);
@@ -218,7 +222,7 @@ impl Mirror {
         }
         // Until it is written, the API server may refuse this state for the same reason.
         let refusal = self.desired.remove(&key).and_then(|entry| entry.refusal);
-        self.desired.insert(key, MirroredResource { refusal, ..wanted.into() });
+        self.desired.insert(key, MirroredResource { refusal, has_had_copy, ..wanted.into() });
     }
 
     /// Accepts the deletion of an original. A late message about an earlier original does not delete the present copy.
@@ -272,6 +276,21 @@ impl Mirror {
         {
             Arc::make_mut(object).annotate(annotation::OPERATION_TAKEN, request);
         }
+    }
+
+    /// Remembers that `object` exists or has existed at this key, if it is a copy of the wanted original.
+    pub fn record_copy(&mut self, key: &ResourceKey, object: &Object) {
+        if let Some(entry) = self.desired.get_mut(key)
+            && let Desired::Present(wanted) = &entry.wanted
+            && wanted.source_uid() == object.source_uid()
+        {
+            entry.has_had_copy = true;
+        }
+    }
+
+    /// Returns true if a copy of the wanted original has existed. A write that creates one then reverts a deletion.
+    pub fn has_had_copy(&self, key: &ResourceKey) -> bool {
+        self.desired.get(key).is_some_and(|entry| entry.has_had_copy)
     }
 
     fn get_mut(&mut self, key: &ResourceKey) -> Option<&mut Desired> {
@@ -446,6 +465,23 @@ mod tests {
     fn copy(life: &str) -> Arc<Object> {
         let value = json!({"metadata": {"name": "a", "namespace": "n", "annotations": {annotation::SOURCE_UID: life}}});
         Arc::new(serde_json::from_value(value).unwrap())
+    }
+
+    #[test]
+    fn copy_is_remembered_until_its_original_leaves() {
+        for next in [Desired::Present(copy("second")), gone("first")] {
+            let mut mirror = Mirror::default();
+            mirror.accept(key(), Desired::Present(copy("first")));
+            mirror.record_copy(&key(), &copy("earlier"));
+            assert!(!mirror.has_had_copy(&key()), "that is a copy of another original");
+
+            mirror.record_copy(&key(), &copy("first"));
+            mirror.accept(key(), Desired::Present(copy("first")));
+            assert!(mirror.has_had_copy(&key()), "the original has only changed");
+
+            mirror.accept(key(), next);
+            assert!(!mirror.has_had_copy(&key()));
+        }
     }
 
     #[test]

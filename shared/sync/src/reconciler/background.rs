@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use tiphys_core::model::argocd::field;
+use tiphys_core::model::ResourceKey;
 use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, ResourceKey};
 use tiphys_core::process::work_queue::Progress;
 use tiphys_kube::write_result::WriteResult;
 use tokio::time::Instant;
@@ -13,7 +12,6 @@ use tokio_util::sync::CancellationToken;
 use super::{Cause, Reconciler};
 use crate::backend::Error;
 use crate::protocol::mirror::Desired;
-use crate::protocol::ownership::Decision;
 
 /// Number of resources that are reconciled concurrently.
 const WORKERS: usize = 8;
@@ -50,21 +48,6 @@ impl Reconciler {
         self.mirror.lock().refusal(key).is_some_and(|refusal| refusal.is_final)
     }
 
-    /// Reconciles a queued resource. An Application that is recreated after a local deletion gets the operation of
-    /// [`Rules::on_recreate`].
-    async fn reconcile_marked(&self, key: &ResourceKey, cause: &Cause) -> Result<WriteResult, Error> {
-        self.apply(key, |existing| match (self.decide(key, existing), cause, &self.rules.on_recreate) {
-            (Decision::Create(mut object), Cause::Deleted(uid), Some(operation))
-                if key.kind == Kind::Application && object.source_uid().as_ref() == Some(uid) =>
-            {
-                object.set_field(field::OPERATION, Some(operation.clone()));
-                Decision::Create(object)
-            }
-            (decision, ..) => decision,
-        })
-        .await
-    }
-
     /// Reconciles resources in the background until cancelled: those that `mark` has queued, and those that a new list shows to
     /// differ.
     ///
@@ -89,7 +72,15 @@ impl Reconciler {
             if let Some(progress) = self.reason_to_skip(&key, &cause, is_ours) {
                 return progress;
             }
-            let outcome = self.reconcile_marked(&key, &cause).await;
+            let has_had_copy = self.mirror.lock().has_had_copy(&key);
+            let outcome = self.reconcile(&key).await;
+            let cause = match (&outcome, cause) {
+                // A later cause has taken the place of the deletion in the queue.
+                (Ok(WriteResult::Created(copy)), Cause::Changed | Cause::Unwritten) if has_had_copy => {
+                    Cause::Deleted(copy.origin_uid())
+                }
+                (_, cause) => cause,
+            };
             self.report_outcome(&key, &cause, outcome, on_mended, on_refusal)
         };
         let retry_altered = |key: ResourceKey, ()| async move {

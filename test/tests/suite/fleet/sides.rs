@@ -186,6 +186,7 @@ impl Fleet {
         (config.recorder, config.traces) = self.observers("agent", client, &config.registry, &process);
         config.sync.create_namespaces = self.create_namespaces;
         config.sync.policy.adoption = self.adoption;
+        config.sync.on_recreate = self.on_recreate.clone();
         config.sync.preserved = self.preserved.clone();
         config.sync.buffer_interval = self.buffer_interval;
         config.sync.destination_based_mapping = self.by_destination;
