@@ -19,11 +19,21 @@ pub(super) fn lines(fleet: &Fleet) -> SelectAll<BoxStream<'static, String>> {
         let name = cluster.name.clone();
         let api: Api<KubeEvent> = Api::namespaced(cluster.client.clone(), NAMESPACE);
         let events = ListWatch::new(api, "Event".to_owned(), None, None).into_stream();
+        let mut is_listed = false;
         events
             .filter_map(move |event| {
-                // Errors are skipped, because a failed watch restarts by itself.
-                let Ok(Event::Apply(event)) = event else { return std::future::ready(None) };
-                std::future::ready(describe(&name, &event))
+                let line = match event {
+                    Ok(Event::Apply(event)) => describe(&name, &event),
+                    // A revert may come before the first list. A later list would repeat all lines.
+                    Ok(Event::InitApply(event)) if !is_listed => describe(&name, &event),
+                    Ok(Event::InitDone) => {
+                        is_listed = true;
+                        None
+                    }
+                    // Errors are skipped, because a failed watch restarts by itself.
+                    Ok(Event::Init | Event::InitApply(_) | Event::Delete(_)) | Err(_) => None,
+                };
+                std::future::ready(line)
             })
             .boxed()
     }))
