@@ -200,6 +200,29 @@ mod tests {
     }
 
     #[test]
+    fn outage_does_not_bring_back_a_reverted_failure() {
+        for (sync, revision, deployed) in
+            [("Synced", "revert", "good"), ("Synced", "bad", "bad"), ("OutOfSync", "later", "bad")]
+        {
+            let source = json!({"path": "x"});
+            let result = json!({"revision": "bad", "source": source, "resources": [{}]});
+            let status = json!({
+                "sync": {"status": sync, "revision": revision, "comparedTo": {"source": source}},
+                "health": {"status": "Healthy"},
+                "history": [{"revision": "good"}],
+                "operationState": {"phase": "Failed", "message": "no", "syncResult": result},
+            });
+            let offline = mark(&application(&status), UNREACHABLE, "off", NOW);
+
+            let overview = Application::of(&offline).overview();
+            assert_eq!(overview.sync, Some(SyncStatus::Unknown));
+            assert_eq!(overview.revisions, [revision]);
+            assert_eq!(overview.deployed.as_ref().unwrap().revision, deployed, "{status}");
+            assert_eq!(overview.failed_sync.is_some(), deployed == "bad", "{status}");
+        }
+    }
+
+    #[test]
     fn marked_application_has_no_revision() {
         let sync = json!({"status": "Synced", "revisions": ["a1", "b2"], "comparedTo": {"destination": {}}});
         let before = application(&json!({"sync": sync, "health": {"status": "Healthy"}, "resources": [1]}));

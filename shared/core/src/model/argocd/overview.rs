@@ -10,9 +10,7 @@ use super::reason::reason_in_status;
 use super::states::{HealthStatus, SyncStatus};
 use super::status::Condition;
 use super::view::{list, text, texts, time};
-use super::{
-    AT_REVISION, CHILD_WARNING, CLUSTER_UNREACHABLE, CONTROLLER_STALLED, LAST_KNOWN_STATE, STALE_WARNING,
-};
+use super::{CHILD_WARNING, CLUSTER_UNREACHABLE, CONTROLLER_STALLED, STALE_WARNING};
 
 /// A summary of a status, which is read in one pass and stays in memory beside it. A search of 20,000 Applications would take
 /// seconds if it decompressed each status for each field.
@@ -63,7 +61,13 @@ impl Overview {
     /// Reads the text of a status. The overview is empty if the status has a form that the CRD of Applications refuses.
     pub(super) fn read(status: &str) -> Self {
         let fields: Fields<'_> = serde_json::from_str(status).unwrap_or_default();
-        let comparison = fields.sync.unwrap_or_default();
+        let mut comparison = fields.sync.unwrap_or_default();
+        let sync = SyncStatus::read(&comparison.status);
+        if comparison.revisions().is_empty()
+            && let Some(outage) = find_outage(&fields.conditions)
+        {
+            comparison.restore_last_known(outage.message());
+        }
         let operation =
             fields.operation_state.filter(|operation| operation.is_relevant(&comparison)).unwrap_or_default();
         let failed_sync = operation.failure();
@@ -72,7 +76,7 @@ impl Overview {
         let history = fields.history.unwrap_or_default();
         let deployed_targets = history.last().map(SyncRecord::targets).unwrap_or_default();
         let mut overview = Self {
-            sync: SyncStatus::read(&comparison.status),
+            sync,
             health: HealthStatus::read(&fields.health["status"]),
             health_since: time(&fields.health["lastTransitionTime"]),
             revisions: comparison.revisions(),
@@ -86,9 +90,6 @@ impl Overview {
             progress,
             conditions: fields.conditions,
         };
-        if overview.revisions.is_empty() {
-            overview.revisions = overview.outage().and_then(last_known_revisions).unwrap_or_default();
-        }
 
         if let Some(health) = overview.health.clone().filter(needs_reason) {
             overview.has_reason_in_tree = fields.resource_health_source == "appTree";
@@ -107,12 +108,12 @@ impl Overview {
 
     /// Returns the first condition of this type.
     pub fn condition(&self, kind: &str) -> Option<Condition<'_>> {
-        self.conditions().find(|condition| condition.kind() == kind)
+        find_condition(&self.conditions, kind)
     }
 
     /// Returns the condition that says that the Application's state is unknown, because its cluster is offline or stalled.
     pub fn outage(&self) -> Option<Condition<'_>> {
-        self.condition(CLUSTER_UNREACHABLE).or_else(|| self.condition(CONTROLLER_STALLED))
+        find_outage(&self.conditions)
     }
 
     /// Returns a word for each reason why the Application needs attention: it is out of sync, degraded or missing, has an error,
@@ -166,11 +167,12 @@ fn needs_reason(health: &HealthStatus) -> bool {
     }
 }
 
-/// Returns the revisions that the condition of an outage names. The status itself has none during the outage.
-fn last_known_revisions(outage: Condition<'_>) -> Option<Vec<String>> {
-    let (_cause, state) = outage.message().rsplit_once(LAST_KNOWN_STATE)?;
-    let (_words, revisions) = state.split_once(AT_REVISION)?;
-    Some(revisions.split(", ").map(str::to_owned).collect())
+fn find_condition<'a>(conditions: &'a Value, kind: &str) -> Option<Condition<'a>> {
+    list(conditions).iter().map(Condition::new).find(|condition| condition.kind() == kind)
+}
+
+fn find_outage(conditions: &Value) -> Option<Condition<'_>> {
+    find_condition(conditions, CLUSTER_UNREACHABLE).or_else(|| find_condition(conditions, CONTROLLER_STALLED))
 }
 
 #[cfg(test)]
