@@ -211,7 +211,7 @@ impl Authentication for AuthService {
     }
 
     /// Issues a new access token for a refresh token. If `--auth` or an option requires the client certificate to name the agent,
-    /// that is checked again. Other credentials of the login are not.
+    /// that is checked again. With passwords, the agent must still be in the file. Other credentials of the login are not checked.
     async fn refresh_token(
         &self,
         request: Request<RefreshTokenRequest>,
@@ -226,6 +226,12 @@ impl Authentication for AuthService {
         self.authenticator
             .check_certificate(&request, &subject.agent)
             .map_err(|status| self.report_refusal(&subject.agent, status))?;
+        if self.passwords.as_ref().is_some_and(|passwords| !passwords.has_user(subject.agent.as_str())) {
+            self.authenticator.count_refusal("credentials");
+            let status =
+                Status::unauthenticated("refresh token refused: the password file no longer has this user");
+            return Err(self.report_refusal(&subject.agent, status));
+        }
         Ok(self.response(pair, token.clone(), env!("CARGO_PKG_VERSION").to_owned()))
     }
 }

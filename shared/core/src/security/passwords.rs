@@ -127,6 +127,11 @@ impl Passwords {
         self.inner.users.read().generation
     }
 
+    /// Returns true if the file has a valid line for this user.
+    pub fn has_user(&self, user: &str) -> bool {
+        self.inner.users.read().hashes.contains_key(user)
+    }
+
     /// Checks a user's password, and returns the user as the name of an agent. It takes equally long for unknown users.
     pub async fn verify(&self, user: &str, password: &str) -> Result<AgentName, Error> {
         let (is_known, hash) = {

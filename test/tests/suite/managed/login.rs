@@ -37,7 +37,8 @@ async fn correct_password_gives_renewable_tokens() {
     let mut config = Builder::new("argocd").unwrap().principal_config(control.client()).unwrap();
     config.agents.tls = None;
     config.agents.auth = AuthRule::parse("userpass:users").unwrap();
-    config.agents.passwords = Some(Passwords::new("users", &users.into()).unwrap());
+    let file = Passwords::new("users", &users.into()).unwrap();
+    config.agents.passwords = Some(file.clone());
     let principal = Principal::start(config, CancellationToken::new()).await.unwrap();
     principal.handle.ready().await;
     let channel =
@@ -80,5 +81,11 @@ async fn correct_password_gives_renewable_tokens() {
     // An access token is not accepted for renewal.
     let misused = RefreshTokenRequest { refresh_token: pair.access_token };
     assert_eq!(client.refresh_token(misused).await.unwrap_err().code(), Code::Unauthenticated);
+
+    file.replace(&Secret::new("# no users")).unwrap();
+    let withdrawn = RefreshTokenRequest { refresh_token: pair.refresh_token };
+    let refused = client.refresh_token(withdrawn).await.unwrap_err();
+    assert_eq!(refused.code(), Code::Unauthenticated);
+    assert!(refused.message().contains("no longer has this user"), "{refused}");
     principal.task.stop().await.unwrap();
 }
