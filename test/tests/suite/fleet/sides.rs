@@ -12,7 +12,7 @@ use tiphys_net::transport::DialOptions;
 use tiphys_principal::{Operator, ProxyConfig, RedisProxyConfig, WebConfig};
 use tiphys_sync::reconciler::NamespaceCreation;
 use tiphys_sync::session::spans::Traces;
-use tiphys_test::installation::{ANY_PORT, Agent, Builder, Principal};
+use tiphys_test::installation::{ANY_PORT, Agent, Builder, Principal, TIMEOUT};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -50,9 +50,11 @@ impl Process {
         Self { handle: runtime.handle().clone(), runtime: Some(runtime), stop: CancellationToken::new() }
     }
 
+    /// Returns only when no task runs any more. Until its worker notices the end, a side could still write.
     fn kill(&mut self) {
         if let Some(runtime) = self.runtime.take() {
-            runtime.shutdown_background();
+            // Tokio does not let an async thread wait for a runtime.
+            std::thread::spawn(move || runtime.shutdown_timeout(TIMEOUT)).join().unwrap();
         }
     }
 }
