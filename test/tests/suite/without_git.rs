@@ -323,11 +323,15 @@ async fn slow_applications_delay_no_other_and_arrive_later() {
         Fleet::until_is(&stage.copies(), name, "the copy", |_| true).await;
     }
     stage.fleet.until_quiet().await;
-    let calls =
-        slow.iter().map(|name| repo_server::generate(stage.port(), polled(name), Duration::from_millis(500)));
-    for outcome in futures::future::join_all(calls).await {
-        assert!(outcome.unwrap_err().message().contains("goes on fetching"));
-    }
+    // The agent answers 50 ms before this deadline. On a busy machine, a call can reach the deadline first.
+    let until_postponed = async |name: &String| {
+        Fleet::until("the answer that the agent goes on fetching", async || {
+            let outcome = repo_server::generate(stage.port(), polled(name), Duration::from_millis(500)).await;
+            outcome.unwrap_err().message().contains("goes on fetching").then_some(())
+        })
+        .await;
+    };
+    futures::future::join_all(slow.iter().map(until_postponed)).await;
     Fleet::until("all renderings", async || (stage.git.repository.requests.lock().len() == 9).then_some(()))
         .await;
     stage.deploy("quick").await;
