@@ -23,7 +23,7 @@ use tiphys_principal::{Access, RepoServerConfig};
 use tiphys_proto::repository::ManifestRequest;
 use tiphys_test::repo_server::{self, Behaviour, RepoServer, Repository};
 use tiphys_test::rollouts::{BRANCH, commit};
-use tonic::{Code, Status};
+use tonic::{Code, Status, TimeoutExpired};
 
 use super::fleet::{Cluster, Fleet, application, merge};
 use super::site::free_address;
@@ -327,7 +327,12 @@ async fn slow_applications_delay_no_other_and_arrive_later() {
     let until_postponed = async |name: &String| {
         Fleet::until("the answer that the agent goes on fetching", async || {
             let outcome = repo_server::generate(stage.port(), polled(name), Duration::from_millis(500)).await;
-            outcome.unwrap_err().message().contains("goes on fetching").then_some(())
+            let status = outcome.unwrap_err();
+            if status.code() == Code::Cancelled && status.message() == TimeoutExpired(()).to_string() {
+                return None;
+            }
+            assert!(status.message().contains("goes on fetching"), "{status}");
+            Some(())
         })
         .await;
     };
