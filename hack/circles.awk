@@ -20,8 +20,8 @@ END {
 function start(file) {
   is_test = 0
   text = ""
-  sub(/^runner\/keeper\//, "keeper/", file)
-  sub(/^shared\//, "", file)
+  sub(/^addons\/runner\/keeper\//, "keeper/", file)
+  sub(/^(shared|addons)\//, "", file)
   sub(/\.rs$/, "", file)
   sub(/\/src\//, "/", file)
   sub(/\/(lib|main)$/, "", file)

@@ -14,7 +14,7 @@ complain() { # RULE LINES
   wrong=1
 }
 
-mapfile -t sources < <(find proto shared principal agent runner catalog cli apiserver test -name '*.rs' -not -path '*/target/*' | sort)
+mapfile -t sources < <(find proto shared principal agent cli addons test -name '*.rs' -not -path '*/target/*' | sort)
 if [ "${#sources[@]}" -eq 0 ]; then
   echo "tidy: no Rust sources found, so nothing was checked" >&2
   exit 1
@@ -34,7 +34,7 @@ for file in "${sources[@]}"; do
     */src/lib.rs | */src/main.rs | */src/bin/*.rs | */build.rs) continue ;;
   esac
   # Each of these is a root of its own; a folder of tests inside a module is not.
-  [[ $folder =~ ^(shared/)?[^/]+/(tests|benches|examples)$ || $name = main ]] && continue
+  [[ $folder =~ ^(shared/|addons/)?[^/]+/(tests|benches|examples)$ || $name = main ]] && continue
   parents=()
   for parent in "$folder.rs" "$folder/lib.rs" "$folder/main.rs"; do
     [ -f "$parent" ] && parents+=("$parent")
@@ -160,7 +160,7 @@ feature_names() {
     }'
 }
 complain 'docs/src/objects.md lists every annotation and label' "$(
-  grep -rhoE '"tiphys\.io/[a-z-]+"' {shared/*,principal,agent,runner,runner/keeper,catalog,cli}/src | tr -d '"' | unlisted docs/src/objects.md
+  grep -rhoE '"tiphys\.io/[a-z-]+"' {shared/*,principal,agent,cli,addons/runner,addons/runner/keeper,addons/catalog}/src | tr -d '"' | unlisted docs/src/objects.md
 )"
 complain 'docs/src/protocol.md lists every feature' "$(feature_names | unlisted docs/src/protocol.md)"
 
@@ -219,7 +219,7 @@ for step in "${path[@]}"; do
 done
 
 if [ "${1:-}" = --figures ]; then
-  code=$(git ls-files {proto,shared,principal,agent,runner,runner/keeper,catalog,cli}'/src/*.rs' | grep -vE 'tests\.rs$|/tests/|/reference' |
+  code=$(git ls-files {proto,shared,principal,agent,cli,addons/runner,addons/runner/keeper,addons/catalog}'/src/*.rs' | grep -vE 'tests\.rs$|/tests/|/reference' |
     xargs awk '/^#\[cfg\(test\)\]/ { test = 1 } test { test = !/^}|^[^ ].*;$/; next }
       NF && $1 !~ /^\/\// { n++ } END { print n }')
   echo "files that pass on an Application, from watch to write: ${#path[@]}"

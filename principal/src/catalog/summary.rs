@@ -1,6 +1,6 @@
 //! Reads the services and their readers from an agent's exports, which a principal otherwise passes on as text.
 //!
-//! The format belongs to the catalog (`catalog/src/index/exports.rs`), a crate that the principal may not depend on.
+//! The format belongs to the catalog (`addons/catalog/src/index/exports.rs`), a crate that the principal may not depend on.
 //! The private types here are a partial view of that format, and their field names must match the catalog's.
 
 use std::collections::BTreeMap;

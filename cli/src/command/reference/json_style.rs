@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use super::root;
 
 /// The top directories whose code writes JSON of its own. The embedded API server writes only that of Kubernetes.
-const DIRECTORIES: [&str; 6] = ["agent", "catalog", "cli", "principal", "runner", "shared"];
+const DIRECTORIES: [&str; 6] = ["addons/catalog", "addons/runner", "agent", "cli", "principal", "shared"];
 /// The names of the directories and modules that are no part of the product.
 const NOT_PRODUCT: [&str; 6] = ["tests", "target", "benches", "examples", "fuzz", "reference"];
 /// The values of serde's `rename_all` that remove underscores. The last two are for the formats of Consul and argocd-agentctl.

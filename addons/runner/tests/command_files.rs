@@ -8,7 +8,7 @@ use tiphys_keeper::{Redactor, redaction};
 use tiphys_runner::CommandFile;
 use tiphys_runs::CommandRequest;
 
-const MANUAL: &str = include_str!("../../docs/src/runner.md");
+const MANUAL: &str = include_str!("../../../docs/src/runner.md");
 
 fn order(parameters: &[(&str, &str)], args: &[&str]) -> CommandRequest {
     CommandRequest {

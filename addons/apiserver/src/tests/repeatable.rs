@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const CRDS: &[&str] = &[
-    include_str!("../../../manifests/crds/applications.yaml"),
-    include_str!("../../../manifests/crds/applicationsets.yaml"),
-    include_str!("../../../manifests/crds/appprojects.yaml"),
+    include_str!("../../../../manifests/crds/applications.yaml"),
+    include_str!("../../../../manifests/crds/applicationsets.yaml"),
+    include_str!("../../../../manifests/crds/appprojects.yaml"),
 ];
 
 fn argo_cd() -> Definitions {
