@@ -46,7 +46,8 @@ use std::ffi::OsString;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{ArgMatches, Args as _, Command, FromArgMatches as _, Subcommand};
 use futures::FutureExt as _;
-use tiphys_core::process::{options, profile};
+use tiphys_core::process::options;
+use tiphys_net::http::profiles;
 
 use self::agent_flags::first_argument_is_agent;
 use self::arguments::normalised;
@@ -127,7 +128,7 @@ enum Commands {
     Demo,
     Completion,
     Man,
-    #[command(name = profile::COMMAND, hide = true)]
+    #[command(name = profiles::COMMAND, hide = true)]
     Sample,
 }
 
@@ -244,7 +245,7 @@ impl Program {
             "version" => version::Options::augment_args(derived),
             "demo" => demo::Options::augment_args(derived),
             "man" => man::Options::augment_args(derived),
-            profile::COMMAND => sample::Options::augment_args(derived),
+            profiles::COMMAND => sample::Options::augment_args(derived),
 
             // `config add` and `config edit` have a --namespace of their own.
             "config" => Targets::augment_args(derived),
@@ -313,7 +314,7 @@ fn has_layered_options(root: &Command, arguments: &[OsString]) -> bool {
     let Some(command) = arguments.get(1).and_then(|word| root.find_subcommand(word)) else { return false };
     let verb = arguments.get(2).and_then(|word| command.find_subcommand(word)).map(Command::get_name);
     match command.get_name() {
-        "version" | "principal" | "runner" | "demo" | "completion" | "man" | profile::COMMAND => true,
+        "version" | "principal" | "runner" | "demo" | "completion" | "man" | profiles::COMMAND => true,
         "agent" => !verb.is_some_and(agents::is_verb),
         "catalog" => verb != Some(catalog::NAME),
         _ => false,

@@ -17,9 +17,9 @@ use http::header::CONTENT_TYPE;
 use k8s_openapi::NamespaceResourceScope;
 use kube::{Api, Resource};
 use serde::Serialize;
+use tiphys_core::body;
 use tiphys_core::process::tasks;
 use tiphys_kube::client::api_message;
-use tiphys_net::body;
 use tokio::sync::mpsc;
 
 use crate::agents::other_principals::NoAnswer;

@@ -15,7 +15,7 @@ use http::{Request, StatusCode};
 use http_body_util::Full;
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq as _;
-use tiphys_net::body::BoxError;
+use tiphys_core::body::BoxError;
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio_util::either::Either;

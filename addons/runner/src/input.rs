@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use axum::body::Body;
 use http::StatusCode;
+use tiphys_core::body;
 use tiphys_keeper::Control;
-use tiphys_net::body;
 use tiphys_runs::runner::{Caller, MAX_INPUT, Taken};
 use tokio::time::{Instant, timeout_at};
 

@@ -27,7 +27,7 @@ pub(super) fn run(Options { pid, seconds }: Options) -> Result<(), Failure> {
 
     use jiff::Timestamp;
     use tiphys_core::process::clock;
-    use tiphys_core::process::profile::{self, SAMPLE_INTERVAL, Sampler};
+    use tiphys_profiler::{SAMPLE_INTERVAL, Sampler};
     use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
     use crate::failure::OrFail as _;
@@ -35,7 +35,7 @@ pub(super) fn run(Options { pid, seconds }: Options) -> Result<(), Failure> {
 
     // The parent closes stdin once it has allowed this process to trace it.
     std::io::stdin().read_to_end(&mut Vec::new()).or_fail("cannot wait for permission")?;
-    let failed = |error: profile::Error| {
+    let failed = |error: tiphys_profiler::Error| {
         let failure = Failure::because("cannot create a profile", &error);
         if !error.is_denied() {
             return failure;
@@ -61,7 +61,7 @@ pub(super) fn run(Options { pid, seconds }: Options) -> Result<(), Failure> {
                 _tick = ticks.tick() => sampler.sample().map_err(failed)?,
             }
         }
-        let packed = profile::pack(&sampler.profile(began, start.elapsed())).map_err(failed)?;
+        let packed = tiphys_profiler::pack(&sampler.profile(began, start.elapsed())).map_err(failed)?;
         std::io::stdout().write_all(&packed).or_fail("cannot write the profile")
     })
 }

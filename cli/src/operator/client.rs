@@ -26,9 +26,9 @@ use kube::client::Connection;
 use kube::config::AuthInfo;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tiphys_core::body::Body;
 use tiphys_core::model::AgentName;
 use tiphys_kube::pod_status::NotRunning;
-use tiphys_net::body::Body;
 use tokio::sync::Mutex;
 
 pub(crate) use self::error::ApiError;

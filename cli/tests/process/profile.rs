@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use prost::Message as _;
-use tiphys_core::process::profile::Profile;
+use tiphys_profiler::Profile;
 
 use crate::free_port;
 use crate::serve::stage;

@@ -27,7 +27,7 @@ use hyper_util::rt::TokioIo;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use tempfile::TempDir;
-use tiphys_net::body::{self, Body};
+use tiphys_core::body::{self, Body};
 use tiphys_net::transport::Stream;
 use tiphys_runs::runner::{Caller, Intent, Start, Verdict};
 use tiphys_runs::{CommandRequest, Outcome};

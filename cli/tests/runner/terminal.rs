@@ -5,7 +5,7 @@ use http::{Method, Request, Response, StatusCode};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
-use tiphys_net::body;
+use tiphys_core::body;
 use tiphys_net::http::exec_channels::{Channel, CommandResult, Version};
 use tiphys_net::transport::tunnel::{self, upgrade};
 use tiphys_runs::CommandRequest;

@@ -9,8 +9,8 @@ use futures::future::try_join_all;
 use http::{Request, StatusCode, Uri};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
+use tiphys_core::body;
 use tiphys_core::model::AgentName;
-use tiphys_net::body;
 use tiphys_net::transport::tunnel::Requester;
 
 use super::Agents;

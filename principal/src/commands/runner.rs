@@ -10,7 +10,7 @@ use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tiphys_net::body::{self, Body};
+use tiphys_core::body::{self, Body};
 use tiphys_net::http::proxy_answer::{join_upgraded, relay};
 use tiphys_net::http::refusal::Refusal;
 use tiphys_net::transport::tunnel::{Requester, StrictBody};

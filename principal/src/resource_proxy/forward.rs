@@ -7,10 +7,10 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, Ur
 use http_body::Body as _;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
+use tiphys_core::body::{self, Body};
 use tiphys_core::model::AgentName;
 use tiphys_core::model::api_request::ApiRequest;
 use tiphys_core::process::clock;
-use tiphys_net::body::{self, Body};
 use tiphys_net::headers::{self, GROUP, REQUEST_ID, TIPHYS_PREFIX, USER};
 use tiphys_net::http::audit::AuditRecord;
 use tiphys_net::http::proxy_answer::{ProxyAnswer, join_upgraded};

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use http::{HeaderMap, Request, Response};
 use hyper::body::Incoming;
+use tiphys_core::body::Body;
 use tiphys_core::model::api_request::ApiRequest;
-use tiphys_net::body::Body;
 use tiphys_net::headers;
 use tiphys_net::http::audit::AuditRecord;
 use tiphys_net::http::refusal::Refusal;

@@ -1,5 +1,6 @@
 //! Data types, the basics of every process, and certificates, keys and tokens.
 
+pub mod body;
 pub mod clock;
 pub mod gzip;
 pub mod model;

@@ -4,7 +4,6 @@ pub mod backoff;
 pub mod metrics;
 pub mod no_proxy;
 pub mod options;
-pub mod profile;
 pub mod rate_limiter;
 pub mod readiness;
 pub mod retry;

@@ -11,8 +11,8 @@ use http::header::CONTENT_TYPE;
 use http::request::Parts;
 use hyper::body::Incoming;
 use serde_json::Value;
+use tiphys_core::body::{self, ReadError};
 use tiphys_core::value;
-use tiphys_net::body::{self, ReadError};
 use tiphys_net::transport::Peer;
 
 use crate::registration;

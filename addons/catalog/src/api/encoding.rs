@@ -9,8 +9,8 @@ use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use serde::{Serialize, Serializer};
 use sha2::{Digest as _, Sha256};
+use tiphys_core::body;
 use tiphys_core::process::tasks;
-use tiphys_net::body;
 use tokio::sync::mpsc;
 
 use super::call::{Call, JSON, Refusal};

@@ -5,9 +5,9 @@ use std::path::Path;
 
 use bytes::Bytes;
 use serde::Deserialize;
+use tiphys_core::body::{self, BoxError};
 use tiphys_core::metrics_table;
 use tiphys_core::process::metrics;
-use tiphys_net::body::{self, BoxError};
 use tiphys_net::transport::tunnel;
 use tiphys_runs::runner::HOST;
 use tokio::net::UnixStream;

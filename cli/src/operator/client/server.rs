@@ -7,8 +7,8 @@ use http::{Method, StatusCode};
 use kube::Client;
 use kube::client::Connection;
 use serde_json::Value;
+use tiphys_core::body::{self, Body};
 use tiphys_kube::client::is_forbidden;
-use tiphys_net::body::{self, Body};
 use tokio::time;
 
 use super::error::ApiError;

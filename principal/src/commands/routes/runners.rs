@@ -14,9 +14,9 @@ use http::header::{
 use http::{HeaderMap, HeaderValue, Method, StatusCode, request};
 use serde::Deserialize;
 use serde_json::json;
+use tiphys_core::body::{self, Body};
 use tiphys_core::model::AgentName;
 use tiphys_core::process::tasks;
-use tiphys_net::body::{self, Body};
 use tiphys_net::http::audit::User;
 use tiphys_net::transport::tunnel::upgrade;
 use tiphys_runs::runner::{Caller, Entry, NewSession};

@@ -14,8 +14,8 @@ use http::StatusCode;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
+use tiphys_core::body;
 use tiphys_core::process::clock;
-use tiphys_net::body;
 use tiphys_runs::{self, Again, AgentSessions, Name, Offered, Outcome, Plan, Request, Run, Selection, View};
 use tokio::sync::mpsc;
 

@@ -16,10 +16,10 @@ use http::header::{
 use http::{HeaderMap, Method, Response, StatusCode, request};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
+use tiphys_core::body;
 use tiphys_core::model::api_request::{ApiRequest, ResourcePath};
 use tiphys_core::model::stream_requests::TerminalRequest;
 use tiphys_core::model::{EventKind, Mode, Payload, Target};
-use tiphys_net::body;
 use tiphys_net::http::audit::AuditRecord;
 use tiphys_net::http::exec_channels::{self, Channel, CommandResult, Size, Version};
 use tiphys_net::http::proxy_answer::ProxyAnswer;

@@ -10,7 +10,7 @@ use hyper_util::rt::TokioExecutor;
 use kube::Config;
 use kube::client::ConfigExt as _;
 use secrecy::ExposeSecret as _;
-use tiphys_net::body::{self, Body, BoxError};
+use tiphys_core::body::{self, Body, BoxError};
 use tower::util::BoxCloneSyncService;
 use tower::{Service, ServiceBuilder, ServiceExt as _};
 

@@ -8,7 +8,7 @@ use http::{Request, Response, StatusCode};
 use kube::client::Body;
 use kube::client::retry::RetryPolicy;
 use serde_json::json;
-use tiphys_net::body::{self, BoxError};
+use tiphys_core::body::{self, BoxError};
 use tokio::time::{Sleep, sleep};
 use tower::ServiceExt as _;
 use tower::retry::Policy;

@@ -10,8 +10,8 @@ use kube::Config;
 use kube::config::AuthInfo;
 use parking_lot::Mutex;
 use serde_json::json;
+use tiphys_core::body::{Body, BoxError};
 use tiphys_core::process::backoff::{Backoff, Schedule};
-use tiphys_net::body::{Body, BoxError};
 use tokio::time::Instant;
 
 use super::kubeconfig::{self, EnvironmentProxy};

@@ -11,10 +11,12 @@ use axum::routing::get;
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
 use serde::Deserialize;
-use tiphys_core::process::profile::COMMAND;
 use tokio::process::{Child, Command};
 use tokio::sync::Semaphore;
 
+/// The name of the internal command that samples another process: `sample PID SECONDS`. It begins when its stdin is
+/// closed, and writes the profile to stdout.
+pub const COMMAND: &str = "sample";
 /// The duration of a profile if the request has no `seconds` parameter.
 const DEFAULT_SECONDS: u64 = 30;
 /// The longest profile that a request may ask for. A request for more is refused with status 400.

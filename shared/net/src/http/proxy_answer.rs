@@ -10,8 +10,8 @@ use tiphys_core::process::tasks;
 use tokio_util::sync::CancellationToken;
 
 use super::audit::AuditRecord;
-use crate::body::{self, Body};
 use crate::transport::tunnel::{Requester, StrictBody, copy_both};
+use tiphys_core::body::{self, Body};
 
 /// A response of the resource proxy, together with the upgraded connection that may follow it.
 pub struct ProxyAnswer {

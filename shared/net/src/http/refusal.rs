@@ -6,7 +6,7 @@ use http::{HeaderValue, Response, StatusCode};
 use serde_json::{Value, json};
 use tiphys_core::model::api_request::Invalid;
 
-use crate::body::{self, Body};
+use tiphys_core::body::{self, Body};
 
 /// An error with which principal or agent answer a request that they should have forwarded, as to an API server or the runner. It
 /// covers refusals by a policy, bad requests, and failures such as a server that cannot be reached.

@@ -19,8 +19,8 @@ use tokio_util::sync::CancellationToken;
 use tower::util::BoxCloneService;
 use tower::{Service, ServiceExt as _};
 
-use crate::body::{Body, BoxError};
 use crate::transport::{self, Limits, OnFailure, Peer, Stream};
+use tiphys_core::body::{Body, BoxError};
 
 /// The limit of concurrent requests on one HTTP/2 connection. It is high because Argo CD keeps a watch open for each kind
 /// of resource on a cluster.

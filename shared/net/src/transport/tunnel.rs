@@ -33,8 +33,8 @@ pub use self::copy::copy_both;
 pub use self::stream::{ByteStream, QUEUE};
 pub use self::strict_body::StrictBody;
 use super::Stream;
-use crate::body::Body;
 use crate::headers;
+use tiphys_core::body::Body;
 
 /// The limit of concurrent requests in one tunnel, or for each agent in a tunnel between principals. Senders keep to it by
 /// calling `Requester::reserve`.

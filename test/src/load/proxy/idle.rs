@@ -12,8 +12,8 @@ use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Api, PostParams};
 use serde_json::json;
+use tiphys_core::body::{self, Body};
 use tiphys_kube::client::api_server::ApiServer;
-use tiphys_net::body::{self, Body};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::Instant;
 

@@ -9,8 +9,8 @@ use http_body_util::BodyExt as _;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use kube::api::{Api, DeleteParams, PostParams};
 use serde_json::json;
+use tiphys_core::body::{self, Body};
 use tiphys_kube::client::api_server::ApiServer;
-use tiphys_net::body::{self, Body};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 

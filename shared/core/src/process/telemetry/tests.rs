@@ -109,10 +109,11 @@ fn unparsable_objects_are_never_logged() {
 
 #[test]
 fn errors_are_logged_with_causes() {
-    let error = std::io::Error::other(crate::process::profile::Error::Read {
-        path: "maps".to_owned(),
-        source: std::io::Error::from(std::io::ErrorKind::NotFound),
-    });
+    #[derive(Debug, thiserror::Error)]
+    #[error("cannot read maps: {0}")]
+    struct ReadError(#[source] std::io::Error);
+
+    let error = std::io::Error::other(ReadError(std::io::ErrorKind::NotFound.into()));
     let lines = capture(LogFormat::Text, "info", false, || {
         tracing::error!(error = &error as &(dyn std::error::Error + 'static), "no");
     });

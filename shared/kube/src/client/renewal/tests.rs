@@ -6,8 +6,8 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
+use tiphys_core::body;
 use tiphys_core::security::pki::{Ca, Certificate};
-use tiphys_net::body;
 use tokio::net::TcpListener;
 
 use super::*;

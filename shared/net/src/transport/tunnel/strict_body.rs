@@ -7,7 +7,7 @@ use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 
-use crate::body::BoxError;
+use tiphys_core::body::BoxError;
 
 /// A body from a tunnel, which ends with an error if it is incomplete.
 ///

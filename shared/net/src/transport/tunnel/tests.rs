@@ -12,7 +12,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::*;
-use crate::body;
+use tiphys_core::body;
 
 /// Two byte streams that are connected to each other.
 fn joined() -> (ByteStream, ByteStream) {

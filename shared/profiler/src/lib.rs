@@ -11,7 +11,7 @@
 //! A profile contains addresses. pprof resolves them with a copy of the binary that has symbols, so the running program
 //! needs none.
 //!
-//! `http::profiles` starts the second process and serves its result; [`Sampler`] runs in it.
+//! `tiphys_net::http::profiles` starts the second process and serves its result; [`Sampler`] runs in it.
 
 // Other systems have no sampler, so the code that builds a profile is unused there.
 #![cfg_attr(not(target_os = "linux"), allow(dead_code))]
@@ -31,9 +31,6 @@ pub use self::encode::pack;
 #[cfg(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64")))]
 pub use self::sampler::Sampler;
 
-/// The name of the internal command that samples another process: `sample PID SECONDS`. It begins when its stdin is
-/// closed, and writes the profile to stdout.
-pub const COMMAND: &str = "sample";
 /// The interval between two samples of a process's threads.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 
