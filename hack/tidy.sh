@@ -122,7 +122,7 @@ complain 'cli: a command imports no other command' "$(
 inner=() outer=()
 for file in "${sources[@]}"; do
   case $file in
-    shared/core/src/model* | shared/sync/src/protocol* | shared/sync/src/pause* | shared/runs/* | shared/rollouts/*) inner+=("$file") ;;
+    shared/model/src* | shared/rules/src/sync* | shared/rules/src/pause* | shared/runs/* | shared/rollouts/*) inner+=("$file") ;;
     principal/src/sync/removals/rules* | principal/src/sync/deletions/verdict* | principal/src/sync/deletions/schedule*) inner+=("$file") ;;
     principal/src/sync/outages/rules* | principal/src/sync/outages/mark*) inner+=("$file") ;;
     principal/src/sync/backlog/*) inner+=("$file") ;;
@@ -171,8 +171,8 @@ product_lines() {
 }
 in_product() { product_lines | matching "$1"; }
 
-complain "Argo CD's status is read through the views of shared/core/src/model/argocd" \
-  "$(in_product '"(operationState|Healthy|Synced)"' | grep -vE '^(shared/core/src/model|cli/src/demo)' || true)"
+complain "Argo CD's status is read through the views of shared/model/src/argocd" \
+  "$(in_product '"(operationState|Healthy|Synced)"' | grep -vE '^(shared/model/src|cli/src/demo)' || true)"
 complain 'unrelated values get a let each' "$(in_product ': *let \([^()=]*,[^()=]*\) = \(')"
 complain 'a condition is an if, not a filter that ignores its argument' "$(in_product '\.filter\(\|_\| ')"
 complain 'an assignment is a statement of its own' "$(in_product '(return [a-z_.*]+|=> _|\| _) = ')"
@@ -206,10 +206,10 @@ path=(
   'shared/kube/src/informer/list_watch.rs lines.next('
   'shared/kube/src/informer.rs on_change('
   'principal/src/sync/outbound.rs outbox.put('
-  'shared/sync/src/protocol/outbox.rs fn next('
+  'shared/rules/src/sync/outbox.rs fn next('
   'shared/sync/src/session/pump.rs .render('
   'shared/sync/src/session/codec.rs fn encode('
-  'shared/sync/src/protocol/inbox.rs fn take('
+  'shared/rules/src/sync/inbox.rs fn take('
   'agent/src/sync/inbound.rs reconciler.accept('
   'shared/sync/src/reconciler.rs backend.reconcile('
   'shared/sync/src/backend.rs .replace('

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::Api;
-use tiphys_core::model::argocd::SETTINGS;
 use tiphys_core::process::options::non_zero;
-use tiphys_core::value::go_duration;
 use tiphys_kube::reflector::Reflector;
-use tiphys_sync::protocol::tracking::Tracking;
+use tiphys_model::argocd::SETTINGS;
+use tiphys_model::value::go_duration;
+use tiphys_rules::sync::tracking::Tracking;
 use tokio::sync::watch;
 
 use crate::component::{Component, Components, Context, WaitingFor};

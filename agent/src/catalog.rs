@@ -13,7 +13,7 @@ use std::sync::Arc;
 use futures::future::{join_all, join3};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
-use tiphys_core::model::catalog::NAMESPACE;
+use tiphys_model::catalog::NAMESPACE;
 use tiphys_sync::session::topic::Topic;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;

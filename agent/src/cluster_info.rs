@@ -11,14 +11,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kube::Api;
-use tiphys_core::model::argocd::IN_CLUSTER_SERVER;
-use tiphys_core::model::cluster::{ClusterInfo, Compression, Counts, Health};
-use tiphys_core::model::cluster_facts::ClusterFacts;
-use tiphys_core::model::{EventKind, Kind, Mode, Object, Payload, Target};
 use tiphys_core::process::backoff::{Backoff, Schedule};
 use tiphys_core::process::readiness::Condition;
 use tiphys_kube::informer::Store;
 use tiphys_kube::kinds;
+use tiphys_model::argocd::IN_CLUSTER_SERVER;
+use tiphys_model::cluster::{ClusterInfo, Compression, Counts, Health};
+use tiphys_model::cluster_facts::ClusterFacts;
+use tiphys_model::{EventKind, Kind, Mode, Object, Payload, Target};
 use tiphys_sync::redis::{self, Redis};
 use tiphys_sync::session::topic::Topic;
 use tokio::sync::watch;

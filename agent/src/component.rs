@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::{Api, Client};
-use tiphys_core::model::{Kind, Mode};
 use tiphys_core::process::tasks::Tasks;
 use tiphys_kube::informer::Change;
+use tiphys_model::{Kind, Mode};
 use tiphys_sync::session::topic::Topic;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;

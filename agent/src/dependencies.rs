@@ -10,17 +10,17 @@ use std::time::Duration;
 use jiff::Timestamp;
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
-use tiphys_core::model::argocd::{Operation, annotation};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Object, ResourceKey};
 use tiphys_core::process::clock;
 use tiphys_core::process::work_queue::WorkQueue;
 use tiphys_kube::informer::Change;
-use tiphys_rollouts::dependencies::{Graph, Order, Plan, retries_former_spec};
-use tiphys_sync::protocol::annotations::has_refresh;
-use tiphys_sync::protocol::mirror::Desired;
-use tiphys_sync::protocol::operations::terminate_operation;
-use tiphys_sync::protocol::ownership::Decision;
+use tiphys_model::argocd::{Operation, annotation};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Object, ResourceKey};
+use tiphys_rules::dependencies::{Graph, Order, Plan, retries_former_spec};
+use tiphys_rules::sync::annotations::has_refresh;
+use tiphys_rules::sync::mirror::Desired;
+use tiphys_rules::sync::operations::terminate_operation;
+use tiphys_rules::sync::ownership::Decision;
 use tiphys_sync::reconciler::{Cause, Gate, Reconciler};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -241,7 +241,7 @@ fn locate(namespaces: &Namespaces, dependent: &Object, name: &str) -> Option<Res
 
 #[cfg(test)]
 mod tests {
-    use tiphys_core::process::options::NamePattern;
+    use tiphys_model::pattern::NamePattern;
 
     use super::*;
 

@@ -9,7 +9,7 @@
 //!   same code follows changes of Argo CD's settings, so it is needed without them, too.
 
 use tiphys_kube::reflector::Failure;
-use tiphys_sync::pause::Record;
+use tiphys_rules::pause::Record;
 use tonic::{Code, Status};
 
 /// Returns the fleet's pauses and schedules from a principal's message, which has them in `standing`. Principals up to c12f8e6 omit

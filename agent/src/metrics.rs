@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tiphys_core::metrics_table;
-use tiphys_core::model::{Event, Mode, Target};
 use tiphys_core::process::clock;
 use tiphys_core::process::metrics::build_info::register_build_info;
 use tiphys_core::process::metrics::{Error, Register, register_gauge};
+use tiphys_model::{Event, Mode, Target};
 use tiphys_sync::session::pump::SharedOutbox;
 
 /// The name of the label that has the kind of a resource.

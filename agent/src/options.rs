@@ -6,13 +6,13 @@
 use std::time::Duration;
 
 use clap::Args;
-use tiphys_core::model::agent::Mode;
-use tiphys_core::model::profile::Profile;
 use tiphys_core::process::options::{
     Compatibility, ConfigFile, HostPort, ListenAddress, Logging, Problems, TraceCollector, non_zero,
 };
 use tiphys_core::security::passwords::Credentials;
 use tiphys_kube::client::Access;
+use tiphys_model::agent::Mode;
+use tiphys_model::profile::Profile;
 use tiphys_net::transport::bus::Bus;
 use tiphys_net::transport::proxy::Proxy;
 

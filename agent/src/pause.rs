@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tiphys_core::process::clock;
 use tiphys_core::process::readiness::{Condition, Readiness};
-use tiphys_sync::pause::{Command, Invalid, MAX_WITNESSED, RELEASE_TIME, Record, Request};
+use tiphys_rules::pause::{Command, Invalid, MAX_WITNESSED, RELEASE_TIME, Record, Request};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;

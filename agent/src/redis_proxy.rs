@@ -13,10 +13,10 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
-use tiphys_core::model::event::random_uuid;
-use tiphys_core::model::redis::{RedisAnswer, RedisCommand, RedisRequest, RedisResponse};
-use tiphys_core::model::{Event, EventId, EventKind, Payload, Target};
 use tiphys_kube::informer::Store;
+use tiphys_model::event::random_uuid;
+use tiphys_model::redis::{RedisAnswer, RedisCommand, RedisRequest, RedisResponse};
+use tiphys_model::{Event, EventId, EventKind, Payload, Target};
 use tiphys_sync::redis::{self, Redis};
 use tiphys_sync::session::topic::{Outcome, Topic};
 use tiphys_sync::session::urgent::SendError;

@@ -24,13 +24,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde_json::Value;
-use tiphys_core::model::argocd::{Application, project_of};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Object, ResourceKey};
 use tiphys_core::process::work_queue::{Progress, WorkQueue};
 use tiphys_core::process::{clock, tasks};
 use tiphys_kube::informer::Change;
 use tiphys_manifests::packed;
+use tiphys_model::argocd::{Application, project_of};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Object, ResourceKey};
 use tiphys_proto::manifests::Query;
 use tiphys_proto::repository::{ManifestResponse, PathsResponse};
 use tiphys_sync::reconciler::Reconciler;

@@ -25,9 +25,9 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use http::StatusCode;
-use tiphys_core::model::Mode;
 use tiphys_kube::client::api_server::ApiServer;
 use tiphys_kube::informer::Store;
+use tiphys_model::Mode;
 use tiphys_net::http::refusal::Refusal;
 use tiphys_sync::session::topic::Topic;
 use tokio::sync::watch;

@@ -23,13 +23,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
-use tiphys_core::model::ResourceKey;
-use tiphys_core::model::cluster_claims::ClusterClaims;
 use tiphys_kube::event_recorder::EventRecorder;
 use tiphys_kube::informer::{Stores, WatchOptions};
+use tiphys_model::ResourceKey;
+use tiphys_model::cluster_claims::ClusterClaims;
+use tiphys_rules::sync::quiet::Filter;
+use tiphys_rules::sync::resync::digest::Scope;
 use tiphys_sync::backend::Backend;
-use tiphys_sync::protocol::quiet::Filter;
-use tiphys_sync::protocol::resync::digest::Scope;
 use tiphys_sync::reconciler::{NamespaceCreation, Reconciler, Rules};
 
 use self::absent::AbsentObjects;

@@ -20,8 +20,8 @@ use http::{Request, Response};
 use kube::Client;
 use kube::client::Body;
 use serde_json::Value;
-use tiphys_rollouts::report::Report;
-use tiphys_sync::pause::Record;
+use tiphys_rules::pause::Record;
+use tiphys_rules::rollouts::report::Report;
 
 use crate::failure::Failure;
 

@@ -4,14 +4,14 @@ use std::fs;
 use std::io::{self, Write as _};
 use std::path::Path;
 
-use tiphys_core::text;
+use tiphys_core::text_file;
 
 use crate::failure::{Failure, OrFail as _};
 
 /// Returns the text of a file, or `None` if it is missing or blank. A blank file counts as missing, because copying onto a full
 /// disk leaves one.
 pub(crate) fn read(path: &Path) -> Result<Option<String>, Failure> {
-    let text = match text::read(path) {
+    let text = match text_file::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         read => read.or_fail(format!("cannot read {}", path.display()))?,
     };

@@ -15,8 +15,8 @@ use clap::{Args, ValueEnum};
 use jiff::Timestamp;
 use serde::Serialize;
 use tiphys_core::process::clock;
-use tiphys_core::text::is_treacherous;
-pub(crate) use tiphys_core::text::{counted, joined};
+use tiphys_model::text::is_treacherous;
+pub(crate) use tiphys_model::text::{counted, joined};
 
 use self::failure::{Failure, OrFail as _};
 pub(crate) use self::quit_key::QuitKey;

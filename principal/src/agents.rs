@@ -21,12 +21,12 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use tiphys_core::model::cluster_facts::ClusterFacts;
-use tiphys_core::model::profile::Profile;
-use tiphys_core::model::{AgentName, Kind, Mode};
 use tiphys_core::security::blocklist::{Blocklist, RevokedCertificate};
 use tiphys_core::security::pki::Certificate;
 use tiphys_kube::event_recorder::EventRecorder;
+use tiphys_model::cluster_facts::ClusterFacts;
+use tiphys_model::profile::Profile;
+use tiphys_model::{AgentName, Kind, Mode};
 use tiphys_net::transport::Peer;
 use tiphys_sync::session::features::{Feature, Features};
 use tiphys_sync::session::pump::SharedOutbox;

@@ -21,10 +21,10 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use serde::de::DeserializeOwned;
-use tiphys_core::model::AgentName;
-use tiphys_core::model::agent::some_of;
-use tiphys_core::model::selector::{Selector, SyntaxError};
 use tiphys_core::process::clock;
+use tiphys_model::AgentName;
+use tiphys_model::agent::some_of;
+use tiphys_model::selector::{Selector, SyntaxError};
 use tiphys_runs::runner::{Caller, Command, StartError};
 use tiphys_runs::{
     AgentSessions, MAX_AGENTS, Name, Offered, Outcome, Report, Run, Selection, State, View, Wait,

@@ -10,10 +10,10 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use kube::api::ObjectMeta;
 use parking_lot::Mutex;
-use tiphys_core::model::cluster_claims::ClusterClaims;
-use tiphys_core::model::{AgentName, Kind, ResourceKey};
 use tiphys_core::process::tasks::Tasks;
 use tiphys_kube::informer::Change;
+use tiphys_model::cluster_claims::ClusterClaims;
+use tiphys_model::{AgentName, Kind, ResourceKey};
 use tiphys_sync::session::topic::Topic;
 use tokio_util::sync::CancellationToken;
 

@@ -24,10 +24,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tiphys_core::model::argocd::{annotation, project_of};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{AgentName, Object};
 use tiphys_core::security::pki::Certificate;
+use tiphys_model::argocd::{annotation, project_of};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{AgentName, Object};
 
 /// Removes the annotation with the time of the last status, which principals of 70f95f1 wrote into Applications.
 ///

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 
 use serde::Serialize;
 use serde_json::Value;
-use tiphys_core::model::argocd::{Application, Comparison};
-use tiphys_core::model::profile::Profile;
-use tiphys_core::model::{AgentName, Object};
-use tiphys_rollouts::plan::key_of;
-use tiphys_rollouts::spec::Revisions;
+use tiphys_model::argocd::{Application, Comparison};
+use tiphys_model::profile::Profile;
+use tiphys_model::{AgentName, Object};
+use tiphys_rules::rollouts::plan::key_of;
+use tiphys_rules::rollouts::spec::Revisions;
 
 /// Texts that come from a cluster are cut off after this many characters.
 const MAX_TEXT: usize = 1024;

@@ -24,10 +24,10 @@ mod requests;
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
-use tiphys_core::model::cluster_claims::ClusterClaims;
-use tiphys_core::model::{AgentName, Kind};
 use tiphys_kube::informer::Change;
-use tiphys_rollouts::command::Command;
+use tiphys_model::cluster_claims::ClusterClaims;
+use tiphys_model::{AgentName, Kind};
+use tiphys_rules::rollouts::command::Command;
 use tokio_util::sync::CancellationToken;
 
 pub use self::access::{Access, Login, Mechanism, Password, Tls};

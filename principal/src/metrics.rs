@@ -15,9 +15,9 @@ use std::time::Duration;
 use prometheus::IntCounter;
 use tiphys_admin::held_deletion::Reason;
 use tiphys_core::metrics_table;
-use tiphys_core::model::{AgentName, Kind, Target};
 use tiphys_core::process::metrics::build_info::register_build_info;
 use tiphys_core::process::metrics::{Error, LAG_BUCKETS, Register, remove_series};
+use tiphys_model::{AgentName, Kind, Target};
 
 pub(crate) use self::argocd::register_argocd;
 pub(crate) use self::counters::Counters;

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use clap::Args;
-use tiphys_core::model::cluster::Compression;
 use tiphys_core::process::options::{
     Compatibility, ConfigFile, ListenAddress, Logging, Problems, TraceCollector, check_message_size,
     check_ports, non_zero,
@@ -11,6 +10,7 @@ use tiphys_core::process::options::{
 use tiphys_core::security::auth_rule::{AuthRule, CertificateField};
 use tiphys_core::security::tls::Policy;
 use tiphys_kube::client::Access;
+use tiphys_model::cluster::Compression;
 use tiphys_net::transport::bus::{Bus, BusOptions};
 
 mod authentication;

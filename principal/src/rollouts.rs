@@ -1,4 +1,4 @@
-//! Gated rollouts: follows `ProgressiveRollout`s and their records, and carries out the plans of [`tiphys_rollouts`].
+//! Gated rollouts: follows `ProgressiveRollout`s and their records, and carries out the plans of [`tiphys_rules::rollouts`].
 //!
 //! ```text
 //! rollouts, records ──watch─▶ holds ─▶ outbound
@@ -28,14 +28,14 @@ use std::sync::Arc;
 
 use kube::{Api, Client};
 use parking_lot::Mutex;
-use tiphys_core::model::{AgentName, Kind, ResourceKey};
 use tiphys_core::process::clock;
 use tiphys_kube::compare_and_swap;
 use tiphys_kube::informer::Change;
 use tiphys_kube::reflector::ReadStatus;
-use tiphys_rollouts::command::{Command, Refusal};
-use tiphys_rollouts::record::{At, State};
-use tiphys_rollouts::report::Report;
+use tiphys_model::{AgentName, Kind, ResourceKey};
+use tiphys_rules::rollouts::command::{Command, Refusal};
+use tiphys_rules::rollouts::record::{At, State};
+use tiphys_rules::rollouts::report::Report;
 use tiphys_sync::backend::Backend;
 use tokio::sync::watch::Sender;
 use tokio_util::sync::CancellationToken;

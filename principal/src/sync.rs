@@ -37,9 +37,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tiphys_core::model::cluster_claims::ClusterClaims;
-use tiphys_core::model::{ResourceKey, SourceUid};
-use tiphys_sync::protocol::resync::cache::TreeCache;
+use tiphys_model::cluster_claims::ClusterClaims;
+use tiphys_model::{ResourceKey, SourceUid};
+use tiphys_rules::sync::resync::cache::TreeCache;
 use tiphys_sync::session::features::Features;
 use tiphys_sync::session::topic::Topic;
 

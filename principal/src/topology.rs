@@ -18,10 +18,10 @@ use futures::future::BoxFuture;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use tiphys_admin::topology::Edge;
-use tiphys_core::model::uses::{MAX_AGE, Use, Uses};
-use tiphys_core::model::{AgentName, Event, EventKind, Payload, Target};
 use tiphys_core::process::clock;
 use tiphys_core::process::tasks::Tasks;
+use tiphys_model::uses::{MAX_AGE, Use, Uses};
+use tiphys_model::{AgentName, Event, EventKind, Payload, Target};
 use tiphys_sync::redis::{self, Redis};
 use tiphys_sync::session::features::Feature;
 use tiphys_sync::session::topic::{Outcome, Topic};
@@ -301,7 +301,7 @@ impl Topic for UsesTopic {
         let outcome = match (&event.kind, &event.payload) {
             (EventKind::UsesSet, Payload::Document(document)) => {
                 Outcome::of_document(document, |mut uses: Uses| {
-                    tiphys_core::model::uses::trim(&mut uses, |used| used.last, clock::now());
+                    tiphys_model::uses::trim(&mut uses, |used| used.last, clock::now());
                     self.0.send_modify(|reports| {
                         if event.target == Target::Messages {
                             reports.messages = uses;

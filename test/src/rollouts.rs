@@ -4,11 +4,11 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use kube::Client;
 use kube::api::{Api, PostParams};
 use serde_json::{Value, json};
-use tiphys_core::model::Object;
-use tiphys_core::model::argocd::label;
 use tiphys_core::process::clock;
 use tiphys_kube::kinds;
-use tiphys_rollouts::{CRDS, RECORDS, ROLLOUTS};
+use tiphys_model::Object;
+use tiphys_model::argocd::label;
+use tiphys_rules::rollouts::{CRDS, RECORDS, ROLLOUTS};
 
 /// Of the rollout, of its Applications, and of their label `app`.
 pub const NAME: &str = "shop";

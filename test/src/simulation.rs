@@ -112,8 +112,9 @@ impl Simulation {
     pub fn new() -> anyhow::Result<Self> {
         watch_for_panics();
         let crds = Definitions::parse(ARGOCD_CRDS).context("the CRDs cannot be read")?;
-        let with_rollouts =
-            Definitions::parse(&[&[ARGOCD_CRDS][..], &tiphys_rollouts::CRDS].concat().join("\n---\n"))?;
+        let with_rollouts = Definitions::parse(
+            &[&[ARGOCD_CRDS][..], &tiphys_rules::rollouts::CRDS].concat().join("\n---\n"),
+        )?;
         let idle_tasks = virtual_time()?.block_on(count_idle_tasks(crds.clone()))?;
         Ok(Self { crds, with_rollouts, idle_tasks })
     }

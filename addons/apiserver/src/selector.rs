@@ -1,6 +1,6 @@
 //! Label and field selectors: parses the query parameters and matches objects.
 //!
-//! kube matches label selectors, but cannot parse them. `tiphys-core` has a parser, too, but this crate uses no other one of the
+//! kube matches label selectors, but cannot parse them. `tiphys-model` has a parser, too, but this crate uses no other one of the
 //! workspace.
 
 use crate::object_meta::names;

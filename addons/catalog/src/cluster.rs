@@ -5,12 +5,12 @@ use std::fmt;
 
 use kube::runtime::watcher::Event;
 use kube::{Api, Client};
-use tiphys_core::model::Object;
-use tiphys_core::model::catalog::NAMESPACE;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::resource::{ApiNames, Dependents, Watched};
 use tiphys_kube::informer::{ListWatch, version};
 use tiphys_kube::kinds;
+use tiphys_model::Object;
+use tiphys_model::catalog::NAMESPACE;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::resource::{ApiNames, Dependents, Watched};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Kind {

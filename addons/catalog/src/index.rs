@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use tiphys_core::model::Object;
-use tiphys_core::model::object::ObjectExt as _;
+use tiphys_model::Object;
+use tiphys_model::object::ObjectExt as _;
 
 pub(crate) use self::directory::{Directory, Instance};
 pub use self::exports::ExportPolicy;

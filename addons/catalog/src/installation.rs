@@ -7,10 +7,10 @@ use k8s_openapi::api::core::v1::Secret as KubeSecret;
 use kube::api::{ObjectMeta, PostParams};
 use kube::{Api, Client};
 use serde_json::json;
-use tiphys_core::model::catalog::{DATACENTER_ENTRY, NAMESPACE, SETTINGS};
-use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::security::secret::Secret;
 use tiphys_kube::informer::version;
+use tiphys_model::catalog::{DATACENTER_ENTRY, NAMESPACE, SETTINGS};
+use tiphys_model::object::ObjectExt as _;
 
 use crate::cluster::Kind;
 use crate::index::DEFAULTS_ENTRY;

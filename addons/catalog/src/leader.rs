@@ -17,11 +17,11 @@ use std::time::Duration;
 
 use kube::Client;
 use serde_json::json;
-use tiphys_core::model::catalog::NAMESPACE;
 use tiphys_core::process::backoff::Backoff;
 use tiphys_core::process::clock;
 use tiphys_core::process::retry::{QUICK, retry};
 use tiphys_kube::event_recorder::EventRecorder;
+use tiphys_model::catalog::NAMESPACE;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;

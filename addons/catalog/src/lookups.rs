@@ -8,9 +8,9 @@ use axum::routing::put;
 use axum::{Json, Router};
 use parking_lot::Mutex;
 use serde_json::json;
-use tiphys_core::model::AgentName;
-use tiphys_core::model::uses::{self, Use, Uses};
 use tiphys_core::process::clock;
+use tiphys_model::AgentName;
+use tiphys_model::uses::{self, Use, Uses};
 use tokio::sync::Notify;
 
 use crate::heartbeats::Heartbeats;

@@ -7,10 +7,10 @@ use std::time::Duration;
 use jiff::Timestamp;
 use kube::Client;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
-use tiphys_core::model::Object;
-use tiphys_core::model::catalog::{LINK, LINK_RENEWAL};
-use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::process::clock;
+use tiphys_model::Object;
+use tiphys_model::catalog::{LINK, LINK_RENEWAL};
+use tiphys_model::object::ObjectExt as _;
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, watch};
 

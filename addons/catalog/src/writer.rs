@@ -8,11 +8,11 @@ use std::time::Duration;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use kube::{Api, Client};
 use serde_json::{Value, json};
-use tiphys_core::model::Object;
-use tiphys_core::model::catalog::{NAMESPACE, SETTINGS};
 use tiphys_core::process::retry::retry;
 use tiphys_kube::client::{api_message, is_transient};
 use tiphys_kube::{informer, kinds};
+use tiphys_model::Object;
+use tiphys_model::catalog::{NAMESPACE, SETTINGS};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 

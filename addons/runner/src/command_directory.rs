@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rustix::fs::{OFlags, StatVfsMountFlags, statvfs};
-use tiphys_core::text;
+use tiphys_model::text;
 use tiphys_runs::Name;
 
 use self::config_map::WatchedFiles;

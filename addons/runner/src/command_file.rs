@@ -9,8 +9,8 @@ use regex::Regex;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use sha2::{Digest as _, Sha256};
-use tiphys_core::{text, value};
 use tiphys_keeper::Leftovers;
+use tiphys_model::{text, value};
 use tiphys_runs::runner::Caller;
 use tiphys_runs::{CommandRequest, Name, length};
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 
-use tiphys_core::text::with_cause;
 use tiphys_keeper::Launch;
+use tiphys_model::text::with_cause;
 use tiphys_runs::runner::{Caller, StartError};
 use tiphys_runs::{CommandRequest, Name, Wait};
 

@@ -211,7 +211,7 @@ async fn answer(
     let (mut head, content) = response.into_parts();
     if is_packed {
         upgrade::pack_answer(&mut head);
-        tiphys_net::headers::strip_hop_by_hop(&mut head.headers);
+        tiphys_model::headers::strip_hop_by_hop(&mut head.headers);
         if head.status.is_success() {
             head.headers.remove(http::header::CONTENT_LENGTH);
         }

@@ -8,7 +8,7 @@ use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
 use http::{StatusCode, Uri};
 use tiphys_core::process::tasks;
-use tiphys_core::text::with_cause;
+use tiphys_model::text::with_cause;
 use tiphys_runs::runner::{Caller, NewSession, Service, Session, SessionState};
 use tiphys_runs::{Name, length};
 

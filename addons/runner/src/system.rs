@@ -8,8 +8,8 @@ use axum::extract::State;
 use axum::routing::get;
 use axum::{Json, Router};
 use serde_json::{Value, json};
-use tiphys_core::text;
 use tiphys_keeper::Memory;
+use tiphys_model::text;
 
 use crate::account::Account;
 use crate::api::Runner;

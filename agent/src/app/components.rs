@@ -8,8 +8,8 @@
 
 use std::sync::Arc;
 
-use tiphys_core::model::Mode;
 use tiphys_core::process::readiness::Condition;
+use tiphys_model::Mode;
 use tiphys_sync::session::topic::Heartbeat;
 
 use crate::Config;

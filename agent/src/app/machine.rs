@@ -4,7 +4,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use prometheus::Registry;
-use tiphys_core::model::Mode;
 use tiphys_core::process::backoff::Schedule;
 use tiphys_core::process::options::{HostPort, KeyPair, Problem, Roots};
 use tiphys_core::process::tasks;
@@ -12,6 +11,7 @@ use tiphys_core::security::passwords::Credentials;
 use tiphys_core::security::tls::Policy;
 use tiphys_kube::credentials::Reader;
 use tiphys_kube::event_recorder::EventRecorder;
+use tiphys_model::Mode;
 use tiphys_net::transport::DialOptions;
 use tiphys_net::transport::bus::Bus;
 use tokio::sync::watch;

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tiphys_core::model::{EventKind, Payload, Target};
 use tiphys_core::process::backoff::{Backoff, Schedule};
 use tiphys_core::process::readiness::Condition;
 use tiphys_core::process::{clock, tasks};
+use tiphys_model::{EventKind, Payload, Target};
 use tiphys_net::transport;
 use tiphys_sync::session::features::{Feature, Features};
 use tiphys_sync::session::pump;

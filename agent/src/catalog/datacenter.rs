@@ -4,8 +4,8 @@
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
-use tiphys_core::model::catalog::{DATACENTER_ENTRY, SETTINGS};
 use tiphys_kube::reflector::Reflector;
+use tiphys_model::catalog::{DATACENTER_ENTRY, SETTINGS};
 use tokio::sync::watch;
 
 use crate::connection::principal::Principal;

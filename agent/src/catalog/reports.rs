@@ -6,10 +6,10 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use serde_json::{Value, json};
 use tiphys_core::body::BoxError;
-use tiphys_core::model::catalog::{self, Exports, NAMESPACE};
-use tiphys_core::model::uses::{self, Uses};
-use tiphys_core::model::{EventKind, Target};
 use tiphys_kube::reflector::Reflector;
+use tiphys_model::catalog::{self, Exports, NAMESPACE};
+use tiphys_model::uses::{self, Uses};
+use tiphys_model::{EventKind, Target};
 use tiphys_sync::session::features::Feature;
 use tiphys_sync::session::pump::SharedOutbox;
 

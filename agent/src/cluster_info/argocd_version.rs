@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Api, ListParams};
-use tiphys_core::model::cluster_facts::ClusterFacts;
-use tiphys_core::model::versions::{MinorVersion, argocd_version};
+use tiphys_model::cluster_facts::ClusterFacts;
+use tiphys_model::versions::{MinorVersion, argocd_version};
 
 use super::controller::POD_LABEL;
 use crate::connection::report::ReportTopic;

@@ -6,9 +6,9 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use serde_json::json;
-use tiphys_core::model::cluster_facts::{self, ClusterFacts};
-use tiphys_core::model::{EventKind, Target};
 use tiphys_kube::reflector::Reflector;
+use tiphys_model::cluster_facts::{self, ClusterFacts};
+use tiphys_model::{EventKind, Target};
 use tiphys_sync::session::features::Feature;
 
 use crate::connection::report::{Report, ReportTopic};

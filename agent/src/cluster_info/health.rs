@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use kube::Api;
 use serde_json::json;
-use tiphys_core::model::cluster::Health;
-use tiphys_core::model::{EventKind, Object, Target};
 use tiphys_core::process::readiness::Condition;
 use tiphys_kube::client::api_message;
 use tiphys_kube::informer::{Store, current_resource_version};
+use tiphys_model::cluster::Health;
+use tiphys_model::{EventKind, Object, Target};
 use tiphys_sync::session::features::Feature;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};

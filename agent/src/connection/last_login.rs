@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tiphys_core::model::Mode;
+use tiphys_model::Mode;
 use tiphys_net::transport::DialOptions;
 use tokio::time::Instant;
 use tonic::{Code, Status};

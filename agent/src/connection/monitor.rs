@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tiphys_core::model::Mode;
-use tiphys_core::model::event::{Event, EventKind, Target};
-use tiphys_sync::protocol::key_removal::KeyRemoval;
+use tiphys_model::Mode;
+use tiphys_model::event::{Event, EventKind, Target};
+use tiphys_rules::sync::key_removal::KeyRemoval;
 use tiphys_sync::session::topic::{Monitor, Outcome};
 
 use crate::metrics::SessionMetrics;

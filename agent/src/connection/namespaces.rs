@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use tiphys_core::model::{Kind, ResourceKey};
-use tiphys_core::process::options::NamePattern;
+use tiphys_model::pattern::NamePattern;
+use tiphys_model::{Kind, ResourceKey};
 
 /// The rules for the namespace that a resource of the control plane gets on this cluster.
 #[derive(Debug)]

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
-use tiphys_core::model::argocd::label;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Event, EventKind, Kind, Mode, Object, Payload, Target};
-use tiphys_sync::protocol::quiet::StatusForm;
+use tiphys_model::argocd::label;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Event, EventKind, Kind, Mode, Object, Payload, Target};
+use tiphys_rules::sync::quiet::StatusForm;
 use tiphys_sync::session::features::{Feature, Features};
 use tiphys_sync::session::pump::{Outgoing, SharedOutbox};
 

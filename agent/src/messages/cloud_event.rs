@@ -8,8 +8,8 @@ use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE};
 use http::{HeaderMap, Request, Uri};
 use prost::Message as _;
 use serde_json::value::{RawValue, to_raw_value};
-use tiphys_core::model::AgentName;
-use tiphys_core::model::messages::MAX_MESSAGE;
+use tiphys_model::AgentName;
+use tiphys_model::messages::MAX_MESSAGE;
 use tiphys_proto::messages::Envelope;
 
 /// The extension attribute in which a sink gets the name of the sending agent.

@@ -1,8 +1,8 @@
 //! The queues as the port, the sink and the sender share them, with the counting of their messages.
 
 use parking_lot::Mutex;
-use tiphys_core::model::AgentName;
 use tiphys_core::process::rate_limiter::RateLimiter;
+use tiphys_model::AgentName;
 use tiphys_proto::messages::Envelope;
 use tokio::sync::Notify;
 use tokio::time::Instant;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use http::StatusCode;
 use parking_lot::Mutex;
-use tiphys_core::model::AgentName;
-use tiphys_core::model::messages::RECEIPT_TIMEOUT;
+use tiphys_model::AgentName;
+use tiphys_model::messages::RECEIPT_TIMEOUT;
 use tiphys_net::http::refusal::Refusal;
 use tiphys_proto::messages::{Delivery, Query, Receipt, Receivers};
 use tiphys_sync::session::features::Feature;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
-use tiphys_core::model::AgentName;
-use tiphys_core::model::messages::MAX_MESSAGE;
+use tiphys_model::AgentName;
+use tiphys_model::messages::MAX_MESSAGE;
 use tiphys_proto::messages::Envelope;
 use tokio::time::Instant;
 

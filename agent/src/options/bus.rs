@@ -1,8 +1,8 @@
 //! NATS between the agent and the principal.
 
 use clap::Args;
-use tiphys_core::model::AgentName;
 use tiphys_core::process::options::Problem;
+use tiphys_model::AgentName;
 use tiphys_net::transport::bus::{Bus, BusOptions};
 
 #[derive(Debug, Clone, Args)]

@@ -4,11 +4,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::{ArgAction, Args};
-use tiphys_core::model::agent::Mode;
-use tiphys_core::model::profile::{MAX_CAPABILITIES, Profile};
 use tiphys_core::process::options::{self, HostPort, Problem, Problems};
 use tiphys_core::security::passwords::{self, Credentials};
 use tiphys_core::security::spire::{self, Method, Spire};
+use tiphys_model::agent::Mode;
+use tiphys_model::profile::{MAX_CAPABILITIES, Profile};
 
 use crate::connection::Liveness;
 

@@ -3,7 +3,7 @@ use std::path::Path;
 use clap::Command;
 use tiphys_core::process::options::{KeyPair, lenient, load, prepare};
 use tiphys_core::security::tls::Version;
-use tiphys_sync::protocol::ownership::{AdoptionPolicy, MismatchPolicy};
+use tiphys_rules::sync::ownership::{AdoptionPolicy, MismatchPolicy};
 
 use super::connection::check_user_pass;
 use super::*;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use serde_json::json;
-use tiphys_core::model::Mode;
 use tiphys_core::process::backoff::{Backoff, Schedule};
+use tiphys_model::Mode;
 use tiphys_proto::control::{StateRequest, StateResponse};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;

@@ -5,7 +5,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use tiphys_core::process::clock;
 use tiphys_kube::reflector::Reflector;
-use tiphys_sync::pause::{Command, Record};
+use tiphys_rules::pause::{Command, Record};
 
 use super::PauseState;
 use crate::earlier_releases;

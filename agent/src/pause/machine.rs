@@ -20,9 +20,9 @@ mod tests;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use tiphys_core::text::with_cause;
-use tiphys_sync::pause::acknowledgement::Acknowledgement;
-use tiphys_sync::pause::{self, Depth, Record, Unfinished};
+use tiphys_model::text::with_cause;
+use tiphys_rules::pause::acknowledgement::Acknowledgement;
+use tiphys_rules::pause::{self, Depth, Record, Unfinished};
 use tokio::time::Instant;
 
 use super::stored::{CHECK_INTERVAL, WriteOutcome};

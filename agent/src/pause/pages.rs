@@ -9,7 +9,7 @@ use http::{StatusCode, Uri};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tiphys_core::process::clock;
-use tiphys_sync::pause::{Command, Invalid, Request};
+use tiphys_rules::pause::{Command, Invalid, Request};
 use tokio::sync::watch;
 
 use super::PauseState;

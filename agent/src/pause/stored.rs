@@ -11,7 +11,7 @@ use tiphys_core::process::clock;
 use tiphys_core::process::retry::{FOREVER, retry_with};
 use tiphys_kube::client::is_transient;
 use tiphys_kube::config_map;
-use tiphys_sync::pause::{Record, STORED_PAUSES};
+use tiphys_rules::pause::{Record, STORED_PAUSES};
 
 /// The ConfigMap's key for the list of pauses, in JSON.
 const KEY: &str = "pauses";

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use tiphys_core::model::event::Payload;
-use tiphys_core::model::{Event, EventKind, Target};
+use tiphys_model::event::Payload;
+use tiphys_model::{Event, EventKind, Target};
 use tiphys_sync::session::features::{Feature, Features};
 use tiphys_sync::session::topic::{Outcome, Topic};
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tiphys_core::model::redis::RedisAnswer;
 use tiphys_core::process::backoff::{Backoff, Schedule};
+use tiphys_model::redis::RedisAnswer;
 use tiphys_sync::redis::{Config, Error, Subscriber};
 use tiphys_sync::session::pump::Outgoing;
 use tokio::sync::Notify;

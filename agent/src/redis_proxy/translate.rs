@@ -3,10 +3,10 @@
 use std::io;
 use std::sync::Arc;
 
-use tiphys_core::model::cache_key::CacheKey;
-use tiphys_core::model::managed_resources::Renaming;
-use tiphys_core::model::{Kind, Mode, ResourceKey, resource_tree};
 use tiphys_kube::informer::Store;
+use tiphys_model::cache_key::CacheKey;
+use tiphys_model::managed_resources::Renaming;
+use tiphys_model::{Kind, Mode, ResourceKey, resource_tree};
 use tokio::sync::watch;
 
 use crate::argocd_settings::ArgoCdSettings;
@@ -138,7 +138,7 @@ fn local(mode: Mode, namespaces: &Namespaces, agent: Option<&str>, key: &str) ->
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use tiphys_core::process::options::NamePattern;
+    use tiphys_model::pattern::NamePattern;
 
     use super::*;
 

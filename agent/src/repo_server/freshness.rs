@@ -7,7 +7,7 @@ use std::mem::discriminant;
 
 use jiff::Timestamp;
 use serde_json::Value;
-use tiphys_core::model::argocd::{self, STALE_WARNING};
+use tiphys_model::argocd::{self, STALE_WARNING};
 
 use super::failure::Failure;
 

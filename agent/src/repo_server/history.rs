@@ -4,8 +4,8 @@
 //! The principal renders only the sources in the present spec, because the cluster writes the history and could put any path
 //! there. So a rollback to other parameters needs the answer that was stored when they were deployed.
 
-use tiphys_core::model::argocd::{Revisions, Sources, Status};
 use tiphys_manifests::source::{self, Source};
+use tiphys_model::argocd::{Revisions, Sources, Status};
 use tiphys_proto::manifests::{Commits, Rendered, Stored};
 
 /// How many answers, and how many earlier commits of one answer, are kept although no deployment has them. A sync may have begun
@@ -108,8 +108,8 @@ pub(super) fn earlier_commits(former: &Stored, next: &Stored, status: &Status<'_
 #[cfg(test)]
 pub(super) mod tests {
     use serde_json::{Value, json};
-    use tiphys_core::model::Object;
-    use tiphys_core::model::argocd::Application;
+    use tiphys_model::Object;
+    use tiphys_model::argocd::Application;
     use tiphys_proto::manifests::Answer;
 
     use super::*;

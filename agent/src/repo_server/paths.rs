@@ -83,7 +83,7 @@ pub(super) fn compare(wanted: &Found, last: Option<&Found>, synced: Option<&Sync
 mod tests {
     use bytes::Bytes;
     use serde_json::json;
-    use tiphys_core::model::Object;
+    use tiphys_model::Object;
     use tokio::time::Instant;
 
     use super::super::history::sources;

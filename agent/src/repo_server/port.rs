@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream;
-use tiphys_core::model::argocd::ProjectSpec;
-use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::process::clock;
 use tiphys_core::process::options::Problem;
 use tiphys_core::security::pki::Ca;
 use tiphys_core::security::tls::{Policy, ServerTls, TlsCredentials};
+use tiphys_model::argocd::ProjectSpec;
+use tiphys_model::object::ObjectExt as _;
 use tiphys_net::transport::{self, Limits, serve_grpc};
 use tiphys_proto::repository::repo_server_service_server::{RepoServerService, RepoServerServiceServer};
 use tiphys_proto::repository::{

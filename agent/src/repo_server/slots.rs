@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jiff::Timestamp;
-use tiphys_core::model::Object;
-use tiphys_core::model::argocd::Application;
+use tiphys_model::Object;
+use tiphys_model::argocd::Application;
 use tiphys_proto::manifests::{Answer, Previous, Rendered, Stored};
 use tokio::time::Instant;
 

@@ -14,12 +14,12 @@ use parking_lot::Mutex;
 use prometheus::IntGauge;
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
-use tiphys_core::model::Object;
-use tiphys_core::model::argocd::{Application, annotation, label};
 use tiphys_core::process::clock;
 use tiphys_core::process::work_queue::WorkQueue;
 use tiphys_kube::client::{api_message, is_not_found};
 use tiphys_kube::reflector::{Change, ReadStatus, Reflector, Select};
+use tiphys_model::Object;
+use tiphys_model::argocd::{Application, annotation, label};
 use tiphys_proto::manifests::{self, Answer};
 use tokio::time::Instant;
 

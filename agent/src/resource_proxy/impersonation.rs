@@ -4,8 +4,8 @@
 
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use percent_encoding::percent_decode_str;
-use tiphys_core::model::api_request::{ApiRequest, ResourcePath, Target};
-use tiphys_net::headers::{self, GROUP, USER};
+use tiphys_model::api_request::{ApiRequest, ResourcePath, Target};
+use tiphys_model::headers::{self, GROUP, USER};
 use tiphys_net::http::refusal::Refusal;
 
 use super::bad_request;
@@ -120,7 +120,7 @@ fn refused(why: &str) -> Refusal {
 
 #[cfg(test)]
 mod tests {
-    use tiphys_core::model::Mode;
+    use tiphys_model::Mode;
 
     use super::super::policy::AllowList;
     use super::*;

@@ -3,8 +3,8 @@
 mod managed;
 mod rules;
 
-use tiphys_core::model::Mode;
-use tiphys_core::model::api_request::{ApiRequest, ResourcePath, Target};
+use tiphys_model::Mode;
+use tiphys_model::api_request::{ApiRequest, ResourcePath, Target};
 
 pub use self::rules::AllowList;
 use super::template::TemplateKind;

@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use tiphys_core::model::Mode;
 use tiphys_core::process::options::{self, Problem};
 use tiphys_core::process::tasks;
+use tiphys_model::Mode;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

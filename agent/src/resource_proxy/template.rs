@@ -1,8 +1,8 @@
 //! Objects that Argo CD's resource actions make from others, such as a Job from a CronJob.
 
 use serde_json::{Value, json};
-use tiphys_core::model::Object;
-use tiphys_core::model::object::ObjectExt as _;
+use tiphys_model::Object;
+use tiphys_model::object::ObjectExt as _;
 
 /// A kind whose objects contain a template for other objects, as a CronJob does for Jobs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,11 +5,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Mode, Object, ResourceKey, SourceUid};
 use tiphys_core::process::work_queue::WorkQueue;
 use tiphys_kube::informer::Change;
 use tiphys_kube::kinds;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Mode, Object, ResourceKey, SourceUid};
 use tiphys_sync::session::pump::Outgoing;
 use tokio_util::sync::CancellationToken;
 

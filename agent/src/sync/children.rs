@@ -11,11 +11,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use tiphys_core::model::argocd::{Application, CHILD_WARNING};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Object, ResourceKey};
 use tiphys_kube::informer::Change;
-use tiphys_sync::protocol::tracking::Tracking;
+use tiphys_model::argocd::{Application, CHILD_WARNING};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Object, ResourceKey};
+use tiphys_rules::sync::tracking::Tracking;
 
 /// How many generations are searched for a copy. The limit ends the search among Applications that deploy each other.
 const MAX_GENERATIONS: usize = 8;
@@ -127,7 +127,7 @@ impl BrokenChildren {
 
 #[cfg(test)]
 mod tests {
-    use tiphys_core::model::argocd::annotation::{SKIP_RECONCILE, SOURCE_UID, TRACKING_ID};
+    use tiphys_model::argocd::annotation::{SKIP_RECONCILE, SOURCE_UID, TRACKING_ID};
 
     use super::*;
 

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use tiphys_core::model::argocd::annotation;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Mode, Object, ResourceKey};
 use tiphys_kube::informer::Change;
 use tiphys_kube::write_result::WriteResult;
-use tiphys_sync::protocol::held_spec;
-use tiphys_sync::protocol::mirror::Mirror;
-use tiphys_sync::protocol::ownership::{self, Decision};
-use tiphys_sync::protocol::resync::digest::Scope;
+use tiphys_model::argocd::annotation;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Mode, Object, ResourceKey};
+use tiphys_rules::sync::held_spec;
+use tiphys_rules::sync::mirror::Mirror;
+use tiphys_rules::sync::ownership::{self, Decision};
+use tiphys_rules::sync::resync::digest::Scope;
 use tiphys_sync::reconciler::Cause;
 use tokio_util::sync::CancellationToken;
 

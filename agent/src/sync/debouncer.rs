@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tiphys_core::model::{Object, ResourceKey};
+use tiphys_model::{Object, ResourceKey};
 
 /// Holds back the updates of resources that were sent less than one interval ago.
 #[derive(Debug)]
@@ -72,8 +72,8 @@ impl Debouncer {
 
 #[cfg(test)]
 mod tests {
-    use tiphys_core::model::Kind;
     use tiphys_kube::kinds::api_resource;
+    use tiphys_model::Kind;
 
     use super::*;
 

@@ -1,7 +1,7 @@
 //! Kubernetes Events about resources in this cluster.
 
-use tiphys_core::model::{Kind, Object};
 use tiphys_kube::event_recorder::{Event, EventRecorder, Regarding};
+use tiphys_model::{Kind, Object};
 use tiphys_sync::reconciler::Reverted;
 
 #[derive(Clone, Debug)]

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use tiphys_core::model::Object;
-use tiphys_core::model::catalog::{self, Entry};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_sync::protocol::key_removal::is_export;
+use tiphys_model::Object;
+use tiphys_model::catalog::{self, Entry};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_rules::sync::key_removal::is_export;
 
 /// Accounts for the space that other clusters' catalog exports take in this cluster's ConfigMaps.
 pub(super) struct Imports {

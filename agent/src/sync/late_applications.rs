@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use parking_lot::Mutex;
-use tiphys_core::model::argocd::{ProjectSpec, project_of};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Object, ResourceKey};
 use tiphys_core::process::clock;
-use tiphys_sync::protocol::closed_project::is_closed;
-use tiphys_sync::protocol::mirror::Desired;
+use tiphys_model::argocd::{ProjectSpec, project_of};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Object, ResourceKey};
+use tiphys_rules::sync::closed_project::is_closed;
+use tiphys_rules::sync::mirror::Desired;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 

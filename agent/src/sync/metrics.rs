@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use tiphys_core::metrics_table;
-use tiphys_core::model::Kind;
 use tiphys_core::process::metrics::{Error, LAG_BUCKETS, Register};
+use tiphys_model::Kind;
 
 use crate::metrics::KIND;
 

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use clap::{ArgAction, Args, ValueEnum};
-use tiphys_core::model::Mode;
-use tiphys_core::process::options::{self, NamePattern, Problem, Problems, non_zero};
-use tiphys_sync::protocol::ownership::{AdoptionPolicy, MismatchPolicy, Policy};
-use tiphys_sync::protocol::preserved::{PreservedKeys, is_reserved};
-use tiphys_sync::protocol::quiet;
+use tiphys_core::process::options::{self, Problem, Problems, non_zero};
+use tiphys_model::Mode;
+use tiphys_model::pattern::NamePattern;
+use tiphys_rules::sync::ownership::{AdoptionPolicy, MismatchPolicy, Policy};
+use tiphys_rules::sync::preserved::{PreservedKeys, is_reserved};
+use tiphys_rules::sync::quiet;
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Applications")]

@@ -12,18 +12,18 @@ use k8s_openapi::api::authorization::v1::{
 use kube::Client;
 use kube::api::{Api, ListParams, PostParams};
 use kube::core::Request;
-use tiphys_core::model::argocd::annotation;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Mode, Object, ResourceKey, SourceUid};
 use tiphys_core::process::retry::{FOREVER, QUICK, retry_with};
 use tiphys_core::process::work_queue::WorkQueue;
 use tiphys_kube::client::is_transient;
 use tiphys_kube::kinds;
 use tiphys_kube::lists::{Identity, list_fields};
+use tiphys_model::argocd::annotation;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Mode, Object, ResourceKey, SourceUid};
+use tiphys_rules::sync::mirror::{Deletion, Desired};
+use tiphys_rules::sync::ownership;
+use tiphys_rules::sync::resync::digest::Scope;
 use tiphys_sync::backend::Backend;
-use tiphys_sync::protocol::mirror::{Deletion, Desired};
-use tiphys_sync::protocol::ownership;
-use tiphys_sync::protocol::resync::digest::Scope;
 use tokio_util::sync::CancellationToken;
 
 use super::outbound::Outbound;

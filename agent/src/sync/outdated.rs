@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Mode, Object, ResourceKey};
 use tiphys_core::process::work_queue::WorkQueue;
 use tiphys_kube::informer::Change;
-use tiphys_sync::protocol::held_spec;
-use tiphys_sync::protocol::mirror::Desired;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Mode, Object, ResourceKey};
+use tiphys_rules::sync::held_spec;
+use tiphys_rules::sync::mirror::Desired;
 use tiphys_sync::reconciler::Cause;
 use tokio_util::sync::CancellationToken;
 

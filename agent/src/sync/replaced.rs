@@ -4,13 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tiphys_core::model::argocd::annotation;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Object, ResourceKey};
 use tiphys_core::process::clock;
 use tiphys_core::process::work_queue::WorkQueue;
 use tiphys_kube::write_result::WriteResult;
-use tiphys_sync::protocol::backup;
+use tiphys_model::argocd::annotation;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Object, ResourceKey};
+use tiphys_rules::sync::backup;
 use tokio_util::sync::CancellationToken;
 
 use super::outbound::Outbound;

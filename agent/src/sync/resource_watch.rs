@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use parking_lot::Mutex;
-use tiphys_core::model::{Kind, Mode};
 use tiphys_kube::event_recorder::EventRecorder;
 use tiphys_kube::informer::Informer;
+use tiphys_model::{Kind, Mode};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 

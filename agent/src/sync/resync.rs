@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use tiphys_core::model::event::{Checksum, Payload, RequestUpdate, SyncedResource, SyncedResourceList};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{EventKind, Kind, Mode, Object, ResourceKey, SourceUid, Target};
-use tiphys_sync::protocol::checksum;
-use tiphys_sync::protocol::outbox::Outbox;
-use tiphys_sync::protocol::resync::cache::TreeCache;
-use tiphys_sync::protocol::resync::digest::Scope;
-use tiphys_sync::protocol::resync::exchange::{self, Query, Report};
-use tiphys_sync::protocol::resync::tree::{Leaf, LeafName, Tree};
+use tiphys_model::event::{Checksum, Payload, RequestUpdate, SyncedResource, SyncedResourceList};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{EventKind, Kind, Mode, Object, ResourceKey, SourceUid, Target};
+use tiphys_rules::sync::checksum;
+use tiphys_rules::sync::outbox::Outbox;
+use tiphys_rules::sync::resync::cache::TreeCache;
+use tiphys_rules::sync::resync::digest::Scope;
+use tiphys_rules::sync::resync::exchange::{self, Query, Report};
+use tiphys_rules::sync::resync::tree::{Leaf, LeafName, Tree};
 
 use super::outbound::{Outbound, has_reportable_change};
 use crate::connection::principal::is_published;

@@ -1,12 +1,12 @@
 //! Translates resources of the control plane for this cluster. This module does no I/O.
 
 use serde_json::{Map, Value, json};
-use tiphys_core::model::argocd::{IN_CLUSTER, IN_CLUSTER_SERVER, annotation, label};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Object};
 use tiphys_kube::kinds::api_resource;
-use tiphys_sync::protocol::resync::digest::{self, Scope};
-use tiphys_sync::protocol::{annotations, finalizers, normalized};
+use tiphys_model::argocd::{IN_CLUSTER, IN_CLUSTER_SERVER, annotation, label};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Object};
+use tiphys_rules::sync::resync::digest::{self, Scope};
+use tiphys_rules::sync::{annotations, finalizers, normalized};
 
 use crate::argocd_settings::ArgoCdSettings;
 

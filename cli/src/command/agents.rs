@@ -14,11 +14,11 @@ use clap::{ArgAction, ArgMatches, Args, FromArgMatches, Subcommand};
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt;
 use serde::Serialize;
-use tiphys_core::model::AgentName;
-use tiphys_core::model::versions::Versions;
 use tiphys_core::security::pki::Purpose;
 use tiphys_core::security::tls::TlsCredentials;
 use tiphys_kube::cluster_secret::{Cluster, Summary};
+use tiphys_model::AgentName;
+use tiphys_model::versions::Versions;
 
 use self::address::server_url;
 use self::create::{Create, create};

@@ -3,8 +3,8 @@
 use clap::Args;
 use jiff::Timestamp;
 use tiphys_admin::applications::{ApplicationList, ApplicationRow, RevisionUse, short_revision};
-use tiphys_core::model::argocd::SyncStatus;
 use tiphys_core::process::clock;
+use tiphys_model::argocd::SyncStatus;
 
 use crate::failure::Failure;
 use crate::operator::selection::Labels;

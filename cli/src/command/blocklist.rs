@@ -4,11 +4,11 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::Value;
 use tiphys_admin::agent_registry;
-use tiphys_core::model::AgentName;
 use tiphys_core::process::clock;
 use tiphys_core::security::blocklist::Revoked;
 use tiphys_core::security::pki::Certificate;
 use tiphys_kube::cluster_secret::{self, Cluster};
+use tiphys_model::AgentName;
 
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::blocklist::{add, keys, patch, read};

@@ -10,9 +10,9 @@ use serde::Serialize;
 use serde_json::Value;
 use tiphys_admin::held_deletion::{self, CONFIG_MAP, Confirmed, HeldDeletion, Listing, Reason};
 use tiphys_admin::held_deletions::{self, Error};
-use tiphys_core::model::resource::Counted;
-use tiphys_core::model::{AgentName, Kind};
 use tiphys_kube::client::is_forbidden;
+use tiphys_model::resource::Counted;
+use tiphys_model::{AgentName, Kind};
 
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::selection::{Labels, Selected, no_such_agent};
@@ -350,7 +350,7 @@ async fn write_confirmation(site: &Site, shown: &Confirmed, dry_run: bool) -> Re
 
 #[cfg(test)]
 mod tests {
-    use tiphys_core::model::SourceUid;
+    use tiphys_model::SourceUid;
 
     use clap::{Command, FromArgMatches as _};
 

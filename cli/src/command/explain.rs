@@ -7,9 +7,9 @@ use clap::Args;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::ListParams;
-use tiphys_core::model::argocd::label;
-use tiphys_core::model::{AgentName, Kind};
 use tiphys_kube::kinds;
+use tiphys_model::argocd::label;
+use tiphys_model::{AgentName, Kind};
 use tiphys_principal::explanation::{Answer, Error, Question, explain, last_refusal};
 use tiphys_principal::routing::{Clusters, Mapping};
 

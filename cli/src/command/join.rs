@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use clap::{ArgAction, Args};
 use tiphys_agent::onboarding::join::{self, CA_SECRET, CERTIFICATE_SECRET, Present, SecretStore};
-use tiphys_core::model::AgentName;
 use tiphys_core::process::options::HostPort;
 use tiphys_core::security::join_token::{self, JoinToken};
+use tiphys_model::AgentName;
 use tiphys_net::transport::{
     self,
     bus::{Bus, BusOptions},

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use clap::{ArgAction, Args};
 use http::Uri;
 use serde_json::Value;
-use tiphys_core::model::AgentName;
 use tiphys_core::process::options::HostPort;
+use tiphys_model::AgentName;
 
 use self::context::{Context, Overrides};
 use crate::failure::{Failure, OrFail as _, Remedy as _};

@@ -214,7 +214,7 @@ async fn status(config: Config, Output { output }: Output) -> Result<(), Failure
         table.row([name, state, &status.principal, runner, &status.pid.to_string()].map(str::to_owned));
         table
     })?;
-    let pause = status.pause.as_ref().map(|reason| tiphys_core::text::with_cause("paused", reason));
+    let pause = status.pause.as_ref().map(|reason| tiphys_model::text::with_cause("paused", reason));
     for line in [&status.reason, &status.token_problem, &status.runner_problem, &pause].into_iter().flatten()
     {
         output::say(&output::visible(line));

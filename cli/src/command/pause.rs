@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tiphys_admin::pass::{self};
 use tiphys_admin::pause_log::Position;
-use tiphys_core::model::selector::describe_agents;
 use tiphys_core::process::clock;
-use tiphys_core::text::with_cause;
-use tiphys_sync::pause::{Command, Depth, Record, Request, check_version, relevant, undo};
+use tiphys_model::selector::describe_agents;
+use tiphys_model::text::with_cause;
+use tiphys_rules::pause::{Command, Depth, Record, Request, check_version, relevant, undo};
 
 use self::follow::{WaitOptions, follow, say_paused, wait};
 use self::log::{append, ask_principal, check, in_force, issue, read_log, refused};

@@ -9,11 +9,11 @@ use std::time::Duration;
 use clap::{ArgAction, Args, Subcommand, ValueEnum};
 use http::StatusCode;
 use serde::de::DeserializeOwned;
-use tiphys_core::model::agent::is_dns_label;
 use tiphys_core::process::options;
-use tiphys_rollouts::record::Subject;
-use tiphys_rollouts::report::{Change, Report, Stage, Wave, WaveState};
-use tiphys_sync::protocol::rollout_mark::is_rollout_name;
+use tiphys_model::agent::is_dns_label;
+use tiphys_rules::rollouts::record::Subject;
+use tiphys_rules::rollouts::report::{Change, Report, Stage, Wave, WaveState};
+use tiphys_rules::sync::rollout_mark::is_rollout_name;
 use tokio::time::sleep;
 
 use self::wait::Goal;

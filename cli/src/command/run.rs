@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use tiphys_core::model::AgentName;
-use tiphys_core::model::agent::some_of;
+use tiphys_model::AgentName;
+use tiphys_model::agent::some_of;
 use tiphys_runs::{Name, Request};
 
 use crate::failure::Failure;

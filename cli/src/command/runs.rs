@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 use http::Method;
-use tiphys_core::model::AgentName;
+use tiphys_model::AgentName;
 use tiphys_runs::{Again, NOT_RUN, Name, View};
 
 use crate::failure::Failure;

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use http::{Method, StatusCode};
-use tiphys_core::model::AgentName;
-use tiphys_core::model::agent::some_of;
-use tiphys_core::text::with_cause;
+use tiphys_model::AgentName;
+use tiphys_model::agent::some_of;
+use tiphys_model::text::with_cause;
 use tiphys_runs::runner::{NewSession, Session, SessionState};
 use tiphys_runs::{AgentSessions, Name, Request, length};
 

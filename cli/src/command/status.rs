@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use tiphys_admin::timeline::Timeline;
 use tiphys_core::process::clock;
-use tiphys_core::value;
+use tiphys_model::value;
 use tokio::time::{MissedTickBehavior, interval};
 
 use self::screen::frame;

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use clap::{ArgAction, ArgMatches, Args, Command, ValueEnum};
 use tiphys_catalog::{Access as Callers, Config, ExportPolicy, RunChecks, Settings};
-use tiphys_core::model::catalog::NAMESPACE;
 use tiphys_core::process::metrics;
 use tiphys_core::process::options::{
     self, KeyPair, ListenAddress, Loaded, LogFormat, Logging, Problem, Problems, Setting,
@@ -17,10 +16,11 @@ use tiphys_core::process::options::{
 use tiphys_core::process::telemetry::{self, Destination};
 use tiphys_core::security::secret::Secret;
 use tiphys_core::security::tls::{Alpn, Policy, ServerTls, TlsCredentials, Version};
-use tiphys_core::text;
 use tiphys_kube::client::{self, Access, RequestMetrics};
 use tiphys_kube::credentials::{CredentialSources, Reader};
 use tiphys_kube::event_recorder::EventRecorder;
+use tiphys_model::catalog::NAMESPACE;
+use tiphys_model::text;
 use tokio_util::sync::CancellationToken;
 
 use super::{Server, log_settings};

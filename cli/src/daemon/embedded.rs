@@ -211,7 +211,7 @@ async fn write_later(access: Arc<ClientFiles>) {
 
 /// Returns the CRDs that an embedded API server serves: Argo CD's, and those of rollouts.
 pub(crate) fn crds() -> Result<Definitions, Error> {
-    Definitions::parse(&[CRDS.as_slice(), &tiphys_rollouts::CRDS].concat().join("\n---\n"))
+    Definitions::parse(&[CRDS.as_slice(), &tiphys_rules::rollouts::CRDS].concat().join("\n---\n"))
 }
 
 /// Opens the API server whose objects are stored in `folder`. `tokens` maps each bearer token to its user. Without any, only this

@@ -3,9 +3,9 @@
 use futures::stream::{self, StreamExt, TryStreamExt};
 use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::json;
-use tiphys_core::model::Kind;
 use tiphys_kube::client::is_not_found;
 use tiphys_kube::kinds;
+use tiphys_model::Kind;
 
 use super::fleet::Fleet;
 use super::guestbook::{application, revision};

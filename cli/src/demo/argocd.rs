@@ -9,14 +9,14 @@ use kube::api::{Patch, PatchParams};
 use kube::core::Request;
 use kube::runtime::watcher::Event;
 use serde_json::{Value, json};
-use tiphys_core::model::argocd::{Application, HealthStatus, HistoryEntry, annotation, time_text};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Object};
 use tiphys_core::process::clock;
 use tiphys_kube::client::is_not_found;
 use tiphys_kube::informer::ListWatch;
 use tiphys_kube::kinds;
-use tiphys_sync::protocol::{finalizers, held_spec};
+use tiphys_model::argocd::{Application, HealthStatus, HistoryEntry, annotation, time_text};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Object};
+use tiphys_rules::sync::{finalizers, held_spec};
 use tokio_util::sync::CancellationToken;
 
 use super::cluster::NAMESPACE;

@@ -4,10 +4,10 @@ use kube::api::{Api, PostParams};
 use prometheus::Registry;
 use serde_json::{Value, json};
 use tiphys_catalog::{Addresses, Config, Server};
-use tiphys_core::model::Object;
-use tiphys_core::model::catalog::{FLEET_KEYS, NAMESPACE};
-use tiphys_core::model::resource::ApiNames;
 use tiphys_kube::kinds;
+use tiphys_model::Object;
+use tiphys_model::catalog::{FLEET_KEYS, NAMESPACE};
+use tiphys_model::resource::ApiNames;
 
 use super::cluster::{self, Cluster};
 use super::layer::Layer;

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use futures::FutureExt as _;
 use kube::api::PostParams;
 use serde_json::json;
-use tiphys_core::model::Kind;
 use tiphys_core::process::telemetry::LevelControl;
 use tiphys_kube::kinds;
+use tiphys_model::Kind;
 
 use super::agent::AgentSetup;
 use super::api_servers::{ApiServerFactory, COLLEAGUE};

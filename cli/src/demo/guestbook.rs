@@ -1,10 +1,10 @@
 //! The guestbook Application that the demo deploys, and the numbered revisions by which its changes are followed.
 
 use serde_json::json;
-use tiphys_core::model::argocd::Application;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Object};
 use tiphys_kube::kinds::api_resource;
+use tiphys_model::argocd::Application;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Object};
 
 use super::ledger::Key;
 

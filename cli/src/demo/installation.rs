@@ -11,12 +11,12 @@ use kube::{Api, Client, Resource};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use tiphys_core::model::{AgentName, Object};
 use tiphys_core::process::clock;
 use tiphys_core::security::pki::Ca;
 use tiphys_core::security::tls::{Alpn, Policy, ServerTls, TlsCredentials};
 use tiphys_core::security::token::Issuer;
 use tiphys_kube::cluster_secret;
+use tiphys_model::{AgentName, Object};
 
 use super::cluster::{Cluster, NAMESPACE};
 use super::ports::Addresses;

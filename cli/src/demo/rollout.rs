@@ -5,11 +5,11 @@ use std::time::Duration;
 use kube::Api;
 use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
-use tiphys_core::model::argocd::{annotation, label};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Object};
 use tiphys_kube::kinds;
-use tiphys_rollouts::ROLLOUTS;
+use tiphys_model::argocd::{annotation, label};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Object};
+use tiphys_rules::rollouts::ROLLOUTS;
 use tokio::sync::watch;
 
 use super::cluster::{Cluster, NAMESPACE};

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::json;
-use tiphys_core::model::argocd::{Application, HealthStatus, annotation};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Object};
 use tiphys_kube::kinds;
+use tiphys_model::argocd::{Application, HealthStatus, annotation};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Object};
 
 use super::cluster::Cluster;
 use super::guestbook::guestbook;

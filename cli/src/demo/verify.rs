@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use kube::api::ListParams;
 use serde_json::json;
-use tiphys_core::model::argocd::IN_CLUSTER_SERVER;
-use tiphys_core::model::{Kind, Object};
 use tiphys_kube::kinds;
+use tiphys_model::argocd::IN_CLUSTER_SERVER;
+use tiphys_model::{Kind, Object};
 
 use super::cluster::{Cluster, NAMESPACE};
 use super::fleet::Fleet;

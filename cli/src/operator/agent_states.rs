@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tiphys_admin::agent_state::ReportedState;
-use tiphys_sync::pause::Details;
+use tiphys_rules::pause::Details;
 
 use super::client::ApiClient;
 use super::selection::AGENTS;

@@ -27,8 +27,8 @@ use kube::config::AuthInfo;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tiphys_core::body::Body;
-use tiphys_core::model::AgentName;
 use tiphys_kube::pod_status::NotRunning;
+use tiphys_model::AgentName;
 use tokio::sync::Mutex;
 
 pub(crate) use self::error::ApiError;

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt;
 use kube::api::ListParams;
-use tiphys_core::model::AgentName;
-use tiphys_core::model::argocd::label;
 use tiphys_kube::client::is_forbidden;
 use tiphys_kube::cluster_secret;
+use tiphys_model::AgentName;
+use tiphys_model::argocd::label;
 
 use super::site::Site;
 use super::write;

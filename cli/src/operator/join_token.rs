@@ -8,12 +8,12 @@ use kube::api::{Api, PatchParams, PostParams};
 use tiphys_admin::agent_state::AgentState;
 use tiphys_admin::join_secret::{Labels, StoredToken};
 use tiphys_admin::{agent_registry, join_secret};
-use tiphys_core::model::AgentName;
 use tiphys_core::process::clock;
 use tiphys_core::security::join_token::JoinToken;
 use tiphys_core::security::pki::Ca;
 use tiphys_kube::client::{is_conflict, is_forbidden, is_not_found};
 use tiphys_kube::credentials::{first_filled, pem_bundle};
+use tiphys_model::AgentName;
 
 use super::agent_states::agents_if_known;
 use super::site::Site;

@@ -11,10 +11,10 @@ use kube::ResourceExt as _;
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use serde_json::json;
 use tiphys_admin::agent_registry;
-use tiphys_core::model::AgentName;
-use tiphys_core::model::argocd::{annotation, label};
 use tiphys_kube::client::is_conflict;
 use tiphys_kube::cluster_secret;
+use tiphys_model::AgentName;
+use tiphys_model::argocd::{annotation, label};
 use tiphys_principal::MACHINE;
 
 use super::principal_address::Address;

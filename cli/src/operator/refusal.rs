@@ -1,8 +1,8 @@
 //! Admits a refused agent whose cluster was rebuilt, or has moved from another control plane to the one that the command uses.
 
 use tiphys_admin::agent_registry::{self, RefusalReason};
-use tiphys_core::model::AgentName;
 use tiphys_core::process::clock;
+use tiphys_model::AgentName;
 
 use super::confirm::Consent;
 use super::site::Site;

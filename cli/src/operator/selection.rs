@@ -1,9 +1,9 @@
 //! `--agent` and `-l`: the agents that a command shows or changes.
 
 use clap::Args;
-use tiphys_core::model::AgentName;
-use tiphys_core::model::selector::{self, Selector};
 use tiphys_kube::cluster_secret::{Summary, selection};
+use tiphys_model::AgentName;
+use tiphys_model::selector::{self, Selector};
 
 use super::client::ApiClient;
 use super::client::with_query;

@@ -12,9 +12,9 @@ use futures::future::join_all;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use serde::Serialize;
-use tiphys_core::model::versions::Versions;
 use tiphys_core::process::clock;
 use tiphys_kube::cluster_secret::{Summary, selection};
+use tiphys_model::versions::Versions;
 
 use super::agent_states::state_word;
 use super::client::ApiClient;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches as _};
-use tiphys_core::model::AgentName;
 use tiphys_kube::client::{self, Access};
+use tiphys_model::AgentName;
 
 use super::installation::Part;
 use super::local::{Component, LocalConfig, default_path};

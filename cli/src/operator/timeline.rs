@@ -1,8 +1,8 @@
 //! Builds the table of the timeline for `timeline`, and for the `status` of one agent.
 
 use tiphys_admin::timeline::TimelineEntry;
-use tiphys_core::model::AgentName;
-use tiphys_core::text::with_cause;
+use tiphys_model::AgentName;
+use tiphys_model::text::with_cause;
 
 use crate::output::{self, Table, counted, joined};
 

@@ -8,8 +8,8 @@ use kube::config::KubeconfigError;
 use kube::core::Status;
 use tiphys_core::process::options::{Problem, Problems};
 use tiphys_core::security::pki;
-use tiphys_core::text::NotText;
 use tiphys_kube::client;
+use tiphys_model::text::NotText;
 
 use crate::output;
 

@@ -5,9 +5,9 @@ use kube::api::{Patch, PatchParams, PostParams};
 use kube::{Api, Resource as _};
 use serde_json::{Value, json};
 use tiphys_admin::agent_registry::{self, Entry, Refusal, RefusalReason};
-use tiphys_core::model::{Kind, Object};
 use tiphys_core::process::clock;
 use tiphys_kube::kinds;
+use tiphys_model::{Kind, Object};
 
 use crate::operator::{Operator, operator};
 

@@ -4,12 +4,12 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Patch, PatchParams, PostParams};
 use kube::{Api, ResourceExt as _};
 use serde_json::{Value, json};
-use tiphys_core::model::AgentName;
-use tiphys_core::model::argocd::label;
 use tiphys_core::process::clock;
 use tiphys_core::security::join_token::JoinToken;
 use tiphys_core::security::pki::{Ca, Certificate};
 use tiphys_core::security::token::Issuer;
+use tiphys_model::AgentName;
+use tiphys_model::argocd::label;
 
 use crate::operator::{Operator, operator};
 use crate::serve::DAY;

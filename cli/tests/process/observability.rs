@@ -18,7 +18,7 @@ use kube::{Api, Client};
 use serde_json::{Value, json};
 use tiphys_core::process::clock;
 use tiphys_kube::kinds;
-use tiphys_rollouts::{RECORDS, ROLLOUTS};
+use tiphys_rules::rollouts::{RECORDS, ROLLOUTS};
 
 use self::query::Query;
 use self::scrape::{Scrape, get};
@@ -175,7 +175,7 @@ async fn status(client: &Client) -> u16 {
 
 /// Gives the control plane a rollout in each state that an alert names. They select nothing, so they stay in it.
 async fn create_rollouts(client: &Client) {
-    for crd in tiphys_rollouts::CRDS {
+    for crd in tiphys_rules::rollouts::CRDS {
         let crd: CustomResourceDefinition = serde_saphyr::from_str(crd).unwrap();
         Api::all(client.clone()).create(&PostParams::default(), &crd).await.unwrap();
     }

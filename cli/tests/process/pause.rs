@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Secret};
 use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
-use tiphys_core::model::Kind;
 use tiphys_kube::client::{Access, connect};
 use tiphys_kube::kinds;
+use tiphys_model::Kind;
 
 use crate::serve::{Process, stage};
 use crate::wait::{DEADLINE, until};

@@ -1,9 +1,9 @@
 //! Authenticates each request by its token and by the client certificate of its connection.
 
 use prometheus::IntCounterVec;
-use tiphys_core::model::AgentName;
 use tiphys_core::security::auth_rule::AuthRule;
 use tiphys_core::security::token::{Issuer, Subject};
+use tiphys_model::AgentName;
 use tiphys_net::transport::Peer;
 use tonic::{Code, Request, Status};
 

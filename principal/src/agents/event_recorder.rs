@@ -2,10 +2,10 @@
 //!
 //! Events about an agent are written on its cluster Secret, and only if the agent has authenticated.
 
-use tiphys_core::model::argocd::annotation::DELETION_LIMIT;
-use tiphys_core::model::{AgentName, Kind, Mode, Object};
 use tiphys_core::security::blocklist::RevokedCertificate;
 use tiphys_kube::event_recorder::{Event, EventRecorder, Regarding};
+use tiphys_model::argocd::annotation::DELETION_LIMIT;
+use tiphys_model::{AgentName, Kind, Mode, Object};
 use tiphys_sync::reconciler::Reverted;
 use tiphys_sync::session::pump::End;
 

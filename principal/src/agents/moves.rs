@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tiphys_core::model::AgentName;
+use tiphys_model::AgentName;
 use tokio::time::Instant;
 
 use super::Agents;
@@ -85,7 +85,7 @@ impl Agents {
 #[cfg(test)]
 mod tests {
     use jiff::Timestamp;
-    use tiphys_core::model::Mode;
+    use tiphys_model::Mode;
     use tokio_util::sync::CancellationToken;
 
     use super::*;

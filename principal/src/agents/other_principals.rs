@@ -10,7 +10,7 @@ use http::{Request, StatusCode, Uri};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tiphys_core::body;
-use tiphys_core::model::AgentName;
+use tiphys_model::AgentName;
 use tiphys_net::transport::tunnel::Requester;
 
 use super::Agents;

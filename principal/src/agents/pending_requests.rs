@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tiphys_core::model::{Event, EventKind, Payload, Target};
+use tiphys_model::{Event, EventKind, Payload, Target};
 use tiphys_sync::session::urgent::SendError;
 use tokio::sync::oneshot;
 use tokio::time::Instant;

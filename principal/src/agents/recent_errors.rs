@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde::Serialize;
-use tiphys_core::model::AgentName;
 use tiphys_core::process::clock;
+use tiphys_model::AgentName;
 
 /// The number of different errors that are kept. Beyond that, the one that occurred longest ago is dropped.
 const MAX_ERRORS: usize = 100;

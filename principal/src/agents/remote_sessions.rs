@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use tiphys_core::model::{AgentName, Mode};
 use tiphys_core::process::clock;
+use tiphys_model::{AgentName, Mode};
 use tiphys_net::transport::tunnel::Requester;
-use tiphys_sync::pause::Details;
+use tiphys_rules::pause::Details;
 use tiphys_sync::session::features::Features;
 use tokio_util::sync::CancellationToken;
 
@@ -54,7 +54,7 @@ pub(crate) struct SessionReport {
     pub(crate) mode: Mode,
     /// The protocol features of the session, or `None` if the agent is an argocd-agent.
     pub(crate) features: Option<String>,
-    /// The [number of the session](tiphys_core::model::cluster_claims::ClusterClaims::session), or `None` if the
+    /// The [number of the session](tiphys_model::cluster_claims::ClusterClaims::session), or `None` if the
     /// session has ended.
     pub(crate) number: Option<u64>,
     pub(crate) since: Timestamp,
@@ -67,7 +67,7 @@ pub(crate) struct SessionReport {
     pub(crate) pauses: Option<Vec<u64>>,
     #[serde(default)]
     pub(crate) details: Details,
-    /// The [ID of the agent's process](tiphys_core::model::cluster_claims::ClusterClaims::instance). Principals of
+    /// The [ID of the agent's process](tiphys_model::cluster_claims::ClusterClaims::instance). Principals of
     /// earlier releases do not send it.
     #[serde(default)]
     pub(crate) instance: Option<String>,
@@ -371,7 +371,7 @@ impl Agents {
 #[cfg(test)]
 mod tests {
     use tiphys_net::transport::tunnel;
-    use tiphys_sync::pause::{Command, Depth, Record};
+    use tiphys_rules::pause::{Command, Depth, Record};
 
     use super::*;
     use crate::pause::agent_pauses::{self, FleetPauses, Pauses};

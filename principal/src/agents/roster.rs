@@ -6,9 +6,9 @@ use std::time::Duration;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 pub(crate) use tiphys_admin::agent_state::AgentState;
-use tiphys_core::model::AgentName;
-use tiphys_core::model::versions::Versions;
-use tiphys_sync::pause::{Command, Record};
+use tiphys_model::AgentName;
+use tiphys_model::versions::Versions;
+use tiphys_rules::pause::{Command, Record};
 
 use super::{Agent, AgentStatus};
 
@@ -133,8 +133,8 @@ impl Agent {
 mod tests {
     use std::sync::Arc;
 
-    use tiphys_core::model::cluster::Health;
-    use tiphys_core::model::{Kind, Mode, ResourceKey};
+    use tiphys_model::cluster::Health;
+    use tiphys_model::{Kind, Mode, ResourceKey};
     use tiphys_sync::session::pump::Outgoing;
     use tokio_util::sync::CancellationToken;
 

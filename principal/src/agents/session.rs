@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use tiphys_core::model::cluster::Health;
-use tiphys_core::model::cluster_claims::ClusterClaims;
-use tiphys_core::model::{AgentName, Mode};
 use tiphys_core::process::clock;
+use tiphys_model::cluster::Health;
+use tiphys_model::cluster_claims::ClusterClaims;
+use tiphys_model::{AgentName, Mode};
 use tiphys_net::transport::tunnel::Requester;
 use tiphys_sync::session::features::{Feature, Features};
 use tokio_util::sync::CancellationToken;

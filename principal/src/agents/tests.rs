@@ -1,7 +1,7 @@
-use tiphys_core::model::cluster_claims::ClusterClaims;
 use tiphys_core::process::clock;
 use tiphys_core::security::pki::Ca;
-use tiphys_sync::protocol::outbox::Outbox;
+use tiphys_model::cluster_claims::ClusterClaims;
+use tiphys_rules::sync::outbox::Outbox;
 use tiphys_sync::session::pump::Outgoing;
 use tokio_util::sync::CancellationToken;
 

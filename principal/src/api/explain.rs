@@ -8,13 +8,13 @@ use kube::api::ListParams;
 use kube::{Api, Client};
 use serde::{Deserialize, Serialize};
 use tiphys_admin::held_deletions;
-use tiphys_core::model::argocd::{self, AGENT_ERROR, Application, ProjectSpec, SETTINGS};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{AgentName, Kind, Object, ResourceKey};
-use tiphys_core::text::joined;
 use tiphys_kube::client::is_forbidden;
 use tiphys_kube::kinds;
-use tiphys_rollouts::dependencies;
+use tiphys_model::argocd::{self, AGENT_ERROR, Application, ProjectSpec, SETTINGS};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::text::joined;
+use tiphys_model::{AgentName, Kind, Object, ResourceKey};
+use tiphys_rules::dependencies;
 
 use crate::endpoint::{Parts, Refused, Running};
 use crate::repo_server::RepoServer;
@@ -430,7 +430,7 @@ fn destinations(project: &Object) -> String {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use tiphys_core::process::options::NamePattern;
+    use tiphys_model::pattern::NamePattern;
 
     use super::*;
     use crate::routing::clusters::Clusters;

@@ -1,7 +1,7 @@
 //! The table of the operator API, with a row for each request. A request that has no row is refused.
 
 use schemars::JsonSchema as _;
-use tiphys_core::model::Kind;
+use tiphys_model::Kind;
 
 use super::{agents, explain, timeline, web};
 use crate::endpoint::FLEET;

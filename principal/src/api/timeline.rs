@@ -21,12 +21,12 @@ use serde::Deserialize;
 use tiphys_admin::confirmation_history::{self, PastConfirmation};
 use tiphys_admin::held_deletion::CONFIG_MAP;
 use tiphys_admin::timeline::Timeline;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::selector::Selector;
-use tiphys_core::model::{AgentName, Object};
 use tiphys_kube::client::api_message;
-use tiphys_rollouts::plan::key_of;
-use tiphys_sync::pause::{Command, Record};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::selector::Selector;
+use tiphys_model::{AgentName, Object};
+use tiphys_rules::pause::{Command, Record};
+use tiphys_rules::rollouts::plan::key_of;
 use tokio::task::{JoinError, spawn_blocking};
 
 pub(crate) use self::cache::TimelineCache;

@@ -9,12 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tiphys_core::model::cluster_claims::ClusterClaims;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{AgentName, Kind, Mode, Object};
 use tiphys_core::security::token::Subject;
 use tiphys_kube::informer::current_resource_version;
 use tiphys_kube::kinds;
+use tiphys_model::cluster_claims::ClusterClaims;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{AgentName, Kind, Mode, Object};
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use futures::{Stream, StreamExt as _};
-use tiphys_core::model::cluster_claims::{self, ClusterClaims};
 use tiphys_core::process::clock;
+use tiphys_model::cluster_claims::{self, ClusterClaims};
 use tiphys_net::transport::Peer;
 use tiphys_proto::event_stream::event_stream_server::EventStream;
 use tiphys_proto::event_stream::{Event, PingRequest, PongReply, PushSummary};

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tiphys_core::model::AgentName;
-use tiphys_core::model::event::{Event, EventKind, Target};
+use tiphys_model::AgentName;
+use tiphys_model::event::{Event, EventKind, Target};
 use tiphys_sync::session::topic::{Monitor, Outcome};
 
 use crate::agents::Agents;

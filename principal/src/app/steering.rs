@@ -1,6 +1,6 @@
 //! Lets the requests from Kafka reach the rollouts. Neither feature knows the other.
 
-use tiphys_rollouts::command::{Command, Refusal};
+use tiphys_rules::rollouts::command::{Command, Refusal};
 
 use crate::kafka::{States, Steering, SteeringOutcome};
 use crate::rollouts::{Error, Rollouts};

@@ -3,8 +3,8 @@
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::ResourceExt as _;
-use tiphys_core::model::AgentName;
-use tiphys_core::model::catalog::{
+use tiphys_model::AgentName;
+use tiphys_model::catalog::{
     DISCONNECTED_SINCE, EXPORTED_BY, EXPORTED_TO, EXPORTS_ENTRY, Exports, FLEET_KEYS,
 };
 

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tiphys_core::model::AgentName;
+use tiphys_model::AgentName;
 use tokio::time::Instant;
 
 /// How long an agent may be disconnected before it counts as lost. One that restarts, or moves to another principal, is

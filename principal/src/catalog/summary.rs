@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
-use tiphys_core::model::catalog::are_readers;
+use tiphys_model::catalog::are_readers;
 
 /// The services in one agent's exports, and who may read them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -130,7 +130,7 @@ fn give_up_if_untrusted(run: &mut Run, metadata: &ObjectMeta) {
 #[cfg(test)]
 mod tests {
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-    use tiphys_core::model::AgentName;
+    use tiphys_model::AgentName;
     use tiphys_runs::{MAX_AGENTS, Outcome, Request};
 
     use super::*;

@@ -531,7 +531,7 @@ impl Store {
 
 #[cfg(test)]
 mod tests {
-    use tiphys_core::model::AgentName;
+    use tiphys_model::AgentName;
     use tiphys_runs::Request;
 
     use super::*;

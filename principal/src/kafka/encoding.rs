@@ -89,7 +89,7 @@ impl Encoded {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use tiphys_core::model::profile::Profile;
+    use tiphys_model::profile::Profile;
 
     use super::*;
     use crate::feed::{ProposalId, Verdict};

@@ -136,7 +136,7 @@ impl FeedQueue {
 
 #[cfg(test)]
 mod tests {
-    use tiphys_core::model::profile::Profile;
+    use tiphys_model::profile::Profile;
 
     use super::*;
     use crate::feed::Presence;

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use tiphys_core::text;
-use tiphys_rollouts::command::{Command, Vote};
-use tiphys_rollouts::record::{Change, Phase, State};
+use tiphys_model::text;
+use tiphys_rules::rollouts::command::{Command, Vote};
+use tiphys_rules::rollouts::record::{Change, Phase, State};
 
 use super::encoding::Topic;
 

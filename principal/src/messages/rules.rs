@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-use tiphys_core::model::AgentName;
-use tiphys_core::model::selector::Selector;
-use tiphys_core::process::options::NamePattern;
+use tiphys_model::AgentName;
+use tiphys_model::pattern::NamePattern;
+use tiphys_model::selector::Selector;
 
 /// The value of `--message-rules`: rules of the form `FROM -> TO`, separated by semicolons or line breaks. Each allows one
 /// direction, and a message that no rule allows is refused.

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use tiphys_core::model::AgentName;
-use tiphys_core::model::messages::{MAX_BATCH, MAX_SELECTOR};
-use tiphys_core::model::selector::Selector;
+use tiphys_model::AgentName;
+use tiphys_model::messages::{MAX_BATCH, MAX_SELECTOR};
+use tiphys_model::selector::Selector;
 use tiphys_proto::messages::messages_server::{Messages, MessagesServer};
 use tiphys_proto::messages::{Delivery, Query, Receipt, Receivers};
 use tonic::{Request, Response, Status};

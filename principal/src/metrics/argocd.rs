@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use prometheus::{GaugeVec, Opts};
-use tiphys_core::model::argocd::{
+use tiphys_core::process::metrics::{Error, Register, ScrapedGauges};
+use tiphys_core::process::options::without_credentials;
+use tiphys_model::argocd::{
     Application, ApplicationSpec, Condition, HealthStatus, Operation, Source, SourceHydrator, SyncStatus,
     normalize_git_url,
 };
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{AgentName, Object};
-use tiphys_core::process::metrics::{Error, Register, ScrapedGauges};
-use tiphys_core::process::options::without_credentials;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{AgentName, Object};
 
 use crate::registry::AgentRegistry;
 use crate::routing::applications::AgentApplications;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use prometheus::core::Collector;
-use tiphys_core::model::AgentName;
+use tiphys_model::AgentName;
 
 use super::{AGENT, Metrics};
 

@@ -2,8 +2,8 @@
 
 use jiff::Timestamp;
 use prometheus::{GaugeVec, Opts};
-use tiphys_core::model::versions::Versions;
 use tiphys_core::process::metrics::{Error, Register, ScrapedGauges};
+use tiphys_model::versions::Versions;
 
 use super::AGENT;
 use crate::agents::roster::ListedAgent;

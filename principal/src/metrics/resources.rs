@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use prometheus::IntCounter;
-use tiphys_core::model::Kind;
 use tiphys_core::process::metrics::{Error, Register, register};
+use tiphys_model::Kind;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Verb {

@@ -1,6 +1,5 @@
 //! The CA that signs the agents' client certificates.
 
-use tiphys_core::model::AgentName;
 use tiphys_core::process::clock;
 use tiphys_core::process::options::{KeyPair, Problem};
 use tiphys_core::security::auth_rule::AuthRule;
@@ -8,6 +7,7 @@ use tiphys_core::security::blocklist::Blocklist;
 use tiphys_core::security::pki::{self, Ca, Certificate, Purpose};
 use tiphys_core::security::tls::TlsCredentials;
 use tiphys_kube::credentials::CredentialSources;
+use tiphys_model::AgentName;
 
 use super::EnrolmentConfig;
 use super::metrics::OnboardingMetrics;

@@ -13,14 +13,14 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Api, PostParams};
 use kube::{Client, ResourceExt as _};
 use parking_lot::Mutex;
-use tiphys_core::model::AgentName;
-use tiphys_core::model::argocd::label;
 use tiphys_core::process::clock;
 use tiphys_core::security::pki::{self, Ca, Certificate, Purpose, Usage};
 use tiphys_core::security::tls::{ClientTls, Policy, TlsCredentials, Validity};
 use tiphys_kube::client::{is_conflict, is_not_found};
 use tiphys_kube::cluster_secret::{self, Cluster};
 use tiphys_kube::reflector::{Change, Reflector, Select};
+use tiphys_model::AgentName;
+use tiphys_model::argocd::label;
 use tokio_util::sync::CancellationToken;
 
 use super::authority::Authority;

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Api, PostParams};
-use tiphys_core::model::AgentName;
-use tiphys_core::model::argocd::label;
 use tiphys_core::process::work_queue::{Progress, WorkQueue};
 use tiphys_kube::client::is_conflict;
 use tiphys_kube::cluster_secret;
 use tiphys_kube::reflector::{Change, Reflector, Select};
+use tiphys_model::AgentName;
+use tiphys_model::argocd::label;
 use tokio_util::sync::CancellationToken;
 
 use super::authority::Authority;

@@ -6,10 +6,10 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use tiphys_core::model::argocd::label;
 use tiphys_core::process::clock;
 use tiphys_core::security::blocklist::Blocklist;
 use tiphys_core::security::pki::{self, Certificate, Usage};
+use tiphys_model::argocd::label;
 use tiphys_proto::join::{CertificateResponse, RenewExpiredRequest};
 
 use super::authority::Authority;
@@ -89,9 +89,9 @@ impl Authority {
 
 #[cfg(test)]
 mod tests {
-    use tiphys_core::model::AgentName;
     use tiphys_core::security::blocklist::Revoked;
     use tiphys_core::security::pki::{Ca, Purpose};
+    use tiphys_model::AgentName;
 
     use super::*;
 

@@ -6,8 +6,6 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt as _;
 use kube::api::PostParams;
-use tiphys_core::model::AgentName;
-use tiphys_core::model::argocd::annotation;
 use tiphys_core::process::clock;
 use tiphys_core::process::retry::retry;
 use tiphys_core::security::join_token::DECLARED_PREFIX;
@@ -16,6 +14,8 @@ use tiphys_core::security::tls::TlsCredentials;
 use tiphys_kube::client;
 use tiphys_kube::client::is_conflict;
 use tiphys_kube::cluster_secret::{self, Cluster};
+use tiphys_model::AgentName;
+use tiphys_model::argocd::annotation;
 use tiphys_net::transport::Peer;
 use tiphys_proto::join::join_server::Join;
 use tiphys_proto::join::{

@@ -6,9 +6,9 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Api, ListParams};
 use tiphys_admin::declared_token::{DeclaredToken, Names};
 use tiphys_admin::join_secret::{self, Labels};
-use tiphys_core::model::AgentName;
-use tiphys_core::model::argocd::IN_CLUSTER;
 use tiphys_core::security::join_token;
+use tiphys_model::AgentName;
+use tiphys_model::argocd::IN_CLUSTER;
 use tokio::sync::Mutex;
 
 use super::refusal::Refusal;

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tiphys_core::model::{AgentName, Mode};
 use tiphys_core::process::clock;
 use tiphys_core::security::auth_rule::{self, AuthRule};
 use tiphys_core::security::passwords::Passwords;
 use tiphys_core::security::spire::{self, TokenVerifier};
 use tiphys_core::security::token::{Subject, TokenPair};
+use tiphys_model::{AgentName, Mode};
 use tiphys_net::transport::Peer;
 use tiphys_proto::auth::authentication_server::Authentication;
 use tiphys_proto::auth::{AuthRequest, AuthResponse, RefreshTokenRequest};

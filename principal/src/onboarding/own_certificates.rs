@@ -11,12 +11,12 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt as _;
 use kube::api::{Api, PostParams};
-use tiphys_core::model::argocd::label;
 use tiphys_core::process::clock;
 use tiphys_core::security::pki::{self, Ca, Certificate, Usage};
 use tiphys_core::security::tls::TlsCredentials;
 use tiphys_kube::client::{api_message, is_conflict, is_forbidden};
 use tiphys_kube::credentials::{first_filled, pem_bundle};
+use tiphys_model::argocd::label;
 
 /// A Secret is read at least this often, because its certificate may be replaced, and the system clock may change.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3600);

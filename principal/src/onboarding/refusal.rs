@@ -1,11 +1,11 @@
 //! Reasons to refuse a client certificate.
 
 use jiff::Timestamp;
-use tiphys_core::model::AgentName;
-use tiphys_core::model::argocd::label;
 use tiphys_core::process::options::Problem;
 use tiphys_core::security::blocklist::RevokedCertificate;
 use tiphys_core::security::{auth_rule, pki};
+use tiphys_model::AgentName;
+use tiphys_model::argocd::label;
 use tonic::{Code, Status};
 
 const UNDECLARED: &str = "the token is not known: its Secret at the control plane is missing, is invalid, or has the \

@@ -6,14 +6,14 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Api, ListParams, PostParams};
-use tiphys_core::model::AgentName;
-use tiphys_core::model::argocd::label;
 use tiphys_core::process::clock;
 use tiphys_core::process::options::{KeyPair, Problem};
 use tiphys_core::security::token::{self, Issuer};
 use tiphys_kube::client::is_conflict;
 use tiphys_kube::cluster_secret::{self, Cluster, is_self_registered};
 use tiphys_kube::credentials::{CredentialSources, FileOrSecret, Reader};
+use tiphys_model::AgentName;
+use tiphys_model::argocd::label;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;

@@ -1,9 +1,9 @@
 //! Renews an agent's client certificate. The agent authenticates with its current one.
 
-use tiphys_core::model::AgentName;
 use tiphys_core::process::clock;
 use tiphys_core::security::auth_rule::{self, AuthRule};
 use tiphys_core::security::pki::{Certificate, Purpose};
+use tiphys_model::AgentName;
 use tiphys_net::transport::Peer;
 use tiphys_proto::join::renewal_server::Renewal;
 use tiphys_proto::join::{CertificateResponse, RenewRequest};

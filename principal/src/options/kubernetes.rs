@@ -5,8 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgAction, Args};
-use tiphys_core::process::options::{self, NamePattern, Problem, Problems};
+use tiphys_core::process::options::{self, Problem, Problems};
 use tiphys_kube::client::{self, Access};
+use tiphys_model::pattern::NamePattern;
 use tiphys_sync::reconciler::NamespaceCreation;
 
 use super::{embedded, non_zero};

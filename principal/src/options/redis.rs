@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use clap::{ArgAction, Args};
-use tiphys_core::model::cluster::Compression;
 use tiphys_core::process::options::Problems;
+use tiphys_model::cluster::Compression;
 use tiphys_sync::redis;
 
 /// The address of Argo CD's Redis if the principal runs in the same cluster and namespace.

@@ -4,10 +4,10 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde_json::{Value, json};
-use tiphys_core::model::{Mode, Object};
-use tiphys_sync::pause::acknowledgement::Acknowledgement;
-use tiphys_sync::pause::{self, Command, Depth, Details, MAX_WITNESSED, Record, Unfinished};
-use tiphys_sync::protocol::outbox::Outbox;
+use tiphys_model::{Mode, Object};
+use tiphys_rules::pause::acknowledgement::Acknowledgement;
+use tiphys_rules::pause::{self, Command, Depth, Details, MAX_WITNESSED, Record, Unfinished};
+use tiphys_rules::sync::outbox::Outbox;
 use tiphys_sync::session::features::Feature;
 
 use crate::agents::Agent;

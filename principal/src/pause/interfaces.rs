@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
-use tiphys_core::model::{AgentName, Object};
-use tiphys_sync::pause::in_force;
+use tiphys_model::{AgentName, Object};
+use tiphys_rules::pause::in_force;
 use tiphys_sync::session::features::Feature;
 
 use super::PauseController;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use tiphys_core::process::clock;
-use tiphys_sync::pause::in_force;
+use tiphys_rules::pause::in_force;
 
 use super::PauseController;
 use crate::agents::roster::ListedAgent;

@@ -3,7 +3,7 @@
 mod handlers;
 
 use schemars::JsonSchema as _;
-use tiphys_sync::pause::{Command, Depth};
+use tiphys_rules::pause::{Command, Depth};
 
 use self::handlers::command;
 use crate::endpoint::FLEET;

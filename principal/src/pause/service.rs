@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use tiphys_core::model::AgentName;
 use tiphys_core::process::clock;
+use tiphys_model::AgentName;
 use tiphys_proto::control::control_server::{Control, ControlServer};
 use tiphys_proto::control::{StateRequest, StateResponse};
-use tiphys_sync::pause::{MAX_WITNESSED, Record, in_force};
+use tiphys_rules::pause::{MAX_WITNESSED, Record, in_force};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 

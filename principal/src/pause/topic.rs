@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use tiphys_core::model::event::Payload;
-use tiphys_core::model::{Event, EventKind, Target};
-use tiphys_sync::pause::acknowledgement::Acknowledgement;
-use tiphys_sync::protocol::outbox::{Item, Key};
+use tiphys_model::event::Payload;
+use tiphys_model::{Event, EventKind, Target};
+use tiphys_rules::pause::acknowledgement::Acknowledgement;
+use tiphys_rules::sync::outbox::{Item, Key};
 use tiphys_sync::session::pump::Outgoing;
 use tiphys_sync::session::topic::{Outcome, Renderer, Topic};
 

@@ -77,7 +77,7 @@ fn surplus(own: usize, all: usize, principals: usize, is_moving: bool) -> usize 
 #[cfg(test)]
 mod tests {
     use jiff::Timestamp;
-    use tiphys_core::model::{AgentName, Mode};
+    use tiphys_model::{AgentName, Mode};
     use tokio_util::sync::CancellationToken;
 
     use super::*;

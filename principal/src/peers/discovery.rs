@@ -14,12 +14,12 @@ use parking_lot::Mutex;
 use tiphys_admin::principal_lease::{
     self, ADDRESS, AGENTS, EXPIRY, IDENTITY, LABEL, MOVE_PREFIX, NAME_PREFIX, OPTIONS, RENEWAL,
 };
-use tiphys_core::model::AgentName;
 use tiphys_core::process::readiness::Condition;
 use tiphys_core::process::{clock, tasks};
 use tiphys_core::security::token::PrincipalToken;
 use tiphys_kube::client::{is_conflict, is_forbidden, is_not_found};
 use tiphys_kube::reflector::{Change, ReadStatus, Reflector, Select};
+use tiphys_model::AgentName;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 

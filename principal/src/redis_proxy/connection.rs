@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use parking_lot::Mutex;
-use tiphys_core::model::AgentName;
-use tiphys_core::model::cache_key::CacheKey;
+use tiphys_model::AgentName;
+use tiphys_model::cache_key::CacheKey;
 use tiphys_net::transport::Connection;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::{Notify, OwnedSemaphorePermit};

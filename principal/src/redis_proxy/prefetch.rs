@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
-use tiphys_core::model::ResourceKey;
-use tiphys_core::model::argocd::Application;
-use tiphys_core::model::cache_key::CacheKey;
+use tiphys_model::ResourceKey;
+use tiphys_model::argocd::Application;
+use tiphys_model::cache_key::CacheKey;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Semaphore, broadcast};
 use tokio::time::{Instant, timeout, timeout_at};

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use tiphys_core::model::event::random_uuid;
-use tiphys_core::model::redis::{RedisAnswer, RedisCommand, RedisRequest, RedisResponse};
-use tiphys_core::model::{Event, EventKind, Payload, Target};
 use tiphys_core::process::tasks;
+use tiphys_model::event::random_uuid;
+use tiphys_model::redis::{RedisAnswer, RedisCommand, RedisRequest, RedisResponse};
+use tiphys_model::{Event, EventKind, Payload, Target};
 use tiphys_sync::session::topic::{Outcome, Topic};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;

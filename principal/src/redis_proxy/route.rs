@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use tiphys_core::model::cache_key::CacheKey;
-use tiphys_core::model::{AgentName, Kind, Object, ResourceKey};
+use tiphys_model::cache_key::CacheKey;
+use tiphys_model::{AgentName, Kind, Object, ResourceKey};
 
 use crate::routing::mapping::Mapping;
 use crate::servers::Principal;
@@ -44,7 +44,7 @@ fn owner(
 mod tests {
     use proptest::prelude::*;
     use serde_json::json;
-    use tiphys_core::process::options::NamePattern;
+    use tiphys_model::pattern::NamePattern;
 
     use super::*;
 

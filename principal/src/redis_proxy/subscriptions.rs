@@ -11,9 +11,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tiphys_core::model::cache_key::CacheKey;
 use tiphys_core::process::backoff::{Backoff, Schedule};
 use tiphys_core::process::tasks;
+use tiphys_model::cache_key::CacheKey;
 use tiphys_sync::redis::{self, Redis};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;

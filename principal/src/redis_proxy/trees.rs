@@ -18,11 +18,11 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
-use tiphys_core::model::argocd::Application;
-use tiphys_core::model::cache_key::CacheKey;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{AgentName, Object, resource_tree};
 use tiphys_core::process::tasks;
+use tiphys_model::argocd::Application;
+use tiphys_model::cache_key::CacheKey;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{AgentName, Object, resource_tree};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use tiphys_admin::agent_registry::Outage;
-use tiphys_core::model::AgentName;
 use tiphys_core::process::clock;
+use tiphys_model::AgentName;
 
 use super::AgentRegistry;
 use super::state::Edit;

@@ -7,8 +7,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use tiphys_core::model::AgentName;
-use tiphys_core::model::argocd::label::DISCONNECT_GRACE_PERIOD;
+use tiphys_model::AgentName;
+use tiphys_model::argocd::label::DISCONNECT_GRACE_PERIOD;
 
 use super::AgentRegistry;
 use crate::agents::AgentStatus;

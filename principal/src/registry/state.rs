@@ -5,8 +5,8 @@ use std::mem::discriminant;
 
 use jiff::Timestamp;
 use tiphys_admin::agent_registry::{Entries, Entry, Outage, Refusal};
-use tiphys_core::model::AgentName;
-use tiphys_core::model::versions::Versions;
+use tiphys_model::AgentName;
+use tiphys_model::versions::Versions;
 
 /// A change that this principal makes to an agent's entry. Until it is written, it is applied again on top of every
 /// state that other principals store.

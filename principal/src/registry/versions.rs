@@ -1,9 +1,9 @@
 //! Keeps the versions of each cluster in its entry, so that all principals know them, also of a cluster that has been offline
 //! since their start. An entry is written only when a version changes.
 
-use tiphys_core::model::AgentName;
-use tiphys_core::model::cluster_facts::ClusterFacts;
-use tiphys_core::model::versions::{Versions, sanitized};
+use tiphys_model::AgentName;
+use tiphys_model::cluster_facts::ClusterFacts;
+use tiphys_model::versions::{Versions, sanitized};
 
 use super::AgentRegistry;
 use super::state::Edit;

@@ -4,13 +4,13 @@
 
 use std::io;
 
-use tiphys_core::model::argocd::{Application, annotation};
-use tiphys_core::model::object::ObjectExt as _;
 use tiphys_manifests::packed;
+use tiphys_model::argocd::{Application, annotation};
+use tiphys_model::object::ObjectExt as _;
 use tiphys_proto::manifests::{Answer, Cluster, Previous, Query};
-use tiphys_rollouts::comparison;
-use tiphys_rollouts::diff::{Comparison, Rendering};
-use tiphys_rollouts::spec::Spec;
+use tiphys_rules::rollouts::comparison;
+use tiphys_rules::rollouts::diff::{Comparison, Rendering};
+use tiphys_rules::rollouts::spec::Spec;
 
 use super::{Error, RepoServer};
 use crate::routing::holds::Hold;

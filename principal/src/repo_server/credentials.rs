@@ -10,9 +10,9 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt as _;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Map, Value};
-use tiphys_core::model::argocd::{label, normalize_git_url};
 use tiphys_manifests::schema::Type::{Flag, Integer, Text};
 use tiphys_manifests::schema::{self, Field, Type};
+use tiphys_model::argocd::{label, normalize_git_url};
 
 use super::Error;
 

@@ -1,8 +1,8 @@
 //! Withholds the manifests that a cluster would deploy without the signature check that their AppProject requires.
 
-use tiphys_core::model::Object;
-use tiphys_core::model::argocd::project_of;
 use tiphys_manifests::integrity::{Demand, Unverified};
+use tiphys_model::Object;
+use tiphys_model::argocd::project_of;
 use tiphys_proto::manifests::{Answer, Query};
 
 use super::{Error, RepoServer};

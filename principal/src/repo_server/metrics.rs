@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use prometheus::{GaugeVec, Opts};
-use tiphys_core::model::argocd::{Application, CHILD_WARNING};
 use tiphys_core::process::metrics::{Error, Register, ScrapedGauges};
+use tiphys_model::argocd::{Application, CHILD_WARNING};
 
 use crate::routing::applications::AgentApplications;
 

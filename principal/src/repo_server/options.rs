@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 
 use clap::{ArgAction, Args};
-use tiphys_core::process::options::{HostPort, NamePattern, Problems};
+use tiphys_core::process::options::{HostPort, Problems};
+use tiphys_model::pattern::NamePattern;
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Clusters without Git access")]

@@ -15,17 +15,17 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
-use tiphys_core::model::argocd::{
+use tiphys_manifests::source;
+use tiphys_model::argocd::{
     ApplicationSpec, Operation, ProjectSpec, Source, SyncOperation, annotation, normalize_git_url, project_of,
 };
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{AgentName, Kind, Object, ResourceKey};
-use tiphys_core::process::options::url_glob;
-use tiphys_manifests::source;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::pattern::url_glob;
+use tiphys_model::{AgentName, Kind, Object, ResourceKey};
 use tiphys_proto::manifests::Query;
 use tiphys_proto::repository::revision_request::{Application, application};
 use tiphys_proto::repository::{ManifestRequest, Ref, RevisionRequest};
-use tiphys_sync::protocol::{normalized, operations};
+use tiphys_rules::sync::{normalized, operations};
 
 use super::Error;
 use super::credentials::Credentials;

@@ -15,10 +15,10 @@ use std::borrow::Cow;
 
 use http::StatusCode;
 use jiff::Timestamp;
-use tiphys_core::model::AgentName;
-use tiphys_core::process::options::NamePattern;
 use tiphys_core::security::pki::{Certificate, Purpose};
 use tiphys_core::security::token::Issuer;
+use tiphys_model::AgentName;
+use tiphys_model::pattern::NamePattern;
 use tiphys_net::http::bearer;
 use tiphys_net::http::refusal::Refusal;
 

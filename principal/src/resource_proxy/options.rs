@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 
 use clap::{ArgAction, Args};
-use tiphys_core::process::options::{KeyPair, ListenAddress, NamePattern, Problem, Problems, Roots};
+use tiphys_core::process::options::{KeyPair, ListenAddress, Problem, Problems, Roots};
 use tiphys_core::security::tls::{Alpn, ClientCertificate, Policy};
+use tiphys_model::pattern::NamePattern;
 
 use crate::resource_proxy::Operator;
 

@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
-use tiphys_core::model::argocd::{Application, OperationPhase, annotation, field};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Object, ResourceKey};
 use tiphys_kube::informer::version;
 use tiphys_kube::write_result::WriteResult;
-use tiphys_rollouts::plan::{Action, Request, key_of};
-use tiphys_rollouts::report::Report;
-use tiphys_rollouts::spec::Spec;
-use tiphys_sync::protocol::ownership::Decision;
+use tiphys_model::argocd::{Application, OperationPhase, annotation, field};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Object, ResourceKey};
+use tiphys_rules::rollouts::plan::{Action, Request, key_of};
+use tiphys_rules::rollouts::report::Report;
+use tiphys_rules::rollouts::spec::Spec;
+use tiphys_rules::sync::ownership::Decision;
 use tokio::time::{Instant, sleep};
 
 use super::writer::Writer;

@@ -5,11 +5,11 @@ use jiff::Timestamp;
 use kube::api::{Patch, PatchParams};
 use serde::Serialize;
 use serde_json::{Value, json};
-use tiphys_core::model::argocd::condition;
 use tiphys_core::process::clock;
-use tiphys_core::text::{counted, joined};
 use tiphys_kube::event_recorder::Event;
-use tiphys_rollouts::report::{Report, Stage};
+use tiphys_model::argocd::condition;
+use tiphys_model::text::{counted, joined};
+use tiphys_rules::rollouts::report::{Report, Stage};
 
 use super::objects::ProgressiveRollout;
 use super::writer::Writer;

@@ -9,10 +9,10 @@ use axum::extract::{Path, Query};
 use http::StatusCode;
 use indexmap::IndexMap;
 use serde::Deserialize;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_rollouts::diff::{Comparison, Diff, Group, Resource, Step};
-use tiphys_rollouts::plan::Records;
-use tiphys_rollouts::record::{Phase, State};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_rules::rollouts::diff::{Comparison, Diff, Group, Resource, Step};
+use tiphys_rules::rollouts::plan::Records;
+use tiphys_rules::rollouts::record::{Phase, State};
 use tokio::time::{Instant, sleep};
 
 use super::Rollouts;

@@ -2,7 +2,7 @@
 //! it.
 
 use tiphys_kube::event_recorder::{Event, Regarding};
-use tiphys_rollouts::record::{Change, Mode, Phase, Proposal, State};
+use tiphys_rules::rollouts::record::{Change, Mode, Phase, Proposal, State};
 
 use super::Rollouts;
 

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use kube::api::ObjectMeta;
 use parking_lot::{Mutex, RwLock};
-use tiphys_core::model::{AgentName, Kind, Object, ResourceKey};
 use tiphys_core::process::work_queue::WorkQueue;
-use tiphys_rollouts::plan::{Records, key_of};
-use tiphys_rollouts::record::{At, Entry};
-use tiphys_rollouts::spec::{Revisions, Spec};
-use tiphys_rollouts::user_syncs;
-use tiphys_sync::protocol::rollout_mark::Mark;
+use tiphys_model::{AgentName, Kind, Object, ResourceKey};
+use tiphys_rules::rollouts::plan::{Records, key_of};
+use tiphys_rules::rollouts::record::{At, Entry};
+use tiphys_rules::rollouts::spec::{Revisions, Spec};
+use tiphys_rules::rollouts::user_syncs;
+use tiphys_rules::sync::rollout_mark::Mark;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -199,7 +199,7 @@ impl Holds for HoldState {
 mod tests {
     use jiff::Timestamp;
     use serde_json::json;
-    use tiphys_rollouts::policy::Rollout;
+    use tiphys_rules::rollouts::policy::Rollout;
 
     use super::*;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use prometheus::{GaugeVec, Opts};
 use tiphys_core::metrics_table;
 use tiphys_core::process::metrics::{Error, Register, ScrapedGauges};
-use tiphys_rollouts::report::{Accepted, Report, Vote};
+use tiphys_rules::rollouts::report::{Accepted, Report, Vote};
 
 const ROLLOUT: &str = "rollout";
 

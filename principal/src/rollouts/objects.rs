@@ -9,9 +9,9 @@ use kube::core::TypeMeta;
 use kube::{Resource, ResourceExt as _};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tiphys_core::model::AgentName;
-use tiphys_rollouts::record::{Entries, Entry, State};
-use tiphys_rollouts::{RECORDS, ROLLOUTS};
+use tiphys_model::AgentName;
+use tiphys_rules::rollouts::record::{Entries, Entry, State};
+use tiphys_rules::rollouts::{RECORDS, ROLLOUTS};
 
 /// The start of the name of the record with an agent's entries: the spec that its cluster gets of each Application.
 const OF_AGENT: &str = "agent.";

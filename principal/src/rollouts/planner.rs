@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{AgentName, Kind, Mode, Object};
 use tiphys_core::process::clock;
-use tiphys_rollouts::comparison::Comparisons;
-use tiphys_rollouts::plan::{self, Agent, Application, Memory, Plan, Records, Snapshot, key_of};
-use tiphys_rollouts::report::Stage;
-use tiphys_rollouts::spec::Revisions;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{AgentName, Kind, Mode, Object};
+use tiphys_rules::rollouts::comparison::Comparisons;
+use tiphys_rules::rollouts::plan::{self, Agent, Application, Memory, Plan, Records, Snapshot, key_of};
+use tiphys_rules::rollouts::report::Stage;
+use tiphys_rules::rollouts::spec::Revisions;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Rollouts;

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use tiphys_core::model::AgentName;
-use tiphys_rollouts::command;
-use tiphys_rollouts::plan::Records;
-use tiphys_rollouts::record::{Change, Phase, Proposal, State};
-use tiphys_rollouts::report::{Report, Vote};
+use tiphys_model::AgentName;
+use tiphys_rules::rollouts::command;
+use tiphys_rules::rollouts::plan::Records;
+use tiphys_rules::rollouts::record::{Change, Phase, Proposal, State};
+use tiphys_rules::rollouts::report::{Report, Vote};
 
 use super::Rollouts;
 use crate::feed::{ProposalId, Record, Verdict};

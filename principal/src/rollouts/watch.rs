@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use kube::ResourceExt as _;
 use kube::api::ObjectMeta;
-use tiphys_core::model::{AgentName, Kind, ResourceKey};
 use tiphys_kube::client::api_message;
 use tiphys_kube::crd;
 use tiphys_kube::informer::number;
 use tiphys_kube::reflector::{Change, Reflector, Select};
-use tiphys_rollouts::policy::Rollout;
-use tiphys_rollouts::record::{Entries, Entry, Mode, State};
-use tiphys_rollouts::{RECORDS, ROLLOUTS};
+use tiphys_model::{AgentName, Kind, ResourceKey};
+use tiphys_rules::rollouts::policy::Rollout;
+use tiphys_rules::rollouts::record::{Entries, Entry, Mode, State};
+use tiphys_rules::rollouts::{RECORDS, ROLLOUTS};
 use tokio::time::{Instant, sleep};
 
 use super::Rollouts;

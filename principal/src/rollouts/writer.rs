@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use kube::api::{ObjectMeta, PostParams};
-use tiphys_core::model::AgentName;
-use tiphys_core::model::Object;
 use tiphys_core::process::clock;
 use tiphys_kube::client::{api_message, is_conflict};
 use tiphys_kube::compare_and_swap;
-use tiphys_rollouts::plan::{Edit, Plan};
-use tiphys_rollouts::record::{Entries, Entry, State};
-use tiphys_rollouts::report::{Problem, Stage};
+use tiphys_model::AgentName;
+use tiphys_model::Object;
+use tiphys_rules::rollouts::plan::{Edit, Plan};
+use tiphys_rules::rollouts::record::{Entries, Entry, State};
+use tiphys_rules::rollouts::report::{Problem, Stage};
 use tokio::time::{Instant, sleep_until};
 
 use super::Rollouts;

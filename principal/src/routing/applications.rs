@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use tiphys_core::model::{AgentName, Object, ResourceKey};
 use tiphys_kube::informer::Store;
+use tiphys_model::{AgentName, Object, ResourceKey};
 
 use super::mapping::Mapping;
 

@@ -5,9 +5,9 @@
 //! them. Rules about other clusters are removed.
 
 use serde_json::{Map, Value, json};
-use tiphys_core::model::AgentName;
-use tiphys_core::model::argocd::{Destination, IN_CLUSTER, IN_CLUSTER_SERVER, SyncWindow};
-use tiphys_core::process::options::{glob_matches, name_matches};
+use tiphys_model::AgentName;
+use tiphys_model::argocd::{Destination, IN_CLUSTER, IN_CLUSTER_SERVER, SyncWindow};
+use tiphys_model::pattern::{glob_matches, name_matches};
 
 /// The pattern that allows no cluster and denies every one. Argo CD refuses the shorter `!*`.
 const NO_CLUSTER: &str = "!?*";

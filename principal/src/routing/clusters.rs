@@ -9,11 +9,11 @@ use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::RwLock;
 use serde_json::{Value, json};
-use tiphys_core::model::AgentName;
-use tiphys_core::model::argocd::{self, IN_CLUSTER, IN_CLUSTER_SERVER, label};
 use tiphys_core::process::options;
 use tiphys_kube::cluster_secret;
 use tiphys_kube::reflector::Change;
+use tiphys_model::AgentName;
+use tiphys_model::argocd::{self, IN_CLUSTER, IN_CLUSTER_SERVER, label};
 use tokio::sync::Notify;
 
 use crate::routing::cluster_references::ClusterNames;

@@ -16,14 +16,14 @@ use parking_lot::{Mutex, RwLock};
 use serde::Deserialize;
 use serde_json::Value;
 use serde_saphyr::DuplicateKeyPolicy;
-use tiphys_core::model::Object;
-use tiphys_core::model::argocd::{DEFAULT_PROJECT, ProjectSpec, SETTINGS, annotation};
-use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::process::retry::retry;
 use tiphys_kube::client::is_transient;
 use tiphys_kube::compare_and_swap;
 use tiphys_kube::lists::{Identity, list_fields};
 use tiphys_kube::reflector::Reflector;
+use tiphys_model::Object;
+use tiphys_model::argocd::{DEFAULT_PROJECT, ProjectSpec, SETTINGS, annotation};
+use tiphys_model::object::ObjectExt as _;
 use tokio::sync::watch;
 
 /// The key of the setting, in Argo CD's ConfigMap and in [`LAST_VALID`].

@@ -7,12 +7,12 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 
 use futures::future::BoxFuture;
-use tiphys_core::model::argocd::{Application, annotation};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{AgentName, Kind, Object, ResourceKey};
-use tiphys_rollouts::record::{At, Entry};
-use tiphys_rollouts::spec::{self, Revisions, Spec};
-use tiphys_sync::protocol::rollout_mark::Mark;
+use tiphys_model::argocd::{Application, annotation};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{AgentName, Kind, Object, ResourceKey};
+use tiphys_rules::rollouts::record::{At, Entry};
+use tiphys_rules::rollouts::spec::{self, Revisions, Spec};
+use tiphys_rules::sync::rollout_mark::Mark;
 use tokio_util::sync::CancellationToken;
 
 /// The rollouts, as the synchronisation and the repo-server see them.

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde_json::Value;
-use tiphys_core::model::argocd::{self, Application, ProjectSpec, annotation, label};
-use tiphys_core::model::catalog::EXPORTED_TO;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{AgentName, Kind, Object};
-use tiphys_core::process::options::{NamePattern, name_matches};
 use tiphys_kube::informer::Change;
-use tiphys_sync::protocol::key_removal;
+use tiphys_model::argocd::{self, Application, ProjectSpec, annotation, label};
+use tiphys_model::catalog::EXPORTED_TO;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::pattern::{NamePattern, name_matches};
+use tiphys_model::{AgentName, Kind, Object};
+use tiphys_rules::sync::key_removal;
 
 use super::used_urls::UsedUrls;
 use crate::routing::cluster_references::ClusterNames;

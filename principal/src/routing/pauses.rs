@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
 use jiff::Timestamp;
-use tiphys_core::model::{AgentName, Object};
+use tiphys_model::{AgentName, Object};
 
 use crate::agents::Agent;
 use crate::agents::remote_sessions::SessionReport;

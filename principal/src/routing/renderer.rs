@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use tiphys_core::model::{AgentName, Object};
-use tiphys_rollouts::diff::Comparison;
-use tiphys_rollouts::spec::Spec;
+use tiphys_model::{AgentName, Object};
+use tiphys_rules::rollouts::diff::Comparison;
+use tiphys_rules::rollouts::spec::Spec;
 
 #[tonic::async_trait]
 pub(crate) trait Renderer: Send + Sync {

@@ -6,7 +6,7 @@
 
 use serde_json::{Map, Value};
 use serde_saphyr::DuplicateKeyPolicy;
-use tiphys_sync::protocol::merge::{EXCLUSIONS, INCLUSIONS};
+use tiphys_rules::sync::merge::{EXCLUSIONS, INCLUSIONS};
 
 use super::cluster_references::ClusterNames;
 
@@ -79,7 +79,7 @@ fn translate_rule(rule: &Value, cluster: &ClusterNames) -> Option<Value> {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use tiphys_core::model::AgentName;
+    use tiphys_model::AgentName;
 
     use super::*;
 

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use parking_lot::RwLock;
-use tiphys_core::model::argocd::{Application, Source, label, normalize_git_url};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Object, ResourceKey};
+use tiphys_model::argocd::{Application, Source, label, normalize_git_url};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Object, ResourceKey};
 
 use super::mapping::{project_of_repository, secret_text};
 

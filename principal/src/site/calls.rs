@@ -12,8 +12,8 @@ use kube::api::{Patch, PatchParams};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tiphys_admin::site_record::{self, AgentSample, NOTICE_TIME, Role, Status};
-use tiphys_core::model::AgentName;
 use tiphys_core::process::clock;
+use tiphys_model::AgentName;
 use tokio::time::Instant;
 
 use super::Site;

@@ -4,13 +4,13 @@ use std::fmt;
 
 use kube::core::TypeMeta;
 use tiphys_admin::{agent_registry, pause_log};
-use tiphys_core::model::argocd::field;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::resource::{ApiNames, Dependents, GROUP, Part, Selector, Watched};
-use tiphys_core::model::{Kind, Object};
 use tiphys_kube::informer::Scope;
 use tiphys_kube::kinds;
-use tiphys_sync::protocol::annotations::{self, AnnotationRole};
+use tiphys_model::argocd::field;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::resource::{ApiNames, Dependents, GROUP, Part, Selector, Watched};
+use tiphys_model::{Kind, Object};
+use tiphys_rules::sync::annotations::{self, AnnotationRole};
 
 /// A kind of resource that a standby copies: one that is also synced to agents, or one that only control planes have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -144,8 +144,8 @@ impl Watched for CopiedKind {
         match self {
             Self::Synchronised(kind) => kind.api(),
             Self::ApplicationSet => (GROUP, "v1alpha1", "ApplicationSet", "applicationsets"),
-            Self::Rollout => tiphys_rollouts::ROLLOUTS,
-            Self::RolloutRecord => tiphys_rollouts::RECORDS,
+            Self::Rollout => tiphys_rules::rollouts::ROLLOUTS,
+            Self::RolloutRecord => tiphys_rules::rollouts::RECORDS,
             Self::BlockedCertificates | Self::PauseRecord | Self::AgentRegistry | Self::LegacyClusters => {
                 CONFIG_MAPS
             }

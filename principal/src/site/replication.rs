@@ -24,9 +24,6 @@ use kube::{Api, Client};
 use parking_lot::Mutex;
 use tiphys_admin::pause_log;
 use tiphys_admin::site_record::{OtherSite, Record, Role};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::resource::Watched as _;
-use tiphys_core::model::{Object, ResourceKey};
 use tiphys_core::process::backoff::Backoff;
 use tiphys_core::process::clock;
 use tiphys_core::process::retry::{FOREVER, retry_with};
@@ -34,6 +31,9 @@ use tiphys_core::process::work_queue::{Progress, WorkQueue};
 use tiphys_kube::crd::{are_served, present_state_in};
 use tiphys_kube::informer::{Change, ListGeneration, current_resource_version, is_restored};
 use tiphys_kube::write_result::WriteResult;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::resource::Watched as _;
+use tiphys_model::{Object, ResourceKey};
 use tiphys_sync::backend::{Backend, Error as WriteError};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -102,7 +102,7 @@ async fn kinds_to_copy(site: &Site, other: &Client) -> Result<BTreeSet<CopiedKin
 
 /// Asks the other site's API server whether it has the CRDs of rollouts.
 async fn has_rollouts(other: &Client) -> Result<bool, Error> {
-    let asking = are_served(other, &[tiphys_rollouts::ROLLOUTS, tiphys_rollouts::RECORDS]);
+    let asking = are_served(other, &[tiphys_rules::rollouts::ROLLOUTS, tiphys_rules::rollouts::RECORDS]);
     let answer = tokio::time::timeout(DISCOVERY_INTERVAL / 2, asking).await.map_err(|_| Error::TimedOut)?;
     Ok(answer?)
 }

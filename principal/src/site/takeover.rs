@@ -212,9 +212,9 @@ mod tests {
     use serde_json::json;
     use tiphys_admin::site_record::OtherSite;
     use tiphys_admin::site_requests::check_promotion;
-    use tiphys_core::model::AgentName;
-    use tiphys_core::model::argocd::label;
     use tiphys_core::security::token::Issuer;
+    use tiphys_model::AgentName;
+    use tiphys_model::argocd::label;
 
     use super::super::calls::{Caller, Calls};
     use super::super::{LOSS_TIMEOUT, SiteConfig};

@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use tiphys_admin::agent_registry::{Entry, RefusalReason};
 use tiphys_admin::held_deletion::Reason;
-use tiphys_core::model::argocd::SETTINGS;
-use tiphys_core::model::cluster_claims::ClusterClaims;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{AgentName, Kind, Mode, Object, SourceUid};
 use tiphys_core::process::clock;
 use tiphys_core::security::token::Subject;
+use tiphys_model::argocd::SETTINGS;
+use tiphys_model::cluster_claims::ClusterClaims;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{AgentName, Kind, Mode, Object, SourceUid};
 
 use crate::earlier_releases;
 use crate::registry::AgentRegistry;

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Namespace;
 use kube::api::{Api, PostParams};
-use tiphys_core::model::cluster_claims::ClusterClaims;
-use tiphys_core::model::{AgentName, Mode};
 use tiphys_core::process::work_queue::{Progress, WorkQueue};
 use tiphys_kube::client::{is_conflict, is_transient};
+use tiphys_model::cluster_claims::ClusterClaims;
+use tiphys_model::{AgentName, Mode};
 use tiphys_sync::reconciler::NamespaceCreation;
 use tokio_util::sync::CancellationToken;
 

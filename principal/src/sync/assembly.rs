@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use tiphys_core::model::AgentName;
 use tiphys_kube::informer::Informer;
+use tiphys_model::AgentName;
 
 use super::Synchronizer;
 use super::admission::Admission;

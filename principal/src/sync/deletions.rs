@@ -22,11 +22,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use tiphys_core::model::cluster_claims::ClusterClaims;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{AgentName, Kind, Object, ResourceKey};
 use tiphys_core::process::work_queue::WorkQueue;
 use tiphys_kube::informer::Change;
+use tiphys_model::cluster_claims::ClusterClaims;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{AgentName, Kind, Object, ResourceKey};
 use tokio_util::sync::CancellationToken;
 
 use self::budgets::{FormerLimit, own_limit};

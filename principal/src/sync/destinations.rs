@@ -10,19 +10,19 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use tiphys_core::model::argocd::{Application, Condition, HealthStatus, SyncStatus, field};
-use tiphys_core::model::cluster_claims::ClusterClaims;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{AgentName, Kind, Object, ResourceKey, argocd};
 use tiphys_core::process::clock;
 use tiphys_core::process::options::without_credentials;
 use tiphys_core::process::work_queue::WorkQueue;
 use tiphys_kube::informer::Change;
 use tiphys_kube::write_result::WriteResult;
-use tiphys_sync::protocol::ownership::Decision;
-use tiphys_sync::protocol::resync::digest::{self, Scope};
-use tiphys_sync::protocol::resync::tree::Leaf;
-use tiphys_sync::protocol::{finalizers, operations};
+use tiphys_model::argocd::{Application, Condition, HealthStatus, SyncStatus, field};
+use tiphys_model::cluster_claims::ClusterClaims;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{AgentName, Kind, Object, ResourceKey, argocd};
+use tiphys_rules::sync::ownership::Decision;
+use tiphys_rules::sync::resync::digest::{self, Scope};
+use tiphys_rules::sync::resync::tree::Leaf;
+use tiphys_rules::sync::{finalizers, operations};
 use tiphys_sync::session::features::Feature;
 use tokio_util::sync::CancellationToken;
 

@@ -13,14 +13,14 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use kube::api::ObjectMeta;
-use tiphys_core::model::argocd::{self, Application, Condition, DUPLICATE_CONTROLLER};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{AgentName, Kind, Object, ResourceKey};
 use tiphys_core::process::clock;
 use tiphys_core::process::work_queue::{Progress, WorkQueue};
 use tiphys_kube::informer::Change;
 use tiphys_kube::kinds;
-use tiphys_sync::protocol::ownership::Decision;
+use tiphys_model::argocd::{self, Application, Condition, DUPLICATE_CONTROLLER};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{AgentName, Kind, Object, ResourceKey};
+use tiphys_rules::sync::ownership::Decision;
 use tokio_util::sync::CancellationToken;
 
 use crate::component::{Component, ResourceChange};
@@ -217,7 +217,7 @@ pub(super) fn is_status_always_replaced(mapping: &Mapping, application: &Object)
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use tiphys_core::model::argocd::{IN_CLUSTER, IN_CLUSTER_SERVER};
+    use tiphys_model::argocd::{IN_CLUSTER, IN_CLUSTER_SERVER};
 
     use super::*;
 

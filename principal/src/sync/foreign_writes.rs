@@ -8,13 +8,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tiphys_core::model::argocd::Application;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Mode, Object, ResourceKey};
 use tiphys_core::process::rate_limiter::RateLimiter;
 use tiphys_core::process::work_queue::WorkQueue;
 use tiphys_kube::informer::Change;
-use tiphys_sync::protocol::{finalizers, operations};
+use tiphys_model::argocd::Application;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Mode, Object, ResourceKey};
+use tiphys_rules::sync::{finalizers, operations};
 use tiphys_sync::session::features::Feature;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;

@@ -1,9 +1,9 @@
 //! Warns of an Application with dependencies whose agent does not keep their order. Pure.
 
 use serde_json::{Value, json};
-use tiphys_core::model::argocd::{DEPENDENCY_WARNING, annotation};
-use tiphys_core::model::{Mode, Object};
-use tiphys_rollouts::dependencies::is_dependent;
+use tiphys_model::argocd::{DEPENDENCY_WARNING, annotation};
+use tiphys_model::{Mode, Object};
+use tiphys_rules::dependencies::is_dependent;
 use tiphys_sync::session::features::{Feature, Features};
 
 /// Returns the condition for an Application that an agent with this mode and these features has reported, or `None` if it needs none.
@@ -23,7 +23,7 @@ pub(super) fn condition(application: &Object, mode: Mode, features: &Features) -
 
 #[cfg(test)]
 mod tests {
-    use tiphys_core::model::object::ObjectExt as _;
+    use tiphys_model::object::ObjectExt as _;
 
     use super::*;
 

@@ -1,11 +1,11 @@
-//! The principal's part in the [removal of keys](tiphys_sync::protocol::key_removal) from fleet maps, the ConfigMaps with the
+//! The principal's part in the [removal of keys](tiphys_rules::sync::key_removal) from fleet maps, the ConfigMaps with the
 //! edge catalog's fleet-wide keys.
 
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::resource::Counted;
-use tiphys_core::model::{ResourceKey, SourceUid};
-use tiphys_sync::protocol::key_removal::{self, KeyRemoval};
-use tiphys_sync::protocol::outbox::Item;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::resource::Counted;
+use tiphys_model::{ResourceKey, SourceUid};
+use tiphys_rules::sync::key_removal::{self, KeyRemoval};
+use tiphys_rules::sync::outbox::Item;
 use tiphys_sync::session::pump::Outgoing;
 
 use crate::agents::Agent;

@@ -1,16 +1,14 @@
 //! Converts resources of an autonomous agent to their copies at the control plane. Pure.
 
 use serde_json::{Value, json};
-use tiphys_core::model::argocd::{
-    Application, Destination, annotation, field, is_application, project_or_default,
-};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{AgentName, Kind, Object, ResourceKey};
 use tiphys_kube::kinds::api_resource;
-use tiphys_sync::protocol::quiet::StatusForm;
-use tiphys_sync::protocol::resync::digest::{self, Scope};
-use tiphys_sync::protocol::resync::tree::LeafName;
-use tiphys_sync::protocol::{annotations, backup};
+use tiphys_model::argocd::{Application, Destination, annotation, field, is_application, project_or_default};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{AgentName, Kind, Object, ResourceKey};
+use tiphys_rules::sync::quiet::StatusForm;
+use tiphys_rules::sync::resync::digest::{self, Scope};
+use tiphys_rules::sync::resync::tree::LeafName;
+use tiphys_rules::sync::{annotations, backup};
 
 use crate::earlier_releases;
 use crate::routing::cluster_references::{self, ClusterNames};

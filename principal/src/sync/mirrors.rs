@@ -3,17 +3,17 @@
 
 use std::sync::Arc;
 
-use tiphys_core::model::argocd::annotation;
-use tiphys_core::model::cluster_claims::ClusterClaims;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{AgentName, Kind, Mode, Object, ResourceKey};
 use tiphys_kube::informer::Change;
 use tiphys_kube::write_result::WriteResult;
-use tiphys_sync::protocol::annotations::{self, AnnotationRole};
-use tiphys_sync::protocol::deferral;
-use tiphys_sync::protocol::mirror::{Deletion, Desired};
-use tiphys_sync::protocol::ownership::{self, Decision};
-use tiphys_sync::protocol::resync::digest::{self, Scope};
+use tiphys_model::argocd::annotation;
+use tiphys_model::cluster_claims::ClusterClaims;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{AgentName, Kind, Mode, Object, ResourceKey};
+use tiphys_rules::sync::annotations::{self, AnnotationRole};
+use tiphys_rules::sync::deferral;
+use tiphys_rules::sync::mirror::{Deletion, Desired};
+use tiphys_rules::sync::ownership::{self, Decision};
+use tiphys_rules::sync::resync::digest::{self, Scope};
 use tiphys_sync::reconciler::Cause;
 use tokio_util::sync::CancellationToken;
 

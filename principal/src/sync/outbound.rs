@@ -7,10 +7,10 @@ pub(crate) mod projects;
 use std::sync::Arc;
 
 use serde_json::{Map, Value};
-use tiphys_core::model::argocd::{label, project_of};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{AgentName, Kind, Mode, Object, ResourceKey};
 use tiphys_kube::informer::Change;
+use tiphys_model::argocd::{label, project_of};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{AgentName, Kind, Mode, Object, ResourceKey};
 use tiphys_sync::session::pump::Outgoing;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;

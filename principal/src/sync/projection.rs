@@ -1,10 +1,10 @@
 //! Reduces a resource to the parts that an agent may see. Pure.
 
 use serde_json::Value;
-use tiphys_core::model::argocd::field;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{AgentName, Kind, Object};
-use tiphys_sync::protocol::{annotations, finalizers, merge};
+use tiphys_model::argocd::field;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{AgentName, Kind, Object};
+use tiphys_rules::sync::{annotations, finalizers, merge};
 
 use crate::routing::cluster_references::{self, ClusterNames};
 use crate::routing::mapping::Mapping;
@@ -94,7 +94,7 @@ pub(crate) fn differs(kind: Kind, old: &Object, new: &Object) -> bool {
 mod tests {
     use proptest::prelude::*;
     use serde_json::{Map, json};
-    use tiphys_core::model::argocd::annotation;
+    use tiphys_model::argocd::annotation;
 
     use super::*;
 
@@ -104,7 +104,7 @@ mod tests {
 
     fn mapping() -> Mapping {
         Mapping {
-            allowed: vec![tiphys_core::process::options::NamePattern::new("agent-*").unwrap()],
+            allowed: vec![tiphys_model::pattern::NamePattern::new("agent-*").unwrap()],
             ..Mapping::for_tests()
         }
     }

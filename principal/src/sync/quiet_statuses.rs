@@ -5,13 +5,13 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tiphys_core::model::argocd::annotation;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Object, ResourceKey};
 use tiphys_kube::informer::Change;
-use tiphys_sync::protocol::finalizers;
-use tiphys_sync::protocol::quiet::{Filter, StatusForm};
-use tiphys_sync::protocol::resync::digest::{self, Scope};
+use tiphys_model::argocd::annotation;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Object, ResourceKey};
+use tiphys_rules::sync::finalizers;
+use tiphys_rules::sync::quiet::{Filter, StatusForm};
+use tiphys_rules::sync::resync::digest::{self, Scope};
 use tiphys_sync::session::features::{Feature, Features};
 
 use crate::component::{Component, ResourceChange};

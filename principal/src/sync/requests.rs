@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tiphys_core::model::argocd::annotation;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Event, Kind, Mode, Object, ResourceKey};
 use tiphys_core::process::work_queue::WorkQueue;
-use tiphys_sync::protocol::annotations;
-use tiphys_sync::protocol::outbox::{Acked, Item, Key};
+use tiphys_model::argocd::annotation;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Event, Kind, Mode, Object, ResourceKey};
+use tiphys_rules::sync::annotations;
+use tiphys_rules::sync::outbox::{Acked, Item, Key};
 use tiphys_sync::session::features::Feature;
 use tiphys_sync::session::pump::Outgoing;
 use tokio_util::sync::CancellationToken;

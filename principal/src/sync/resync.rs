@@ -4,16 +4,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use tiphys_core::model::argocd::Application;
-use tiphys_core::model::event::{Checksum, Payload, RequestUpdate, SyncedResource, SyncedResourceList};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{EventKind, Kind, Mode, Object, ResourceKey, SourceUid};
-use tiphys_sync::protocol::mirror::{Desired, Mirror};
-use tiphys_sync::protocol::outbox::Outbox;
-use tiphys_sync::protocol::resync::digest::{Digest, Scope};
-use tiphys_sync::protocol::resync::exchange::{self, Query, Report};
-use tiphys_sync::protocol::resync::tree::{Leaf, LeafName, Prefix, Tree};
-use tiphys_sync::protocol::{annotations, checksum};
+use tiphys_model::argocd::Application;
+use tiphys_model::event::{Checksum, Payload, RequestUpdate, SyncedResource, SyncedResourceList};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{EventKind, Kind, Mode, Object, ResourceKey, SourceUid};
+use tiphys_rules::sync::mirror::{Desired, Mirror};
+use tiphys_rules::sync::outbox::Outbox;
+use tiphys_rules::sync::resync::digest::{Digest, Scope};
+use tiphys_rules::sync::resync::exchange::{self, Query, Report};
+use tiphys_rules::sync::resync::tree::{Leaf, LeafName, Prefix, Tree};
+use tiphys_rules::sync::{annotations, checksum};
 use tiphys_sync::session::features::{Feature, Features};
 
 use super::outbound::{Outbound, SendAs};

@@ -1,11 +1,11 @@
 //! The messages of a resync that the principal sends.
 
 use serde::Serialize;
-use tiphys_core::model::event::{Checksum, Payload, RequestUpdate};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Event, EventKind, Kind, Mode, Object, ResourceKey, Target};
-use tiphys_sync::protocol::resync::digest::{Digest, Scope};
-use tiphys_sync::protocol::resync::exchange::{self, Report};
+use tiphys_model::event::{Checksum, Payload, RequestUpdate};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Event, EventKind, Kind, Mode, Object, ResourceKey, Target};
+use tiphys_rules::sync::resync::digest::{Digest, Scope};
+use tiphys_rules::sync::resync::exchange::{self, Report};
 use tiphys_sync::session::features::Feature;
 use tiphys_sync::session::pump::Outgoing;
 

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
-use tiphys_core::model::argocd::{self, Application, Condition, HELD_BY_ROLLOUT, field};
-use tiphys_core::model::{AgentName, Kind, Object, ResourceKey};
 use tiphys_core::process::work_queue::WorkQueue;
 use tiphys_kube::write_result::WriteResult;
-use tiphys_rollouts::user_syncs;
-use tiphys_sync::protocol::ownership::Decision;
+use tiphys_model::argocd::{self, Application, Condition, HELD_BY_ROLLOUT, field};
+use tiphys_model::{AgentName, Kind, Object, ResourceKey};
+use tiphys_rules::rollouts::user_syncs;
+use tiphys_rules::sync::ownership::Decision;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
@@ -142,7 +142,7 @@ pub(super) fn keep_refusal<'a>(
 
 #[cfg(test)]
 mod tests {
-    use tiphys_sync::protocol::resync::digest::{Scope, digest};
+    use tiphys_rules::sync::resync::digest::{Scope, digest};
 
     use super::*;
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use tiphys_core::process::options::NamePattern;
-use tiphys_sync::protocol::quiet;
+use tiphys_model::pattern::NamePattern;
+use tiphys_rules::sync::quiet;
 use tiphys_sync::reconciler::NamespaceCreation;
 
 /// Which resources are exchanged with agents, and how.

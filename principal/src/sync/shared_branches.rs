@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde_json::json;
-use tiphys_core::model::argocd::{self, HydratedBranch};
-use tiphys_core::model::{AgentName, Object};
+use tiphys_model::argocd::{self, HydratedBranch};
+use tiphys_model::{AgentName, Object};
 use tokio::time::Instant;
 
 use crate::registry::AgentRegistry;

@@ -6,13 +6,13 @@ use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::Api;
 use parking_lot::Mutex;
-use tiphys_core::model::Kind;
-use tiphys_core::model::argocd::label;
-use tiphys_core::model::object::ObjectExt as _;
 use tiphys_kube::informer::Informer;
 use tiphys_kube::kinds;
 use tiphys_kube::reflector::{self, ReadStatus, Reflector, Select};
-use tiphys_sync::protocol::tracking::Tracking;
+use tiphys_model::Kind;
+use tiphys_model::argocd::label;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_rules::sync::tracking::Tracking;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

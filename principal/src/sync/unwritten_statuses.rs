@@ -4,8 +4,8 @@
 use std::collections::HashMap;
 
 use parking_lot::Mutex;
-use tiphys_core::model::ResourceKey;
-use tiphys_sync::protocol::resync::digest::Digest;
+use tiphys_model::ResourceKey;
+use tiphys_rules::sync::resync::digest::Digest;
 
 /// The Applications whose last status is not written. Without its entry, a status is merely sent once more.
 #[derive(Debug, Default)]
@@ -40,7 +40,7 @@ impl UnwrittenStatuses {
 
 #[cfg(test)]
 mod tests {
-    use tiphys_core::model::Kind;
+    use tiphys_model::Kind;
 
     use super::*;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use tiphys_admin::topology::Edge;
-use tiphys_core::model::AgentName;
+use tiphys_model::AgentName;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum EdgeChange {

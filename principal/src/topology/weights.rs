@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use tiphys_core::model::AgentName;
-use tiphys_core::model::uses::{self, Use, Uses};
+use tiphys_model::AgentName;
+use tiphys_model::uses::{self, Use, Uses};
 
 /// The highest weight, which a new edge starts with.
 const FULL: u64 = 100;

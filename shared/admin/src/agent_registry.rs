@@ -10,9 +10,9 @@ use kube::{Api, ResourceExt as _};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
-use tiphys_core::model::AgentName;
-use tiphys_core::model::versions::Versions;
 use tiphys_kube::compare_and_swap;
+use tiphys_model::AgentName;
+use tiphys_model::versions::Versions;
 
 pub use crate::earlier_releases::LEGACY_CLUSTERS;
 
@@ -265,7 +265,7 @@ pub async fn update(
 
 #[cfg(test)]
 mod tests {
-    use tiphys_core::model::versions::MAX_VERSION_BYTES;
+    use tiphys_model::versions::MAX_VERSION_BYTES;
 
     use super::*;
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use tiphys_core::model::AgentName;
+use tiphys_model::AgentName;
 
 #[derive(Debug, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct AgentSummary {

@@ -3,8 +3,8 @@
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use tiphys_core::model::AgentName;
-use tiphys_core::model::argocd::Deployed;
+use tiphys_model::AgentName;
+use tiphys_model::argocd::Deployed;
 
 /// Maximum number of `items` in an answer, if the request names no `limit`.
 pub const DEFAULT_LIMIT: usize = 500;

@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tiphys_core::model::AgentName;
+use tiphys_model::AgentName;
 
 use crate::held_deletion::HeldDeletion;
 

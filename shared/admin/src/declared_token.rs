@@ -8,11 +8,11 @@ use std::fmt;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt as _;
-use tiphys_core::model::AgentName;
-use tiphys_core::model::agent::InvalidName;
-use tiphys_core::model::argocd::label;
-use tiphys_core::process::options::NamePattern;
 use tiphys_core::security::join_token::DECLARED_PREFIX;
+use tiphys_model::AgentName;
+use tiphys_model::agent::InvalidName;
+use tiphys_model::argocd::label;
+use tiphys_model::pattern::NamePattern;
 
 use crate::join_secret::{InvalidLabel, Labels, parse_labels};
 

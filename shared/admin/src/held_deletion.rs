@@ -7,7 +7,7 @@ use std::fmt;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use tiphys_core::model::{AgentName, Kind, SourceUid};
+use tiphys_model::{AgentName, Kind, SourceUid};
 
 use crate::earlier_releases::StoredListing;
 

@@ -119,8 +119,8 @@ fn merged(before: &str, listing: &Listing, shown: &Confirmed) -> String {
 
 #[cfg(test)]
 mod tests {
-    use tiphys_core::model::SourceUid;
-    use tiphys_core::model::{AgentName, Kind};
+    use tiphys_model::SourceUid;
+    use tiphys_model::{AgentName, Kind};
 
     use super::*;
     use crate::held_deletion::Reason;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::{Api, Client};
-use tiphys_core::model::argocd::PRINCIPAL_IDENTITY;
 use tiphys_kube::compare_and_swap;
+use tiphys_model::argocd::PRINCIPAL_IDENTITY;
 
 const KEY: &str = "principal-uid";
 

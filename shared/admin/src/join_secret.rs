@@ -12,11 +12,11 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Api, Patch, PatchParams};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tiphys_core::model::AgentName;
-use tiphys_core::model::argocd::label;
-use tiphys_core::model::selector::is_label;
 use tiphys_core::security::join_token::JoinToken;
 use tiphys_kube::client::{is_conflict, is_not_found};
+use tiphys_model::AgentName;
+use tiphys_model::argocd::label;
+use tiphys_model::selector::is_label;
 
 const PREFIX: &str = "argocd-agent-join-tokens-";
 /// Maximum number of attempts to remove a token, while other writers cause conflicts.

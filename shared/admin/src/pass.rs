@@ -2,10 +2,10 @@
 
 use kube::Client;
 use serde_json::{Value, json};
-use tiphys_core::model::argocd::{Application, Operation, ProjectSpec, field, project_of};
-use tiphys_core::model::{Kind, Object};
 use tiphys_kube::{compare_and_swap, kinds};
-use tiphys_sync::pause::{Depth, Record, forbids_manual_syncs};
+use tiphys_model::argocd::{Application, Operation, ProjectSpec, field, project_of};
+use tiphys_model::{Kind, Object};
+use tiphys_rules::pause::{Depth, Record, forbids_manual_syncs};
 
 use crate::earlier_releases;
 

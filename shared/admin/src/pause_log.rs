@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 use tiphys_core::process::clock;
 use tiphys_kube::client::is_conflict;
 use tiphys_kube::config_map::RESTORED_AFTER;
-use tiphys_sync::pause::{Command, Record, relevant};
+use tiphys_rules::pause::{Command, Record, relevant};
 
 /// The label of the log's ConfigMaps.
 pub const LABEL: &str = "tiphys.io/fleet-record";
@@ -220,7 +220,7 @@ async fn create(
 
 #[cfg(test)]
 mod tests {
-    use tiphys_sync::pause::Request;
+    use tiphys_rules::pause::Request;
 
     use super::*;
 

@@ -11,8 +11,8 @@ use kube::api::{Patch, PatchParams};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tiphys_core::process::clock;
-use tiphys_core::text::counted;
 use tiphys_kube::compare_and_swap;
+use tiphys_model::text::counted;
 
 use crate::earlier_releases;
 

@@ -6,7 +6,7 @@ use kube::Api;
 use serde::{Deserialize, Serialize};
 use tiphys_core::process::clock;
 use tiphys_core::process::options::Problem;
-use tiphys_core::text::counted;
+use tiphys_model::text::counted;
 
 use super::site_record::{self, Record, Role, Status};
 

@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use tiphys_core::model::AgentName;
+use tiphys_model::AgentName;
 
 /// Maximum number of `items` in an answer, if the request names no `limit`.
 pub const DEFAULT_LIMIT: usize = 50;

@@ -9,12 +9,12 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::api::ListParams;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use tiphys_core::model::AgentName;
-use tiphys_core::model::argocd::{annotation, label};
-use tiphys_core::model::profile;
 use tiphys_core::security::pki::Certificate;
 use tiphys_core::security::tls::TlsCredentials;
 use tiphys_core::security::token;
+use tiphys_model::AgentName;
+use tiphys_model::argocd::{annotation, label};
+use tiphys_model::profile;
 
 /// The value of the annotation `managed-by` on the cluster Secrets of agents. argocd-agent writes the same.
 const WRITER: &str = "argocd-agent";

@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::{Api, Client};
-use tiphys_core::model::resource::{ApiNames, GROUP};
+use tiphys_model::resource::{ApiNames, GROUP};
 
 use crate::client::{is_forbidden, is_not_found};
 

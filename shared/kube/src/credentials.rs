@@ -22,7 +22,7 @@ use tiphys_core::process::{clock, metrics, tasks};
 use tiphys_core::security::pki::Certificate;
 use tiphys_core::security::secret::Secret;
 use tiphys_core::security::tls::TlsCredentials;
-use tiphys_core::text;
+use tiphys_model::text;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 

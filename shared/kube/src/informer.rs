@@ -16,9 +16,9 @@ use http::StatusCode;
 use kube::Api;
 use kube::runtime::watcher::{self, Event};
 use parking_lot::RwLock;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::resource::{GROUP, Watched};
-use tiphys_core::model::{Kind, Object, ResourceKey, SourceUid};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::resource::{GROUP, Watched};
+use tiphys_model::{Kind, Object, ResourceKey, SourceUid};
 use tokio::sync::{Notify, SetOnce, broadcast, watch};
 use tokio_util::sync::CancellationToken;
 

@@ -2,9 +2,9 @@
 
 use kube::core::{ApiResource, GroupVersionKind};
 use kube::{Api, Client};
-pub use tiphys_core::model::resource::GPG_KEYS;
-use tiphys_core::model::resource::{ApiNames, Part, Selector, Watched};
-use tiphys_core::model::{Kind, Object};
+pub use tiphys_model::resource::GPG_KEYS;
+use tiphys_model::resource::{ApiNames, Part, Selector, Watched};
+use tiphys_model::{Kind, Object};
 
 pub fn api_resource(kind: impl Watched) -> ApiResource {
     resource(kind.api())

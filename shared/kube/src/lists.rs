@@ -15,7 +15,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::from_str;
 use serde_json::value::RawValue;
-use tiphys_core::model::Object;
+use tiphys_model::Object;
 
 /// An object that the API server has, but that this process cannot parse, because it is nested too deeply or malformed. This
 /// has nothing to do with permissions.
@@ -253,7 +253,7 @@ fn item<K>(text: &str, parse: Parse<K>) -> serde_json::Result<Item<K>> {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use tiphys_core::model::object::ObjectExt as _;
+    use tiphys_model::object::ObjectExt as _;
 
     use super::*;
 

@@ -7,7 +7,7 @@ use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod, PodCondition};
 use kube::ResourceExt as _;
 use tiphys_core::process::options::Problem;
-use tiphys_core::text::with_cause;
+use tiphys_model::text::with_cause;
 
 /// `NotRunning::suspected` reports a pod as failing if it is still starting this long after its creation. It usually waits
 /// for a volume or a Secret, which only its Events show.

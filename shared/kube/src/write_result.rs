@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tiphys_core::model::Object;
+use tiphys_model::Object;
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum WriteResult {

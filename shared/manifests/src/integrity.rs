@@ -12,10 +12,10 @@
 //! Principal and agent both apply it, because the other side may be an older release, which may also have stored the manifests.
 
 use serde_json::Value;
-use tiphys_core::model::Object;
-use tiphys_core::model::argocd::{GitPolicy, ProjectSpec, SourceIntegrity, normalize_git_url};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::process::options::glob_matches;
+use tiphys_model::Object;
+use tiphys_model::argocd::{GitPolicy, ProjectSpec, SourceIntegrity, normalize_git_url};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::pattern::glob_matches;
 use tiphys_proto::manifests::{Query, Rendered};
 
 use crate::schema::Type::{List, Message, Text};

@@ -3,7 +3,7 @@
 use bytes::Buf as _;
 use prost::encoding::{WireType, decode_key, decode_varint, encode_key, encode_varint};
 use serde_json::{Map, Value};
-use tiphys_core::model::go_json;
+use tiphys_model::go_json;
 
 /// How many levels of nested messages `decode` searches to find out that an unknown field holds only zero values. A field that
 /// is nested deeper counts as set, which is no error.

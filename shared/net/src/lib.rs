@@ -1,6 +1,5 @@
 //! Connections between principal and agent, and the HTTP server.
 
-pub mod headers;
 pub mod http;
 pub mod transport;
 

@@ -21,8 +21,8 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use strum::{IntoStaticStr, VariantArray};
-use tiphys_core::model::AgentName;
-use tiphys_core::model::agent::is_dns_label;
+use tiphys_model::AgentName;
+use tiphys_model::agent::is_dns_label;
 
 pub use self::record::{GRACE, Report, Run};
 pub use self::request::{Again, MAX_AGENTS, MAX_ORDER, Plan, Request, Selection, length};

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use tiphys_core::model::AgentName;
+use tiphys_model::AgentName;
 
 use super::request::{MAX_QUEUE, queue_seconds};
 use super::runner::{Intent, Start, StartError, Verdict};

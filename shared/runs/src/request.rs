@@ -5,9 +5,9 @@ use std::ops::Not;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tiphys_core::model::AgentName;
-use tiphys_core::model::selector::Selector;
-use tiphys_core::value;
+use tiphys_model::AgentName;
+use tiphys_model::selector::Selector;
+use tiphys_model::value;
 
 use super::{CommandRequest, Name};
 

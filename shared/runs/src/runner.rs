@@ -21,7 +21,7 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use jiff::Timestamp;
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
-use tiphys_net::headers::{GROUP, USER};
+use tiphys_model::headers::{GROUP, USER};
 
 use super::{CommandRequest, Name, Outcome, Wait, earlier_releases};
 

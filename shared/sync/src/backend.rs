@@ -10,15 +10,15 @@ use k8s_openapi::api::core::v1::Namespace;
 use kube::api::{DeleteParams, ObjectMeta, PostParams, Preconditions, PropagationPolicy};
 use kube::core::{Request, Status, request};
 use kube::{Api, Client};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::resource::{Dependents, Watched};
-use tiphys_core::model::{Object, ResourceKey};
 use tiphys_core::process::options::without_credentials;
 use tiphys_kube::client::{api_message, is_conflict, is_not_found};
 use tiphys_kube::kinds;
 use tiphys_kube::write_result::WriteResult;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::resource::{Dependents, Watched};
+use tiphys_model::{Object, ResourceKey};
 
-use crate::protocol::ownership::Decision;
+use tiphys_rules::sync::ownership::Decision;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -353,7 +353,7 @@ fn status(error: &kube::Error) -> Option<&Status> {
 
 #[cfg(test)]
 mod tests {
-    use tiphys_core::model::Kind;
+    use tiphys_model::Kind;
 
     use super::*;
 

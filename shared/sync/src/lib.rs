@@ -1,17 +1,14 @@
-//! The synchronisation of resources: rules, sessions, the reconciler, Redis and pauses.
+//! The synchronisation of resources: sessions, the reconciler and Redis. Its rules are in [`tiphys_rules::sync`].
 //!
 //! ```text
 //! informer ─▶ outbound ─▶ outbox ══ stream ══▶ inbox ─▶ inbound ─▶ reconciler ─▶ backend
-//!             (either    (protocol) (session) (protocol) (either
+//!             (either    (rules)    (session)   (rules)  (either
 //!              side)                                      side)
 //! ```
 //!
 //! A module never calls one that stands left of it in the diagram.
 
 pub mod backend;
-mod earlier_releases;
-pub mod pause;
-pub mod protocol;
 pub mod reconciler;
 pub mod redis;
 pub mod session;

@@ -14,28 +14,28 @@ use std::time::Duration;
 use kube::api::ObjectMeta;
 use parking_lot::Mutex;
 use serde_json::Value;
-use tiphys_core::model::argocd::{Application, annotation, field};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::resource::{Adoption, Published};
-use tiphys_core::model::{Kind, Object, ResourceKey, SourceUid};
 use tiphys_core::process::clock;
-use tiphys_core::process::options::NamePattern;
 use tiphys_core::process::rate_limiter::RateLimiter;
 use tiphys_core::process::retry::retry_as_asked;
 use tiphys_core::process::work_queue::WorkQueue;
 use tiphys_kube::event_recorder::{Event, EventRecorder};
 use tiphys_kube::informer::{Change, Stores};
 use tiphys_kube::write_result::WriteResult;
+use tiphys_model::argocd::{Application, annotation, field};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::pattern::NamePattern;
+use tiphys_model::resource::{Adoption, Published};
+use tiphys_model::{Kind, Object, ResourceKey, SourceUid};
 use tokio::time::Instant;
 
 pub use self::gate::Gate;
 use super::backend::{Backend, Error};
-use crate::pause::{self, Record};
-use crate::protocol::mirror::{Desired, Mirror, Refusal};
-use crate::protocol::ownership::{self, AdoptionPolicy, Decision, Policy};
-use crate::protocol::preserved::PreservedKeys;
-use crate::protocol::resync::digest::Scope;
-use crate::protocol::{annotations, backup, refused};
+use tiphys_rules::pause::{self, Record};
+use tiphys_rules::sync::mirror::{Desired, Mirror, Refusal};
+use tiphys_rules::sync::ownership::{self, AdoptionPolicy, Decision, Policy};
+use tiphys_rules::sync::preserved::PreservedKeys;
+use tiphys_rules::sync::resync::digest::Scope;
+use tiphys_rules::sync::{annotations, backup, refused};
 
 /// How long `Reconciler::accept` retries a write while the API server is unavailable. It then returns the error, but the change
 /// is not lost: the background task goes on trying.

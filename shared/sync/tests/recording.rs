@@ -8,12 +8,12 @@ use std::path::Path;
 use base64::Engine as _;
 use prost::Message as _;
 use serde_json::Value;
-use tiphys_core::model::event::Payload;
-use tiphys_core::model::{Event, EventKind, Kind, Target};
+use tiphys_model::event::Payload;
+use tiphys_model::{Event, EventKind, Kind, Target};
 use tiphys_proto::cloudevents::CloudEvent;
 use tiphys_proto::cloudevents::cloud_event::cloud_event_attribute_value::Attr;
 use tiphys_proto::cloudevents::cloud_event::{CloudEventAttributeValue, Data};
-use tiphys_sync::protocol::checksum;
+use tiphys_rules::sync::checksum;
 use tiphys_sync::session::codec;
 
 /// Recorded events as JSON, each with its decoded protobuf message.

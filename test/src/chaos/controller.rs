@@ -10,9 +10,9 @@ use jiff::Timestamp;
 use kube::api::PostParams;
 use kube::runtime::{WatchStreamExt as _, watcher};
 use serde_json::{Value, json};
-use tiphys_core::model::argocd::{annotation, time_text};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Object};
+use tiphys_model::argocd::{annotation, time_text};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Object};
 use tokio_util::sync::CancellationToken;
 
 use super::ledger::Ledger;

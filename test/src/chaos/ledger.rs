@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
-use tiphys_core::model::{Kind, Object};
+use tiphys_model::{Kind, Object};
 
 use crate::simulation::deletion::{Step, Way};
 use crate::simulation::workloads::Workloads;

@@ -1,6 +1,6 @@
 //! Wrong options with which processes are restarted, and which are corrected a little later.
 
-use tiphys_core::model::Mode;
+use tiphys_model::Mode;
 
 use crate::installation::realm::Realm;
 

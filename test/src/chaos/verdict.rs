@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use kube::api::ListParams;
 use serde_json::Value;
-use tiphys_core::model::argocd::annotation;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Mode, Object};
+use tiphys_model::argocd::annotation;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Mode, Object};
 
 use super::ledger::{Content, Ledger, Operation, Owned, Place};
 use super::users::{LABEL, NOTE};

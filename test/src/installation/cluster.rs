@@ -9,9 +9,9 @@ use kube::Client;
 use kube::api::{Api, DynamicObject, PostParams};
 use serde_json::json;
 use tiphys_apiserver::{ApiServer, Definitions, Options};
-use tiphys_core::model::Kind;
 use tiphys_kube::client::api_server::ApiServer as Upstream;
 use tiphys_kube::kinds::api_resource;
+use tiphys_model::Kind;
 
 #[expect(clippy::expect_used, reason = "the files are part of the program")]
 static DEFINITIONS: LazyLock<Definitions> = LazyLock::new(|| {

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
 use tempfile::TempDir;
-use tiphys_core::model::Mode;
 use tiphys_core::security::tls::TlsCredentials;
+use tiphys_model::Mode;
 use tokio_util::sync::CancellationToken;
 
 use super::realm::{ARGOCD, Realm};

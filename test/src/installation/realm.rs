@@ -1,8 +1,8 @@
 //! One agent's part of the test: its namespace at the control plane, and its cluster.
 
 use kube::{Api, Client};
-use tiphys_core::model::{Kind, Mode, Object};
 use tiphys_kube::kinds;
+use tiphys_model::{Kind, Mode, Object};
 
 /// Namespace of Argo CD and of the processes, on all sides.
 pub const ARGOCD: &str = "argocd";

@@ -10,8 +10,8 @@ use futures::{Stream, StreamExt as _};
 use tiphys_agent::connection::{
     Error, Link, LogAndTerminalStreams, ManifestClient, MessageClient, OpenStream, Tunnel,
 };
-use tiphys_core::model::Mode;
-use tiphys_core::model::cluster_claims::ClusterClaims;
+use tiphys_model::Mode;
+use tiphys_model::cluster_claims::ClusterClaims;
 use tiphys_proto::event_stream::Event as WireEvent;
 use tiphys_sync::session::features::Features;
 use tokio::sync::watch;

@@ -11,8 +11,8 @@ use kube::{Api, Client, Resource};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use tiphys_core::model::{Kind, Object};
 use tiphys_kube::kinds;
+use tiphys_model::{Kind, Object};
 
 /// Requests at the same time while Applications are written.
 const WRITERS: usize = 32;

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use parking_lot::Mutex;
-use tiphys_core::model::agent::Mode;
+use tiphys_model::agent::Mode;
 use tiphys_net::transport::bus::Bus;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;

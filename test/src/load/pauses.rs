@@ -18,10 +18,10 @@ use kube::Client;
 use kube::api::{Api, PostParams};
 use serde_json::json;
 use tiphys_admin::pause_log;
-use tiphys_core::model::{Kind, Object};
 use tiphys_core::process::clock;
 use tiphys_kube::kinds;
-use tiphys_sync::pause::{Command, Record};
+use tiphys_model::{Kind, Object};
+use tiphys_rules::pause::{Command, Record};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 

@@ -12,7 +12,7 @@ use anyhow::{Context as _, ensure};
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use serde::Serialize;
 use serde_json::json;
-use tiphys_sync::pause::percentile;
+use tiphys_rules::pause::percentile;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 

@@ -15,8 +15,8 @@ use kube::runtime::watcher::{self, Event};
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde_json::json;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Mode, Object};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Mode, Object};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::application::create;

@@ -6,9 +6,9 @@ use anyhow::ensure;
 use k8s_openapi::api::core::v1::{Namespace, Secret};
 use kube::api::{Api, Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
-use tiphys_core::model::Kind;
-use tiphys_core::model::object::ObjectExt as _;
 use tiphys_kube::kinds;
+use tiphys_model::Kind;
+use tiphys_model::object::ObjectExt as _;
 use tokio::time::{Instant, sleep};
 
 use super::sides::{AUTONOMOUS, Fleet, MANAGED, TEAM};
@@ -128,7 +128,7 @@ pub(super) async fn probe(fleet: &Fleet, step: usize) -> anyhow::Result<()> {
             let all =
                 kinds::api(fleet.client(side)?, Kind::Application, None).list(&Default::default()).await?;
             let is_it =
-                |it: &tiphys_core::model::Object| it.name() == PROBE && it.source_uid().is_some() == is_copy;
+                |it: &tiphys_model::Object| it.name() == PROBE && it.source_uid().is_some() == is_copy;
             anyhow::Ok(all.into_iter().find(is_it))
         };
         let original = find(owner, false).await?;
@@ -136,7 +136,7 @@ pub(super) async fn probe(fleet: &Fleet, step: usize) -> anyhow::Result<()> {
         let api = kinds::api(fleet.client(owner)?, Kind::Application, namespace);
         api.patch(PROBE, &PatchParams::default(), &Patch::Merge(&change)).await?;
         let deadline = Instant::now() + FOLLOWS;
-        let follows = |copy: &tiphys_core::model::Object| {
+        let follows = |copy: &tiphys_model::Object| {
             copy.at(&["spec", "source", "targetRevision"]).and_then(Value::as_str) == Some(revision.as_str())
         };
         while !find(holder, true).await?.as_ref().is_some_and(follows) {

@@ -7,8 +7,8 @@ use anyhow::{Context as _, bail, ensure};
 use kube::Client;
 use kube::api::{Api, ApiResource, DynamicObject, ListParams};
 use kube::config::Kubeconfig;
-use tiphys_core::model::Kind;
 use tiphys_kube::kinds;
+use tiphys_model::Kind;
 use tokio::process::Command;
 
 use super::Plan;

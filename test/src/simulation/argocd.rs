@@ -9,9 +9,9 @@ use fastrand::Rng;
 use jiff::Timestamp;
 use kube::api::{ListParams, PostParams};
 use serde_json::{Value, json};
-use tiphys_core::model::argocd::annotation;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Object};
+use tiphys_model::argocd::annotation;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Object};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 

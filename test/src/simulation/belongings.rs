@@ -2,8 +2,8 @@
 
 use kube::api::PostParams;
 use serde_json::json;
-use tiphys_core::model::{Kind, Mode, Object, ResourceKey};
 use tiphys_kube::kinds::{GPG_KEYS, api_resource};
+use tiphys_model::{Kind, Mode, Object, ResourceKey};
 
 use super::deletion::CASCADE;
 use super::world::{NAMESPACE, Place, World};

@@ -1,7 +1,7 @@
 //! Tells which time of Argo CD's last comparison the control plane has to show, by `docs/src/sync-rules.md`.
 
 use serde_json::{Value, json};
-use tiphys_core::model::Object;
+use tiphys_model::Object;
 
 /// Returns the part of an Application's status that must be equal on both sides once they are at rest.
 ///

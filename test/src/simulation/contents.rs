@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use kube::api::ListParams;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Object, ResourceKey};
 use tiphys_kube::kinds;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Object, ResourceKey};
 
 /// All objects of an API server that are synchronised, or could be. A kind whose CRD is missing has none.
 pub(crate) async fn objects(client: &kube::Client) -> anyhow::Result<BTreeMap<ResourceKey, Object>> {

@@ -3,8 +3,8 @@
 
 use fastrand::Rng;
 use serde_json::{Value, json};
-use tiphys_core::model::Object;
-use tiphys_core::model::object::ObjectExt as _;
+use tiphys_model::Object;
+use tiphys_model::object::ObjectExt as _;
 
 /// Source path whose manifests have a PreDelete and a PostDelete hook.
 pub(crate) const HOOKS_PATH: &str = "with-hooks";

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use tiphys_core::model::Object;
-use tiphys_core::model::object::ObjectExt as _;
+use tiphys_model::Object;
+use tiphys_model::object::ObjectExt as _;
 use tokio::time::Instant;
 
 use super::deletion::cascades;

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tiphys_core::model::Object;
-use tiphys_core::model::argocd::project_of;
-use tiphys_core::model::object::ObjectExt as _;
+use tiphys_model::Object;
+use tiphys_model::argocd::project_of;
+use tiphys_model::object::ObjectExt as _;
 use tokio::time::Instant;
 
 /// The limit applies to each minute at the principal, which learns of deletions late and may carry them out late. So

@@ -20,8 +20,8 @@ use fastrand::Rng;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use tiphys_admin::pause_log;
-use tiphys_core::model::{AgentName, Kind, Mode};
-use tiphys_sync::pause::{Command, Record};
+use tiphys_model::{AgentName, Kind, Mode};
+use tiphys_rules::pause::{Command, Record};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 

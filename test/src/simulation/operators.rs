@@ -9,8 +9,8 @@ use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use serde_json::json;
 use tiphys_admin::held_deletion::{self, CONFIG_MAP, CONFIRMED, HeldDeletion, LISTING, Listing, Reason};
 use tiphys_admin::held_deletions;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Object};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Object};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 

@@ -7,10 +7,10 @@ use std::time::Duration;
 use kube::api::{Patch, PatchParams, PostParams};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tiphys_core::model::argocd::annotation;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Mode, Object};
 use tiphys_kube::kinds::api_resource;
+use tiphys_model::argocd::annotation;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Mode, Object};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 

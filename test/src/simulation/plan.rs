@@ -7,9 +7,9 @@ use clap::ValueEnum;
 use fastrand::Rng;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
-use tiphys_core::model::argocd::label;
-use tiphys_core::model::{AgentName, Mode};
-use tiphys_sync::protocol::ownership::MismatchPolicy;
+use tiphys_model::argocd::label;
+use tiphys_model::{AgentName, Mode};
+use tiphys_rules::sync::ownership::MismatchPolicy;
 use tiphys_sync::session::features::{Feature, Features};
 
 use super::mistakes::{self, Mistake, Mistakes, Planned};

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use tiphys_agent::Agent;
-use tiphys_core::model::Mode;
-use tiphys_core::process::options::NamePattern;
 use tiphys_core::process::tasks::Tasks;
+use tiphys_model::Mode;
+use tiphys_model::pattern::NamePattern;
 use tiphys_principal::{ControlPlane, ControlPlaneConfig};
 use tiphys_sync::reconciler::NamespaceCreation;
 use tokio::time::sleep;

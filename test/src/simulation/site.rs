@@ -10,7 +10,7 @@ use kube::Api;
 use kube::client::Body;
 use parking_lot::Mutex;
 use tiphys_apiserver::{ApiServer, ResponseBody, Service};
-use tiphys_core::model::{Kind, Object};
+use tiphys_model::{Kind, Object};
 use tokio_util::sync::CancellationToken;
 
 use super::api::Trouble;

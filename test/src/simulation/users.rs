@@ -7,9 +7,9 @@ use std::sync::Arc;
 use fastrand::Rng;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
-use tiphys_core::model::argocd::{annotation, label};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Mode, Object, ResourceKey};
+use tiphys_model::argocd::{annotation, label};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Mode, Object, ResourceKey};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 

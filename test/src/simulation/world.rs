@@ -9,9 +9,9 @@ use kube::api::PostParams;
 use parking_lot::Mutex;
 use serde_json::Value;
 use tiphys_apiserver::{ApiServer, Definitions, Options};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{AgentName, Kind, Mode, Object, ResourceKey};
 use tiphys_core::process::tasks::Tasks;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{AgentName, Kind, Mode, Object, ResourceKey};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 

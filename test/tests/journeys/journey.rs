@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tiphys_admin::pause_log;
 use tiphys_core::process::clock;
-use tiphys_sync::pause::{Command, Record};
+use tiphys_rules::pause::{Command, Record};
 use tiphys_test::installation::realm::ARGOCD;
 use tiphys_test::installation::until;
 use tokio::time::Instant;

@@ -17,10 +17,10 @@ use futures::future::try_join_all;
 use kube::Client;
 use kube::api::{Api, ListParams, Patch, PatchParams};
 use serde_json::{Value, json};
-use tiphys_core::model::Object;
-use tiphys_core::model::argocd::{Application, SyncStatus, annotation};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_sync::protocol::operations;
+use tiphys_model::Object;
+use tiphys_model::argocd::{Application, SyncStatus, annotation};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_rules::sync::operations;
 
 use super::place::{self, Place};
 

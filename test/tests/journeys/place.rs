@@ -15,8 +15,8 @@ use anyhow::{Context as _, ensure};
 use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, Patch, PatchParams, PostParams};
 use kube::{Client, Config};
 use serde_json::{Value, json};
-use tiphys_core::model::{AgentName, Mode};
 use tiphys_kube::cluster_secret;
+use tiphys_model::{AgentName, Mode};
 use tiphys_test::chaos::proxy::{Climate, Proxy};
 use tiphys_test::installation::realm::ARGOCD;
 use tiphys_test::installation::{

@@ -8,7 +8,7 @@ use kube::ResourceExt as _;
 use kube::api::{Api, ListParams, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
-use tiphys_core::model::Kind;
+use tiphys_model::Kind;
 
 use super::fleet::{Fleet, application, delete, merge, revision, source_uid};
 

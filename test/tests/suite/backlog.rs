@@ -12,7 +12,7 @@ use kube::client::Body;
 use kube::core::DynamicObject;
 use parking_lot::Mutex;
 use serde_json::json;
-use tiphys_core::model::{Kind, Mode};
+use tiphys_model::{Kind, Mode};
 use tokio_util::sync::CancellationToken;
 use tower::{BoxError, Service as _, service_fn};
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 use kube::api::{Api, PostParams};
 use serde_json::{Value, json};
 use tiphys_agent::ClusterCacheConfig;
-use tiphys_core::model::Kind;
-use tiphys_core::model::cluster::{ClusterInfo, Compression};
+use tiphys_model::Kind;
+use tiphys_model::cluster::{ClusterInfo, Compression};
 use tiphys_principal::ClusterViewConfig;
 use tiphys_sync::redis::Login;
 

@@ -4,9 +4,9 @@ use kube::ResourceExt as _;
 use kube::api::{Api, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
-use tiphys_core::model::Kind;
-use tiphys_core::model::argocd::{SETTINGS, annotation, label};
-use tiphys_core::model::resource::{KNOWN_HOSTS, TLS_CERTS};
+use tiphys_model::Kind;
+use tiphys_model::argocd::{SETTINGS, annotation, label};
+use tiphys_model::resource::{KNOWN_HOSTS, TLS_CERTS};
 use tiphys_test::installation::figure;
 
 use super::fleet::{Cluster, Fleet, application, delete, merge};

@@ -4,9 +4,9 @@ use kube::ResourceExt as _;
 use kube::api::Api;
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
-use tiphys_core::model::argocd::annotation;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Event, EventKind, Kind, Mode, Object, Payload, Target};
+use tiphys_model::argocd::annotation;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Event, EventKind, Kind, Mode, Object, Payload, Target};
 use tiphys_sync::session::features::Features;
 
 use super::fleet::{Fleet, merge};

@@ -3,8 +3,8 @@
 use kube::api::{Api, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
-use tiphys_core::model::Kind;
-use tiphys_core::model::argocd::{WAITING_FOR_DEPENDENCY, annotation};
+use tiphys_model::Kind;
+use tiphys_model::argocd::{WAITING_FOR_DEPENDENCY, annotation};
 use tiphys_test::rollouts::{commit, due, status};
 
 use super::fleet::{Fleet, application, merge};

@@ -8,12 +8,12 @@ use k8s_openapi::api::events::v1::Event;
 use kube::ResourceExt as _;
 use kube::api::{Api, PostParams};
 use serde_json::json;
-use tiphys_core::model::Kind;
 use tiphys_core::process::metrics;
 use tiphys_kube::event_recorder::Limits;
+use tiphys_model::Kind;
 use tiphys_proto::auth::AuthRequest;
 use tiphys_proto::auth::authentication_client::AuthenticationClient;
-use tiphys_sync::protocol::ownership::AdoptionPolicy;
+use tiphys_rules::sync::ownership::AdoptionPolicy;
 
 use super::fleet::{Cluster, Fleet, application, delete, merge, revision};
 use super::raw::{Raw, channel};

@@ -12,11 +12,11 @@ use kube::api::{Api, DeleteParams, Patch, PatchParams};
 use kube::client::Body;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use tiphys_core::model::Kind;
-use tiphys_core::model::catalog::{
+use tiphys_core::process::clock;
+use tiphys_model::Kind;
+use tiphys_model::catalog::{
     DISCONNECTED_SINCE, EXPORTED_BY, EXPORTS, EXPORTS_ENTRY, FLEET_KEYS, LINK, MAX_EXPORTS, NAMESPACE,
 };
-use tiphys_core::process::clock;
 use tokio::time::Instant;
 use tower::service_fn;
 

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use kube::api::PostParams;
 use redis::AsyncCommands as _;
 use serde_json::json;
-use tiphys_core::model::Kind;
 use tiphys_core::process::options::HostPort;
+use tiphys_model::Kind;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 

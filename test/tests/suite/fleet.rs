@@ -21,17 +21,17 @@ use kube::core::DynamicObject;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use tiphys_admin::held_deletion::KNOWN_ORIGINALS;
-use tiphys_core::model::{Kind, Mode};
 use tiphys_core::process::clock;
-use tiphys_core::process::options::NamePattern;
 use tiphys_core::security::pki::Ca;
 use tiphys_core::security::secret::Secret;
 use tiphys_core::security::tls::ServerTls;
 use tiphys_core::security::token::Issuer;
 use tiphys_kube::event_recorder;
+use tiphys_model::pattern::NamePattern;
+use tiphys_model::{Kind, Mode};
 use tiphys_net::transport::DialOptions;
-use tiphys_sync::protocol::ownership::AdoptionPolicy;
-use tiphys_sync::protocol::preserved::PreservedKeys;
+use tiphys_rules::sync::ownership::AdoptionPolicy;
+use tiphys_rules::sync::preserved::PreservedKeys;
 use tiphys_test::installation::{self, ANY_PORT, Builder, figure, resources};
 pub(crate) use tiphys_test::installation::{Cluster, DAY};
 use tokio::time::{Instant, sleep};
@@ -292,7 +292,7 @@ impl Fleet {
     }
 
     pub(crate) fn access_token(&self, agent: &str) -> String {
-        let agent = tiphys_core::model::AgentName::new(agent).unwrap();
+        let agent = tiphys_model::AgentName::new(agent).unwrap();
         let subject = tiphys_core::security::token::Subject { agent, mode: Mode::Managed };
         self.issuer.issue(&subject, clock::now()).unwrap().access
     }

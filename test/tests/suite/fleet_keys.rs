@@ -9,9 +9,9 @@ use kube::core::DynamicObject;
 use serde_json::{Value, json};
 use tiphys_admin::held_deletion::{self, HeldDeletion, Reason};
 use tiphys_admin::held_deletions;
-use tiphys_core::model::Kind;
-use tiphys_core::model::catalog::{EXPORTED_BY, FLEET_KEYS, KEY_PREFIX, NAMESPACE};
-use tiphys_sync::pause::Command;
+use tiphys_model::Kind;
+use tiphys_model::catalog::{EXPORTED_BY, FLEET_KEYS, KEY_PREFIX, NAMESPACE};
+use tiphys_rules::pause::Command;
 use tiphys_test::installation::resources;
 use tokio_util::sync::CancellationToken;
 
@@ -375,7 +375,7 @@ async fn maps_of_the_cluster_are_never_adopted() {
     let mut fleet = prepare().await;
     let mut own = fleet_map("web", 1);
     own.annotations_mut()
-        .insert(tiphys_core::model::argocd::annotation::ADOPTION_POLICY.to_owned(), "always".to_owned());
+        .insert(tiphys_model::argocd::annotation::ADOPTION_POLICY.to_owned(), "always".to_owned());
     let labelled = create(fleet.cluster(MANAGED), &own).await;
     own.metadata.labels = None;
     let unlabelled = create(fleet.cluster(AUTONOMOUS), &own).await;

@@ -9,11 +9,11 @@ use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::json;
 use tiphys_admin::agent_registry::{self, Entry, LEGACY_CLUSTERS};
 use tiphys_agent::pause::PauseSettings;
-use tiphys_core::model::Kind;
-use tiphys_core::model::argocd::label;
 use tiphys_core::process::clock;
+use tiphys_model::Kind;
+use tiphys_model::argocd::label;
 use tiphys_principal::Access;
-use tiphys_sync::pause::{Command, STORED_PAUSES};
+use tiphys_rules::pause::{Command, STORED_PAUSES};
 
 use super::fleet::{Cluster, DAY, Fleet, delete, merge, revision};
 use super::fleet_control;

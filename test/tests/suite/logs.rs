@@ -5,8 +5,8 @@ use std::process::Command;
 use kube::api::PostParams;
 use kube::core::DynamicObject;
 use serde_json::json;
-use tiphys_core::model::Kind;
 use tiphys_core::process::options::LogLevels;
+use tiphys_model::Kind;
 
 use super::fleet::{Fleet, merge};
 

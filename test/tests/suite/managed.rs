@@ -12,10 +12,10 @@ use kube::ResourceExt as _;
 use kube::api::PostParams;
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
-use tiphys_core::model::Kind;
-use tiphys_core::process::options::NamePattern;
 use tiphys_kube::kinds::{GPG_KEYS, api_resource};
-use tiphys_sync::protocol::ownership::AdoptionPolicy;
+use tiphys_model::Kind;
+use tiphys_model::pattern::NamePattern;
+use tiphys_rules::sync::ownership::AdoptionPolicy;
 
 use super::fleet::{Cluster, Fleet, application, delete, merge, revision, source_uid};
 use super::managed_cases;

@@ -3,7 +3,7 @@
 use kube::api::{Api, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
-use tiphys_core::model::Kind;
+use tiphys_model::Kind;
 
 use super::fleet::{Fleet, application, delete, merge};
 

@@ -11,13 +11,13 @@ use kube::ResourceExt as _;
 use kube::api::{Api, ListParams, PostParams, WatchEvent, WatchParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
-use tiphys_core::model::Kind;
-use tiphys_core::model::argocd::annotation::REFRESH;
-use tiphys_core::model::argocd::label::{DISCONNECT_GRACE_PERIOD, QUEUE_SYNCS_FOR};
 use tiphys_core::process::clock;
 use tiphys_kube::event_recorder::Limits;
-use tiphys_sync::protocol::operations::{assign_id, waiting};
-use tiphys_sync::protocol::ownership::Decision;
+use tiphys_model::Kind;
+use tiphys_model::argocd::annotation::REFRESH;
+use tiphys_model::argocd::label::{DISCONNECT_GRACE_PERIOD, QUEUE_SYNCS_FOR};
+use tiphys_rules::sync::operations::{assign_id, waiting};
+use tiphys_rules::sync::ownership::Decision;
 
 use super::fleet::{Cluster, Fleet, application, merge};
 

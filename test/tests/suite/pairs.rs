@@ -46,10 +46,10 @@
 
 use kube::api::PostParams;
 use serde_json::json;
-use tiphys_core::model::argocd::annotation;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Mode, Object};
-use tiphys_sync::pause::Command;
+use tiphys_model::argocd::annotation;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Mode, Object};
+use tiphys_rules::pause::Command;
 use tiphys_test::rollouts::{NAME, install_crds, rollout, rollouts, wave};
 
 use super::fleet::{Cluster, Fleet, application, create_namespace, merge, open_project, revision};

@@ -21,8 +21,8 @@ use kube::Client;
 use kube::client::Body;
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use serde_json::{Value, json};
-use tiphys_core::model::Kind;
 use tiphys_core::process::clock;
+use tiphys_model::Kind;
 
 use self::backend::Backend;
 use super::fleet::{DAY, Fleet, application};

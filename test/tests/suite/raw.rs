@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use tiphys_core::model::{Event, EventId, Mode, Object, Payload};
+use tiphys_model::{Event, EventId, Mode, Object, Payload};
 use tiphys_net::transport::{self, Channel};
 use tiphys_proto::auth::AuthRequest;
 use tiphys_proto::auth::authentication_client::AuthenticationClient;

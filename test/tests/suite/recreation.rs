@@ -7,10 +7,10 @@ use k8s_openapi::api::events::v1::Event;
 use kube::ResourceExt as _;
 use kube::api::Api;
 use serde_json::{Value, json};
-use tiphys_core::model::{Kind, Object, ResourceKey};
 use tiphys_kube::event_recorder::Limits;
 use tiphys_kube::kinds;
-use tiphys_sync::protocol::mirror::{Desired, Mirror};
+use tiphys_model::{Kind, Object, ResourceKey};
+use tiphys_rules::sync::mirror::{Desired, Mirror};
 
 use super::events::until_told;
 use super::fleet::{Cluster, Fleet, delete, merge};

@@ -11,9 +11,9 @@ use std::time::Duration;
 use redis::aio::{MultiplexedConnection, PubSub};
 use redis::{AsyncCommands as _, AsyncConnectionConfig, Client};
 use serde_json::json;
-use tiphys_core::model::Kind;
 use tiphys_core::process::clock;
 use tiphys_core::security::tls::{Alpn, Policy, ServerTls, TlsCredentials};
+use tiphys_model::Kind;
 use tiphys_test::installation::resources;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 

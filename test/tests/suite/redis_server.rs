@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use serde_json::Value;
-use tiphys_core::model::cluster::{ClusterInfo, Compression};
 use tiphys_core::process::options::HostPort;
+use tiphys_model::cluster::{ClusterInfo, Compression};
 use tiphys_sync::redis::{Config, Login};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::tcp::OwnedReadHalf;

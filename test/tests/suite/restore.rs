@@ -6,8 +6,8 @@ use kube::ResourceExt as _;
 use kube::api::{Api, ListParams, Patch, PatchParams, PostParams};
 use kube::core::{ApiResource, DynamicObject, GroupVersionKind, ObjectMeta};
 use serde_json::json;
-use tiphys_core::model::Kind;
 use tiphys_kube::kinds;
+use tiphys_model::Kind;
 
 use super::fleet::{Cluster, Fleet, application, create_namespace, merge, revision};
 

@@ -3,8 +3,8 @@
 use kube::api::{Patch, PatchParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
-use tiphys_core::model::Kind;
-use tiphys_core::model::argocd::{HELD_BY_ROLLOUT, annotation};
+use tiphys_model::Kind;
+use tiphys_model::argocd::{HELD_BY_ROLLOUT, annotation};
 use tiphys_test::rollouts::{NAME, commit, install_crds, records};
 
 use super::fleet::{Cluster, Fleet, merge};

@@ -16,13 +16,13 @@ use tiphys_admin::held_deletion::KNOWN_ORIGINALS;
 use tiphys_admin::site_record::{self, Record, Role};
 use tiphys_admin::site_requests::check_successor;
 use tiphys_admin::{agent_registry, pause_log};
-use tiphys_core::model::argocd::annotation;
-use tiphys_core::model::{Kind, Mode, catalog};
 use tiphys_core::process::clock;
 use tiphys_core::security::token::PrincipalToken;
+use tiphys_model::argocd::annotation;
+use tiphys_model::{Kind, Mode, catalog};
 use tiphys_net::transport::{self, DialOptions};
 use tiphys_proto::event_stream::event_stream_client::EventStreamClient;
-use tiphys_sync::pause::{Command, Request};
+use tiphys_rules::pause::{Command, Request};
 use tiphys_sync::session::other_site;
 use tonic::Code;
 

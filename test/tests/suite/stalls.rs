@@ -6,8 +6,8 @@ use kube::ResourceExt as _;
 use kube::api::PostParams;
 use kube::core::DynamicObject;
 use serde_json::json;
-use tiphys_core::model::Kind;
-use tiphys_core::model::argocd::annotation::REFRESH;
+use tiphys_model::Kind;
+use tiphys_model::argocd::annotation::REFRESH;
 use tiphys_test::installation::figure;
 
 use crate::fleet::{Fleet, application, merge};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use opentelemetry_proto::tonic::trace::v1::Span;
 use parking_lot::Mutex;
 use serde_json::json;
-use tiphys_core::model::Kind;
+use tiphys_model::Kind;
 use tiphys_test::collector;
 
 use super::fleet::{Fleet, merge};

@@ -7,7 +7,7 @@ mod relay;
 mod websocket;
 
 use serde_json::json;
-use tiphys_core::model::Kind;
+use tiphys_model::Kind;
 
 use super::fleet::{Fleet, merge, revision};
 

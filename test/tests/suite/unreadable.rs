@@ -10,7 +10,7 @@ use kube::client::Body;
 use serde_json::json;
 use tiphys_apiserver::ApiServer;
 use tiphys_core::body;
-use tiphys_core::model::Kind;
+use tiphys_model::Kind;
 use tower::{BoxError, ServiceExt as _, service_fn};
 
 use super::fleet::{Cluster, Connect, Fleet, application, merge};

@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use kube::api::{Api, Patch, PatchParams, PostParams};
 use serde_json::json;
 use tiphys_admin::agent_registry;
-use tiphys_core::model::AgentName;
+use tiphys_model::AgentName;
 use tiphys_principal::Access;
 use tiphys_test::installation::figure;
 

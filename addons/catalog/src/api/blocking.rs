@@ -11,8 +11,8 @@ use http::StatusCode;
 use prometheus::IntGauge;
 use sha2::{Digest as _, Sha256};
 use tiphys_core::process::clock;
-use tiphys_core::value;
 use tiphys_kube::informer::COUNTED_VERSIONS;
+use tiphys_model::value;
 use tokio::time::{Instant, sleep_until};
 
 use super::Api;

@@ -12,7 +12,7 @@ use http::request::Parts;
 use hyper::body::Incoming;
 use serde_json::Value;
 use tiphys_core::body::{self, ReadError};
-use tiphys_core::value;
+use tiphys_model::value;
 use tiphys_net::transport::Peer;
 
 use crate::registration;

@@ -7,7 +7,7 @@ use http::StatusCode;
 use serde::Serialize;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
-use tiphys_core::model::catalog::{KEY_MAPS, MAX_EXPORTS, NAMESPACE};
+use tiphys_model::catalog::{KEY_MAPS, MAX_EXPORTS, NAMESPACE};
 
 use super::blocking::{Body, Rendered, modify_index, query, version_of};
 use super::call::{Call, Refusal};

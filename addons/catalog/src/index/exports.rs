@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde::{Deserialize, Serialize};
-use tiphys_core::model::catalog::{MAX_EXPORTS, are_readers};
-use tiphys_core::process::options::{InvalidValue, NamePattern};
-use tiphys_core::value;
+use tiphys_core::process::options::InvalidValue;
+use tiphys_model::catalog::{MAX_EXPORTS, are_readers};
+use tiphys_model::pattern::NamePattern;
+use tiphys_model::value;
 
 use super::keys::{Key, Owner};
 use super::{Index, Instance};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use jiff::Timestamp;
-use tiphys_core::model::catalog::MAX_EXPORTS;
+use tiphys_model::catalog::MAX_EXPORTS;
 
 use super::exports::{ExportedKey, Exports, Omitted};
 use super::{Directory, Key, Subject};

@@ -5,10 +5,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde_json::Value;
-use tiphys_core::model::Object;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::value;
 use tiphys_kube::informer::version;
+use tiphys_model::Object;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::value;
 
 use super::Instance;
 use crate::cluster::ObjectName;

@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
-use tiphys_core::model::Object;
-use tiphys_core::model::catalog::{self, Entry};
-use tiphys_core::model::object::ObjectExt as _;
 use tiphys_kube::informer::version;
+use tiphys_model::Object;
+use tiphys_model::catalog::{self, Entry};
+use tiphys_model::object::ObjectExt as _;
 
 use super::imports::Import;
 use super::keys::{Key, Owner};

@@ -9,7 +9,7 @@ type Written = (Kind, Value);
 fn object((_, document): &Written, version: u64) -> Object {
     let mut object: Object = serde_json::from_value(document.clone()).unwrap();
     object.metadata.resource_version = Some(version.to_string());
-    object.metadata.namespace.get_or_insert_with(|| tiphys_core::model::catalog::NAMESPACE.to_owned());
+    object.metadata.namespace.get_or_insert_with(|| tiphys_model::catalog::NAMESPACE.to_owned());
     object
 }
 

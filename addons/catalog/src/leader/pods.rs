@@ -8,9 +8,9 @@ use futures::StreamExt as _;
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
 use serde_json::Value;
-use tiphys_core::model::Object;
-use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::process::clock;
+use tiphys_model::Object;
+use tiphys_model::object::ObjectExt as _;
 use tokio::sync::watch;
 
 use super::{Leader, repeat};

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde_json::json;
-use tiphys_core::model::Object;
-use tiphys_core::model::catalog::{EXPORTS, EXPORTS_ENTRY, MAX_EXPORTS, SETTINGS};
 use tiphys_kube::event_recorder::{Event, Regarding};
 use tiphys_kube::kinds;
+use tiphys_model::Object;
+use tiphys_model::catalog::{EXPORTS, EXPORTS_ENTRY, MAX_EXPORTS, SETTINGS};
 
 use super::{Leader, repeat};
 use crate::cluster::Kind;

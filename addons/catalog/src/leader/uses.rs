@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use serde_json::json;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::uses::{self, USES, USES_ENTRY, Uses};
 use tiphys_core::process::clock;
 use tiphys_kube::informer::version;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::uses::{self, USES, USES_ENTRY, Uses};
 
 use super::Leader;
 use crate::cluster::Kind;

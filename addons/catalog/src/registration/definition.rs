@@ -11,7 +11,7 @@ use std::time::Duration;
 use http::{HeaderName, HeaderValue, Method, Uri};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
-use tiphys_core::{text, value};
+use tiphys_model::{text, value};
 
 use super::Error;
 use crate::node::{

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use tiphys_core::text::joined;
+use tiphys_model::text::joined;
 use tiphys_runs::{Name, length};
 
 use super::Provider;

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use tiphys_core::model::argocd::{Application, OperationPhase};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Object, ResourceKey};
-use tiphys_sync::protocol::annotations::has_refresh;
+use tiphys_model::argocd::{Application, OperationPhase};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Object, ResourceKey};
+use tiphys_rules::sync::annotations::has_refresh;
 
 /// Work that a running controller takes up within moments, with the name of its Application.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -124,7 +124,7 @@ fn is_set_anew<T: PartialEq>(before: Option<T>, after: Option<T>) -> bool {
 mod tests {
     use serde_json::{Value, json};
 
-    use tiphys_core::model::argocd::annotation;
+    use tiphys_model::argocd::annotation;
 
     use super::*;
 

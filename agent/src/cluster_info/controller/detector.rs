@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use tiphys_core::model::argocd::time_text;
+use tiphys_model::argocd::time_text;
 use tokio::time::Instant;
 
 use super::activity::Request;

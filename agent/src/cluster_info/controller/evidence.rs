@@ -7,10 +7,10 @@ use std::time::Duration;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use kube::api::{Api, ListParams, ResourceExt as _};
-use tiphys_core::model::argocd::IN_CLUSTER_SERVER;
-use tiphys_core::model::cluster::{ClusterInfo, Compression};
 use tiphys_core::process::clock;
 use tiphys_kube::pod_status::{NotRunning, Outlook};
+use tiphys_model::argocd::IN_CLUSTER_SERVER;
+use tiphys_model::cluster::{ClusterInfo, Compression};
 use tiphys_sync::redis::Redis;
 use tokio::time::timeout;
 

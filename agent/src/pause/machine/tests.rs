@@ -1,6 +1,6 @@
 use jiff::SignedDuration;
 use serde_json::json;
-use tiphys_sync::pause::{Command, Schedule};
+use tiphys_rules::pause::{Command, Schedule};
 
 use super::Stage::*;
 use super::*;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use http::{Method, StatusCode};
 use http_body_util::BodyExt as _;
 use tiphys_core::body::Body;
-use tiphys_core::model::stream_requests::LogRequest;
+use tiphys_model::stream_requests::LogRequest;
 use tiphys_net::http::audit::AuditRecord;
 use tiphys_net::http::refusal::Refusal;
 use tiphys_proto::log_stream::LogStreamData;

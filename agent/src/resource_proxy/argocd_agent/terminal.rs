@@ -12,7 +12,7 @@ use http::header::{
 use http::{Method, StatusCode};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
-use tiphys_core::model::stream_requests::TerminalRequest;
+use tiphys_model::stream_requests::TerminalRequest;
 use tiphys_net::http::audit::AuditRecord;
 use tiphys_net::http::exec_channels::{self, Channel, CommandResult, Size, Version};
 use tiphys_net::http::refusal::Refusal;

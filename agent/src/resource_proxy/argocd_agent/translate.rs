@@ -2,7 +2,7 @@
 
 use http::{Method, StatusCode};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use tiphys_core::model::event::ResourceRequest;
+use tiphys_model::event::ResourceRequest;
 use tiphys_net::http::refusal::Refusal;
 
 use super::super::bad_request;
@@ -122,7 +122,7 @@ fn patch_type(named: &str, body: &[u8]) -> Result<&'static str, Refusal> {
 
 #[cfg(test)]
 mod tests {
-    use tiphys_core::model::api_request::{ApiRequest, Target};
+    use tiphys_model::api_request::{ApiRequest, Target};
 
     use super::*;
 

@@ -1,7 +1,7 @@
 //! The policy `managed`, which allows the requests that Argo CD's user interface makes for the objects of Applications.
 
-use tiphys_core::model::Mode;
-use tiphys_core::model::api_request::{ApiRequest, ResourcePath};
+use tiphys_model::Mode;
+use tiphys_model::api_request::{ApiRequest, ResourcePath};
 
 use super::{Condition, OPENED_BY, Verdict, describe};
 use crate::resource_proxy::template::TemplateKind;

@@ -2,7 +2,7 @@
 
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
-use tiphys_core::model::api_request::{ApiRequest, ResourcePath, Target};
+use tiphys_model::api_request::{ApiRequest, ResourcePath, Target};
 
 /// The most rules in an allow-list, because each request may be compared with all of them. A longer list is invalid as a whole.
 const MAX_RULES: usize = 1000;

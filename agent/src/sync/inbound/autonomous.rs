@@ -1,12 +1,12 @@
 //! Events for an autonomous agent. The control plane may refresh Applications, approve deletions and compare resources;
 //! the specs belong to this cluster.
 
-use tiphys_core::model::argocd::annotation;
-use tiphys_core::model::event::Payload;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Event, EventKind, Kind, Object, Target};
-use tiphys_sync::protocol::annotations;
-use tiphys_sync::protocol::ownership::Decision;
+use tiphys_model::argocd::annotation;
+use tiphys_model::event::Payload;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Event, EventKind, Kind, Object, Target};
+use tiphys_rules::sync::annotations;
+use tiphys_rules::sync::ownership::Decision;
 use tiphys_sync::session::topic::Outcome;
 
 use crate::sync::SyncTopic;

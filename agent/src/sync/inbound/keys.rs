@@ -4,12 +4,12 @@
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
 
-use tiphys_core::model::argocd::annotation;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Event, EventKind, Kind, Object, ResourceKey, catalog};
-use tiphys_sync::protocol::backup;
-use tiphys_sync::protocol::key_removal::{KeyRemoval, NO_ROOM, PERMISSION, is_export};
-use tiphys_sync::protocol::mirror::{Deletion, Desired, Mirror};
+use tiphys_model::argocd::annotation;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Event, EventKind, Kind, Object, ResourceKey, catalog};
+use tiphys_rules::sync::backup;
+use tiphys_rules::sync::key_removal::{KeyRemoval, NO_ROOM, PERMISSION, is_export};
+use tiphys_rules::sync::mirror::{Deletion, Desired, Mirror};
 use tiphys_sync::session::topic::Outcome;
 
 use crate::sync::SyncTopic;

@@ -4,19 +4,17 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde_json::Value;
-use tiphys_core::model::argocd::{
-    Application, Operation, ResourceStatus, annotation, is_application, project_of,
-};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Mode, Object, ResourceKey};
 use tiphys_core::process::clock;
 use tiphys_core::process::retry::retry_as_asked;
+use tiphys_model::argocd::{Application, Operation, ResourceStatus, annotation, is_application, project_of};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Mode, Object, ResourceKey};
+use tiphys_rules::sync::closed_project::is_closed;
+use tiphys_rules::sync::mirror::{Desired, Refusal};
+use tiphys_rules::sync::operations::waiting;
+use tiphys_rules::sync::ownership::Decision;
+use tiphys_rules::sync::{annotations, operations, rollout_mark};
 use tiphys_sync::backend::Error;
-use tiphys_sync::protocol::closed_project::is_closed;
-use tiphys_sync::protocol::mirror::{Desired, Refusal};
-use tiphys_sync::protocol::operations::waiting;
-use tiphys_sync::protocol::ownership::Decision;
-use tiphys_sync::protocol::{annotations, operations, rollout_mark};
 use tiphys_sync::reconciler::WRITE_TIMEOUT;
 use tiphys_sync::session::topic::Outcome;
 

@@ -5,9 +5,9 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use tiphys_core::model::{Object, ResourceKey};
 use tiphys_kube::informer::{Store, version};
 use tiphys_kube::write_result::WriteResult;
+use tiphys_model::{Object, ResourceKey};
 use tiphys_sync::reconciler::WRITE_TIMEOUT;
 use tiphys_sync::session::topic::Outcome;
 use tokio::time::{Instant, sleep};

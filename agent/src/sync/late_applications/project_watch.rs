@@ -12,11 +12,11 @@
 use std::collections::BTreeMap;
 
 use jiff::{SignedDuration, Timestamp};
-use tiphys_core::model::argocd::{Application, OperationPhase, SyncStatus};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Object, ResourceKey};
-use tiphys_sync::pause::{is_blocked, is_syncing};
-use tiphys_sync::protocol::annotations::has_refresh;
+use tiphys_model::argocd::{Application, OperationPhase, SyncStatus};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Object, ResourceKey};
+use tiphys_rules::pause::{is_blocked, is_syncing};
+use tiphys_rules::sync::annotations::has_refresh;
 
 /// How long the Applications are watched after the change. The comparisons that began before it have ended by then: this is
 /// twice the default of the controller's timeout for the repo-server.
@@ -139,7 +139,7 @@ fn is_waiting(application: &Object, is_project_closed: bool, changed_at: Timesta
 mod tests {
     use serde_json::{Value, json};
 
-    use tiphys_core::model::argocd::annotation;
+    use tiphys_model::argocd::annotation;
 
     use super::*;
 

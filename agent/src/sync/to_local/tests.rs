@@ -1,11 +1,11 @@
 use std::sync::Arc;
 
-use tiphys_core::model::{ResourceKey, SourceUid};
-use tiphys_sync::protocol::mirror::{Deletion, Desired, Mirror};
-use tiphys_sync::protocol::ownership::{
+use tiphys_model::{ResourceKey, SourceUid};
+use tiphys_rules::sync::mirror::{Deletion, Desired, Mirror};
+use tiphys_rules::sync::ownership::{
     AdoptionPolicy, Decision, MismatchPolicy, Policy, decide, desired_from_copy,
 };
-use tiphys_sync::protocol::tracking::Tracking;
+use tiphys_rules::sync::tracking::Tracking;
 
 use super::*;
 use crate::argocd_settings::Polling;

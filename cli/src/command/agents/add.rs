@@ -8,9 +8,10 @@ use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use k8s_openapi::api::core::v1::Namespace;
 use kube::api::{Api, ObjectMeta, PostParams};
 use serde::Serialize;
-use tiphys_core::model::{AgentName, Mode};
-use tiphys_core::process::options::{self, HostPort, NamePattern};
+use tiphys_core::process::options::{self, HostPort};
 use tiphys_kube::client::is_conflict;
+use tiphys_model::pattern::NamePattern;
+use tiphys_model::{AgentName, Mode};
 
 use super::name::{own_secret, shares_namespace};
 use super::token::{ClusterLabels, Terms, check_no_machine, check_ttl};

@@ -1,8 +1,8 @@
 //! Parses `--resource-proxy-server`.
 
-use tiphys_core::model::AgentName;
 use tiphys_core::process::options::HostPort;
 use tiphys_kube::cluster_secret::{agent_in_url, server};
+use tiphys_model::AgentName;
 
 use crate::failure::Failure;
 

@@ -1,10 +1,10 @@
 //! `agent create`: registers an agent with Argo CD.
 
 use clap::Args;
-use tiphys_core::model::AgentName;
 use tiphys_core::process::options::{Origin, Setting};
 use tiphys_core::security::tls::{ClientCertificate, Policy, ServerTls, TlsCredentials};
 use tiphys_kube::cluster_secret::Cluster;
+use tiphys_model::AgentName;
 use tiphys_principal::options::{DEFAULT_PROXY_ADDRESS, Options as PrincipalOptions};
 
 use super::IssueOptions;

@@ -9,14 +9,14 @@ use clap::Args;
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt as _;
 use tiphys_admin::pause_log;
-use tiphys_core::model::AgentName;
-use tiphys_core::model::argocd::label;
 use tiphys_core::process::clock;
 use tiphys_core::security::auth_rule::AuthRule;
 use tiphys_core::security::blocklist::Revoked;
 use tiphys_kube::cluster_secret;
+use tiphys_model::AgentName;
+use tiphys_model::argocd::label;
 use tiphys_principal::options::Options as PrincipalOptions;
-use tiphys_sync::pause::{self, Depth};
+use tiphys_rules::pause::{self, Depth};
 use tokio::time::Instant;
 
 use super::name::own_secret;

@@ -6,8 +6,8 @@ use k8s_openapi::api::coordination::v1::Lease;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
 use tiphys_admin::principal_lease::{MOVE_PREFIX, Principal};
-use tiphys_core::model::AgentName;
 use tiphys_core::process::clock;
+use tiphys_model::AgentName;
 use tokio::time::Instant;
 
 use crate::failure::{Failure, OrFail as _, Remedy as _};

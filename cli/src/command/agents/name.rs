@@ -1,8 +1,8 @@
 //! Checks the name of a new agent.
 
 use kube::ResourceExt as _;
-use tiphys_core::model::AgentName;
 use tiphys_kube::cluster_secret;
+use tiphys_model::AgentName;
 
 use crate::failure::Failure;
 use crate::operator::Site;

@@ -10,10 +10,10 @@ use kube::api::{Api, ListParams};
 use serde::Serialize;
 use tiphys_admin::declared_token::{DeclaredToken, Names};
 use tiphys_admin::join_secret::{self, Labels, StoredToken};
-use tiphys_core::model::AgentName;
 use tiphys_core::process::{clock, options};
 use tiphys_core::security::join_token::{self, DECLARED_PREFIX, JoinToken};
 use tiphys_kube::cluster_secret;
+use tiphys_model::AgentName;
 
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::join_token::{

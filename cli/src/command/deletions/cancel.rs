@@ -11,14 +11,14 @@ use kube::api::PostParams;
 use kube::core::TypeMeta;
 use serde_json::json;
 use tiphys_admin::held_deletion::HeldDeletion;
-use tiphys_core::model::argocd::field;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Object};
 use tiphys_core::process::clock;
 use tiphys_core::process::retry::retry;
 use tiphys_kube::client::{api_message, is_conflict, is_transient};
 use tiphys_kube::{compare_and_swap, kinds};
-use tiphys_sync::protocol::finalizers;
+use tiphys_model::argocd::field;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Object};
+use tiphys_rules::sync::finalizers;
 
 use crate::failure::{OrFail as _, Remedy as _};
 use crate::file;

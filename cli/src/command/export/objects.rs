@@ -4,8 +4,8 @@ use kube::api::DynamicObject;
 use kube::discovery::ApiResource;
 use serde_json::Value;
 use tiphys_admin::held_deletion;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Object};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Object};
 
 use crate::daemon::embedded::API_CA;
 use crate::operator::names::RECORDED_OPTIONS as OPTIONS;

@@ -4,9 +4,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use k8s_openapi::api::core::v1::Secret;
 use serde_json::{Map, Value, json};
-use tiphys_core::model::AgentName;
 use tiphys_core::process::options::{Problem, Problems};
 use tiphys_core::security::pki::Certificate;
+use tiphys_model::AgentName;
 
 use crate::earlier_releases;
 use crate::failure::Failure;

@@ -6,7 +6,7 @@ use clap::Args;
 use serde::Deserialize;
 use tiphys_admin::agent_state::AgentState;
 use tiphys_core::process::{clock, options};
-use tiphys_sync::pause::{Depth, Record};
+use tiphys_rules::pause::{Depth, Record};
 use tokio::time::Instant;
 
 use super::log::{in_force, read_log};
@@ -282,7 +282,7 @@ fn check_selection(
 #[cfg(test)]
 mod tests {
     use serde_json::{from_value, json};
-    use tiphys_sync::pause::Command;
+    use tiphys_rules::pause::Command;
 
     use super::*;
 

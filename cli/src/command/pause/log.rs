@@ -8,11 +8,11 @@ use kube::ResourceExt as _;
 use kube::api::ListParams;
 use serde_json::Value;
 use tiphys_admin::pause_log::{self, Position};
-use tiphys_core::model::argocd::{PRINCIPAL_IDENTITY, label};
-use tiphys_core::model::selector::Selector;
 use tiphys_core::process::clock;
 use tiphys_kube::client::is_forbidden;
-use tiphys_sync::pause::{self, Command, Details, Invalid, Record, Request, relevant};
+use tiphys_model::argocd::{PRINCIPAL_IDENTITY, label};
+use tiphys_model::selector::Selector;
+use tiphys_rules::pause::{self, Command, Details, Invalid, Record, Request, relevant};
 
 use crate::earlier_releases;
 use crate::failure::{Failure, OrFail as _};

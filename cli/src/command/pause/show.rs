@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use tiphys_admin::agent_state::AgentState;
-use tiphys_core::model::selector::describe_agents;
 use tiphys_core::process::clock;
-use tiphys_sync::pause::{Command, ListedPause, Record, Unfinished, Unlogged, in_force, relevant};
+use tiphys_model::selector::describe_agents;
+use tiphys_rules::pause::{Command, ListedPause, Record, Unfinished, Unlogged, in_force, relevant};
 
 use super::log::read_log;
 use crate::failure::Failure;

@@ -4,10 +4,10 @@ use std::net::IpAddr;
 
 use clap::{ArgAction, Args, Subcommand};
 use kube::ResourceExt as _;
-use tiphys_core::model::AgentName;
-use tiphys_core::model::argocd::label;
 use tiphys_core::security::pki::Purpose;
 use tiphys_core::security::tls::TlsCredentials;
+use tiphys_model::AgentName;
+use tiphys_model::argocd::label;
 
 use super::{check_apart, trust_secret};
 use crate::failure::Failure;

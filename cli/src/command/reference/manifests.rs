@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use clap::{Arg, Command};
 use serde_json::{Map, Value, json};
-use tiphys_core::model::resource::GROUP;
-use tiphys_core::model::{Kind, Mode};
+use tiphys_model::resource::GROUP;
+use tiphys_model::{Kind, Mode};
 
 use super::{definition, help_of, keep, read, value_names, variable_of};
 use crate::command::Program;
@@ -230,7 +230,9 @@ fn rule_for_crds() -> String {
         }
     }
     names.push(format!("applicationsets.{GROUP}"));
-    for (group, _version, _kind, plural) in [tiphys_rollouts::ROLLOUTS, tiphys_rollouts::RECORDS] {
+    for (group, _version, _kind, plural) in
+        [tiphys_rules::rollouts::ROLLOUTS, tiphys_rules::rollouts::RECORDS]
+    {
         names.push(format!("{plural}.{group}"));
     }
 

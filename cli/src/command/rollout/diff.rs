@@ -1,7 +1,7 @@
 //! `rollout diff`: shows the differences that a rollout's newest change makes in specs and manifests.
 
 use clap::Args;
-use tiphys_rollouts::diff::{Diff, Group, Resource};
+use tiphys_rules::rollouts::diff::{Diff, Group, Resource};
 
 use super::{Named, POLL_INTERVAL, RolloutClient, as_text, with_values};
 use crate::failure::Failure;

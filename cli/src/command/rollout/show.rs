@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 use tiphys_core::process::clock;
-use tiphys_core::text::with_cause;
-use tiphys_rollouts::report::{Cluster, PastChange, Report, Stage, Vote, Wave, WaveState};
+use tiphys_model::text::with_cause;
+use tiphys_rules::rollouts::report::{Cluster, PastChange, Report, Stage, Vote, Wave, WaveState};
 
 use crate::earlier_releases::require_rollout_history;
 use crate::failure::Failure;

@@ -2,9 +2,9 @@
 //!
 //! Each setting is read on one side only, so a value that is set on the other side has no effect.
 
-use tiphys_core::model::argocd::{SETTINGS, annotation};
-use tiphys_core::text::joined;
-use tiphys_sync::protocol::merge;
+use tiphys_model::argocd::{SETTINGS, annotation};
+use tiphys_model::text::joined;
+use tiphys_rules::sync::merge;
 
 use super::check::Check;
 use super::finding::Findings;
@@ -109,8 +109,8 @@ mod tests {
     use jiff::Timestamp;
     use k8s_openapi::api::core::v1::ConfigMap;
     use serde_json::json;
-    use tiphys_core::model::Object;
-    use tiphys_core::model::resource::Entries;
+    use tiphys_model::Object;
+    use tiphys_model::resource::Entries;
 
     use super::*;
 

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt as _;
-use tiphys_core::model::AgentName;
-use tiphys_core::model::argocd::annotation::SKIP_RECONCILE;
-use tiphys_core::model::argocd::is_true;
-use tiphys_core::model::argocd::label::{
-    AGENT_NAME, DISCONNECT_GRACE_PERIOD, QUEUE_SYNCS_FOR, RENEW_EXPIRED_FOR, SECRET_TYPE,
-};
 use tiphys_core::process::options::duration;
 use tiphys_core::security::pki::{Certificate, Purpose, Usage, VerifyError, verify_chain};
 use tiphys_kube::cluster_secret::{Cluster, InvalidSecret, awaits_credentials};
+use tiphys_model::AgentName;
+use tiphys_model::argocd::annotation::SKIP_RECONCILE;
+use tiphys_model::argocd::is_true;
+use tiphys_model::argocd::label::{
+    AGENT_NAME, DISCONNECT_GRACE_PERIOD, QUEUE_SYNCS_FOR, RENEW_EXPIRED_FOR, SECRET_TYPE,
+};
 
 use super::check::Check;
 use super::finding::Findings;

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use tiphys_admin::held_deletion::{CONFIG_MAP, HeldDeletion, LISTING, Listing, Reason};
-use tiphys_core::model::argocd::{Application, HydratedBranch, ProjectSpec, label};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{AgentName, Kind, Object};
-use tiphys_core::process::options::NamePattern;
 use tiphys_core::security::blocklist::Revoked;
 use tiphys_core::security::pki::{Certificate, Usage};
 use tiphys_kube::pod_status::Outlook;
+use tiphys_model::argocd::{Application, HydratedBranch, ProjectSpec, label};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::pattern::NamePattern;
+use tiphys_model::{AgentName, Kind, Object};
 use tiphys_principal::routing::{Destination, Mapping, Rule};
 
 use super::check::Check;

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Container, Secret};
-use tiphys_core::model::argocd::annotation::SKIP_RECONCILE;
-use tiphys_core::model::argocd::{self, Application, DUPLICATE_CONTROLLER, IN_CLUSTER, IN_CLUSTER_SERVER};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::versions::MinorVersion;
-use tiphys_core::model::{Kind, Object};
-use tiphys_core::process::options::NamePattern;
 use tiphys_kube::cluster_secret;
+use tiphys_model::argocd::annotation::SKIP_RECONCILE;
+use tiphys_model::argocd::{self, Application, DUPLICATE_CONTROLLER, IN_CLUSTER, IN_CLUSTER_SERVER};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::pattern::NamePattern;
+use tiphys_model::versions::MinorVersion;
+use tiphys_model::{Kind, Object};
 use tiphys_principal::routing::{Destination, Rule};
 
 use super::check::Check;

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 use tiphys_agent::options::Settings;
-use tiphys_core::model::argocd::annotation;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{AgentName, Kind, Mode};
 use tiphys_core::security::passwords::Credentials;
 use tiphys_core::security::pki::{Certificate, Usage};
+use tiphys_model::argocd::annotation;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{AgentName, Kind, Mode};
 use tiphys_principal::routing::Rule;
 
 use super::argocd_settings::{Renderer, check_control_plane_settings};

@@ -1,7 +1,8 @@
 //! Extracts the options that the checks need.
 
 use tiphys_agent::options as agent_options;
-use tiphys_core::process::options::{KeyPair, NamePattern, Setting, boolean};
+use tiphys_core::process::options::{KeyPair, Setting, boolean};
+use tiphys_model::pattern::NamePattern;
 use tiphys_principal::options as principal_options;
 
 use super::snapshot::PrincipalOptions;

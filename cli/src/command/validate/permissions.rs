@@ -6,11 +6,11 @@ use k8s_openapi::api::authorization::v1::{
 use kube::Api;
 use kube::api::PostParams;
 use tiphys_admin::{agent_registry, held_deletion};
-use tiphys_core::model::resource::{Removal, Selector};
-use tiphys_core::model::{AgentName, Kind, Mode, catalog};
 use tiphys_core::process::options::Problem;
 use tiphys_kube::client::is_not_found;
 use tiphys_kube::self_review;
+use tiphys_model::resource::{Removal, Selector};
+use tiphys_model::{AgentName, Kind, Mode, catalog};
 use tiphys_principal::routing::LAST_VALID as GLOBAL_PROJECTS;
 
 use super::snapshot::{Facts, PrincipalOptions};

@@ -6,12 +6,13 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Container, Secret};
 use kube::ResourceExt as _;
 use tiphys_agent::options::Settings;
-use tiphys_core::model::argocd::label;
-use tiphys_core::model::versions::MinorVersion;
-use tiphys_core::model::{AgentName, Object};
-use tiphys_core::process::options::{NamePattern, Problem};
+use tiphys_core::process::options::Problem;
 use tiphys_kube::credentials::{first_filled, pem_bundle};
 use tiphys_kube::pod_status::NotRunning;
+use tiphys_model::argocd::label;
+use tiphys_model::pattern::NamePattern;
+use tiphys_model::versions::MinorVersion;
+use tiphys_model::{AgentName, Object};
 use tiphys_principal::routing::{Clusters, Mapping};
 
 use crate::operator::machine::is_machine;

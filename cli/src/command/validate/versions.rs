@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::Container;
 use tiphys_admin::agent_registry::{self, Entries};
-use tiphys_core::model::AgentName;
-use tiphys_core::model::versions::{MinorVersion, argocd_version};
-use tiphys_core::text::counted;
+use tiphys_model::AgentName;
+use tiphys_model::text::counted;
+use tiphys_model::versions::{MinorVersion, argocd_version};
 
 use super::check::Check;
 use super::finding::Findings;

@@ -1,11 +1,11 @@
 //! Checks a cluster without Git access, for which principal, agent and Argo CD's controller must all be set up.
 
 use tiphys_agent::options::Settings;
-use tiphys_core::model::argocd::{Application, ProjectSpec, ResourceStatus};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::versions::MinorVersion;
-use tiphys_core::model::{AgentName, Mode};
-use tiphys_core::text::{counted, joined};
+use tiphys_model::argocd::{Application, ProjectSpec, ResourceStatus};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::text::{counted, joined};
+use tiphys_model::versions::MinorVersion;
+use tiphys_model::{AgentName, Mode};
 use tiphys_principal::routing::Destination;
 
 use super::argocd_settings::check_cluster_settings;

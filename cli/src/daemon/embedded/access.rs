@@ -10,7 +10,7 @@ use kube::config::KubeConfigOptions;
 use rustls::pki_types::DnsName;
 use serde_json::Value;
 use tiphys_core::process::options::Problem;
-use tiphys_core::text;
+use tiphys_core::text_file;
 use tiphys_kube::client;
 
 use super::kubeconfig_file::{Entry, document, updated, user_with_token};
@@ -105,7 +105,8 @@ impl ClientFiles {
     /// A file cannot be written. The remedy says how to reach the API server without it.
     pub(crate) fn write(&self) -> Result<(), Problem> {
         let path = kubeconfig(&self.folder);
-        let present = text::read(&path).ok().and_then(|text| serde_saphyr::from_str::<Value>(&text).ok());
+        let present =
+            text_file::read(&path).ok().and_then(|text| serde_saphyr::from_str::<Value>(&text).ok());
         let wanted = updated(present.clone(), &self.document);
         if present.as_ref() != Some(&wanted) {
             let text = serde_saphyr::to_string(&wanted).map_err(io::Error::other);

@@ -13,7 +13,6 @@ use kube::api::{ListParams, ObjectMeta, PostParams};
 use kube::{Api, Client};
 use serde_json::json;
 use tiphys_apiserver::ApiServer;
-use tiphys_core::model::{Kind, Object};
 use tiphys_core::process::clock;
 use tiphys_core::process::options::{KeyPair, Problem, Problems};
 use tiphys_core::security::pki::{self, Ca, Certificate, Usage};
@@ -24,6 +23,7 @@ use tiphys_kube::client;
 use tiphys_kube::cluster_secret::Cluster;
 use tiphys_kube::credentials::first_filled;
 use tiphys_kube::kinds::{self, api_resource};
+use tiphys_model::{Kind, Object};
 use tiphys_principal::options::{Identity, Roots, Settings, TokenKey, Transport};
 
 use super::{API_CA, kubeconfig};

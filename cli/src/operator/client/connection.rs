@@ -20,7 +20,7 @@ use kube::{Api, Client, Config};
 use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
 use tiphys_core::process::tasks;
-use tiphys_core::text;
+use tiphys_core::text_file;
 use tiphys_kube::client::PluginToken;
 use tiphys_kube::pod_port;
 use tiphys_net::transport::Stream;
@@ -145,7 +145,7 @@ impl Pool {
 pub(super) fn token_of(user: &AuthInfo) -> AuthInfo {
     // kube reads a token file again when the token is rotated, but would send a line break at its end. So a file with such
     // white space is read here, once.
-    let file = user.token_file.as_ref().and_then(|path| text::read(Path::new(path)).ok());
+    let file = user.token_file.as_ref().and_then(|path| text_file::read(Path::new(path)).ok());
     if let Some(token) = file.filter(|token| token.trim() != token && !token.trim().is_empty()) {
         return AuthInfo { token: Some(token.trim().to_owned().into()), ..AuthInfo::default() };
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{Method, StatusCode};
 use http_body_util::BodyExt as _;
-use tiphys_core::model::AgentName;
+use tiphys_model::AgentName;
 use tiphys_runs::{Outcome, State};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};

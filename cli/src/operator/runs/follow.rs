@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use http::StatusCode;
-use tiphys_core::model::AgentName;
+use tiphys_model::AgentName;
 use tiphys_runs::{Outcome, State, View, Wait};
 use tokio::sync::watch;
 

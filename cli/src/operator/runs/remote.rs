@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use tiphys_core::model::AgentName;
+use tiphys_model::AgentName;
 use tiphys_runs::runner::SOCKET;
 use tokio_util::sync::CancellationToken;
 

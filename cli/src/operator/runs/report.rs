@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use tiphys_core::model::AgentName;
-use tiphys_core::model::agent::some_of;
+use tiphys_model::AgentName;
+use tiphys_model::agent::some_of;
 use tiphys_runs::{NOT_RUN, Outcome, State, View, Wait};
 
 pub(crate) const INVALID_SIGNATURE: &str = "the signature of this record is not valid: it was edited, or signed with a key that is gone. Only the audit log proves the run";

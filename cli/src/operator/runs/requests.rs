@@ -7,8 +7,8 @@ use http::{Method, StatusCode};
 use http_body_util::BodyExt as _;
 use serde::de::DeserializeOwned;
 use tiphys_core::body::Body;
-use tiphys_core::model::AgentName;
 use tiphys_core::process::clock;
+use tiphys_model::AgentName;
 use tiphys_runs::runner::{Command, Entry, Intent, Session, Start, Verdict};
 use tiphys_runs::{CommandRequest, GRACE, Name, Offered, Outcome, Request, State, View};
 

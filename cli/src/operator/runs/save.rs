@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use tempfile::NamedTempFile;
-use tiphys_core::model::AgentName;
+use tiphys_model::AgentName;
 
 use super::download::{Sink, Target};
 use crate::failure::{Failure, OrFail as _, Remedy as _};

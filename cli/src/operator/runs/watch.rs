@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use http::{Method, StatusCode};
-use tiphys_core::model::AgentName;
+use tiphys_model::AgentName;
 use tiphys_runs::{NOT_RUN, Outcome, State, View, Wait};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::sleep;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 use tiphys_admin::agent_summary::AgentSummary;
-use tiphys_core::model::versions::Versions;
 use tiphys_core::process::clock;
+use tiphys_model::versions::Versions;
 
 use super::{Report, Row, UNKNOWN, is_wanted};
 use crate::failure::Failure;

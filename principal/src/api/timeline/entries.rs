@@ -6,7 +6,7 @@ use std::sync::Arc;
 use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 use tiphys_admin::timeline::{DEFAULT_LIMIT, EntryKind, Timeline, TimelineEntry};
-use tiphys_core::model::AgentName;
+use tiphys_model::AgentName;
 
 /// Equal facts within this time of the first become one entry. Argo CD polls Git every three minutes by default, so a commit
 /// reaches all clusters within it.

@@ -5,16 +5,16 @@ use tiphys_admin::agent_registry::Outage;
 use tiphys_admin::applications::short_revision;
 use tiphys_admin::confirmation_history::PastConfirmation;
 use tiphys_admin::timeline::EntryKind;
-use tiphys_core::model::Object;
-use tiphys_core::model::argocd::{
+use tiphys_model::Object;
+use tiphys_model::argocd::{
     Application, CLUSTER_UNREACHABLE, CONTROLLER_STALLED, FailedSync, HealthStatus, Overview, PastSync,
 };
-use tiphys_core::model::selector::describe_agents;
-use tiphys_core::text::abridged;
-use tiphys_core::text::counted;
-use tiphys_rollouts::record::Decision;
-use tiphys_rollouts::report::{PastChange, Stage};
-use tiphys_sync::pause::{Command, GLOBAL, Record};
+use tiphys_model::selector::describe_agents;
+use tiphys_model::text::abridged;
+use tiphys_model::text::counted;
+use tiphys_rules::pause::{Command, GLOBAL, Record};
+use tiphys_rules::rollouts::record::Decision;
+use tiphys_rules::rollouts::report::{PastChange, Stage};
 
 use super::entries::Fact;
 use crate::agents::AgentStatus;
@@ -224,7 +224,7 @@ pub(super) fn of_confirmation(confirmation: &PastConfirmation, audience: Audienc
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use tiphys_rollouts::report::Approval;
+    use tiphys_rules::rollouts::report::Approval;
 
     use super::*;
 

@@ -4,9 +4,9 @@ use http::Uri;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tiphys_admin::applications::ApplicationRow;
-use tiphys_core::model::AgentName;
 use tiphys_core::process::clock;
-use tiphys_sync::protocol::outbox::Key;
+use tiphys_model::AgentName;
+use tiphys_rules::sync::outbox::Key;
 use tiphys_sync::session::features::Feature;
 
 use super::Page;

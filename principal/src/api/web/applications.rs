@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use tiphys_admin::applications::ApplicationRow;
-use tiphys_core::model::argocd::{
+use tiphys_kube::informer::Change;
+use tiphys_model::argocd::{
     Application, CHILD_WARNING, HELD_BY_ROLLOUT, HealthStatus, Overview, STALE_WARNING, SyncStatus,
     project_of,
 };
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{AgentName, Kind, Object};
-use tiphys_core::text::abridged;
-use tiphys_kube::informer::Change;
-use tiphys_rollouts::dependencies;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::text::abridged;
+use tiphys_model::{AgentName, Kind, Object};
+use tiphys_rules::dependencies;
 
 use crate::component::{Component, ResourceChange};
 use crate::servers::Principal;
@@ -211,7 +211,7 @@ pub(super) fn worst_first(mut applications: Vec<Arc<Object>>, limit: usize) -> V
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use tiphys_core::model::argocd::{CLUSTER_UNREACHABLE, WAITING_FOR_DEPENDENCY};
+    use tiphys_model::argocd::{CLUSTER_UNREACHABLE, WAITING_FOR_DEPENDENCY};
 
     use super::*;
 

@@ -6,7 +6,7 @@ use http::Uri;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::ListParams;
 use serde::Serialize;
-use tiphys_core::model::argocd::SETTINGS;
+use tiphys_model::argocd::SETTINGS;
 
 use super::OfPort;
 use crate::endpoint::{Parts, Refused};

@@ -8,11 +8,11 @@ use jiff::Timestamp;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tiphys_admin::agent_summary::{AgentSummary, Session};
-use tiphys_core::model::AgentName;
 use tiphys_core::process::clock;
-use tiphys_rollouts::report::Report;
+use tiphys_model::AgentName;
+use tiphys_rules::pause::{Command, Record};
+use tiphys_rules::rollouts::report::Report;
 use tiphys_runs::View;
-use tiphys_sync::pause::{Command, Record};
 
 use super::Page;
 use super::applications::{self, ApplicationCounts};

@@ -79,7 +79,7 @@ fn sample(agents: &Agents) -> Sample {
 #[cfg(test)]
 mod tests {
     use jiff::Timestamp;
-    use tiphys_core::model::{AgentName, Mode};
+    use tiphys_model::{AgentName, Mode};
     use tokio_util::sync::CancellationToken;
 
     use super::*;

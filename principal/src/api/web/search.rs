@@ -11,10 +11,10 @@ use serde::Deserialize;
 use tiphys_admin::applications::{
     ApplicationGroup, ApplicationList, ApplicationRow, DEFAULT_LIMIT, RevisionUse,
 };
-use tiphys_core::model::argocd::{Application, Deployed, HealthStatus, Source, SyncStatus, project_of};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::selector::Selector;
-use tiphys_core::model::{AgentName, Object};
+use tiphys_model::argocd::{Application, Deployed, HealthStatus, Source, SyncStatus, project_of};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::selector::Selector;
+use tiphys_model::{AgentName, Object};
 
 use super::applications::{self, has_problem, health_status, overview, revisions, set_of, sync_status};
 use super::reasons;
@@ -300,7 +300,7 @@ fn count_clusters(matches: &[&Match]) -> usize {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use tiphys_core::model::argocd::{AT_REVISION, CLUSTER_UNREACHABLE, LAST_KNOWN_STATE};
+    use tiphys_model::argocd::{AT_REVISION, CLUSTER_UNREACHABLE, LAST_KNOWN_STATE};
 
     use super::*;
 

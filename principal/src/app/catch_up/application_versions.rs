@@ -8,11 +8,11 @@ use kube::api::ListParams;
 use kube::core::Request;
 use parking_lot::Mutex;
 use serde::Deserialize;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Object};
 use tiphys_kube::informer::{number, version};
 use tiphys_kube::kinds;
 use tiphys_kube::lists::list_fields;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Object};
 use tokio::time::Instant;
 
 /// The resource versions of a namespace's Applications, from one list request.

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt as _, stream};
 use serde::Serialize;
 use serde_json::{Value, json};
-use tiphys_core::model::AgentName;
+use tiphys_model::AgentName;
 use tiphys_runs::runner::{Session, SessionState};
 use tiphys_runs::{AgentSessions, Name};
 use tokio::time::{Instant, sleep};

@@ -2,8 +2,8 @@
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use http::StatusCode;
-use tiphys_core::model::AgentName;
-use tiphys_core::model::agent::some_of;
+use tiphys_model::AgentName;
+use tiphys_model::agent::some_of;
 use tiphys_runs::Name;
 use tiphys_runs::runner::Caller;
 

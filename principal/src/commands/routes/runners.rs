@@ -15,8 +15,8 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode, request};
 use serde::Deserialize;
 use serde_json::json;
 use tiphys_core::body::{self, Body};
-use tiphys_core::model::AgentName;
 use tiphys_core::process::tasks;
+use tiphys_model::AgentName;
 use tiphys_net::http::audit::User;
 use tiphys_net::transport::tunnel::upgrade;
 use tiphys_runs::runner::{Caller, Entry, NewSession};
@@ -155,7 +155,7 @@ fn harmless_headers(headers: &HeaderMap) -> HeaderMap {
     harmless.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     for (name, value) in headers {
         if [CONTENT_LENGTH, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_PROTOCOL].contains(name)
-            || name.as_str().starts_with(tiphys_net::headers::TIPHYS_PREFIX)
+            || name.as_str().starts_with(tiphys_model::headers::TIPHYS_PREFIX)
         {
             harmless.append(name, value.clone());
         }

@@ -59,7 +59,7 @@ pub(super) async fn read<T: DeserializeOwned>(body: axum::body::Body) -> Result<
     let unreadable =
         |error: &dyn std::error::Error| bad_request(format!("the request cannot be read: {error}"));
     let bytes = body::read_limited(body::boxed(body), MAX_BODY).await.map_err(|error| unreadable(&error))?;
-    let text = tiphys_core::text::to_utf8(&bytes);
+    let text = tiphys_model::text::to_utf8(&bytes);
     serde_json::from_slice(if text.is_empty() { b"{}" } else { &text }).map_err(|error| unreadable(&error))
 }
 

@@ -1,7 +1,7 @@
 //! The permissions that cover only the agent, the approver or the rollout that a request names.
 
-use tiphys_core::model::agent::is_dns_label;
-use tiphys_sync::protocol::rollout_mark::is_rollout_name;
+use tiphys_model::agent::is_dns_label;
+use tiphys_rules::sync::rollout_mark::is_rollout_name;
 
 /// The start of each route that is about one rollout.
 const ROLLOUT_ROUTE: &str = "/api/rollouts/{name}";

@@ -13,11 +13,11 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tiphys_admin::pass;
 use tiphys_admin::pause_log::{self, Position};
-use tiphys_core::model::{AgentName, Kind, ResourceKey};
 use tiphys_core::process::clock;
 use tiphys_kube::client::is_conflict;
+use tiphys_model::{AgentName, Kind, ResourceKey};
 use tiphys_net::http::audit::User;
-use tiphys_sync::pause::{
+use tiphys_rules::pause::{
     Command, Details, Invalid, ListedPause, Record, Request, check_version, in_force, relevant, undo,
 };
 

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use tiphys_core::model::event::ResourceResponse;
-use tiphys_core::model::{Event, Payload, Target};
+use tiphys_model::event::ResourceResponse;
+use tiphys_model::{Event, Payload, Target};
 use tiphys_sync::session::topic::{Outcome, Topic};
 
 use crate::agents::Agent;

@@ -13,10 +13,10 @@ use http_body::Frame;
 use http_body_util::StreamBody;
 use jiff::Timestamp;
 use tiphys_core::body;
-use tiphys_core::model::api_request::{ApiRequest, ResourcePath};
-use tiphys_core::model::stream_requests::LogRequest;
-use tiphys_core::model::{AgentName, EventKind, Payload, Target};
 use tiphys_core::process::tasks;
+use tiphys_model::api_request::{ApiRequest, ResourcePath};
+use tiphys_model::stream_requests::LogRequest;
+use tiphys_model::{AgentName, EventKind, Payload, Target};
 use tiphys_net::http::audit::AuditRecord;
 use tiphys_net::http::proxy_answer::ProxyAnswer;
 use tiphys_net::http::refusal::Refusal;
@@ -297,7 +297,7 @@ mod tests {
     fn read(query: &str) -> Result<(LogRequest, Option<u64>), Refusal> {
         let path = "/api/v1/namespaces/n/pods/p/log";
         let asked = ApiRequest::parse(&Method::GET, path, Some(query)).unwrap();
-        let tiphys_core::model::api_request::Target::Resource(path) = &asked.target else { unreachable!() };
+        let tiphys_model::api_request::Target::Resource(path) = &asked.target else { unreachable!() };
         read_options(&asked, path, Some(query))
     }
 

@@ -1,7 +1,7 @@
 //! Sends API requests to argocd-agent, and turns missing answers into refusals.
 
 use http::StatusCode;
-use tiphys_core::model::{AgentName, EventKind, Payload, Target};
+use tiphys_model::{AgentName, EventKind, Payload, Target};
 use tiphys_net::http::refusal::Refusal;
 use tiphys_sync::session::urgent::SendError;
 use tokio_util::sync::CancellationToken;

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use http::{Method, StatusCode};
 use serde_json::{Map, Value, json};
-use tiphys_core::model::api_request::{ApiRequest, ResourcePath, Target};
-use tiphys_core::model::event::{ResourceRequest, ResourceResponse};
+use tiphys_model::api_request::{ApiRequest, ResourcePath, Target};
+use tiphys_model::event::{ResourceRequest, ResourceResponse};
 use tiphys_net::http::refusal::Refusal;
 
 use super::super::bad_request;

@@ -99,7 +99,7 @@ fn credential_for_another_agent_is_refused() {
     let access = {
         let subject = tiphys_core::security::token::Subject {
             agent: AgentName::new("a").unwrap(),
-            mode: tiphys_core::model::Mode::Managed,
+            mode: tiphys_model::Mode::Managed,
         };
         Some(format!("Bearer {}", world.issuer.issue(&subject, clock::now()).unwrap().access))
     };

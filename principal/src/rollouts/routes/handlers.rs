@@ -5,9 +5,9 @@ use axum::{Extension, Json};
 use http::StatusCode;
 use serde::Deserialize;
 use tiphys_net::http::audit::User;
-use tiphys_rollouts::command::{Command, Vote};
-use tiphys_rollouts::record::Subject;
-use tiphys_rollouts::report::Report;
+use tiphys_rules::rollouts::command::{Command, Vote};
+use tiphys_rules::rollouts::record::Subject;
+use tiphys_rules::rollouts::report::Report;
 
 use crate::endpoint::{Refused, Running};
 use crate::rollouts::{Error, Rollouts};

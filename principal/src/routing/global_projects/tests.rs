@@ -1,8 +1,8 @@
 use std::collections::BTreeMap;
 
 use serde_json::json;
-use tiphys_core::model::Kind;
 use tiphys_kube::kinds;
+use tiphys_model::Kind;
 
 use super::*;
 

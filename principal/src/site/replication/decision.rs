@@ -1,9 +1,9 @@
 //! Decides how the copy of a resource is written at the standby, without I/O.
 
-use tiphys_core::model::Object;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_sync::protocol::finalizers;
-use tiphys_sync::protocol::ownership::{self, Decision};
+use tiphys_model::Object;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_rules::sync::finalizers;
+use tiphys_rules::sync::ownership::{self, Decision};
 
 use crate::site::copied_kind::CopiedKind;
 

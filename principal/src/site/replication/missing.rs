@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use kube::api::{ListParams, ObjectMeta};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::resource::Watched as _;
-use tiphys_core::model::{Object, ResourceKey};
 use tiphys_core::process::clock;
 use tiphys_core::process::retry::{FOREVER, retry_with};
 use tiphys_kube::client::{is_forbidden, is_not_found};
 use tiphys_kube::crd::are_served;
 use tiphys_kube::kinds;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::resource::Watched as _;
+use tiphys_model::{Object, ResourceKey};
 
 use super::decision::{Update, Wanted, decide};
 use super::kind_stores::KindStores;

@@ -1,6 +1,6 @@
 use serde_json::json;
-use tiphys_core::model::Kind;
-use tiphys_sync::protocol::ownership::Decision;
+use tiphys_model::Kind;
+use tiphys_rules::sync::ownership::Decision;
 
 use super::missing::is_copy;
 use super::*;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use tiphys_core::model::{AgentName, ResourceKey};
+use tiphys_model::{AgentName, ResourceKey};
 
 /// A queue of Applications in which the agents take turns, and each agent's oldest Application comes first.
 #[derive(Debug, Default)]
@@ -47,7 +47,7 @@ impl FairQueue {
 
 #[cfg(test)]
 mod tests {
-    use tiphys_core::model::Kind;
+    use tiphys_model::Kind;
 
     use super::*;
 

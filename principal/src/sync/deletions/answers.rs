@@ -7,14 +7,14 @@ use kube::api::ListParams;
 use kube::core::Request;
 use serde_json::Value;
 use tiphys_admin::held_deletion::Reason;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Object, SourceUid};
 use tiphys_core::process::clock;
 use tiphys_kube::client::is_not_found;
 use tiphys_kube::kinds;
 use tiphys_kube::lists::{Identity, list_fields};
-use tiphys_sync::protocol::closed_project;
-use tiphys_sync::protocol::resync::tree::Leaf;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Object, SourceUid};
+use tiphys_rules::sync::closed_project;
+use tiphys_rules::sync::resync::tree::Leaf;
 
 use super::Deletions;
 use super::config_maps::LoggedProblems;

@@ -4,10 +4,10 @@ use std::num::ParseIntError;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tiphys_core::model::argocd::{annotation, project_of};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Object};
-use tiphys_sync::protocol::finalizers;
+use tiphys_model::argocd::{annotation, project_of};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Object};
+use tiphys_rules::sync::finalizers;
 use tokio::time::Instant;
 
 use super::Deletions;

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use serde_json::Value;
-use tiphys_core::model::argocd::{self, Application, Condition};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{AgentName, Kind, Object, ResourceKey};
 use tiphys_kube::write_result::WriteResult;
-use tiphys_sync::protocol::ownership::Decision;
+use tiphys_model::argocd::{self, Application, Condition};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{AgentName, Kind, Object, ResourceKey};
+use tiphys_rules::sync::ownership::Decision;
 use tokio_util::sync::CancellationToken;
 
 use super::Deletions;

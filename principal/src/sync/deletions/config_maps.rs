@@ -14,14 +14,14 @@ use tiphys_admin::held_deletion::{
     write_confirmed,
 };
 use tiphys_admin::site_record;
-use tiphys_core::model::argocd::PRINCIPAL_IDENTITY;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Object, ResourceKey, SourceUid};
 use tiphys_core::process::clock;
 use tiphys_kube::client::{is_conflict, is_forbidden, is_transient};
 use tiphys_kube::compare_and_swap;
 use tiphys_kube::crd::present_state;
-use tiphys_sync::protocol::key_removal::Remaining;
+use tiphys_model::argocd::PRINCIPAL_IDENTITY;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Object, ResourceKey, SourceUid};
+use tiphys_rules::sync::key_removal::Remaining;
 use tokio::time::Instant;
 
 use super::observations::place;

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use tiphys_core::model::argocd::annotation::{self, ELSEWHERE, WITHDRAWN};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::resource::Counted;
-use tiphys_core::model::{AgentName, Object, ResourceKey, SourceUid};
 use tiphys_kube::kinds;
-use tiphys_sync::protocol::mirror::Deletion;
+use tiphys_model::argocd::annotation::{self, ELSEWHERE, WITHDRAWN};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::resource::Counted;
+use tiphys_model::{AgentName, Object, ResourceKey, SourceUid};
+use tiphys_rules::sync::mirror::Deletion;
 use tiphys_sync::reconciler::Cause as ReconcileCause;
 use tiphys_sync::session::pump::Outgoing;
 

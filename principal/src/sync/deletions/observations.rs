@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use tiphys_core::model::argocd::{DEFAULT_PROJECT, project_of};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{AgentName, Kind, Mode, Object, ResourceKey};
+use tiphys_model::argocd::{DEFAULT_PROJECT, project_of};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{AgentName, Kind, Mode, Object, ResourceKey};
 use tiphys_sync::session::features::Feature;
 
 use super::Deletions;

@@ -8,8 +8,8 @@
 mod tests;
 
 use tiphys_admin::held_deletion::Reason;
-use tiphys_core::model::Kind;
-use tiphys_core::model::resource::Counted;
+use tiphys_model::Kind;
+use tiphys_model::resource::Counted;
 
 use crate::routing::mapping::Rule;
 use crate::sync::removals::rules::{Cause, Place};

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use tiphys_admin::held_deletion::{CONFIG_MAP, LISTING};
-use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::process::backoff::{Backoff, Schedule};
 use tiphys_kube::client::api_message;
 use tiphys_kube::reflector::Reflector;
+use tiphys_model::object::ObjectExt as _;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 

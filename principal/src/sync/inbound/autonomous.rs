@@ -3,14 +3,14 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use tiphys_core::model::argocd::{Application, annotation};
-use tiphys_core::model::event::Payload;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::resource::Published;
-use tiphys_core::model::{Event, EventKind, Kind, Object, ResourceKey, SourceUid, Target};
-use tiphys_sync::protocol::mirror::{Desired, Mirror};
-use tiphys_sync::protocol::operations;
-use tiphys_sync::protocol::ownership::{self, AdoptionPolicy, Decision, Policy};
+use tiphys_model::argocd::{Application, annotation};
+use tiphys_model::event::Payload;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::resource::Published;
+use tiphys_model::{Event, EventKind, Kind, Object, ResourceKey, SourceUid, Target};
+use tiphys_rules::sync::mirror::{Desired, Mirror};
+use tiphys_rules::sync::operations;
+use tiphys_rules::sync::ownership::{self, AdoptionPolicy, Decision, Policy};
 use tiphys_sync::session::topic::Outcome;
 
 use super::status;

@@ -2,11 +2,11 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use tiphys_core::model::argocd::annotation;
-use tiphys_core::model::event::{Failure, Payload};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Event, EventKind, Kind, Object, ResourceKey, SourceUid, Target};
 use tiphys_core::process::clock;
+use tiphys_model::argocd::annotation;
+use tiphys_model::event::{Failure, Payload};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Event, EventKind, Kind, Object, ResourceKey, SourceUid, Target};
 use tiphys_sync::session::features::Feature;
 use tiphys_sync::session::topic::Outcome;
 

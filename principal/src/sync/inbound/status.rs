@@ -5,14 +5,14 @@
 
 use jiff::Timestamp;
 use serde_json::json;
-use tiphys_core::model::Object;
-use tiphys_core::model::argocd::{
+use tiphys_model::Object;
+use tiphys_model::argocd::{
     self, AGENT_ERROR, Application, Condition, HealthStatus, Operation, OperationPhase, annotation, field,
 };
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_sync::protocol::operations::{self, Requested};
-use tiphys_sync::protocol::ownership::Decision;
-use tiphys_sync::protocol::{annotations, finalizers};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_rules::sync::operations::{self, Requested};
+use tiphys_rules::sync::ownership::Decision;
+use tiphys_rules::sync::{annotations, finalizers};
 
 use crate::earlier_releases;
 

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{AgentName, Kind, Mode, Object};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{AgentName, Kind, Mode, Object};
 
 use super::Inventory;
 use crate::agents::Agent;

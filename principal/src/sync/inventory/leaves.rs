@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use tiphys_core::model::{Kind, Object};
-use tiphys_sync::protocol::resync::tree::Leaf;
+use tiphys_model::{Kind, Object};
+use tiphys_rules::sync::resync::tree::Leaf;
 use tiphys_sync::session::features::Features;
 use tokio::time::Instant;
 

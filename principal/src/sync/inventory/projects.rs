@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde_json::Value;
-use tiphys_core::model::argocd::project_of;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{AgentName, Kind, Object, ResourceKey};
+use tiphys_model::argocd::project_of;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{AgentName, Kind, Object, ResourceKey};
 
 use super::Inventory;
 use crate::agents::Agent;

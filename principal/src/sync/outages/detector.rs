@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use tiphys_core::model::AgentName;
-use tiphys_core::model::argocd::time_text;
+use tiphys_model::AgentName;
+use tiphys_model::argocd::time_text;
 use tokio::time::Instant;
 
 /// The longest backoff of an agent. After a start or an outage of this principal, agents get this time to connect again.

@@ -5,8 +5,8 @@
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use tiphys_core::model::Object;
-use tiphys_core::model::argocd::{
+use tiphys_model::Object;
+use tiphys_model::argocd::{
     self, AT_REVISION, Application, Condition, HealthStatus, LAST_KNOWN_STATE, SyncStatus, annotation, field,
 };
 
@@ -184,7 +184,7 @@ fn all_revisions(sync: &Value) -> Vec<&str> {
 
 #[cfg(test)]
 mod tests {
-    use tiphys_core::model::object::ObjectExt as _;
+    use tiphys_model::object::ObjectExt as _;
 
     use super::*;
     use crate::sync::inbound::status::{STALLED, UNREACHABLE};

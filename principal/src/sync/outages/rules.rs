@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use tiphys_core::model::Object;
-use tiphys_core::model::argocd::{Application, HistoryEntry, Operation, OperationPhase, SyncStatus, label};
 use tiphys_core::process::options;
-use tiphys_core::value::go_duration;
-use tiphys_rollouts::dependencies::as_pinned;
-use tiphys_rollouts::spec::Spec;
-use tiphys_rollouts::status::is_about_other_spec;
-use tiphys_sync::protocol::annotations::has_refresh;
-use tiphys_sync::protocol::operations::waiting;
+use tiphys_model::Object;
+use tiphys_model::argocd::{Application, HistoryEntry, Operation, OperationPhase, SyncStatus, label};
+use tiphys_model::value::go_duration;
+use tiphys_rules::dependencies::as_pinned;
+use tiphys_rules::rollouts::spec::Spec;
+use tiphys_rules::rollouts::status::is_about_other_spec;
+use tiphys_rules::sync::annotations::has_refresh;
+use tiphys_rules::sync::operations::waiting;
 use tokio::time::Instant;
 
 use super::detector::{Cause, Outage};

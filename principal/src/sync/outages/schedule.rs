@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tiphys_core::model::AgentName;
+use tiphys_model::AgentName;
 use tokio::time::Instant;
 
 /// How long an agent is watched after an event. It must be longer than an agent may be silent.

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Object, ResourceKey};
-use tiphys_sync::protocol::operations::{self, Requested, waiting};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Object, ResourceKey};
+use tiphys_rules::sync::operations::{self, Requested, waiting};
 use tokio::time::Instant;
 
 use super::rules;

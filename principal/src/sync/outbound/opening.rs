@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use tiphys_core::model::argocd::{Application, OperationPhase, annotation, project_of};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Mode, Object};
-use tiphys_sync::protocol::annotations;
-use tiphys_sync::protocol::operations;
-use tiphys_sync::protocol::outbox::Outbox;
+use tiphys_model::argocd::{Application, OperationPhase, annotation, project_of};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Mode, Object};
+use tiphys_rules::sync::annotations;
+use tiphys_rules::sync::operations;
+use tiphys_rules::sync::outbox::Outbox;
 use tiphys_sync::session::features::{Feature, Features};
 use tiphys_sync::session::pump::Outgoing;
 

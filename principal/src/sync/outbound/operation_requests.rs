@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use tiphys_core::model::argocd::{Application, field};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Mode, Object, ResourceKey};
 use tiphys_kube::informer::Change;
-use tiphys_sync::protocol::operations::{self, Requested, waiting};
+use tiphys_model::argocd::{Application, field};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Mode, Object, ResourceKey};
+use tiphys_rules::sync::operations::{self, Requested, waiting};
 use tiphys_sync::session::features::Feature;
 use tiphys_sync::session::pump::Outgoing;
 

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tiphys_core::model::argocd::{DEFAULT_PROJECT, project_of};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{AgentName, Kind, Mode, Object};
 use tiphys_kube::informer::Change;
+use tiphys_model::argocd::{DEFAULT_PROJECT, project_of};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{AgentName, Kind, Mode, Object};
 use tiphys_sync::session::features::Feature;
 
 use super::{Outbound, SendAs};

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use serde_json::json;
-use tiphys_core::model::AgentName;
-use tiphys_core::model::argocd::label;
+use tiphys_model::AgentName;
+use tiphys_model::argocd::label;
 
 use crate::routing::cluster_references::ClusterNames;
 use crate::routing::clusters::{Clusters, Destination};
@@ -140,7 +140,7 @@ pub(crate) fn shorten(text: &mut String, room: usize) {
 
 #[cfg(test)]
 mod tests {
-    use tiphys_core::model::{Kind, Object};
+    use tiphys_model::{Kind, Object};
 
     use super::*;
 

@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tiphys_core::model::Kind;
-use tiphys_core::model::resource::GROUP;
 use tiphys_kube::crd::{GONE, SERVED};
+use tiphys_model::Kind;
+use tiphys_model::resource::GROUP;
 use tokio::time::Instant;
 
 pub(crate) const APPLICATION_SETS: &str = "applicationsets";

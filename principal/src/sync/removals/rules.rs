@@ -20,11 +20,11 @@ use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
 use tiphys_admin::held_deletion::{Confirmation, Confirmed, HeldDeletion, Reason};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::resource::Counted;
-use tiphys_core::model::{AgentName, Kind, Object, ResourceKey, SourceUid};
-use tiphys_sync::protocol::key_removal::{self, KeyRemoval, Remaining};
-use tiphys_sync::protocol::resync::tree::Leaf;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::resource::Counted;
+use tiphys_model::{AgentName, Kind, Object, ResourceKey, SourceUid};
+use tiphys_rules::sync::key_removal::{self, KeyRemoval, Remaining};
+use tiphys_rules::sync::resync::tree::Leaf;
 
 use self::held_copies::MAX_COPIES;
 pub(crate) use self::held_copies::{Counts, HeldCopies, HeldCopy, Place};

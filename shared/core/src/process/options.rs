@@ -15,13 +15,10 @@ mod listen;
 mod load;
 mod logging;
 mod outcome;
-mod pattern;
 mod selector;
 mod tls;
 mod traces;
 
-use crate::value;
-pub use crate::value::{InvalidValue, boolean, duration, size};
 pub use compatibility::{Compatibility, CompatibilityOption, CompatibilityTable, Effect, Kind};
 pub use listen::{HostPort, ListenAddress, check_ports};
 pub use load::{
@@ -29,8 +26,8 @@ pub use load::{
     without_credentials,
 };
 pub use logging::{LogFormat, LogLevels, Logging};
-pub use pattern::{NamePattern, check_namespace_name, glob_matches, name_matches, url_glob};
-pub use selector::{check_label_selector, check_selection};
+pub use selector::{check_label_selector, check_namespace_name, check_selection};
+pub use tiphys_model::value::{InvalidValue, boolean, duration, size};
 pub use tls::{KeyPair, Roots, check_private_key, read_text, tls_policy};
 pub use traces::{TraceCollector, trace_collector};
 

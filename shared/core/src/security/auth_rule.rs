@@ -7,8 +7,8 @@ use regex::Regex;
 
 use super::pki::{Certificate, Purpose, WrongPurpose};
 use super::spire;
-use crate::model::agent::{AgentName, InvalidName};
-use crate::value::regex_fault;
+use tiphys_model::agent::{AgentName, InvalidName};
+use tiphys_model::value::regex_fault;
 
 /// The field of a client certificate that contains the name of the agent: its subject, or a URI among its subject alternative
 /// names.

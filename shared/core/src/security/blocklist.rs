@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::auth_rule::AuthRule;
 use super::pki::{Certificate, Purpose};
-use crate::model::AgentName;
+use tiphys_model::AgentName;
 
 /// The certificates that one entry of the blocklist revokes: a single one by its fingerprint, or all that were issued to an
 /// agent up to a time, with their renewals.

@@ -18,7 +18,7 @@ use subtle::ConstantTimeEq as _;
 
 use super::pki::{self, Certificate};
 use super::secret::Secret;
-use crate::model::agent::{AgentName, InvalidName, is_dns_label};
+use tiphys_model::agent::{AgentName, InvalidName, is_dns_label};
 
 const PREFIX: &str = "tiphys1";
 /// The length of a token's secret in bytes. A SHA-256 hash has the same length.

@@ -11,8 +11,8 @@ use tokio::sync::Semaphore;
 
 pub use self::credentials::{CLIENT_ID, CLIENT_SECRET, Credentials};
 use super::secret::Secret;
-use crate::model::agent::AgentName;
-use crate::text;
+use tiphys_model::agent::AgentName;
+use tiphys_model::text;
 
 /// The bcrypt cost of new hashes. It is also the cost of checking an unknown user if the file has no users.
 const DEFAULT_COST: u32 = 10;

@@ -4,7 +4,7 @@ use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::secret::Secret;
-use crate::text;
+use tiphys_model::text;
 
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 pub use self::key_info::{KeyInfo, inspect_key};
 use self::key_set::KeySet;
 use super::secret::Secret;
-use crate::model::agent::{AgentName, Mode};
+use tiphys_model::agent::{AgentName, Mode};
 
 /// The `iss` claim of all tokens. The principals of argocd-agent write and expect the same.
 pub const ISSUER: &str = "argocd-agent-server";

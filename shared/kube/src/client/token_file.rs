@@ -8,7 +8,7 @@ use http::header::{AUTHORIZATION, HeaderValue};
 use http::{HeaderMap, Request};
 use kube::Config;
 use parking_lot::Mutex;
-use tiphys_core::text;
+use tiphys_core::text_file;
 use tokio::time::Instant;
 use tower::util::MapRequestLayer;
 
@@ -66,7 +66,7 @@ impl TokenFile {
 
 /// Reads a token file, and returns the value of the `Authorization` header.
 fn header(path: &std::path::Path) -> std::io::Result<HeaderValue> {
-    let token = text::read(path)?;
+    let token = text_file::read(path)?;
     let token = token.trim();
     let invalid = |what: &str| std::io::Error::new(std::io::ErrorKind::InvalidData, what);
     if token.is_empty() {

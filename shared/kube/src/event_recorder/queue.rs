@@ -88,7 +88,7 @@ impl Queue {
 mod tests {
     use std::time::Duration;
 
-    use tiphys_core::model::AgentName;
+    use tiphys_model::AgentName;
 
     use super::*;
 

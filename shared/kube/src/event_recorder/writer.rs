@@ -13,9 +13,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
 use kube::api::{Api, ListParams, Patch, PatchParams, PostParams};
 use kube::{Client, ResourceExt as _};
 use serde_json::json;
-use tiphys_core::model::AgentName;
-use tiphys_core::model::argocd::label;
 use tiphys_core::process::clock;
+use tiphys_model::AgentName;
+use tiphys_model::argocd::label;
 use tokio::time::Instant;
 
 use super::{Event, Key, ObjectRef, Regarding};

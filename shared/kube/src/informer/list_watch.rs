@@ -26,9 +26,9 @@ use kube::api::{ListParams, WatchParams};
 use kube::runtime::watcher::{self, Error, Event};
 use kube::{Api, Resource};
 use serde::de::DeserializeOwned;
-use tiphys_core::model::Object;
-use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::process::backoff::{Backoff, Schedule};
+use tiphys_model::Object;
+use tiphys_model::object::ObjectExt as _;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 

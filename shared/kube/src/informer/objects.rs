@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use tiphys_core::model::resource::Watched;
-use tiphys_core::model::{Object, ResourceKey};
+use tiphys_model::resource::Watched;
+use tiphys_model::{Object, ResourceKey};
 
 #[derive(Debug)]
 pub(super) struct Objects<K> {
@@ -119,8 +119,8 @@ impl<K: Watched> Objects<K> {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use tiphys_core::model::Kind;
-    use tiphys_core::model::object::ObjectExt as _;
+    use tiphys_model::Kind;
+    use tiphys_model::object::ObjectExt as _;
 
     use super::*;
 

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use tiphys_core::model::Kind;
-use tiphys_core::model::resource::Part;
+use tiphys_model::Kind;
+use tiphys_model::resource::Part;
 use tokio::sync::{Notify, watch};
 
 use super::{Informer, ListErrors, Scope, Store};

@@ -16,8 +16,8 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use super::refusal::Refusal;
-use crate::headers::{REQUEST_ID, USER};
 use tiphys_core::body::{self, Body, BoxError};
+use tiphys_model::headers::{REQUEST_ID, USER};
 
 /// A request's path is cut off after this many characters in the audit log.
 const MAX_PATH_CHARS: usize = 1024;

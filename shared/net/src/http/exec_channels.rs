@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
 
-use crate::headers::items;
+use tiphys_model::headers::items;
 
 /// The largest WebSocket message that is accepted, in bytes. Clients send only 32 KiB at a time.
 pub const LARGEST: usize = 1 << 20;

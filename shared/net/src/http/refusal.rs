@@ -4,7 +4,7 @@ use axum::response::IntoResponse as _;
 use http::header::{CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderValue, Response, StatusCode};
 use serde_json::{Value, json};
-use tiphys_core::model::api_request::Invalid;
+use tiphys_model::api_request::Invalid;
 
 use tiphys_core::body::{self, Body};
 

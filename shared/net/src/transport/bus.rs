@@ -23,8 +23,8 @@ mod subjects;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use tiphys_core::model::AgentName;
 use tiphys_core::process::options::Problem;
+use tiphys_model::AgentName;
 use tokio::time::{Instant, timeout_at};
 
 pub use self::broker::Bus;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use http::StatusCode;
 use rustls::{AlertDescription, CertificateError};
-use tiphys_core::text;
+use tiphys_model::text;
 
 use super::bus;
 

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
-use tiphys_core::model::AgentName;
 use tiphys_core::security::pki;
 use tiphys_core::security::tls::{ReadAhead, ServerTls};
+use tiphys_model::AgentName;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;

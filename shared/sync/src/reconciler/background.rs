@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use tiphys_core::model::ResourceKey;
-use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::process::work_queue::Progress;
 use tiphys_kube::write_result::WriteResult;
+use tiphys_model::ResourceKey;
+use tiphys_model::object::ObjectExt as _;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::{Cause, Reconciler};
 use crate::backend::Error;
-use crate::protocol::mirror::Desired;
+use tiphys_rules::sync::mirror::Desired;
 
 /// Number of resources that are reconciled concurrently.
 const WORKERS: usize = 8;

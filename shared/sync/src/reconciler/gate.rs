@@ -6,13 +6,13 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use serde_json::Value;
-use tiphys_core::model::argocd::Operation;
-use tiphys_core::model::{Kind, Object, ResourceKey};
+use tiphys_model::argocd::Operation;
+use tiphys_model::{Kind, Object, ResourceKey};
 
 use super::Reconciler;
-use crate::protocol::mirror::Desired;
-use crate::protocol::operations;
-use crate::protocol::ownership::Decision;
+use tiphys_rules::sync::mirror::Desired;
+use tiphys_rules::sync::operations;
+use tiphys_rules::sync::ownership::Decision;
 
 /// Decides how much of an Application's desired state is written now. When its answer changes for another reason than a call of
 /// these methods, the feature has to call [`Reconciler::mark`].

@@ -4,20 +4,20 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use serde_json::Value;
-use tiphys_core::model::argocd::{Application, annotation};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::resource::Part;
-use tiphys_core::model::{Kind, Object, ResourceKey};
 use tiphys_kube::event_recorder::{Event, Regarding};
 use tiphys_kube::write_result::WriteResult;
+use tiphys_model::argocd::{Application, annotation};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::resource::Part;
+use tiphys_model::{Kind, Object, ResourceKey};
 
 use super::{Cause, Reconciler};
 use crate::backend::{Decide, Error};
-use crate::pause;
-use crate::protocol::mirror::Desired;
-use crate::protocol::ownership::Decision;
-use crate::protocol::resync::digest::{self, Scope};
-use crate::protocol::{backup, stored_form};
+use tiphys_rules::pause;
+use tiphys_rules::sync::mirror::Desired;
+use tiphys_rules::sync::ownership::Decision;
+use tiphys_rules::sync::resync::digest::{self, Scope};
+use tiphys_rules::sync::{backup, stored_form};
 
 /// Maximum number of dry runs before a write. One may not be enough, because the API server can alter the altered form again.
 const DRY_RUNS: usize = 3;

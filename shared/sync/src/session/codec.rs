@@ -1,4 +1,4 @@
-//! Protobuf CloudEvent ⇄ [`model::Event`](tiphys_core::model::Event). No other module uses the CloudEvents SDK.
+//! Protobuf CloudEvent ⇄ [`Event`]. No other module uses the CloudEvents SDK.
 //!
 //! Protobuf is converted to a [`cloudevents::Event`], that to a typed event, and back. The SDK accepts only a URL as
 //! `dataschema`, but argocd-agent sends a single word. Therefore the SDK's event holds it as an extension.
@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use cloudevents::event::ExtensionValue;
 use cloudevents::{AttributesReader as _, AttributesWriter as _, Data, EventBuilder as _, EventBuilderV10};
 use serde_json::{from_slice, to_vec};
-use tiphys_core::model::Object;
-use tiphys_core::model::event::{Event, EventId, EventKind, Payload, Target};
-use tiphys_core::model::resource::Kind;
+use tiphys_model::Object;
+use tiphys_model::event::{Event, EventId, EventKind, Payload, Target};
+use tiphys_model::resource::Kind;
 use tiphys_proto::cloudevents::CloudEvent;
 use tiphys_proto::cloudevents::cloud_event::cloud_event_attribute_value::Attr;
 use tiphys_proto::cloudevents::cloud_event::{CloudEventAttributeValue, Data as WireData};
@@ -114,7 +114,7 @@ fn new_event(ty: String, source: String) -> cloudevents::Event {
 /// Adds the reason for refusing an event to its acknowledgement.
 pub fn refusal(mut ack: Event, reason: &str) -> Event {
     // The reason is for people, and may quote long input.
-    ack.extensions.insert(tiphys_core::model::event::REFUSED.to_owned(), reason.chars().take(1024).collect());
+    ack.extensions.insert(tiphys_model::event::REFUSED.to_owned(), reason.chars().take(1024).collect());
     ack
 }
 

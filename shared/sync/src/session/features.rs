@@ -6,9 +6,9 @@
 use std::collections::BTreeSet;
 
 use strum::{EnumString, IntoStaticStr, VariantArray};
-use tiphys_core::model::Kind;
+use tiphys_model::Kind;
 
-use crate::protocol::quiet::StatusForm;
+use tiphys_rules::sync::quiet::StatusForm;
 
 /// Metadata key that offers and confirms features, as a comma-separated list.
 pub const METADATA_KEY: &str = "tiphys-features";

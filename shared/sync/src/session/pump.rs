@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures::stream::{BoxStream, FuturesUnordered, StreamExt as _};
 use prost::Message as _;
-use tiphys_core::model::event::{Event, EventId, Payload, REFUSED, Target};
+use tiphys_model::event::{Event, EventId, Payload, REFUSED, Target};
 use tiphys_proto::event_stream::Event as WireEvent;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
@@ -24,9 +24,9 @@ use self::watchdog::Watchdog;
 use super::codec::{self, Malformed};
 use super::topic::{Lane, Outcome, Topic, Topics};
 use super::urgent::SendError;
-use crate::protocol::inbox::{Inbox, Limits};
-use crate::protocol::outbox::{Acked, Item, Key, Outbox};
 use crate::session::features::{Feature, Features};
+use tiphys_rules::sync::inbox::{Inbox, Limits};
+use tiphys_rules::sync::outbox::{Acked, Item, Key, Outbox};
 
 /// The limits of each stream's inbox. If an admission webhook hangs, up to 160 requests wait at the API server. By default, a
 /// kube-apiserver handles about 245 requests of all service accounts at once, and other clients need some of those.

@@ -30,11 +30,11 @@ use opentelemetry_sdk::trace::{
 };
 use parking_lot::Mutex;
 use tiphys_core::body::BoxError;
-use tiphys_core::model::event::{Event, EventId, Payload, Target};
-use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::process::clock;
 use tiphys_core::process::options::TraceCollector;
 use tiphys_core::security::tls::{ClientTls, Policy, TlsCredentials, Version};
+use tiphys_model::event::{Event, EventId, Payload, Target};
+use tiphys_model::object::ObjectExt as _;
 use tiphys_net::transport::{self, DialOptions};
 
 use super::pump::age;

@@ -6,13 +6,13 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tiphys_core::model::Kind;
-use tiphys_core::model::event::{Event, EventKind, Target};
+use tiphys_model::Kind;
+use tiphys_model::event::{Event, EventKind, Target};
 
 use super::features::Features;
 use super::pump::Outgoing;
-use crate::protocol::inbox::SlowLanes;
-use crate::protocol::outbox::{Acked, Item, Key};
+use tiphys_rules::sync::inbox::SlowLanes;
+use tiphys_rules::sync::outbox::{Acked, Item, Key};
 
 /// Targets of the events that synchronise Argo CD resources, on both sides.
 pub static SYNC_TARGETS: LazyLock<Vec<Target>> = LazyLock::new(|| {

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use tiphys_core::model::Event;
+use tiphys_model::Event;
 use tokio::sync::oneshot;
 
 /// Maximum number of urgent messages that wait to be sent. Further ones fail at once.
@@ -91,7 +91,7 @@ impl UrgentQueue {
 mod tests {
     use std::time::Duration;
 
-    use tiphys_core::model::{EventKind, Payload, Target};
+    use tiphys_model::{EventKind, Payload, Target};
 
     use super::*;
 

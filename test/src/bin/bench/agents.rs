@@ -35,7 +35,7 @@ pub(crate) struct Options {
     prefix: String,
     /// Mode that the agents declare: managed or autonomous
     #[arg(long, default_value = "managed")]
-    mode: tiphys_core::model::agent::Mode,
+    mode: tiphys_model::agent::Mode,
     /// Version that the agents declare; the principal of argocd-agent accepts only its own
     #[arg(long, default_value = env!("CARGO_PKG_VERSION"))]
     agent_version: String,

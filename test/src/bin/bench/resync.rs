@@ -16,9 +16,9 @@ use kube::api::{Api, Patch, PatchParams, PostParams};
 use prost::Message as _;
 use serde_json::json;
 use tiphys_agent::connection::{Error, Grpc, Link, OpenStream};
-use tiphys_core::model::cluster_claims::ClusterClaims;
-use tiphys_core::model::{Kind, Mode, Object};
 use tiphys_kube::kinds;
+use tiphys_model::cluster_claims::ClusterClaims;
+use tiphys_model::{Kind, Mode, Object};
 use tiphys_sync::session::features::Features;
 use tiphys_test::installation::{
     Agent, Builder, Cluster, Principal, create_namespace, figure, until_with_interval,

@@ -4,8 +4,8 @@
 use clap::Args;
 use fastrand::Rng;
 use serde_json::{Map, Value, json};
-use tiphys_core::model::{AgentName, Kind, Object};
-use tiphys_core::process::options::glob_matches;
+use tiphys_model::pattern::glob_matches;
+use tiphys_model::{AgentName, Kind, Object};
 use tiphys_principal::routing::{ClusterNames, Clusters, Mapping, Rule, translate};
 
 /// Prints random projects as both sides have them, and random globs with the result of Tiphys's matching.

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
-use tiphys_core::model::Mode;
+use tiphys_model::Mode;
 use tiphys_test::installation::Servers;
 use tiphys_test::load::pace::Pace;
 use tiphys_test::load::statuses::{Plan, run};

@@ -10,9 +10,9 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Api, Patch, PatchParams};
 use serde::Serialize;
 use serde_json::{Map, json};
-use tiphys_core::model::catalog::NAMESPACE;
-use tiphys_core::model::uses::{MAX_USED, USES, USES_ENTRY};
 use tiphys_core::process::clock;
+use tiphys_model::catalog::NAMESPACE;
+use tiphys_model::uses::{MAX_USED, USES, USES_ENTRY};
 use tokio::time::{Instant, interval, sleep};
 
 use crate::brokers::Kafka;

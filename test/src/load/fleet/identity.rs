@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use jiff::Timestamp;
-use tiphys_core::model::agent::AgentName;
 use tiphys_core::security::passwords::{CLIENT_ID, CLIENT_SECRET};
 use tiphys_core::security::pki::Ca;
 use tiphys_core::security::tls::{ClientTls, Policy, ServerIdentity, TlsCredentials};
+use tiphys_model::agent::AgentName;
 
 /// Lifetime of certificates that are made for a run.
 const LIFETIME: Duration = Duration::from_secs(24 * 3600);

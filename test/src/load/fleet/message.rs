@@ -3,8 +3,8 @@
 use anyhow::{Context as _, anyhow};
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use tiphys_core::model::Kind;
-use tiphys_core::model::event::newest_change;
+use tiphys_model::Kind;
+use tiphys_model::event::newest_change;
 use tiphys_proto::cloudevents::CloudEvent;
 use tiphys_proto::cloudevents::cloud_event::cloud_event_attribute_value::Attr;
 use tiphys_proto::cloudevents::cloud_event::{CloudEventAttributeValue, Data};

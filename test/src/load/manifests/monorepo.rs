@@ -11,9 +11,9 @@ use kube::api::{Patch, PatchParams};
 use serde::Serialize;
 use serde_json::json;
 use tiphys_agent::connection::{Link as _, ManifestClient};
-use tiphys_core::model::Mode;
-use tiphys_core::model::argocd::annotation;
 use tiphys_core::security::tls::Policy;
+use tiphys_model::Mode;
+use tiphys_model::argocd::annotation;
 use tiphys_proto::manifests::{Previous, Query};
 use tokio::time::Instant;
 

@@ -9,9 +9,9 @@ use anyhow::Context as _;
 use futures::{StreamExt as _, TryStreamExt as _};
 use kube::runtime::watcher::{self, Event};
 use parking_lot::Mutex;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Object};
-use tiphys_sync::pause::Command;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Object};
+use tiphys_rules::pause::Command;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 

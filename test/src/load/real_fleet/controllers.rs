@@ -14,12 +14,12 @@ use kube::Api;
 use kube::api::{Patch, PatchParams};
 use kube::runtime::{WatchStreamExt as _, watcher};
 use serde_json::{Value, json};
-use tiphys_core::model::argocd::{Application, HealthStatus, OperationPhase, annotation, field, time_text};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Object};
 use tiphys_core::process::clock;
 use tiphys_kube::kinds;
-use tiphys_sync::protocol::annotations::has_refresh;
+use tiphys_model::argocd::{Application, HealthStatus, OperationPhase, annotation, field, time_text};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Object};
+use tiphys_rules::sync::annotations::has_refresh;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep_until};
 

@@ -14,8 +14,8 @@ use kube::api::{Patch, PatchParams, PostParams};
 use kube::{Api, Client};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use tiphys_core::model::{AgentName, Kind, Object};
 use tiphys_kube::{cluster_secret, kinds};
+use tiphys_model::{AgentName, Kind, Object};
 
 use super::etcd::Etcd;
 use super::objects::{self, Size};

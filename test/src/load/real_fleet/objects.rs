@@ -5,10 +5,10 @@
 use anyhow::Context as _;
 use serde::Serialize;
 use serde_json::{Value, json};
-use tiphys_core::model::Object;
-use tiphys_core::model::argocd::{field, time_text};
-use tiphys_core::model::object::ObjectExt as _;
 use tiphys_core::process::clock;
+use tiphys_model::Object;
+use tiphys_model::argocd::{field, time_text};
+use tiphys_model::object::ObjectExt as _;
 
 use crate::load::ordinary;
 
@@ -88,7 +88,7 @@ pub(super) fn plain_project(size: Size, number: usize) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use tiphys_core::process::options::glob_matches;
+    use tiphys_model::pattern::glob_matches;
 
     use super::*;
 

@@ -9,9 +9,9 @@ use anyhow::bail;
 use futures::StreamExt as _;
 use kube::Client;
 use kube::runtime::{WatchStreamExt as _, watcher};
-use tiphys_core::model::argocd::{Application, HealthStatus, OperationPhase};
-use tiphys_core::model::{Kind, Object};
 use tiphys_kube::kinds;
+use tiphys_model::argocd::{Application, HealthStatus, OperationPhase};
+use tiphys_model::{Kind, Object};
 use tokio::sync::watch;
 
 use super::objects::number_of;

@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
-use tiphys_core::model::argocd::field;
+use tiphys_model::argocd::field;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 

@@ -10,8 +10,8 @@ use kube::api::PostParams;
 use kube::runtime::watcher::{self, Event};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tiphys_core::model::Kind;
-use tiphys_core::model::object::ObjectExt as _;
+use tiphys_model::Kind;
+use tiphys_model::object::ObjectExt as _;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 

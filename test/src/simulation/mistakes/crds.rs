@@ -8,7 +8,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use kube::Api;
 use kube::api::{DeleteParams, ListParams, PostParams};
 use tiphys_apiserver::ApiServer;
-use tiphys_core::model::Kind;
+use tiphys_model::Kind;
 use tokio::time::{Instant, sleep};
 
 use super::super::operations::Excuse;

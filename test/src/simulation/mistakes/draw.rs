@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fastrand::Rng;
-use tiphys_core::model::{AgentName, Kind, Mode};
+use tiphys_model::{AgentName, Kind, Mode};
 
 use super::super::plan::{self, AgentPlan};
 use super::super::world::Place;

@@ -2,7 +2,7 @@
 
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
-use tiphys_core::model::Kind;
+use tiphys_model::Kind;
 
 use super::super::world::Place;
 use super::Mistake;

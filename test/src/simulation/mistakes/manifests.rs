@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use serde_json::json;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Object, ResourceKey};
 use tiphys_kube::kinds;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Object, ResourceKey};
 use tokio::time::sleep;
 
 use super::super::deletion::cascades;

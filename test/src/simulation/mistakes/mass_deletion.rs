@@ -6,8 +6,8 @@ use std::time::Duration;
 use fastrand::Rng;
 use kube::api::ListParams;
 use serde_json::json;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Mode, Object, ResourceKey};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Mode, Object, ResourceKey};
 use tokio::time::sleep;
 
 use super::super::deletion::CASCADE;

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use kube::api::DeleteParams;
 use tiphys_admin::{agent_registry, held_deletion};
-use tiphys_core::model::argocd::PRINCIPAL_IDENTITY;
+use tiphys_model::argocd::PRINCIPAL_IDENTITY;
 use tokio::time::sleep;
 
 use super::super::sides;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use kube::api::PostParams;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Mode};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Mode};
 use tokio::time::sleep;
 
 use super::super::world::{NAMESPACE, World};

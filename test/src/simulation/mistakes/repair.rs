@@ -7,8 +7,8 @@ use kube::Api;
 use kube::api::{DeleteParams, Patch, PatchParams};
 use serde_json::json;
 use tiphys_admin::agent_registry::{self, Entry};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Mode, Object};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Mode, Object};
 
 use super::super::contents;
 use super::super::world::{NAMESPACE, Place, World};

@@ -11,9 +11,9 @@ use kube::api::{Patch, PatchParams};
 use serde_json::json;
 use tiphys_admin::agent_registry::{self, Entry};
 use tiphys_apiserver::{ApiServer, Backup, Options};
-use tiphys_core::model::argocd::{PRINCIPAL_IDENTITY, annotation};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, ResourceKey};
+use tiphys_model::argocd::{PRINCIPAL_IDENTITY, annotation};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, ResourceKey};
 use tokio::time::{Instant, sleep};
 
 use super::super::operations::Excuse;

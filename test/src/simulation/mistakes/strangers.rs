@@ -9,9 +9,9 @@ use kube::Api;
 use kube::api::PostParams;
 use tiphys_admin::agent_registry;
 use tiphys_apiserver::ApiServer;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{AgentName, Kind, Mode, Object, ResourceKey};
 use tiphys_kube::kinds;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{AgentName, Kind, Mode, Object, ResourceKey};
 use tokio::time::{Instant, sleep};
 
 use super::super::api::Trouble;

@@ -1,8 +1,8 @@
 //! Autonomous mode: the control plane mirrors exactly the resources of the cluster.
 
 use serde_json::{Value, json};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Object};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Object};
 
 use super::super::comparisons::promised_status;
 use super::super::plan::AgentPlan;

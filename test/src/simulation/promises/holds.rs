@@ -5,8 +5,8 @@
 
 use tiphys_admin::held_deletion::{HeldDeletion, Reason};
 use tiphys_admin::held_deletions;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Mode, Object};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Mode, Object};
 
 use super::super::deletion::cascades;
 use super::super::mistakes::Mistake;

@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 use tiphys_admin::held_deletion::HeldDeletion;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Kind, Object, ResourceKey};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Kind, Object, ResourceKey};
 
 use super::super::comparisons::promised_status;
 use super::super::plan::AgentPlan;

@@ -5,8 +5,8 @@
 //! forms against Argo CD itself.
 
 use serde_json::{Value, json};
-use tiphys_core::model::Object;
-use tiphys_core::model::object::ObjectExt as _;
+use tiphys_model::Object;
+use tiphys_model::object::ObjectExt as _;
 
 use super::super::plan::AgentPlan;
 

@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use tiphys_core::model::Object;
-use tiphys_core::model::object::ObjectExt as _;
+use tiphys_model::Object;
+use tiphys_model::object::ObjectExt as _;
 use tokio::time::Instant;
 
 use super::super::outage::Effect;

@@ -10,9 +10,9 @@ use std::time::Duration;
 use kube::api::ListParams;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
-use tiphys_core::model::Kind;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_rollouts::record::{At, Entry};
+use tiphys_model::Kind;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_rules::rollouts::record::{At, Entry};
 use tokio::time::{Instant, sleep};
 
 use super::{AGENTS, CHECK_INTERVAL, Scene};

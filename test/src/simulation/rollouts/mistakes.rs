@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use kube::api::{DeleteParams, ListParams, PostParams};
 use tiphys_apiserver::{ApiServer, Options};
-use tiphys_core::model::Kind;
-use tiphys_core::model::object::ObjectExt as _;
+use tiphys_model::Kind;
+use tiphys_model::object::ObjectExt as _;
 use tokio::time::{Instant, sleep};
 
 use super::super::plan::random_delay;

@@ -1,8 +1,8 @@
 //! Resources that users create.
 
 use serde_json::{Value, json};
-use tiphys_core::model::Object;
 use tiphys_kube::kinds::api_resource;
+use tiphys_model::Object;
 
 use super::super::deletion::{CASCADE, CONFIRM, HOOKS_PATH};
 use super::super::operators::FOREIGN;

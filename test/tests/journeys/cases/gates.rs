@@ -2,7 +2,7 @@
 
 use anyhow::ensure;
 use serde_json::{Value, json};
-use tiphys_rollouts::report::{Report, Stage};
+use tiphys_rules::rollouts::report::{Report, Stage};
 use tiphys_test::rollouts::wave;
 
 use super::super::journey::Journey;

@@ -3,7 +3,7 @@
 use anyhow::ensure;
 use kube::api::{DeleteParams, Patch, PatchParams};
 use serde_json::{Value, json};
-use tiphys_core::model::argocd::{DUPLICATE_CONTROLLER, IN_CLUSTER, IN_CLUSTER_SERVER, annotation};
+use tiphys_model::argocd::{DUPLICATE_CONTROLLER, IN_CLUSTER, IN_CLUSTER_SERVER, annotation};
 use tiphys_test::installation::realm::ARGOCD;
 
 use super::super::journey::{Journey, wait};

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use kube::api::ListParams;
 use serde_json::{Value, json};
-use tiphys_core::model::argocd::label::{DISCONNECT_GRACE_PERIOD, QUEUE_SYNCS_FOR};
+use tiphys_model::argocd::label::{DISCONNECT_GRACE_PERIOD, QUEUE_SYNCS_FOR};
 use tiphys_test::chaos::proxy::Order;
 use tokio::time::sleep;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use serde_json::{Value, json};
-use tiphys_sync::pause::Command;
+use tiphys_rules::pause::Command;
 use tokio::time::{Instant, sleep};
 
 use super::super::journey::{Journey, wait};

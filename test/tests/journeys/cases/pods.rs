@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use kube::api::{DeleteParams, ListParams};
 use serde_json::{Value, json};
-use tiphys_rollouts::report::Stage;
+use tiphys_rules::rollouts::report::Stage;
 use tiphys_test::TOOLS_IMAGE;
 use tokio::time::{Instant, sleep};
 

@@ -3,7 +3,7 @@
 use anyhow::{Context as _, ensure};
 use kube::api::{Patch, PatchParams};
 use serde_json::{Value, json};
-use tiphys_rollouts::report::Stage;
+use tiphys_rules::rollouts::report::Stage;
 use tiphys_test::installation::realm::ARGOCD;
 use tiphys_test::rollouts::rollouts;
 use tokio::time::Instant;

@@ -3,10 +3,10 @@
 use anyhow::ensure;
 use kube::api::ListParams;
 use serde_json::json;
-use tiphys_core::model::argocd::label;
 use tiphys_core::process::clock;
 use tiphys_core::security::pki::Ca;
 use tiphys_core::security::tls::{Alpn, Policy, ServerTls};
+use tiphys_model::argocd::label;
 use tiphys_test::installation::realm::ARGOCD;
 use tiphys_test::installation::{DAY, server_certificate};
 use tokio_util::sync::CancellationToken;

@@ -2,7 +2,7 @@
 
 use anyhow::ensure;
 use serde_json::{Value, json};
-use tiphys_core::model::argocd::label;
+use tiphys_model::argocd::label;
 
 use super::super::journey::Journey;
 use super::super::place::EDGE;

@@ -9,7 +9,7 @@ use anyhow::{Context as _, ensure};
 use kube::api::{Patch, PatchParams, PostParams};
 use serde::Deserialize as _;
 use serde_json::{Value, json};
-use tiphys_rollouts::report::{Cluster, Report, Stage, Vote};
+use tiphys_rules::rollouts::report::{Cluster, Report, Stage, Vote};
 use tiphys_test::installation::realm::ARGOCD;
 use tiphys_test::rollouts::{rollout, rollouts, wave};
 use tokio::time::sleep;

@@ -2,8 +2,8 @@
 
 use anyhow::ensure;
 use serde_json::{Value, json};
-use tiphys_core::model::argocd::{CHILD_WARNING, STALE_WARNING, annotation, label};
 use tiphys_manifests::packed;
+use tiphys_model::argocd::{CHILD_WARNING, STALE_WARNING, annotation, label};
 use tiphys_proto::manifests::Query;
 use tiphys_test::installation::realm::ARGOCD;
 use tokio::time::Instant;

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::ensure;
 use serde_json::json;
-use tiphys_core::model::Mode;
+use tiphys_model::Mode;
 use tiphys_test::installation::realm::ARGOCD;
 use tiphys_test::installation::{ANY_PORT, Installation, ServedCluster};
 use tiphys_test::process::Process;

@@ -2,7 +2,7 @@
 
 use kube::api::{Patch, PatchParams};
 use serde_json::{Value, json};
-use tiphys_core::model::Kind;
+use tiphys_model::Kind;
 use tiphys_principal::kafka::{Access, KafkaConfig};
 use tiphys_test::brokers::Kafka;
 use tiphys_test::installation::figure;

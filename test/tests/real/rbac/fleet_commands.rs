@@ -7,7 +7,7 @@ use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
 use serde_json::json;
 use tiphys_admin::pause_log;
 use tiphys_core::process::clock;
-use tiphys_sync::pause::{Command, Record};
+use tiphys_rules::pause::{Command, Record};
 
 use super::super::managed::config;
 use super::super::suite::fleet::{Fleet, create_namespace};

@@ -8,11 +8,11 @@ use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
 use kube::{Client, Config, ResourceExt as _};
 use serde_json::json;
 use tiphys_admin::join_secret;
-use tiphys_core::model::Kind;
 use tiphys_core::process::clock;
 use tiphys_core::security::pki::{Ca, Certificate};
 use tiphys_core::security::tls::TlsCredentials;
 use tiphys_core::security::token::Issuer;
+use tiphys_model::Kind;
 use tiphys_test::installation::resources;
 
 use super::super::managed::config;

@@ -4,7 +4,7 @@ use k8s_openapi::api::core::v1::{Pod, ServiceAccount};
 use kube::Client;
 use kube::api::{Api, DeleteParams, PostParams};
 use serde_json::{Value, json};
-use tiphys_core::model::Kind;
+use tiphys_model::Kind;
 use tiphys_test::TIPHYS_IMAGE;
 use tiphys_test::installation::resources;
 

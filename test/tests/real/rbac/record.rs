@@ -9,7 +9,7 @@ use http::{Request, Response, StatusCode};
 use kube::Client;
 use kube::client::{Body, ClientBuilder};
 use parking_lot::Mutex;
-use tiphys_core::model::api_request::{ApiRequest, Target};
+use tiphys_model::api_request::{ApiRequest, Target};
 use tower::{Layer, Service};
 
 /// A verb and its resource, like `update secrets`.

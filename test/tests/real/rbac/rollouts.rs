@@ -1,6 +1,6 @@
 //! A rollout with the CRDs and the role of its component.
 
-use tiphys_core::process::options::NamePattern;
+use tiphys_model::pattern::NamePattern;
 
 use super::super::managed::config;
 use super::super::suite::rollout_stage::{AGENTS, Stage};

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use kube::ResourceExt as _;
 use kube::api::{ListParams, PostParams};
 use serde_json::{Value, json};
-use tiphys_core::model::Kind;
-use tiphys_core::model::argocd::annotation;
+use tiphys_model::Kind;
+use tiphys_model::argocd::annotation;
 
 use super::super::fleet::{Fleet, application, create_namespace, delete, merge, revision, source_uid};
 use super::{NAME, at_cluster, create, fleet, shown};

@@ -3,8 +3,8 @@
 use kube::api::{ListParams, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
-use tiphys_core::model::event::{Payload, REFUSED};
-use tiphys_core::model::{Event, EventKind, Kind, Mode, Target};
+use tiphys_model::event::{Payload, REFUSED};
+use tiphys_model::{Event, EventKind, Kind, Mode, Target};
 use tiphys_sync::session::features::Features;
 
 use super::super::fleet::{Fleet, application, create_namespace};

@@ -5,11 +5,11 @@ use kube::ResourceExt as _;
 use kube::api::{Api, DeleteParams, PostParams};
 use serde_json::{Value, json};
 use tiphys_agent::onboarding::join::{self, Joined, SecretStore};
-use tiphys_core::model::argocd::{annotation, label};
-use tiphys_core::model::{AgentName, Kind};
 use tiphys_core::process::clock;
 use tiphys_core::security::join_token::{JoinToken, hash_secret};
 use tiphys_kube::cluster_secret::Cluster;
+use tiphys_model::argocd::{annotation, label};
+use tiphys_model::{AgentName, Kind};
 use tiphys_test::installation::resources;
 
 use super::super::fleet::{DAY, Fleet, application, create_namespace};

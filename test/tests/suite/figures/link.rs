@@ -9,7 +9,7 @@ use redis::AsyncCommands as _;
 use serde_json::{Value, json};
 use tiphys_agent::SyncSettings;
 use tiphys_agent::connection::Liveness;
-use tiphys_core::model::Kind;
+use tiphys_model::Kind;
 use tiphys_test::chaos::proxy::Proxy;
 
 use crate::fleet::{Fleet, merge};

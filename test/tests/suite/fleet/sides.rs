@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 
 use tiphys_agent::ProxyPolicy;
-use tiphys_core::model::Mode;
-use tiphys_core::process::options::NamePattern;
 use tiphys_core::security::tls::{Alpn, Policy};
 use tiphys_kube::client::api_server::ApiServer;
 use tiphys_kube::event_recorder::EventRecorder;
+use tiphys_model::Mode;
+use tiphys_model::pattern::NamePattern;
 use tiphys_net::transport::DialOptions;
 use tiphys_principal::{Operator, ProxyConfig, RedisProxyConfig, WebConfig};
 use tiphys_sync::reconciler::NamespaceCreation;

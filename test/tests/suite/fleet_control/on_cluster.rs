@@ -8,10 +8,10 @@ use kube::api::{Api, DeleteParams, ListParams, PostParams};
 use kube::core::{DynamicObject, Status};
 use serde_json::{Value, json};
 use tiphys_agent::pause::PauseSettings;
-use tiphys_core::model::Kind;
 use tiphys_core::process::clock;
 use tiphys_kube::informer::number;
-use tiphys_sync::pause::{Command, Record, STORED_PAUSES};
+use tiphys_model::Kind;
+use tiphys_rules::pause::{Command, Record, STORED_PAUSES};
 use tower::{BoxError, Service as _, service_fn};
 
 use super::super::fleet::{Fleet, merge, revision};

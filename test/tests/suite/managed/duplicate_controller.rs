@@ -3,8 +3,8 @@
 use kube::api::{Patch, PatchParams, PostParams};
 use kube::core::DynamicObject;
 use serde_json::json;
-use tiphys_core::model::Kind;
-use tiphys_core::model::argocd::{DUPLICATE_CONTROLLER, IN_CLUSTER_SERVER};
+use tiphys_model::Kind;
+use tiphys_model::argocd::{DUPLICATE_CONTROLLER, IN_CLUSTER_SERVER};
 
 use super::super::fleet::{Fleet, application, merge};
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use kube::ResourceExt as _;
 use kube::api::{ListParams, PostParams};
-use tiphys_core::model::Kind;
+use tiphys_model::Kind;
 
 use super::super::fleet::{Fleet, application, delete, merge, revision, source_uid};
 

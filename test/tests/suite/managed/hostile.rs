@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use serde_json::json;
-use tiphys_core::model::event::{Payload, REFUSED};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{AgentName, Event, EventKind, Kind, Mode, Target};
 use tiphys_core::process::clock;
 use tiphys_core::security::token::{Issuer, Subject};
+use tiphys_model::event::{Payload, REFUSED};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{AgentName, Event, EventKind, Kind, Mode, Target};
 use tiphys_proto::event_stream::Event as WireEvent;
 use tiphys_proto::event_stream::event_stream_client::EventStreamClient;
 use tiphys_proto::version::VersionRequest;

@@ -5,9 +5,9 @@ use kube::Api;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
-use tiphys_core::model::Kind;
 use tiphys_kube::kinds;
-use tiphys_sync::protocol::resync::digest::{self, Scope};
+use tiphys_model::Kind;
+use tiphys_rules::sync::resync::digest::{self, Scope};
 
 use super::super::fleet::{Fleet, application, delete, merge};
 

@@ -10,7 +10,7 @@ use kube::core::DynamicObject;
 use kube::runtime::{WatchStreamExt as _, watcher};
 use kube::{Client, ResourceExt as _};
 use serde_json::{Value, json};
-use tiphys_core::model::Kind;
+use tiphys_model::Kind;
 use tiphys_test::installation::resources;
 use tokio_util::task::AbortOnDropHandle;
 

@@ -3,7 +3,7 @@
 use kube::ResourceExt as _;
 use kube::api::PostParams;
 use tiphys_admin::held_deletion::Reason;
-use tiphys_core::model::Kind;
+use tiphys_model::Kind;
 
 use super::super::fleet::{Cluster, Fleet, create_namespace, delete, source_uid};
 use super::super::identity::follow_remedy;

@@ -7,7 +7,7 @@ use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
 use tiphys_admin::held_deletion::{KNOWN_ORIGINALS, Reason};
-use tiphys_core::model::Kind;
+use tiphys_model::Kind;
 use tiphys_test::installation::resources;
 
 use super::super::fleet::{Cluster, Fleet, create_namespace, delete, merge, revision};

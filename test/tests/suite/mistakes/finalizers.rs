@@ -7,7 +7,7 @@ use kube::api::PostParams;
 use kube::core::DynamicObject;
 use serde_json::json;
 use tiphys_admin::held_deletion::Reason;
-use tiphys_core::model::Kind;
+use tiphys_model::Kind;
 
 use super::super::fleet::{Cluster, Fleet, delete, merge, revision};
 use super::argocd::{CASCADE, HOOKS, confirm_deletion, delete_application};

@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 use tiphys_admin::held_deletion::Reason;
-use tiphys_core::model::Kind;
 use tiphys_kube::kinds;
+use tiphys_model::Kind;
 
 use super::super::fleet::merge;
 use super::stage::{AGENT, APPLICATIONS, RESOURCES, Stage};

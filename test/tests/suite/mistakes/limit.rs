@@ -4,8 +4,8 @@ use kube::ResourceExt as _;
 use kube::api::{DynamicObject, PostParams};
 use serde_json::json;
 use tiphys_admin::held_deletion::{CONFIG_MAP, CONFIRMED, KNOWN_ORIGINALS, Reason};
-use tiphys_core::model::Kind;
-use tiphys_core::model::argocd::annotation;
+use tiphys_model::Kind;
+use tiphys_model::argocd::annotation;
 use tiphys_test::installation::resources;
 
 use super::super::fleet::{Fleet, create_namespace, delete, merge};

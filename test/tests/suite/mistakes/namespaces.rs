@@ -3,7 +3,7 @@
 use kube::ResourceExt as _;
 use kube::api::PostParams;
 use serde_json::json;
-use tiphys_core::model::Kind;
+use tiphys_model::Kind;
 use tiphys_test::installation::resources;
 
 use super::super::fleet::{Cluster, Fleet, create_namespace, delete, merge, revision, source_uid};

@@ -1,7 +1,7 @@
 //! Options of the principal that exclude Applications.
 
 use tiphys_admin::held_deletion::Reason;
-use tiphys_core::process::options::NamePattern;
+use tiphys_model::pattern::NamePattern;
 
 use super::stage::{APPLICATIONS, RESOURCES, Stage};
 

@@ -6,8 +6,8 @@ use kube::api::{DeleteParams, DynamicObject, PostParams};
 use kube::{Api, Resource as _, ResourceExt as _};
 use serde_json::json;
 use tiphys_admin::held_deletion::{CONFIG_MAP, KNOWN_ORIGINALS, Reason};
-use tiphys_core::model::Kind;
 use tiphys_kube::kinds;
+use tiphys_model::Kind;
 
 use super::super::fleet::{Fleet, merge};
 use super::super::refusals::Gate;

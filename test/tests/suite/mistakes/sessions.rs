@@ -5,8 +5,8 @@ use kube::api::{Api, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
 use tiphys_admin::held_deletion::{CONFIG_MAP, CONFIRMED, Reason};
-use tiphys_core::model::Kind;
-use tiphys_core::model::argocd::annotation;
+use tiphys_model::Kind;
+use tiphys_model::argocd::annotation;
 use tiphys_test::installation::resources;
 
 use super::super::fleet::{Cluster, Fleet, application, create_namespace, merge, source_uid};

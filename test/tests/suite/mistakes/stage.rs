@@ -7,8 +7,8 @@ use kube::api::{Api, ListParams, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
 use tiphys_admin::held_deletion::{self, Listing, Reason};
-use tiphys_core::model::{Kind, Mode};
 use tiphys_kube::kinds;
+use tiphys_model::{Kind, Mode};
 use tiphys_test::installation::resources;
 
 use super::super::fleet::{Cluster, Fleet, application, create_namespace, merge, revision};

@@ -8,8 +8,8 @@ use http::header::{
 };
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
-use tiphys_core::model::stream_requests::{LogRequest, TerminalRequest};
-use tiphys_core::model::{EventKind, Mode, Payload, Target};
+use tiphys_model::stream_requests::{LogRequest, TerminalRequest};
+use tiphys_model::{EventKind, Mode, Payload, Target};
 use tiphys_net::http::exec_channels::{self, Channel, CommandResult, Version};
 use tiphys_proto::log_stream::log_stream_service_client::LogStreamServiceClient;
 use tiphys_proto::log_stream::{LogStreamData, LogStreamResponse};

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use futures::Stream;
 use tiphys_agent::{AllowList, ProxyPolicy};
-use tiphys_core::model::stream_requests::{LogRequest, TerminalRequest};
-use tiphys_core::model::{Event, EventKind, Payload, Target};
+use tiphys_model::stream_requests::{LogRequest, TerminalRequest};
+use tiphys_model::{Event, EventKind, Payload, Target};
 use tiphys_proto::log_stream::log_stream_service_server::{LogStreamService, LogStreamServiceServer};
 use tiphys_proto::log_stream::{LogStreamData, LogStreamResponse};
 use tiphys_proto::terminal_stream::TerminalStreamData;

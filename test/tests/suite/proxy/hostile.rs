@@ -3,8 +3,8 @@
 use http::HeaderValue;
 use http::header::{AUTHORIZATION, CONNECTION, COOKIE};
 use rustls::pki_types::ServerName;
-use tiphys_core::model::AgentName;
 use tiphys_core::security::tls::{Alpn, ClientTls, Policy, TlsCredentials};
+use tiphys_model::AgentName;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;

@@ -1,7 +1,7 @@
 //! The agent's proxy policy, and impersonation for the cluster's own authorisation.
 
 use tiphys_agent::{AllowList, ProxyPolicy};
-use tiphys_core::model::Mode;
+use tiphys_model::Mode;
 use tokio::sync::watch;
 
 use super::super::fleet::{Served, merge};

@@ -1,8 +1,8 @@
 //! Invalid requests, unauthenticated clients, and agents with wrong answers.
 
-use tiphys_core::model::event::Payload;
-use tiphys_core::model::redis::{RedisAnswer, RedisCommand, RedisRequest, RedisResponse};
-use tiphys_core::model::{Event, EventKind, Mode, Target};
+use tiphys_model::event::Payload;
+use tiphys_model::redis::{RedisAnswer, RedisCommand, RedisRequest, RedisResponse};
+use tiphys_model::{Event, EventKind, Mode, Target};
 
 use super::*;
 use crate::raw::Raw;

@@ -5,7 +5,7 @@ use tiphys_admin::site_record::{self, Role, Status};
 use tiphys_admin::site_requests::{SiteState, check_promotion, check_successor};
 use tiphys_agent::End;
 use tiphys_core::process::clock;
-use tiphys_sync::pause::{Command, Record};
+use tiphys_rules::pause::{Command, Record};
 use tiphys_sync::session::other_site::AGENT_CONFIG_MAP;
 
 use super::super::fleet::{Fleet, Process};

@@ -4,8 +4,8 @@ use kube::ResourceExt as _;
 use kube::api::{DeleteParams, PostParams};
 use kube::core::DynamicObject;
 use serde_json::json;
-use tiphys_core::model::Kind;
-use tiphys_sync::protocol::ownership::AdoptionPolicy;
+use tiphys_model::Kind;
+use tiphys_rules::sync::ownership::AdoptionPolicy;
 
 use super::super::fleet::{Fleet, application, delete, merge, revision, source_uid};
 

@@ -8,9 +8,9 @@ mod watches;
 use kube::api::{Api, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
-use tiphys_core::model::event::Payload;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{Event, Kind, Mode};
+use tiphys_model::event::Payload;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Event, Kind, Mode};
 
 use crate::fleet::{Cluster, Fleet, application, create_namespace};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use tiphys_agent::connection::Liveness;
-use tiphys_core::model::Kind;
+use tiphys_model::Kind;
 use tiphys_net::transport::DialOptions;
 use tiphys_test::chaos::proxy::{Climate, Proxy};
 use tiphys_test::installation::figure;

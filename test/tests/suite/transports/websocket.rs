@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use rustls::pki_types::ServerName;
 use serde_json::json;
-use tiphys_core::model::event::Payload;
-use tiphys_core::model::{Event, EventKind, Kind, Mode, Target};
 use tiphys_core::process::clock;
 use tiphys_core::security::token::Issuer;
+use tiphys_model::event::Payload;
+use tiphys_model::{Event, EventKind, Kind, Mode, Target};
 use tiphys_net::transport::{self, DialOptions};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;

@@ -2,7 +2,7 @@
 //! used for it.
 
 use kube::api::DeleteParams;
-use tiphys_core::model::Mode;
+use tiphys_model::Mode;
 use tiphys_proto::manifests::{Query, Verification};
 use tiphys_test::repo_server::monorepo::compare;
 

@@ -1,8 +1,8 @@
 //! Clusters without Git access in pauses and rollouts, and with several principals, a standby or argocd-agent.
 
 use tiphys_core::process::clock;
-use tiphys_sync::pause::Command;
-use tiphys_sync::protocol::rollout_mark::Mark;
+use tiphys_rules::pause::Command;
+use tiphys_rules::sync::rollout_mark::Mark;
 use tiphys_test::installation::resources;
 use tiphys_test::rollouts::{self, NAME, install_crds};
 
@@ -33,7 +33,7 @@ async fn paused_cluster_is_served_its_own_spec() {
 async fn argocd_agent_gets_no_credentials_but_a_remedy() {
     let mut stage = Stage::prepare().await;
     stage.fleet.start_principal().await;
-    let _agent = Raw::connect_as(&stage.fleet, SHOP, tiphys_core::model::Mode::Managed, None).await;
+    let _agent = Raw::connect_as(&stage.fleet, SHOP, tiphys_model::Mode::Managed, None).await;
     let answer = stage.explain("Repository", "git").await;
     assert_eq!(answer["belongs"], false);
     assert!(answer["notes"].to_string().contains("remove it from the principal's option"), "{answer}");
@@ -120,9 +120,8 @@ async fn principal_renders_for_the_agent_of_another_one() {
     let _first = stage.fleet.start_next_principal().await;
     // A balancer leads the connection for manifests to the principal without the session.
     let link = stage.fleet.link(stage.fleet.dial(SHOP));
-    let client = tiphys_agent::connection::Link::manifest_client(&link, tiphys_core::model::Mode::Managed)
-        .await
-        .unwrap();
+    let client =
+        tiphys_agent::connection::Link::manifest_client(&link, tiphys_model::Mode::Managed).await.unwrap();
     let query = tiphys_proto::manifests::Query { application: APP.to_owned(), ..Default::default() };
     let answer = Fleet::until("the answer", async || {
         client.render(query.clone()).await.ok().filter(|it| it.failure.is_none())

@@ -1,6 +1,6 @@
 //! Applications that get no new commits, and heal with stored manifests.
 
-use tiphys_core::model::argocd::STALE_WARNING;
+use tiphys_model::argocd::STALE_WARNING;
 
 use super::*;
 

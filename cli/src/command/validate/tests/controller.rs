@@ -1,7 +1,7 @@
 //! A control plane that keeps its application controller.
 
-use tiphys_core::model::argocd::annotation::SKIP_RECONCILE;
-use tiphys_core::model::argocd::{DUPLICATE_CONTROLLER, IN_CLUSTER, IN_CLUSTER_SERVER};
+use tiphys_model::argocd::annotation::SKIP_RECONCILE;
+use tiphys_model::argocd::{DUPLICATE_CONTROLLER, IN_CLUSTER, IN_CLUSTER_SERVER};
 
 use super::*;
 

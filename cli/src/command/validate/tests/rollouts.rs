@@ -1,7 +1,7 @@
 //! Gated rollouts.
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
-use tiphys_rollouts::{CRDS, ROLLOUTS};
+use tiphys_rules::rollouts::{CRDS, ROLLOUTS};
 
 use super::*;
 

@@ -1,7 +1,7 @@
 //! Versions of Argo CD and Kubernetes.
 
 use tiphys_admin::agent_registry;
-use tiphys_core::model::versions::{MinorVersion, Versions};
+use tiphys_model::versions::{MinorVersion, Versions};
 
 use super::*;
 

@@ -1,8 +1,8 @@
 use serde_json::{Value, json};
-use tiphys_core::model::argocd::annotation;
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_sync::protocol::operations;
-use tiphys_sync::protocol::ownership::Decision;
+use tiphys_model::argocd::annotation;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_rules::sync::operations;
+use tiphys_rules::sync::ownership::Decision;
 
 use super::super::mark::mark;
 use super::*;

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use tiphys_admin::held_deletion::{Confirmation, Confirmed, HeldDeletion, Reason, possible};
-use tiphys_core::model::{AgentName, Kind, SourceUid};
+use tiphys_model::{AgentName, Kind, SourceUid};
 
 use super::record::Ruling;
 use super::{CopyId, HeldCopy, Removal, Removals};

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use tiphys_admin::held_deletion::{HeldDeletion, Listing, MAX_LISTED, Reason};
-use tiphys_core::model::object::ObjectExt as _;
-use tiphys_core::model::{AgentName, Kind, Object, ResourceKey, SourceUid};
-use tiphys_sync::protocol::resync::digest::{Digest, Scope};
-use tiphys_sync::protocol::resync::tree::Leaf;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{AgentName, Kind, Object, ResourceKey, SourceUid};
+use tiphys_rules::sync::resync::digest::{Digest, Scope};
+use tiphys_rules::sync::resync::tree::Leaf;
 
 use super::CopyId;
 

@@ -11,7 +11,7 @@ use indexmap::{IndexMap, IndexSet};
 use jiff::{SignedDuration, Timestamp};
 use sha2::{Digest as _, Sha256};
 use tiphys_admin::held_deletion::Reason;
-use tiphys_core::model::SourceUid;
+use tiphys_model::SourceUid;
 
 /// The ConfigMap's entry with the hashes of the originals. Earlier releases read and write only this one.
 const ORIGINALS: &str = "uids";

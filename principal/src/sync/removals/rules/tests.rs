@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use tiphys_admin::held_deletion::parse_confirmed;
-use tiphys_sync::protocol::resync::digest::Digest;
-use tiphys_sync::protocol::resync::tree::LeafName;
+use tiphys_rules::sync::resync::digest::Digest;
+use tiphys_rules::sync::resync::tree::LeafName;
 
 use super::limit::{UNDELAYED, WINDOW};
 use super::record::Entries;

@@ -6,7 +6,7 @@ use std::marker::PhantomData;
 use clap::builder::ValueParser;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 
-use super::value;
+use tiphys_model::value;
 
 const HEADING: &str = "Flags of argocd-agent without effect";
 

@@ -8,7 +8,7 @@ use std::str::FromStr;
 use tokio::net::TcpListener;
 
 use super::Problem;
-use super::value::InvalidValue;
+use tiphys_model::value::InvalidValue;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListenAddress {

@@ -11,9 +11,9 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, parser::ValueSource};
 use serde_json::{Map, Value};
 
-use super::value::{self, InvalidValue};
 use super::{Problem, Problems};
-use crate::text;
+use crate::text_file;
+use tiphys_model::value::{self, InvalidValue};
 
 /// The flag that names the file of options. Flatten it into the options of a command.
 #[derive(Debug, Clone, Default, Args)]
@@ -397,7 +397,7 @@ fn scalar(arg: &Arg, value: &Value) -> Result<OsString, InvalidValue> {
 fn read_file(path: &Path) -> Result<Entries, Problem> {
     let problem =
         |what: String, remedy| Problem::new(format!("configuration file {} {what}", path.display()), remedy);
-    let text = text::read(path).map_err(|error| {
+    let text = text_file::read(path).map_err(|error| {
         let remedy = match error.kind() {
             std::io::ErrorKind::InvalidData => "save it as UTF-8",
             _ => "check the path given with --config or $TIPHYS_CONFIG, and its permissions",

@@ -4,7 +4,7 @@ use clap::ValueEnum;
 use tracing::level_filters::LevelFilter;
 
 use super::Problems;
-use super::value::InvalidValue;
+use tiphys_model::value::InvalidValue;
 
 /// Log format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

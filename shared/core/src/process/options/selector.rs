@@ -1,6 +1,8 @@
-use super::value::InvalidValue;
-use super::{NamePattern, Problems};
-use crate::model::selector::Selector;
+use super::{Problem, Problems};
+use tiphys_model::agent::is_dns_label;
+use tiphys_model::pattern::NamePattern;
+use tiphys_model::selector::Selector;
+use tiphys_model::value::InvalidValue;
 
 /// Checks the syntax of a label selector when the process starts. Otherwise a typing error would appear only at the first
 /// watch.
@@ -11,6 +13,17 @@ pub fn check_label_selector(text: &str) -> Result<(), InvalidValue> {
             "write requirements joined by commas, such as app=web,tier!=cache,env in (dev,test),!legacy",
         )
     })
+}
+
+/// Checks that `text` is a valid namespace name (a DNS-1123 label).
+pub fn check_namespace_name(option: &str, text: &str) -> Result<(), Problem> {
+    if text.len() <= 63 && is_dns_label(text) {
+        return Ok(());
+    }
+    Err(Problem::new(
+        format!("{option}: {text:?} is not the name of a namespace"),
+        "use 1 to 63 characters of a-z, 0-9 and -, without a - at the start or end",
+    ))
 }
 
 /// Checks `--allowed-namespaces` and `--label-selector`. Returns the patterns of the namespaces.

@@ -5,7 +5,7 @@ use serde_json::Value;
 use tracing::Level;
 use tracing::field::{Field, Visit};
 
-use crate::text::is_treacherous;
+use tiphys_model::text::is_treacherous;
 
 /// Fields of an event or span, in the order in which they were recorded.
 #[derive(Debug, Default)]

@@ -9,9 +9,9 @@ use async_nats::{
     Client, ConnectError, ConnectErrorKind, ConnectOptions, Event, Message, ServerAddr, ServerError,
     StatusCode, Subject, Subscriber,
 };
-use tiphys_core::model::AgentName;
 use tiphys_core::process::options::{Problem, read_text};
 use tiphys_core::security::tls::{Alpn, ClientTls, Policy, TlsCredentials};
+use tiphys_model::AgentName;
 use tokio::sync::mpsc;
 
 use super::flow::MAX_MESSAGES;

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use prometheus::IntGauge;
-use tiphys_core::model::AgentName;
 use tiphys_core::process::backoff::{Backoff, Schedule};
 use tiphys_core::process::tasks;
+use tiphys_model::AgentName;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;

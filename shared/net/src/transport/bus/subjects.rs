@@ -1,7 +1,7 @@
 //! The subjects of the bus. Users write them into the permissions of their brokers.
 
 use async_nats::Subject;
-use tiphys_core::model::AgentName;
+use tiphys_model::AgentName;
 
 /// The NATS queue group of the principals. The broker delivers each request to only one of its members.
 pub(super) const QUEUE_GROUP: &str = "tiphys";

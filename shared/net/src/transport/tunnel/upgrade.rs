@@ -9,7 +9,7 @@ use http::header::{CONNECTION, CONTENT_LENGTH, UPGRADE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, request, response};
 use hyper::ext::Protocol;
 
-use crate::headers;
+use tiphys_model::headers;
 
 /// The header that keeps the original method of a request that was packed into a CONNECT.
 const METHOD_HEADER: HeaderName = HeaderName::from_static("tiphys-method");

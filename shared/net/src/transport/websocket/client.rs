@@ -33,9 +33,9 @@ use super::body::{self, Parts};
 use super::frame::{self, Frame, Malformed};
 use super::socket::{self, CallError, OpenSocket, Reader, Writer};
 use super::{LARGEST_MESSAGE, LINGER, MAX_HTTP_HEAD, PROTOCOL};
-use crate::headers::has_item;
 use crate::transport::connect::{self, Connected};
 use crate::transport::{DialOptions, Error, Keepalive};
+use tiphys_model::headers::has_item;
 
 /// An unused first connection is discarded after this time, because the other side may have closed it.
 const MAX_IDLE: Duration = Duration::from_secs(5);

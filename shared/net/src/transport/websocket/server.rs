@@ -33,8 +33,8 @@ use super::body::{self, Parts};
 use super::frame::{self, Frame, Malformed};
 use super::socket::{self, CallError, OpenSocket, Reader, Writer};
 use super::{LINGER, MAX_HTTP_HEAD, PROTOCOL};
-use crate::headers::{has_item, strip_prefixed};
 use crate::transport::{Connection, HandshakeError, HandshakeFailure, Keepalive, OnFailure, Peer};
+use tiphys_model::headers::{has_item, strip_prefixed};
 
 /// The time that a client has to send the headers of its handshake request.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);

@@ -5,15 +5,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tiphys_core::model::Object;
-use tiphys_core::model::event::{Event, EventId};
 use tiphys_core::process::clock;
+use tiphys_model::Object;
+use tiphys_model::event::{Event, EventId};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::protocol::outbox::{Acked, Key, Outbox};
 use crate::session::spans::EventSpans;
 use crate::session::urgent::{SendError, UrgentQueue};
+use tiphys_rules::sync::outbox::{Acked, Key, Outbox};
 
 /// The content of an outbox entry: a resource or a topic's state, whose event is built only when it is sent, or a complete event.
 #[derive(Clone, Debug)]

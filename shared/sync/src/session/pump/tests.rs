@@ -1,6 +1,6 @@
 use futures::future::BoxFuture;
 use futures::stream::{self, Stream};
-use tiphys_core::model::event::EventKind;
+use tiphys_model::event::EventKind;
 
 use super::*;
 use crate::session::topic::{Heartbeat, Monitor, Topic};

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use tiphys_core::model::event::{Event, EventKind, Payload, Target};
+use tiphys_model::event::{Event, EventKind, Payload, Target};
 use tokio::time::Instant;
 
 use super::SharedOutbox;

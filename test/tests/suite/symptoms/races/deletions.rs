@@ -3,9 +3,9 @@
 use kube::api::PostParams;
 use serde_json::json;
 use tiphys_admin::held_deletion::{CONFIG_MAP, CONFIRMED, LISTING, Listing};
-use tiphys_core::model::argocd::{annotation, label};
-use tiphys_core::model::event::Payload;
-use tiphys_core::model::{Event, EventKind, Kind, Mode, Target};
+use tiphys_model::argocd::{annotation, label};
+use tiphys_model::event::Payload;
+use tiphys_model::{Event, EventKind, Kind, Mode, Target};
 
 use super::valve::{Traffic, Valve};
 use super::{AGENT, APP, FOREIGN, applications, create, create_project, is_about, prepare};

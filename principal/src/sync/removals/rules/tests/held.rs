@@ -2,7 +2,7 @@
 
 use tiphys_admin::held_deletion::Listing;
 use tiphys_admin::held_deletion::Reason::{Ignored, InUse, OtherAgent, OtherMode, TooMany};
-use tiphys_sync::protocol::resync::digest::Scope;
+use tiphys_rules::sync::resync::digest::Scope;
 
 use super::*;
 

@@ -1,0 +1,321 @@
+//! Decides which spec one dependent has.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crate::sync::resync::digest;
+use crate::sync::{held_spec, refused};
+use jiff::Timestamp;
+use tiphys_model::Object;
+use tiphys_model::argocd::{Application, Operation, SyncOperation};
+use tiphys_model::object::ObjectExt as _;
+
+use super::standing::{Standing, rollout_of};
+use super::{Clock, QUIET, Wait, names, spec_of};
+use crate::rollouts::spec::{Revisions, Spec, is_full_hash};
+use crate::rollouts::status::{Readiness, Status};
+
+/// Decides by which rule a dependent gets its next spec. It is `Following` whenever it has the spec that it would get.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    /// It lacks at most commits, and takes each one at which its direct dependencies are ready. Any other difference leads to
+    /// `Changed`.
+    Following,
+    /// It may differ by more than commits, or be ahead of its dependencies. The next plan leads to `Gathering`.
+    Changed,
+    /// It waits until this time, and until its dependencies are at rest. Then it gets its spec, and is `Following`.
+    Gathering { until: Timestamp },
+}
+
+/// The result of one plan for a dependent, as far as its own dependents need it.
+pub(super) struct Step {
+    /// The spec that it had before this plan. Its status can only be about that one.
+    pub(super) before: Spec,
+    /// True if `before` is the wanted spec at commits that have come from the dependencies, so that others may follow it.
+    pub(super) is_current: bool,
+    /// True if this plan has given it another spec.
+    pub(super) has_moved: bool,
+    pub(super) wait: Option<Wait>,
+    /// The reason for which one of its dependencies is not at rest.
+    pub(super) unsettled_above: Option<Wait>,
+}
+
+impl Step {
+    /// Returns the step of an Application that has this spec, and waits for nothing.
+    pub(super) fn at_rest(spec: Spec) -> Self {
+        Self { before: spec, is_current: true, has_moved: false, wait: None, unsettled_above: None }
+    }
+}
+
+/// The memory about an Application that has dependencies.
+#[derive(Debug)]
+pub(super) struct Dependent {
+    /// The last desired state.
+    original: Arc<Object>,
+    /// The spec of `original`.
+    wanted: Spec,
+    /// The spec that the copy may have.
+    given: Spec,
+    stage: Stage,
+    /// The branches that it shares with its dependencies, and that are therefore pinned.
+    shared: BTreeSet<String>,
+    /// True if its dependencies are to be refreshed.
+    needs_refresh: bool,
+    /// The revisions of its dependencies when they were last refreshed because those differed.
+    disagreement: Vec<Revisions>,
+    has_git: bool,
+}
+
+impl Dependent {
+    /// Begins with the spec of the `existing` copy. Without a copy, or if that is of another Application, it begins as a new one.
+    pub(super) fn new(original: &Arc<Object>, existing: Option<&Object>, has_git: bool) -> Self {
+        // After a failover or a restore, the same Application can have another UID.
+        let is_same = |copy: &&Object| match copy.source_uid() {
+            Some(uid) if Some(&uid) == original.source_uid().as_ref() => true,
+            Some(_) => held_spec::as_wanted(copy).field("spec") == original.field("spec"),
+            None => false,
+        };
+        let wanted = spec_of(original);
+        let given = existing.filter(is_same).map_or_else(|| wanted.without_automated_sync(), spec_of);
+        let mut dependent = Self {
+            original: Arc::clone(original),
+            wanted,
+            given,
+            stage: Stage::Changed,
+            shared: BTreeSet::new(),
+            needs_refresh: false,
+            disagreement: Vec::new(),
+            has_git,
+        };
+        dependent.give_at_once();
+        dependent
+    }
+
+    /// Returns true if this desired state is of the same original.
+    pub(super) fn is_of(&self, original: &Object) -> bool {
+        self.original.source_uid() == original.source_uid()
+    }
+
+    /// Takes the present desired state of the same original.
+    pub(super) fn set_wanted(&mut self, original: &Arc<Object>) {
+        // The reconciler replaces a desired state by the form in which the API server has stored it. That is no edit.
+        if Arc::ptr_eq(&self.original, original) || digest::is_altered(original) {
+            return;
+        }
+        let wanted = spec_of(original);
+        if wanted != self.wanted || !names(original).eq(names(&self.original)) {
+            self.stage = Stage::Changed;
+        }
+        self.original = Arc::clone(original);
+        self.wanted = wanted;
+        self.give_at_once();
+    }
+
+    /// Gives it as much of the wanted spec as needs no wait. Without automated sync, a spec deploys nothing.
+    fn give_at_once(&mut self) {
+        let cannot_be_held = self.given.is_automated() && !self.has_git;
+        if !self.wanted.is_automated() || cannot_be_held {
+            self.given = self.wanted.clone();
+        } else if !self.given.is_automated() {
+            self.given = self.wanted.without_automated_sync();
+        }
+    }
+
+    /// Returns the desired state `original` with the spec that the copy may have.
+    pub(super) fn copy(&self, original: Arc<Object>) -> Arc<Object> {
+        if self.given == self.wanted {
+            return original;
+        }
+        let spec = self.given.complete(Application::of(&original).spec().json());
+        let mut held = held_spec::hold(&original, spec);
+        // Users turn `selfHeal` or `prune` off to repair something by hand, which must not wait for a broken dependency.
+        if !self.given.has_shape_of(&self.wanted) {
+            refused::stop_automation(&mut held, &original);
+        }
+        Arc::new(held)
+    }
+
+    /// Gives it the wanted spec, pinned to the revisions of a user's sync as far as that names them.
+    pub(super) fn follow_sync(&mut self, sync: SyncOperation<'_>) {
+        let requested: Vec<String> = sync.revisions().iter().map(str::to_owned).collect();
+        let revisions = self.wanted.resolve(&requested).unwrap_or_default();
+        let synced = self.pin(&self.wanted, &revisions);
+        if self.wanted.is_automated() && synced != self.given {
+            self.given = synced;
+            self.stage = Stage::Changed;
+        }
+    }
+
+    pub(super) fn on_refresh(&mut self) {
+        self.needs_refresh |= !self.shared.is_empty();
+    }
+
+    /// Returns true once for each time that its dependencies are to be refreshed.
+    pub(super) fn take_refresh(&mut self) -> bool {
+        std::mem::take(&mut self.needs_refresh)
+    }
+
+    /// Leaves it as it is, because of a mistake in its dependencies.
+    pub(super) fn stop(&mut self, mistake: Wait) -> Step {
+        self.stage = Stage::Changed;
+        Step { is_current: false, wait: Some(mistake), ..Step::at_rest(self.given.clone()) }
+    }
+
+    /// Gives it the spec that its dependencies allow.
+    pub(super) fn step(
+        &mut self,
+        copy: Option<&Object>,
+        dependencies: &[&Standing],
+        clock: &mut Clock,
+    ) -> Step {
+        let shared = self.shared_with(dependencies);
+        if shared != self.shared {
+            self.shared = shared;
+            self.stage = Stage::Changed;
+        }
+        let unsettled_above = dependencies.iter().find_map(|it| it.unsettled.clone());
+        let step = Step { unsettled_above, ..Step::at_rest(self.given.clone()) };
+
+        let target = self.target(dependencies);
+        if target.as_ref() == Some(&self.given) {
+            self.stage = Stage::Following;
+            // A commit that is held back from a dependency is held back from this Application, too.
+            let mut followed = dependencies.iter().filter(|it| !it.branches.is_disjoint(&self.shared));
+            return Step { wait: followed.find_map(|it| it.behind.clone()), ..step };
+        }
+
+        let is_current = self.stage == Stage::Following;
+        if self.stage == Stage::Changed {
+            self.begin_gathering(dependencies, clock.now);
+        }
+        let mut wait = match self.stage {
+            Stage::Following if target.is_some() => dependencies.iter().find_map(|it| it.unready.clone()),
+            Stage::Following | Stage::Changed => step.unsettled_above.clone(),
+            Stage::Gathering { until } => {
+                let quiet = clock.awaits(until).then_some(Wait::Moment);
+                step.unsettled_above.clone().or(quiet)
+            }
+        };
+        match target {
+            _ if wait.is_some() => self.pin_in_place(copy),
+            Some(target) => {
+                self.given = target;
+                self.stage = Stage::Following;
+            }
+            None => wait = Some(self.await_agreement(dependencies)),
+        }
+        Step { is_current, has_moved: self.given != step.before, wait, ..step }
+    }
+
+    /// Returns the branches that have to be pinned.
+    fn shared_with(&self, dependencies: &[&Standing]) -> BTreeSet<String> {
+        if !self.has_git || !self.wanted.is_automated() {
+            return BTreeSet::new();
+        }
+        let is_shared = |branch: &String| dependencies.iter().any(|it| it.branches.contains(branch));
+        self.wanted.branches().flatten().filter(is_shared).collect()
+    }
+
+    /// Returns the wanted spec at the commits of the dependencies, or `None` if those differ or are not known.
+    fn target(&self, dependencies: &[&Standing]) -> Option<Spec> {
+        let mut revisions = Revisions::new();
+        for dependency in dependencies {
+            for branch in dependency.branches.intersection(&self.shared) {
+                let revision = dependency.revisions.get(branch)?;
+                if revisions.insert(branch.clone(), revision.clone()).is_some_and(|other| other != *revision)
+                {
+                    return None;
+                }
+            }
+        }
+        Some(self.pin(&self.wanted, &revisions))
+    }
+
+    /// Returns `spec` with those shared branches pinned that `revisions` has.
+    fn pin(&self, spec: &Spec, revisions: &Revisions) -> Spec {
+        let mut targets = spec.targets().to_vec();
+        for (target, branch) in targets.iter_mut().zip(spec.branches()) {
+            let shared = branch.filter(|branch| self.shared.contains(branch));
+            if let Some(revision) = shared.and_then(|branch| revisions.get(&branch)) {
+                target.clone_from(revision);
+            }
+        }
+        spec.with_targets(targets)
+    }
+
+    /// Begins the time in which the same change can reach the dependencies. Those of a new cluster need none, because they have
+    /// only just arrived.
+    fn begin_gathering(&mut self, dependencies: &[&Standing], now: Timestamp) {
+        let are_new = dependencies
+            .iter()
+            .all(|it| it.created.is_none_or(|created| now.duration_since(created) < QUIET));
+        self.needs_refresh |= !are_new;
+        self.stage = Stage::Gathering { until: if are_new { now } else { now + QUIET } };
+    }
+
+    /// Returns the wait for dependencies that are at rest at different commits. Argo CD polls each at its own time, so with frequent
+    /// commits they might never agree without a refresh.
+    fn await_agreement(&mut self, dependencies: &[&Standing]) -> Wait {
+        let revisions: Vec<Revisions> = dependencies.iter().map(|it| it.revisions.clone()).collect();
+        self.needs_refresh |= revisions != self.disagreement;
+        self.disagreement = revisions;
+        Wait::For("waits until its dependencies are at the same commit".to_owned())
+    }
+
+    /// Pins a waiting copy that still follows a shared branch, as one does that has just got the annotation, to the commit that it
+    /// runs.
+    fn pin_in_place(&mut self, copy: Option<&Object>) {
+        let follows_shared = self.given.branches().flatten().any(|branch| self.shared.contains(&branch));
+        let Some(copy) = copy else { return };
+        if !follows_shared || Application::of(copy).spec().sync_policy().automated().is_none() {
+            return;
+        }
+        let status = Status::of(copy);
+        // A sync that is under way may deploy a newer commit than that of the status.
+        if status.assess(&self.given, None).readiness != Readiness::Pending
+            && let Some(revisions) = status.revisions_of(&self.given).and_then(|it| self.given.resolve(it))
+        {
+            self.given = self.pin(&self.given, &revisions);
+        }
+    }
+
+    /// Returns the message for users if it can be deployed before its dependencies are ready.
+    pub(super) fn warning(&self, copy: Option<&Object>, dependencies: &[&Standing]) -> Option<String> {
+        if !self.wanted.is_automated() {
+            let last = Application::of(copy?).last_operation();
+            return last.is_some_and(Operation::is_progressive_sync).then(|| {
+                "the progressive syncs of an ApplicationSet do not wait for dependencies: use automated sync with a gated \
+                 rollout instead"
+                    .to_owned()
+            });
+        }
+        if !self.has_git {
+            return Some(
+                "this cluster has no Git access, so only the first deployment waits for dependencies, and new commits and \
+                 edits do not"
+                    .to_owned(),
+            );
+        }
+        let held = dependencies.iter().find(|it| it.rollout.is_some() && self.outruns(&it.wanted))?;
+        let rollout = held.rollout.as_ref()?;
+        rollout_of(&self.original).is_none().then(|| {
+            format!(
+                "rollout {rollout} pins {}, but not this Application, whose new commits therefore do not wait: let the \
+                 rollout select both",
+                held.name
+            )
+        })
+    }
+
+    /// Returns true if it follows a branch of a repository in which `other` is pinned to a commit.
+    fn outruns(&self, other: &Spec) -> bool {
+        let is_pinned = |repository: &str| {
+            other
+                .repositories()
+                .zip(other.targets())
+                .any(|(it, target)| it == repository && is_full_hash(target))
+        };
+        let mut sources = self.wanted.repositories().zip(self.wanted.branches());
+        sources.any(|(repository, branch)| branch.is_some() && is_pinned(repository))
+    }
+}

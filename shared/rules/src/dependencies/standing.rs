@@ -1,0 +1,173 @@
+//! Judges how far a dependency has come.
+
+use std::collections::BTreeSet;
+
+use crate::sync::rollout_mark::Mark;
+use jiff::Timestamp;
+use tiphys_model::argocd::{Application, HealthStatus, SyncStatus, annotation};
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{Object, ResourceKey};
+
+use super::dependent::Step;
+use super::{Clock, Wait, spec_of};
+use crate::rollouts::evidence::AMBIGUOUS_FOR;
+use crate::rollouts::spec::{Revisions, Spec};
+use crate::rollouts::status::{Readiness, Status};
+
+/// The memory about a dependency that is ready although it stays out of sync. Its health may be from before the end of its sync.
+#[derive(Debug)]
+pub(super) struct Ambiguity {
+    /// The end of that sync, as Argo CD has written it.
+    sync_ended: Option<String>,
+    /// The health counts from this time on.
+    until: Timestamp,
+}
+
+/// The state of a dependency, as its dependents see it.
+#[derive(Debug)]
+pub(super) struct Standing {
+    pub(super) name: String,
+    /// The spec that its owner wants.
+    pub(super) wanted: Spec,
+    /// The branches that `wanted` follows.
+    pub(super) branches: BTreeSet<String>,
+    /// The commit of each of these branches in Argo CD's last comparison, whether or not it is ready there. The map is empty if
+    /// they are not known.
+    pub(super) revisions: Revisions,
+    /// The reason for which it is not ready at `revisions`.
+    pub(super) unready: Option<Wait>,
+    /// The reason for which it is not at rest: it is not ready, is about to change, or has a dependency that is not at rest.
+    pub(super) unsettled: Option<Wait>,
+    /// The reason for which it waits itself.
+    pub(super) behind: Option<Wait>,
+    /// True if its copy follows a branch, so that a refresh can find a commit.
+    pub(super) floats: bool,
+    /// When its copy was created, or `None` if it has none yet.
+    pub(super) created: Option<Timestamp>,
+    /// The name of the rollout that holds it.
+    pub(super) rollout: Option<String>,
+}
+
+impl Standing {
+    /// Judges a dependency by the status of its `copy`. If it is a dependent itself, `step` tells how it has fared in this plan.
+    pub(super) fn new(
+        key: &ResourceKey,
+        original: &Object,
+        copy: Option<&Object>,
+        step: Option<Step>,
+        ambiguity: &mut Option<Ambiguity>,
+        clock: &mut Clock,
+    ) -> Self {
+        let wanted = spec_of(original);
+        let step = step.unwrap_or_else(|| Step::at_rest(wanted.clone()));
+        let behind = match step.wait {
+            Some(Wait::Mistake(_)) => {
+                Some(Wait::for_application(key, "has a mistake in its own dependencies"))
+            }
+            other @ (Some(Wait::For(_) | Wait::Moment) | None) => other,
+        };
+
+        let mut revisions = Revisions::new();
+        let mut is_refreshing = false;
+        let unready = match copy {
+            _ if !step.is_current => Some(behind.clone().unwrap_or(Wait::Moment)),
+            None => Some(Wait::for_application(key, "has not been created on the cluster")),
+            Some(copy) if copy.is_deleting() => Some(Wait::for_application(key, "is being deleted")),
+            Some(copy) => {
+                let status = Status::of(copy);
+                let deployed = with_hydrated_source(&step.before, copy);
+                let compared = status.revisions_of(&deployed);
+                revisions = compared.and_then(|compared| wanted.resolve(compared)).unwrap_or_default();
+                is_refreshing = status.is_refreshing;
+                obstacle(key, copy, &status, &deployed, ambiguity, clock)
+            }
+        };
+        let reasons = [
+            behind.clone(),
+            unready.clone(),
+            step.unsettled_above,
+            is_refreshing.then(|| Wait::for_application(key, "is being refreshed")),
+            step.has_moved.then_some(Wait::Moment),
+        ];
+        Self {
+            name: key.name.clone(),
+            branches: wanted.branches().flatten().collect(),
+            wanted,
+            revisions,
+            unready,
+            unsettled: reasons.into_iter().flatten().next(),
+            behind,
+            floats: copy.is_some() && step.before.floats(),
+            created: copy.and_then(|copy| copy.metadata.creation_timestamp.as_ref()).map(|time| time.0),
+            rollout: rollout_of(original),
+        }
+    }
+}
+
+/// Returns the name of the rollout that holds an Application, if one does.
+pub(super) fn rollout_of(application: &Object) -> Option<String> {
+    Mark::of(application).filter(|mark| !mark.is_released).map(|mark| mark.rollout)
+}
+
+/// Returns the spec that Argo CD compares. One with the source hydrator names no source, so that is taken from the status.
+fn with_hydrated_source(spec: &Spec, copy: &Object) -> Spec {
+    if !spec.is_hydrated() {
+        return spec.clone();
+    }
+    let status = Application::of(copy).status();
+    let with_source = status.sync().compared_to().and_then(|compared| spec.with_sources(compared.sources()));
+    with_source.unwrap_or_else(|| spec.clone())
+}
+
+/// Returns true if an Application is out of sync, and its automated sync passes over commits to other Applications' files.
+fn may_stay_out_of_sync(copy: &Object) -> bool {
+    let application = Application::of(copy);
+    copy.annotation(annotation::GENERATE_PATHS).is_some()
+        && application.sync_status() == Some(SyncStatus::OutOfSync)
+        && !application.has_operation()
+        && application.spec().sync_policy().automated().is_some_and(|automated| !automated.heals_itself())
+}
+
+/// Returns why a dependency is not ready at `spec`, or `None` if it is.
+///
+/// The message has none of Argo CD's own, which can change every second. Each new one would be a write for every dependent.
+fn obstacle(
+    key: &ResourceKey,
+    copy: &Object,
+    status: &Status,
+    spec: &Spec,
+    ambiguity: &mut Option<Ambiguity>,
+    clock: &mut Clock,
+) -> Option<Wait> {
+    let application = Application::of(copy);
+    let assessment = status.assess(spec, None);
+    let known = ambiguity.take();
+    let state = match assessment.readiness {
+        Readiness::Ready if assessment.is_synced => return None,
+        Readiness::Ready => {
+            let sync_ended = application.operation_finished_at().map(str::to_owned);
+            let known = known.filter(|known| known.sync_ended == sync_ended);
+            let until = known.map_or(clock.now + AMBIGUOUS_FOR, |known| known.until);
+            *ambiguity = Some(Ambiguity { sync_ended, until });
+            return clock.awaits(until).then_some(Wait::Moment);
+        }
+        Readiness::Pending if application.health_status() == Some(HealthStatus::Suspended) => {
+            format!("is {}", HealthStatus::Suspended)
+        }
+        Readiness::Pending if !spec.is_automated() && !application.has_operation() => {
+            "is not synced, and has no automated sync".to_owned()
+        }
+        Readiness::Pending if status.is_about(spec) && may_stay_out_of_sync(copy) => {
+            "is OutOfSync, and needs a manual sync or selfHeal unless the commit touches its manifest-generate-paths".to_owned()
+        }
+        Readiness::Pending => "is not synced yet".to_owned(),
+        Readiness::Unhealthy | Readiness::Degraded => {
+            format!("is {}", application.health_status().unwrap_or(HealthStatus::Unknown))
+        }
+        Readiness::SyncFailed | Readiness::NeedsSync => {
+            "has failed its last sync, and needs another".to_owned()
+        }
+        Readiness::Unrendered => "cannot be compared with its source".to_owned(),
+    };
+    Some(Wait::for_application(key, &state))
+}

@@ -1,0 +1,31 @@
+//! The rules of gated rollouts, without I/O.
+//!
+//! A cluster gets only the spec that its [`record::Entry`] holds, with exact revisions. One cluster of the first wave, the scout,
+//! follows the branches. When they or the originals move, [`plan::plan`] captures that as a change, and gives it to one wave after
+//! the other. The module [`plan`] describes the states and the rules.
+//!
+//! [`spec`] pins Applications, and [`status`] says whether one is ready at a spec. These two know nothing of rollouts. With
+//! them, [`dependencies`](crate::dependencies) decides about the order between the Applications of one cluster.
+
+pub mod command;
+pub mod comparison;
+pub mod diff;
+mod evidence;
+pub mod plan;
+pub mod policy;
+pub mod record;
+pub mod report;
+pub mod spec;
+pub mod status;
+pub mod user_syncs;
+
+use tiphys_model::resource::ApiNames;
+
+pub const ROLLOUTS: ApiNames = ("tiphys.io", "v1alpha1", "ProgressiveRollout", "progressiverollouts");
+pub const RECORDS: ApiNames = ("tiphys.io", "v1alpha1", "RolloutRecord", "rolloutrecords");
+
+/// The CRDs of `ProgressiveRollout` and `RolloutRecord`, as YAML.
+pub const CRDS: [&str; 2] = [
+    include_str!("../../../manifests/helm/tiphys-principal/files/crds/progressiverollouts.yaml"),
+    include_str!("../../../manifests/helm/tiphys-principal/files/crds/rolloutrecords.yaml"),
+];

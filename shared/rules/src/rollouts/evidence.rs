@@ -1,0 +1,270 @@
+//! Follows the readiness of one Application over time, and says how far that proves a spec.
+//!
+//! A single status cannot tell a crash loop from an autoscaler: both are `Progressing` at one moment and `Healthy` at another.
+//! They differ in how long each lasts. So unhealthy time is a debt, which healthy time pays back second for second. An
+//! autoscaler's debt is soon paid, and does not restart the soak. A crash loop's debt grows until it is a no.
+
+use jiff::{SignedDuration, Timestamp};
+
+use crate::rollouts::policy::DEFAULT_HEALTH_TIMEOUT;
+use crate::rollouts::spec::Spec;
+use crate::rollouts::status::{Assessment, Readiness};
+
+/// An Application that was seen unhealthy must stay healthy for this long before it counts as healthy, even without a soak time.
+/// A container that crashes after its start is ready for a moment after each restart.
+const SETTLING_TIME: SignedDuration = SignedDuration::from_secs(10);
+/// How long the health of an Application that stays out of sync after a successful sync must be the same before it counts. Argo
+/// CD's times have whole seconds, so its health may be from before the end of the sync.
+pub(crate) const AMBIGUOUS_FOR: SignedDuration = SignedDuration::from_secs(5);
+/// `Degraded` is a no after the soak time, but after this time at the latest. An autoscaler is `Degraded` until new pods have
+/// metrics.
+const MAX_DEGRADED_FOR: SignedDuration = SignedDuration::from_mins(1);
+/// Manifests that cannot be rendered are a no after this time. A short outage of Git must not reject a change.
+const UNRENDERED_FOR: SignedDuration = SignedDuration::from_mins(5);
+
+/// How far an Application, or a cluster, proves a spec at this moment. The variants go from good to bad, and a cluster has the
+/// worst standing of its Applications.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Standing {
+    /// It is healthy, and its soak time is over. This is a yes.
+    Proven,
+    /// It is healthy, and its soak time is not over.
+    Soaking,
+    /// It has not deployed the spec, has drifted from it, or has not been healthy for long enough.
+    Waiting,
+    /// It is `Degraded`, but not for long enough to be a no.
+    Failing,
+    /// Its sync has failed, or it has been unhealthy for too long. This is a no.
+    Failed,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Verdict {
+    pub(crate) standing: Standing,
+    /// The explanation for users, which is empty for a yes.
+    pub(crate) reason: String,
+}
+
+impl Verdict {
+    pub(crate) fn new(standing: Standing, reason: impl Into<String>) -> Self {
+        Self { standing, reason: reason.into() }
+    }
+
+    pub(crate) fn is_healthy(&self) -> bool {
+        self.standing <= Standing::Soaking
+    }
+}
+
+/// The record of one Application at one spec. It lives in memory, so a restart begins the soak anew.
+#[derive(Debug)]
+pub(crate) struct Evidence {
+    pub(crate) spec: Spec,
+    /// The last assessment, which is pending while the cluster is offline.
+    last: Assessment,
+    /// When the last assessment was made.
+    assessed: Timestamp,
+    /// Since when the readiness has been the same.
+    since: Timestamp,
+    /// The last readiness other than pending. A scout's look for commits and a time offline are pending, and do not end it.
+    known: Readiness,
+    /// The time for which the Application has been seen with that readiness.
+    known_for: SignedDuration,
+    /// True if the Application has been Synced at the spec.
+    pub(crate) was_synced: bool,
+    /// True if the Application has been ready at the spec.
+    was_ready: bool,
+    /// True if the Application was healthy when its cluster was last online.
+    pub(crate) was_left_healthy: bool,
+    /// The time for which the Application has been seen running since it was first ready, or last `Degraded`.
+    soaked: SignedDuration,
+    /// The unhealthy time that healthy time has not paid back yet.
+    debt: SignedDuration,
+    /// The part of [`SETTLING_TIME`] that is left.
+    settling: SignedDuration,
+}
+
+impl Evidence {
+    pub(crate) fn new(spec: Spec, now: Timestamp) -> Self {
+        Self {
+            spec,
+            last: Assessment::new(Readiness::Pending, ""),
+            assessed: now,
+            since: now,
+            known: Readiness::Pending,
+            known_for: SignedDuration::ZERO,
+            was_synced: false,
+            was_ready: false,
+            was_left_healthy: false,
+            soaked: SignedDuration::ZERO,
+            debt: SignedDuration::ZERO,
+            settling: SignedDuration::ZERO,
+        }
+    }
+
+    pub(crate) fn readiness(&self) -> Readiness {
+        self.last.readiness
+    }
+
+    /// Adds the present assessment of an Application whose cluster is online.
+    pub(crate) fn add(
+        &mut self,
+        mut assessment: Assessment,
+        timeout: Option<SignedDuration>,
+        now: Timestamp,
+    ) {
+        self.was_synced |= assessment.is_synced;
+        // The health may be that of a repair by hand.
+        if assessment.readiness == Readiness::Ready && self.was_synced && !assessment.is_synced {
+            assessment = Assessment::new(
+                Readiness::Pending,
+                "OutOfSync: it has drifted from the change, and needs a sync",
+            );
+        }
+        self.advance(assessment, timeout, now);
+        match self.last.readiness {
+            // A slow first start is no debt.
+            Readiness::Ready if !self.was_ready => {
+                self.was_ready = true;
+                self.debt = SignedDuration::ZERO;
+            }
+            Readiness::Unhealthy | Readiness::Degraded => self.settling = SETTLING_TIME,
+            Readiness::Ready
+            | Readiness::Pending
+            | Readiness::NeedsSync
+            | Readiness::SyncFailed
+            | Readiness::Unrendered => {}
+        }
+        self.was_left_healthy = self.verdict(SignedDuration::ZERO, timeout).is_healthy();
+    }
+
+    /// Returns true if the Application has been unhealthy for longer than an autoscaler or a rolling update explains. That is a
+    /// fifth of `healthTimeout`, or half of it during the first start, which replaces all pods.
+    pub(crate) fn looks_broken(&self, timeout: Option<SignedDuration>) -> bool {
+        let divisor: i32 = if self.was_ready { 5 } else { 2 };
+        self.debt >= timeout.unwrap_or(DEFAULT_HEALTH_TIMEOUT) / divisor
+    }
+
+    /// Forgets the unhealthy time so far, because a user has asked for another try.
+    pub(crate) fn forgive(&mut self) {
+        self.debt = SignedDuration::ZERO;
+        self.since = self.assessed;
+        self.known_for = SignedDuration::ZERO;
+    }
+
+    /// Notes that the cluster is offline. That time counts neither for nor against the spec.
+    pub(crate) fn add_gap(&mut self, timeout: Option<SignedDuration>, now: Timestamp) {
+        self.advance(Assessment::new(Readiness::Pending, ""), timeout, now);
+    }
+
+    /// Books the time since the last assessment under that assessment's readiness, and then replaces it.
+    fn advance(&mut self, next: Assessment, timeout: Option<SignedDuration>, now: Timestamp) {
+        let elapsed = now.duration_since(self.assessed).max(SignedDuration::ZERO);
+        let paid = |owed: SignedDuration| owed.saturating_sub(elapsed).max(SignedDuration::ZERO);
+        let higher_debt = self.debt.saturating_add(elapsed).min(timeout.unwrap_or(DEFAULT_HEALTH_TIMEOUT));
+        match self.last.readiness {
+            Readiness::Ready => {
+                self.soaked = self.soaked.saturating_add(elapsed);
+                self.debt = paid(self.debt);
+                self.settling = paid(self.settling);
+            }
+            Readiness::Unhealthy => {
+                self.debt = higher_debt;
+                if self.was_ready {
+                    self.soaked = self.soaked.saturating_add(elapsed);
+                }
+            }
+            Readiness::Degraded => {
+                self.debt = higher_debt;
+                self.soaked = SignedDuration::ZERO;
+            }
+            Readiness::Pending | Readiness::NeedsSync | Readiness::SyncFailed | Readiness::Unrendered => {}
+        }
+        if self.last.readiness == self.known {
+            self.known_for = self.known_for.saturating_add(elapsed);
+        }
+        if next.readiness != Readiness::Pending && next.readiness != self.known {
+            self.known = next.readiness;
+            self.known_for = SignedDuration::ZERO;
+        }
+        if next.readiness != self.last.readiness {
+            self.since = now;
+        }
+        self.last = next;
+        self.assessed = now;
+    }
+
+    /// Returns the Application's standing at the last assessment, in a wave with this soak time and `healthTimeout`.
+    pub(crate) fn verdict(&self, soak: SignedDuration, timeout: Option<SignedDuration>) -> Verdict {
+        let reason = &self.last.reason;
+        let age = self.assessed.duration_since(self.since);
+        let min_age = if self.last.is_synced { SignedDuration::ZERO } else { AMBIGUOUS_FOR };
+        let is_timed_out = timeout.is_some_and(|timeout| self.debt >= timeout);
+        let counts_in =
+            |state: &str, left: SignedDuration| format!("{state}; counts in {}s", left.as_secs() + 1);
+        match self.last.readiness {
+            Readiness::Ready => {
+                let unsettled = self.debt.max(self.settling).max(min_age.saturating_sub(age));
+                let left = soak.saturating_sub(self.soaked).max(unsettled);
+                if unsettled.is_positive() {
+                    Verdict::new(Standing::Waiting, counts_in("healthy", left))
+                } else if left.is_positive() {
+                    Verdict::new(Standing::Soaking, counts_in("healthy", left))
+                } else {
+                    Verdict::new(Standing::Proven, "")
+                }
+            }
+            Readiness::Unhealthy if is_timed_out => Verdict::new(
+                Standing::Failed,
+                format!("{reason} for {:#}, which is healthTimeout", self.debt),
+            ),
+            Readiness::Degraded => {
+                let tolerated = soak.min(MAX_DEGRADED_FOR).saturating_sub(self.known_for);
+                let left = tolerated.max(min_age.saturating_sub(age));
+                if left.is_positive() && !is_timed_out {
+                    Verdict::new(Standing::Failing, counts_in(reason, left))
+                } else {
+                    Verdict::new(Standing::Failed, reason)
+                }
+            }
+            Readiness::SyncFailed => Verdict::new(Standing::Failed, reason),
+            Readiness::Unrendered if self.known_for >= UNRENDERED_FOR => {
+                Verdict::new(Standing::Failed, reason)
+            }
+            Readiness::Unhealthy | Readiness::Unrendered | Readiness::Pending | Readiness::NeedsSync => {
+                Verdict::new(Standing::Waiting, reason)
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn time_until_a_no_survives_looks_but_not_health() {
+        use Readiness::{Degraded, Pending, Ready, Unrendered};
+
+        for (readiness, interruption, rounds, is_no) in [
+            (Degraded, Pending, 3, false),
+            (Degraded, Pending, 4, true),
+            (Degraded, Ready, 4, false),
+            (Unrendered, Pending, 19, false),
+            (Unrendered, Pending, 20, true),
+        ] {
+            let mut now = Timestamp::UNIX_EPOCH;
+            let spec = Spec::of(&json!({"source": {"repoURL": "https://git.example.com/shop.git"}}));
+            let mut evidence = Evidence::new(spec, now);
+            let round = [(readiness, 15), (interruption, 2)];
+            let steps = std::iter::repeat_n(round, rounds).flatten().chain([(readiness, 0)]);
+            for (seen, seconds) in steps {
+                evidence.add(Assessment { is_synced: true, ..Assessment::new(seen, "") }, None, now);
+                now += SignedDuration::from_secs(seconds);
+            }
+            let standing = evidence.verdict(SignedDuration::from_hours(24), None).standing;
+            assert_eq!(standing == Standing::Failed, is_no, "{readiness:?}, {interruption:?}, {rounds}");
+        }
+    }
+}

@@ -1,0 +1,243 @@
+//! The beginning and the end of an entry, and the effects that stored decisions have on it.
+
+use std::collections::{BTreeSet, HashMap};
+
+use jiff::SignedDuration;
+
+use super::members::{Cluster, Held, Member, Orphan};
+use super::{Edit, Planner, Records};
+use crate::rollouts::record::{At, Change, Entry, Mode, Next, Phase, State};
+use crate::rollouts::spec::{Digest, Spec};
+use crate::rollouts::status;
+
+/// A sync that a pin has caused counts for `maxParallel` at most this long, so that a stuck one leaves no cluster unheld.
+const PIN_SYNC_TIME: SignedDuration = SignedDuration::from_mins(1);
+/// The Applications of a new cluster are made one by one, within this time.
+const JOINING_TIME: SignedDuration = SignedDuration::from_mins(1);
+/// The entry of a deleted Application is kept for this long.
+const ORPHAN_TIME: SignedDuration = SignedDuration::from_hours(24);
+
+/// Carries out in one entry the decisions that the rollout's state has: acceptance, hotfix, rollback and going back. Repeating it
+/// changes nothing. `original` is `None` if the Application is deleted.
+fn settle(entry: &mut Entry, state: &State, original: Option<&Spec>) {
+    let Some(change) = &state.change else { return };
+    if change.phase == Phase::Accepted {
+        entry.accept(change);
+        if change.hotfix.is_some() {
+            entry.catch_up();
+        }
+    }
+    for undone in state.undone() {
+        let before = entry.newest_accepted().clone();
+        entry.undo(undone, original);
+        // The user's no is about this spec, so later commits are compared with it.
+        if *entry.newest_accepted() != before && change.is_rejected() && entry.next_of(change).is_none() {
+            entry.next = Some(Next::new(change, before));
+        }
+    }
+    if change.phase == Phase::RolledBack {
+        let has_change = entry.next_of(change).is_some_and(|next| next.is_given);
+        let is_withdrawn = (has_change || !entry.is_catching_up()) && entry.withdraw();
+        // A user's sync may have given a scout the rejected commit again.
+        let may_have_it = entry.at == At::Scout || (entry.at == At::Preview && entry.since < change.since);
+        if is_withdrawn || may_have_it {
+            entry.at = At::Pinned;
+        }
+    }
+}
+
+/// The facts about the held Applications from which new ones get their first spec.
+struct Precedents<'b> {
+    /// True if no original has an edit that waits or was rejected. Otherwise a new Application probably has that edit, too.
+    are_originals_accepted: bool,
+    /// True if no original has an edit that is newer than the change in progress.
+    are_originals_captured: bool,
+    /// The sources that some cluster deploys with automated sync.
+    proven: BTreeSet<Digest>,
+    /// For each original spec, an entry that has accepted a change of it.
+    twins: HashMap<&'b Spec, &'b Entry>,
+}
+
+impl<'a> Planner<'a> {
+    /// Applies [`settle`] to all held Applications, also to those that the rollout does not select.
+    pub(super) fn settle_entries(&mut self) {
+        let selected = self.clusters.iter_mut().flat_map(|cluster| &mut cluster.held);
+        for held in selected {
+            settle(&mut held.entry, self.state, Some(&held.application.original));
+        }
+        // An Application that is not selected stays as it is, so it can go back, but gets nothing new.
+        if self.phase() == Some(Phase::RolledBack) {
+            for held in &mut self.unselected {
+                settle(&mut held.entry, self.state, Some(&held.application.original));
+            }
+        }
+    }
+
+    /// Gives each selected Application an entry.
+    pub(super) fn hold_new(&mut self) {
+        if self.clusters.iter().all(|cluster| cluster.new.is_empty()) {
+            return;
+        }
+        let precedents = self.precedents();
+        let limit = self.policy.map_or(usize::MAX, |policy| policy.max_parallel(self.clusters.len()));
+        let busy = self.clusters.iter().filter(|cluster| self.syncs_after_pin(cluster)).count();
+        let mut room = limit.saturating_sub(busy);
+
+        let mut edits = Vec::new();
+        for cluster in &self.clusters {
+            let new = || cluster.new.iter().filter(|member| !member.application.original.is_hydrated());
+            let will_sync = new().any(|it| it.application.status.syncs_when_pinned(&it.application.original));
+            if cluster.is_available() && will_sync {
+                let Some(left) = room.checked_sub(1) else { continue };
+                room = left;
+            }
+            // A cluster that joins gets the fleet's workloads. A workload that is new to the fleet is a change.
+            let is_young =
+                |held: &Held<'_>| self.now.duration_since(held.application.created()) < JOINING_TIME;
+            let is_joining = cluster.held.iter().all(is_young);
+            for member in new() {
+                let is_known =
+                    is_joining || precedents.proven.contains(&member.application.original.sources());
+                let entry = self.new_entry(member, &precedents, is_known);
+                edits.push(Edit {
+                    agent: member.agent.clone(),
+                    key: member.key.to_owned(),
+                    entry: Some(entry),
+                });
+            }
+        }
+        self.edits.append(&mut edits);
+    }
+
+    fn precedents(&self) -> Precedents<'_> {
+        let change = self.state.change.as_ref();
+        let is_accepted = |held: &Held<'_>| {
+            let original = &held.application.original;
+            let accepted = held.entry.newest_accepted();
+            original.is_pinned_as(accepted) || original.without_automated_sync().is_pinned_as(accepted)
+        };
+        let is_captured = |held: &Held<'_>| {
+            let next = change.and_then(|change| held.entry.next_of(change));
+            next.is_none_or(|next| held.application.original.is_pinned_as(&next.spec))
+        };
+        // Without any held Application, nothing shows whether the originals still have a rejected edit.
+        let is_unknown = change.is_some_and(Change::is_rejected) && self.held().next().is_none();
+        let accepted = self.held().map(|held| held.entry.newest_accepted());
+        let twins = self.held().filter(|held| !held.entry.formers.is_empty() && !held.entry.is_reported);
+        Precedents {
+            are_originals_accepted: !is_unknown && self.held().all(is_accepted),
+            are_originals_captured: self.held().all(is_captured),
+            proven: accepted.filter(|spec| spec.is_automated()).map(Spec::sources).collect(),
+            twins: twins.map(|held| (&held.application.original, &held.entry)).collect(),
+        }
+    }
+
+    fn syncs_after_pin(&self, cluster: &Cluster<'a>) -> bool {
+        cluster.held.iter().any(|held| {
+            let status = &held.application.status;
+            let pinned = held.stored.pinned();
+            self.now.duration_since(held.stored.since) < PIN_SYNC_TIME
+                && status.syncs_when_pinned(pinned)
+                && !status.is_done_with(pinned)
+        })
+    }
+
+    /// Returns the first entry of an Application. `is_known` is false for a workload that is new to the fleet.
+    fn new_entry(&self, member: &Member<'a>, precedents: &Precedents<'_>, is_known: bool) -> Entry {
+        let original = &member.application.original;
+        let twin = if is_known { precedents.twins.get(original) } else { None };
+        let mut entry = match (self.deployed_entry(member), twin) {
+            (Some(deployed), _) => deployed,
+            (None, Some(twin)) => Entry {
+                formers: twin.formers.clone(),
+                ..Entry::new(self.name, twin.newest_accepted().clone(), self.now)
+            },
+            (None, None) => {
+                let accepted = match original.pinned(&self.state.revisions) {
+                    Some(pinned) if is_known && precedents.are_originals_accepted => pinned,
+                    Some(pinned) => pinned.without_automated_sync(),
+                    None => original.without_automated_sync(),
+                };
+                Entry::new(self.name, accepted, self.now)
+            }
+        };
+        let released = self.snapshot.records.entries.get(member.agent).and_then(|it| it.get(member.key));
+        entry.version = released.map_or(1, |released| released.version.saturating_add(1));
+
+        // A new Application joins the change in progress. After a rejection, it is no reason to try the same commit again.
+        let may_join = is_known && precedents.are_originals_captured;
+        let joins = |change: &&Change| change.is_rejected() || (change.is_in_progress() && may_join);
+        let change = self.state.change.as_ref().filter(joins);
+        entry.next = change.and_then(|change| Some(Next::new(change, original.pinned(&change.revisions)?)));
+        entry
+    }
+
+    /// Returns an entry with the spec that a moved Application has had, or that the cluster has deployed. The status of a moved or
+    /// cloned Application is not used, because it is that of another cluster, perhaps of a canary.
+    fn deployed_entry(&self, member: &Member<'a>) -> Option<Entry> {
+        let others = self.snapshot.records.entries.iter().filter(|(agent, _)| *agent != member.agent);
+        if let Some(moved) = others.filter_map(|(_, it)| it.get(member.key)).max_by_key(|it| it.since) {
+            return (moved.is_held() && moved.rollout == self.name).then(|| Entry {
+                is_reported: moved.is_reported,
+                late: moved.late.clone(),
+                formers: moved.formers.clone(),
+                ..Entry::new(self.name, moved.accepted.clone(), self.now)
+            });
+        }
+        let application = member.application;
+        if !application.status.is_later_than(application.created()) {
+            return None;
+        }
+        let deployed = status::deployed(&application.object, &application.original)?;
+        Some(Entry { is_reported: true, ..Entry::new(self.name, deployed, self.now) })
+    }
+
+    /// Keeps the entries of deleted Applications for a while: one that is made again must not begin with a change that waits, or was
+    /// rejected. A principal with wrong options also takes Applications for deleted.
+    pub(super) fn keep_orphans(&mut self, is_over: bool) {
+        for &Orphan { agent, key, entry, is_replaced } in &self.orphans {
+            let gone = entry.gone.unwrap_or(self.now);
+            let is_kept = entry.is_held()
+                && !(is_over || is_replaced || self.state.mode == Mode::Released)
+                && self.now.duration_since(gone) < ORPHAN_TIME;
+            let mut next = Entry { gone: Some(gone), at: At::Pinned, ..entry.clone() };
+            settle(&mut next, self.state, None);
+            if !is_kept || next != *entry {
+                let entry = is_kept.then(|| entry.followed_by(next, self.now));
+                self.edits.push(Edit { agent: agent.clone(), key: key.to_owned(), entry });
+            }
+        }
+    }
+
+    pub(super) fn release(&mut self) {
+        let selected = self.clusters.iter_mut().flat_map(|cluster| &mut cluster.held);
+        for held in selected.chain(&mut self.unselected) {
+            let_go(held, self.snapshot.records);
+        }
+    }
+
+    pub(super) fn release_unselected(&mut self) {
+        for held in &mut self.unselected {
+            let_go(held, self.snapshot.records);
+        }
+        self.next.releases_unselected = !self.unselected.is_empty();
+    }
+}
+
+/// Ends the hold on an Application. If another rollout selects it, that takes it over, and the cluster keeps its spec.
+fn let_go(held: &mut Held<'_>, records: &Records) {
+    let entry = &mut held.entry;
+    match records.selecting(&held.application.object, None).filter(|heir| *heir != entry.rollout) {
+        Some(heir) => {
+            entry.rollout = heir.to_owned();
+            entry.at = At::Pinned;
+        }
+        None => {
+            entry.at = At::Released;
+            entry.trial = None;
+        }
+    }
+    entry.next = None;
+    entry.late = None;
+    entry.formers = Vec::new();
+}

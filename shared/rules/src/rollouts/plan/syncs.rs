@@ -1,0 +1,56 @@
+//! Finds the syncs that Argo CD would not start or stop by itself.
+
+use std::sync::Arc;
+
+use super::members::Held;
+use super::poll::Observations;
+use super::{Action, Planner, Request};
+use crate::rollouts::record::{At, Mode, Phase};
+use crate::rollouts::status::Readiness;
+
+impl<'a> Planner<'a> {
+    pub(super) fn requests(&self, observations: &Observations) -> Vec<Request> {
+        if self.state.mode != Mode::Holding {
+            return Vec::new();
+        }
+        let available = self.clusters.iter().filter(|cluster| cluster.is_available());
+        let all = available.flat_map(|cluster| &cluster.held).chain(&self.unselected);
+        all.filter_map(|held| self.termination(held).or_else(|| self.new_sync(held, observations))).collect()
+    }
+
+    /// Terminates a sync of another spec if the cluster must not wait for it. The sync of a rejected change may wait for health,
+    /// or be retried, for ever.
+    fn termination(&self, held: &Held<'a>) -> Option<Request> {
+        let change = self.state.change.as_ref()?;
+        let entry = held.stored;
+        let (started, is_retried) = held.application.status.outdated_sync(entry.pinned())?;
+        let is_urgent = match change.phase {
+            Phase::RolledBack => entry.trial.is_none(),
+            Phase::Open => {
+                entry.next_of(change).is_some_and(|it| it.is_given && (is_retried || it.supersedes))
+            }
+            Phase::Accepted => change.hotfix.is_some(),
+            Phase::Capturing | Phase::Rejected => false,
+        };
+        let is_halted = self.state.halt.is_some() && entry.late.is_some() && entry.trial.is_none();
+        let is_late = entry.is_catching_up() && is_retried;
+        (is_urgent || is_halted || is_late).then(|| request(held, started, Action::Terminate))
+    }
+
+    /// Syncs an Application that is to vote, but whose last sync has failed.
+    fn new_sync(&self, held: &Held<'a>, observations: &Observations) -> Option<Request> {
+        let entry = held.stored;
+        let open = self.state.change.as_ref().filter(|change| change.phase == Phase::Open);
+        let has_open_change = open.and_then(|change| entry.next_of(change)).is_some_and(|next| next.is_given);
+        let is_due = (has_open_change || entry.is_catching_up())
+            && entry.at == At::Pinned
+            && observations.of(held)?.readiness() == Readiness::NeedsSync
+            && held.application.original.is_automated();
+        let failed = held.application.status.failure()?;
+        is_due.then(|| request(held, failed, Action::Sync(entry.pinned().clone())))
+    }
+}
+
+fn request(held: &Held<'_>, last_started: &str, action: Action) -> Request {
+    Request { application: Arc::clone(held.application), last_started: last_started.to_owned(), action }
+}
