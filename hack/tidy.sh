@@ -123,11 +123,11 @@ inner=() outer=()
 for file in "${sources[@]}"; do
   case $file in
     shared/model/src* | shared/rules/src/sync* | shared/rules/src/pause* | shared/runs/* | shared/rollouts/*) inner+=("$file") ;;
-    principal/src/sync/removals/rules* | principal/src/sync/deletions/verdict* | principal/src/sync/deletions/schedule*) inner+=("$file") ;;
-    principal/src/sync/outages/rules* | principal/src/sync/outages/mark*) inner+=("$file") ;;
-    principal/src/sync/backlog/*) inner+=("$file") ;;
-    agent/src/pause/machine* | agent/src/sync/late_applications/*) inner+=("$file") ;;
-    agent/src/cluster_info/controller/activity* | agent/src/cluster_info/controller/detector*) inner+=("$file") ;;
+    principal/src/sync/deletion/ledger/rules* | principal/src/sync/deletion/controller/verdict* | principal/src/sync/deletion/controller/schedule*) inner+=("$file") ;;
+    principal/src/sync/status/outages/rules* | principal/src/sync/status/outages/mark*) inner+=("$file") ;;
+    principal/src/sync/status/backlog/*) inner+=("$file") ;;
+    agent/src/delivery/pause/machine* | agent/src/sync/operations/late_applications/*) inner+=("$file") ;;
+    agent/src/fleet/cluster_info/controller/activity* | agent/src/fleet/cluster_info/controller/detector*) inner+=("$file") ;;
   esac
   case $file in
     shared/sync/src/session/codec* | shared/sync/tests/* | test/*) ;;

@@ -15,7 +15,7 @@ use tiphys_sync::session::topic::Topic;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::connection::principal::Principal;
+use crate::fleet::sessions::principal::Principal;
 
 /// The parts of the agent that all features share, and get when they build their components: the Kubernetes client, the state of
 /// the principal and of the connection, and the means to run tasks until the agent stops.

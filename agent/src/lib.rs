@@ -12,32 +12,25 @@
 //! [`options`] parses and checks the options, [`setup`](app::setup) turns them into a [`Config`], and [`Agent::run`]
 //! works until it is cancelled.
 
+pub mod addons;
 pub mod app;
 mod argocd_settings;
-mod catalog;
-mod cluster_info;
-pub mod commands;
 mod component;
-pub mod connection;
-mod dependencies;
+pub mod delivery;
 mod earlier_releases;
 mod error;
-mod handover;
-mod messages;
+pub mod fleet;
+mod ha;
 mod metrics;
-pub mod onboarding;
 pub mod options;
-pub mod pause;
-mod redis_proxy;
-mod repo_server;
-mod resource_proxy;
+mod proxies;
 mod sync;
 
+pub use addons::messages::MessagesConfig;
 pub use app::feature_metrics::describe as metrics;
 pub use app::server::{Agent, Config, End, Handle};
-pub use cluster_info::ClusterCacheConfig;
 pub use error::Error;
-pub use messages::MessagesConfig;
+pub use fleet::cluster_info::ClusterCacheConfig;
 pub use options::SyncSettings;
-pub use repo_server::Port as RepoServerPort;
-pub use resource_proxy::{AllowList, Policy as ProxyPolicy, ProxyConfig};
+pub use proxies::repo_server::Port as RepoServerPort;
+pub use proxies::resource::{AllowList, Policy as ProxyPolicy, ProxyConfig};

@@ -1,23 +1,18 @@
 //! Synchronisation of Argo CD resources with the control plane.
 
-mod absent;
-mod children;
+mod autonomous;
 mod claims;
-mod copies;
-mod debouncer;
+mod deletion;
 mod event_recorder;
-mod imports;
 mod inbound;
-mod late_applications;
 pub(crate) mod metrics;
+mod operations;
 pub(crate) mod options;
-mod other_namespaces;
 mod outbound;
-mod outdated;
-mod replaced;
 mod resource_watch;
 mod resync;
-mod to_local;
+mod spec;
+mod status;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,21 +27,21 @@ use tiphys_rules::sync::resync::digest::Scope;
 use tiphys_sync::backend::Backend;
 use tiphys_sync::reconciler::{NamespaceCreation, Reconciler, Rules};
 
-use self::absent::AbsentObjects;
-use self::children::BrokenChildren;
+use self::autonomous::replaced::ReplacedObjects;
 use self::claims::{ClusterDescriber, OwnNames};
-use self::copies::Copies;
+use self::deletion::absent::AbsentObjects;
+use self::deletion::other_namespaces::{OtherCopy, OtherNamespaces};
 use self::event_recorder::ResourceEventRecorder;
-use self::imports::Imports;
-use self::late_applications::LateApplications;
 use self::metrics::Metrics;
+use self::operations::late_applications::LateApplications;
 use self::options::SyncSettings;
-use self::other_namespaces::{OtherCopy, OtherNamespaces};
 use self::outbound::{Outbound, Subject};
-use self::outdated::OutdatedCopies;
-use self::replaced::ReplacedObjects;
 use self::resource_watch::ResourceWatch;
 use self::resync::Resync;
+use self::spec::catalog_imports::Imports;
+use self::spec::copies::Copies;
+use self::spec::outdated::OutdatedCopies;
+use self::status::children::BrokenChildren;
 use crate::argocd_settings::SettingsWatch;
 use crate::component::{Component, Context, PlainTopic};
 

@@ -21,7 +21,7 @@ use tiphys_sync::session::other_site::ON_STANDBY;
 
 use crate::endpoint::row::Row;
 use crate::endpoint::{Parts, Refused};
-use crate::site::routes::SiteParts;
+use crate::ha::standby::routes::SiteParts;
 
 /// Returns the router for all rows of the table. The port that serves it has to add an [`Access`](crate::Access) to
 /// each request as an extension.
@@ -32,7 +32,7 @@ pub(crate) fn router(parts: Parts) -> Router {
 /// Returns the router of a standby. It has no agents, so it serves only the rows about its site, and answers others with 503.
 pub(crate) fn standby_router(site: SiteParts) -> Router {
     let refuse = async || Refused(StatusCode::SERVICE_UNAVAILABLE, ON_STANDBY.to_owned());
-    serve(crate::site::routes::rows(), site).route("/api/{*other}", any(refuse))
+    serve(crate::ha::standby::routes::rows(), site).route("/api/{*other}", any(refuse))
 }
 
 /// Builds a router from rows. Its responses are not cacheable, and its errors are JSON.

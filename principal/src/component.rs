@@ -17,7 +17,7 @@ use tiphys_model::{AgentName, Kind, ResourceKey};
 use tiphys_sync::session::topic::Topic;
 use tokio_util::sync::CancellationToken;
 
-use crate::agents::{Agent, SessionHandle};
+use crate::fleet::sessions::{Agent, SessionHandle};
 
 /// A change of a synchronised resource at the control plane.
 pub(crate) struct ResourceChange<'a> {

@@ -22,8 +22,8 @@ use tiphys_core::process::tasks;
 use tiphys_kube::client::api_message;
 use tokio::sync::mpsc;
 
-use crate::agents::other_principals::NoAnswer;
 use crate::component::{Component, Components};
+use crate::fleet::sessions::other_principals::NoAnswer;
 use crate::servers::Principal;
 
 /// The non-resource URL on which RBAC grants the permission to see the fleet. The API's own paths cannot be used for that,

@@ -9,41 +9,30 @@
 //! [`Bound::run`] serves. The resources of an agent are computed from the informers' stores each time; no second copy
 //! is kept.
 
-pub mod agents;
+pub mod addons;
 mod api;
 pub mod app;
-mod catalog;
-mod cluster_info;
-mod commands;
 mod component;
+mod delivery;
 mod earlier_releases;
 mod endpoint;
 mod error;
 mod feed;
-pub mod kafka;
-mod messages;
+pub mod fleet;
+pub mod ha;
 mod metrics;
-mod onboarding;
 pub mod options;
-mod pause;
-mod peers;
-mod redis_proxy;
-mod registry;
-mod repo_server;
-mod resource_proxy;
-mod rollouts;
+mod proxies;
 pub mod routing;
 mod servers;
-pub mod site;
 mod sync;
-mod topology;
 
 /// Explains why an agent gets a resource or not.
 pub mod explanation {
     pub use crate::api::explain::{Answer, Error, Question, explain, last_refusal};
 }
 
-pub use agents::AgentStatus;
+pub use addons::messages::MessageRules;
 pub use api::openapi::openapi;
 pub use api::web::{WebConfig, local_web_page};
 pub use app::agent_port::AgentPort;
@@ -51,17 +40,17 @@ pub use app::all_metrics::describe as metrics;
 pub use app::control_plane::{ControlPlane, ControlPlaneConfig};
 pub use app::server::{Bound, Config, Handle, bind};
 pub use app::standby::{stand_by, standby_operator_api};
-pub use cluster_info::ClusterViewConfig;
 pub use endpoint::access::{Access, WithoutLogin};
 pub use error::Error;
-pub use messages::MessageRules;
-pub use onboarding::EnrolmentConfig;
-pub use onboarding::registration::RegistrationConfig;
+pub use fleet::cluster_info::ClusterViewConfig;
+pub use fleet::onboarding::EnrolmentConfig;
+pub use fleet::onboarding::registration::RegistrationConfig;
+pub use fleet::sessions::AgentStatus;
+pub use ha::replicas::PeersConfig;
 pub use options::{Connections, SyncSettings};
-pub use peers::PeersConfig;
-pub use redis_proxy::{RedisProxyConfig, resp};
-pub use repo_server::RepoServerConfig;
-pub use resource_proxy::{Operator, ProxyConfig};
+pub use proxies::redis::{RedisProxyConfig, resp};
+pub use proxies::repo_server::RepoServerConfig;
+pub use proxies::resource::{Operator, ProxyConfig};
 pub use routing::clusters::MACHINE;
 pub use servers::Server;
 pub use sync::admission::Mismatch;

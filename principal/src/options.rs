@@ -38,23 +38,23 @@ use web::WebOptions;
 pub use web::{Viewers, WebSettings};
 
 use crate::WithoutLogin;
-pub use crate::agents::token_key::TokenKey;
-use crate::catalog::options::CatalogOptions;
-use crate::kafka::KafkaConfig;
-use crate::kafka::options::KafkaOptions;
-use crate::messages::MessageRules;
-use crate::messages::options::MessageOptions;
-use crate::onboarding::options::OnboardingOptions;
-pub use crate::onboarding::options::{DEFAULT_PROXY_ADDRESS, OnboardingSettings};
-use crate::peers::options::PeerOptions;
-pub use crate::redis_proxy::options::RedisProxy;
-use crate::redis_proxy::options::RedisProxyOptions;
-use crate::repo_server::options::RepoServerOptions;
-pub use crate::repo_server::options::RepoServerSettings;
-use crate::resource_proxy::options::ProxyOptions;
-pub use crate::resource_proxy::options::ProxySettings;
-use crate::site::options::SiteOptions;
-pub use crate::site::options::SiteSettings;
+use crate::addons::catalog::options::CatalogOptions;
+use crate::addons::kafka::KafkaConfig;
+use crate::addons::kafka::options::KafkaOptions;
+use crate::addons::messages::MessageRules;
+use crate::addons::messages::options::MessageOptions;
+use crate::fleet::onboarding::options::OnboardingOptions;
+pub use crate::fleet::onboarding::options::{DEFAULT_PROXY_ADDRESS, OnboardingSettings};
+pub use crate::fleet::sessions::token_key::TokenKey;
+use crate::ha::replicas::options::PeerOptions;
+use crate::ha::standby::options::SiteOptions;
+pub use crate::ha::standby::options::SiteSettings;
+pub use crate::proxies::redis::options::RedisProxy;
+use crate::proxies::redis::options::RedisProxyOptions;
+use crate::proxies::repo_server::options::RepoServerOptions;
+pub use crate::proxies::repo_server::options::RepoServerSettings;
+use crate::proxies::resource::options::ProxyOptions;
+pub use crate::proxies::resource::options::ProxySettings;
 
 /// The principal's options as given on the command line.
 #[derive(Debug, Clone, Args)]

@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use tower::ServiceExt as _;
 
 use crate::Error;
-use crate::agents::{Agent, Agents};
+use crate::fleet::sessions::{Agent, Agents};
 use crate::metrics::Metrics;
 use crate::routing::applications::AgentApplications;
 use crate::routing::pauses::PauseStatus;

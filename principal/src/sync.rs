@@ -1,35 +1,18 @@
 //! Synchronisation of Argo CD resources with the agents' clusters.
 
 pub(crate) mod admission;
-mod agent_namespaces;
 pub(crate) mod assembly;
-mod backlog;
-pub(crate) mod deletions;
-mod destinations;
-mod duplicate_controller;
-mod foreign_writes;
-mod ignored_dependencies;
+mod autonomous;
+pub(crate) mod deletion;
 mod inbound;
-pub(crate) mod inventory;
-mod keys;
-mod mirror_location;
-mod mirrors;
-mod operation_ids;
-mod outages;
+mod operations;
 mod outbound;
-mod project_finalizer;
-mod projection;
-mod quiet_statuses;
-mod removals;
 mod renderer;
-mod requests;
 mod resync;
-mod resync_messages;
-mod rollout_notices;
 pub(crate) mod settings;
-mod shared_branches;
 mod sources;
-mod unwritten_statuses;
+pub(crate) mod spec;
+mod status;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,19 +26,19 @@ use tiphys_rules::sync::resync::cache::TreeCache;
 use tiphys_sync::session::features::Features;
 use tiphys_sync::session::topic::Topic;
 
-use self::backlog::Backlog;
-use self::inventory::Inventory;
-use self::inventory::leaves::KeptLeaves;
-use self::mirrors::Mirrors;
-use self::outages::Outages;
+use self::autonomous::mirrors::Mirrors;
+use self::deletion::ledger::Removals;
+use self::operations::requests::Requests;
 use self::outbound::Outbound;
-use self::quiet_statuses::QuietStatuses;
-use self::removals::Removals;
-use self::requests::Requests;
 use self::resync::Resync;
-use self::shared_branches::SharedBranches;
-use crate::agents::{Agent, SessionHandle};
+use self::spec::inventory::Inventory;
+use self::spec::inventory::leaves::KeptLeaves;
+use self::status::backlog::Backlog;
+use self::status::outages::Outages;
+use self::status::quiet::QuietStatuses;
+use self::status::shared_branches::SharedBranches;
 use crate::component::Component;
+use crate::fleet::sessions::{Agent, SessionHandle};
 use crate::routing::cluster_references::ClusterNames;
 
 /// The component that gives each new session its `SyncTopic`, which exchanges Argo CD's resources with the agent. It has the

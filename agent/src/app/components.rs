@@ -13,22 +13,22 @@ use tiphys_model::Mode;
 use tiphys_sync::session::topic::Heartbeat;
 
 use crate::Config;
+use crate::addons::catalog::Catalog;
+use crate::addons::commands::{RunnerAddress, RunnerLink};
+use crate::addons::messages::{Messages, MessagesConfig};
 use crate::app::feature_metrics::FeatureMetrics;
 use crate::app::tunnel::Hosts;
 use crate::argocd_settings::SettingsWatch;
-use crate::catalog::Catalog;
-use crate::cluster_info::ClusterReports;
-use crate::cluster_info::controller::ControllerWatch;
-use crate::commands::{RunnerAddress, RunnerLink};
 use crate::component::{Components, Context, PlainTopic};
-use crate::connection::Link;
-use crate::dependencies::{Dependencies, SetCondition};
-use crate::handover::Handover;
-use crate::messages::{Messages, MessagesConfig};
-use crate::pause::{PauseFollower, PauseState};
-use crate::redis_proxy::RedisProxy;
-use crate::repo_server::{Port, RepoServer, SetWarning};
-use crate::resource_proxy::ResourceProxy;
+use crate::delivery::dependencies::{Dependencies, SetCondition};
+use crate::delivery::pause::{PauseFollower, PauseState};
+use crate::fleet::cluster_info::ClusterReports;
+use crate::fleet::cluster_info::controller::ControllerWatch;
+use crate::fleet::sessions::Link;
+use crate::ha::handover::Handover;
+use crate::proxies::redis::RedisProxy;
+use crate::proxies::repo_server::{Port, RepoServer, SetWarning};
+use crate::proxies::resource::ResourceProxy;
 use crate::sync::Synchronisation;
 
 /// All components of an agent, with direct handles of the features that a session calls.

@@ -6,27 +6,29 @@ use tiphys_core::process::metrics::{Catalogue, Description, Error, Register, reg
 use tiphys_kube::client::RequestMetrics;
 use tiphys_kube::{credentials, event_recorder};
 
+use crate::addons::messages;
+use crate::fleet::onboarding::renewal;
 use crate::metrics::SessionMetrics;
-use crate::onboarding::renewal;
-use crate::{messages, redis_proxy, repo_server, resource_proxy, sync};
+use crate::proxies::{redis, repo_server, resource};
+use crate::sync;
 
 /// The metrics of all features. Those of a feature that is turned off are registered too, so that every agent serves the same ones.
 pub(super) struct FeatureMetrics {
     pub(super) sync: sync::metrics::Metrics,
-    pub(super) resource_proxy: resource_proxy::metrics::Metrics,
+    pub(super) resource_proxy: resource::metrics::Metrics,
     pub(super) repo_server: repo_server::metrics::Metrics,
     pub(super) messages: messages::metrics::Metrics,
-    pub(super) redis_proxy: redis_proxy::metrics::Metrics,
+    pub(super) redis_proxy: redis::metrics::Metrics,
 }
 
 impl FeatureMetrics {
     pub(super) fn new(registry: &impl Register) -> Result<Self, Error> {
         Ok(Self {
             sync: sync::metrics::Metrics::new(registry)?,
-            resource_proxy: resource_proxy::metrics::Metrics::new(registry)?,
+            resource_proxy: resource::metrics::Metrics::new(registry)?,
             repo_server: repo_server::metrics::Metrics::new(registry)?,
             messages: messages::metrics::Metrics::new(registry)?,
-            redis_proxy: redis_proxy::metrics::Metrics::new(registry)?,
+            redis_proxy: redis::metrics::Metrics::new(registry)?,
         })
     }
 }

@@ -19,9 +19,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::setup::{ClientCertificate, client_tls, log_route, register_expiry, shared_registry};
 use crate::Config;
-use crate::commands::RunnerAddress;
-use crate::connection::{Grpc, Sites};
-use crate::onboarding::renewal::Renewal;
+use crate::addons::commands::RunnerAddress;
+use crate::fleet::onboarding::renewal::Renewal;
+use crate::fleet::sessions::{Grpc, Sites};
 use crate::options::transport::proxy;
 
 /// The namespace of a machine agent's Secrets and ConfigMaps. It is `default`, because every API server has that one.

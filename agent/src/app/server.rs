@@ -19,22 +19,22 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::Error;
+use crate::addons::commands::RunnerAddress;
+use crate::addons::messages::MessagesConfig;
 use crate::app::components::{Base, assemble};
 use crate::app::feature_metrics::FeatureMetrics;
 use crate::app::session::{self, ConnectionStatus, Session};
-use crate::cluster_info::ClusterCacheConfig;
-use crate::commands::RunnerAddress;
 use crate::component::{self, Component, Context};
-use crate::connection::monitor::SessionMonitor;
-use crate::connection::namespaces::Namespaces;
-use crate::connection::principal::{Principal, SOURCE};
-use crate::connection::{self, Link, Liveness};
-use crate::messages::MessagesConfig;
+use crate::delivery::pause::{PauseSettings, PauseState, Shutdown, pages};
+use crate::fleet::cluster_info::ClusterCacheConfig;
+use crate::fleet::sessions::monitor::SessionMonitor;
+use crate::fleet::sessions::namespaces::Namespaces;
+use crate::fleet::sessions::principal::{Principal, SOURCE};
+use crate::fleet::sessions::{self, Link, Liveness};
 use crate::metrics::SessionMetrics;
 use crate::options::SyncSettings;
-use crate::pause::{PauseSettings, PauseState, Shutdown, pages};
-use crate::repo_server;
-use crate::resource_proxy::ProxyConfig;
+use crate::proxies::repo_server;
+use crate::proxies::resource::ProxyConfig;
 
 /// How long the agent waits for its tasks when it stops. After that, it ends without them.
 const DRAIN: Duration = Duration::from_secs(5);
@@ -110,7 +110,7 @@ impl Config {
             catalog: false,
             import_limit: 48 << 20,
             messages: MessagesConfig::default(),
-            backoff: connection::BACKOFF,
+            backoff: sessions::BACKOFF,
             machine_health: None,
             registry: Registry::new(),
             traces: Traces::default(),

@@ -22,11 +22,11 @@ use tonic::Code;
 
 use crate::app::components::Assembly;
 use crate::app::tunnel::keep_tunnel_open;
-use crate::connection::ping::{self, wait_for_silence};
-use crate::connection::principal::Principal;
-use crate::connection::{Error, Link, OpenStream};
+use crate::delivery::pause::PauseSettings;
+use crate::fleet::sessions::ping::{self, wait_for_silence};
+use crate::fleet::sessions::principal::Principal;
+use crate::fleet::sessions::{Error, Link, OpenStream};
 use crate::metrics::SessionMetrics;
-use crate::pause::PauseSettings;
 
 /// The longest timeout of a connection's first ping. That timeout doubles each time that a new connection's first ping gets no
 /// answer, so that very slow links work in the end.

@@ -16,10 +16,10 @@ use tiphys_sync::redis;
 use tiphys_sync::session::spans;
 use tokio_util::sync::CancellationToken;
 
-use crate::connection::{BACKOFF, Grpc, Sites};
-use crate::onboarding::renewal::Renewal;
+use crate::fleet::onboarding::renewal::Renewal;
+use crate::fleet::sessions::{BACKOFF, Grpc, Sites};
 use crate::options::{Roots, Settings, Transport};
-use crate::resource_proxy::policy_file;
+use crate::proxies::resource::policy_file;
 use crate::{ClusterCacheConfig, Config, ProxyConfig, RepoServerPort};
 
 /// The keys of a Secret that may hold the CA's certificate.

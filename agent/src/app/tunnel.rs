@@ -18,11 +18,11 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::commands::RunnerLink;
-use crate::connection::ping::{TIMEOUT, wait_for_silence};
-use crate::connection::{BACKOFF, Link, Ping, Tunnel};
-use crate::messages::Sink;
-use crate::resource_proxy::Proxy;
+use crate::addons::commands::RunnerLink;
+use crate::addons::messages::Sink;
+use crate::fleet::sessions::ping::{TIMEOUT, wait_for_silence};
+use crate::fleet::sessions::{BACKOFF, Link, Ping, Tunnel};
+use crate::proxies::resource::Proxy;
 
 /// The features that answer the principal's requests in the tunnel: the resource proxy, the link to the runner, and the sink of
 /// messages. The host in a request's URL selects one.

@@ -10,7 +10,7 @@ use tiphys_core::security::spire::{self, Method, Spire};
 use tiphys_model::agent::Mode;
 use tiphys_model::profile::{MAX_CAPABILITIES, Profile};
 
-use crate::connection::Liveness;
+use crate::fleet::sessions::Liveness;
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Connection to the principal")]

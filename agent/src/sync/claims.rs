@@ -23,7 +23,7 @@ use tiphys_model::{Kind, Mode};
 
 use super::outbound::Outbound;
 use crate::component::{Component, WaitingFor};
-use crate::sync::other_namespaces::OtherCopy;
+use crate::sync::deletion::other_namespaces::OtherCopy;
 
 /// The delays between attempts to read the cluster's identity at the start.
 const BACKOFF: Schedule = Schedule::between(Duration::from_millis(500), Duration::from_secs(2));

@@ -1,9 +1,6 @@
 //! Handles events from the principal.
 
-mod autonomous;
-mod keys;
-mod operations;
-mod watermark;
+pub(super) mod watermark;
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -34,7 +31,7 @@ use tiphys_sync::session::topic::{Outcome, Renderer, SYNC_TARGETS, Topic};
 
 use self::watermark::Watermark;
 use crate::sync::SyncTopic;
-use crate::sync::to_local::to_local;
+use crate::sync::spec::to_local::to_local;
 
 impl SyncTopic {
     /// Passes an event to its handler. Operations and hash-tree resyncs work alike in both modes. All other events depend on
@@ -79,7 +76,7 @@ impl SyncTopic {
 
     /// Returns the local key for a resource of the control plane. Returns a refusal if it has no name, or for an Application in a
     /// namespace that is neither the agent's own nor among `--allowed-namespaces`.
-    fn key(&self, kind: Kind, object: &Object) -> Result<ResourceKey, Outcome> {
+    pub(super) fn key(&self, kind: Kind, object: &Object) -> Result<ResourceKey, Outcome> {
         self.outbound
             .principal
             .namespaces()
@@ -396,7 +393,7 @@ impl SyncTopic {
     /// Deletes a copy, and reports it as absent if it is gone. `accept` records the deletion in the mirror. A namespace that is
     /// not allowed is refused. Any other failure asks the principal to retry, because only a written deletion may be
     /// acknowledged.
-    async fn accept_deletion(
+    pub(super) async fn accept_deletion(
         &self,
         kind: Kind,
         incoming: &Object,
@@ -515,7 +512,7 @@ fn copy_history(incoming: &Object, local: &mut Object) {
 }
 
 /// Converts a failed write into the answer to the principal, which repeats the event if the error is transient.
-fn failed(error: &Error) -> Outcome {
+pub(super) fn failed(error: &Error) -> Outcome {
     if error.is_transient() { Outcome::Retry(error.to_string()) } else { Outcome::Refused(error.to_string()) }
 }
 

@@ -25,10 +25,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::argocd_settings::ArgoCdSettings;
 use crate::component::{Component, ResourceChange};
-use crate::connection::principal::{Principal, is_published};
-use crate::sync::children::{BrokenChildren, Parents};
-use crate::sync::debouncer::Debouncer;
+use crate::fleet::sessions::principal::{Principal, is_published};
 use crate::sync::metrics::Metrics;
+use crate::sync::status::children::{BrokenChildren, Parents};
+use crate::sync::status::debouncer::Debouncer;
 
 /// The subject of a condition that is added to the reported status of a copy. A copy has at most one condition about each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

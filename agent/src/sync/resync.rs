@@ -13,8 +13,8 @@ use tiphys_rules::sync::resync::exchange::{self, Query, Report};
 use tiphys_rules::sync::resync::tree::{Leaf, LeafName, Tree};
 
 use super::outbound::{Outbound, has_reportable_change};
-use crate::connection::principal::is_published;
-use crate::sync::absent::AbsentObjects;
+use crate::fleet::sessions::principal::is_published;
+use crate::sync::deletion::absent::AbsentObjects;
 
 /// Compares this cluster's resources with the control plane's: by hash trees with a Tiphys principal, and one by one with an
 /// argocd-agent principal.

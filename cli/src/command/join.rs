@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::{ArgAction, Args};
-use tiphys_agent::onboarding::join::{self, CA_SECRET, CERTIFICATE_SECRET, Present, SecretStore};
+use tiphys_agent::fleet::onboarding::join::{self, CA_SECRET, CERTIFICATE_SECRET, Present, SecretStore};
 use tiphys_core::process::options::HostPort;
 use tiphys_core::security::join_token::{self, JoinToken};
 use tiphys_model::AgentName;

@@ -25,7 +25,7 @@ use kube::Api;
 use parking_lot::Mutex;
 use prometheus::Registry;
 use tiphys_agent::app::machine::{self, NAMESPACE};
-use tiphys_agent::onboarding::join::{self, CERTIFICATE_SECRET, SecretStore};
+use tiphys_agent::fleet::onboarding::join::{self, CERTIFICATE_SECRET, SecretStore};
 use tiphys_agent::{Agent, Handle};
 use tiphys_apiserver::{ApiServer, Definitions, DiskError, Error, Options};
 use tiphys_core::process::backoff::Backoff;

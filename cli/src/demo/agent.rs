@@ -1,6 +1,6 @@
 //! The setup and the state of one of the demo's agents, however it is run.
 
-use tiphys_agent::commands::RunnerAddress;
+use tiphys_agent::addons::commands::RunnerAddress;
 
 use super::ports::Addresses;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use prometheus::Registry;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
-use tiphys_agent::connection::Grpc;
+use tiphys_agent::fleet::sessions::Grpc;
 use tiphys_agent::{Agent, End, ProxyPolicy};
 use tiphys_core::process::options::{KeyPair, ListenAddress, Roots};
 use tiphys_core::process::telemetry::LevelControl;

@@ -8,7 +8,7 @@ use std::path::Path;
 use futures::future::try_join_all;
 use http::Method;
 use serde_json::Value;
-use tiphys_agent::commands::RunnerAddress;
+use tiphys_agent::addons::commands::RunnerAddress;
 use tiphys_runner::{Address, Config, Server};
 use tiphys_runs::runner::{Entry, Session};
 use tokio_util::sync::CancellationToken;

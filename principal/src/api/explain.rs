@@ -16,9 +16,9 @@ use tiphys_model::text::joined;
 use tiphys_model::{AgentName, Kind, Object, ResourceKey};
 use tiphys_rules::dependencies;
 
+use crate::delivery::rollouts::Rollouts;
 use crate::endpoint::{Parts, Refused, Running};
-use crate::repo_server::RepoServer;
-use crate::rollouts::Rollouts;
+use crate::proxies::repo_server::RepoServer;
 use crate::routing::clusters::Destination;
 use crate::routing::global_projects::restrict;
 use crate::routing::mapping::{Mapping, Rule, project_of_repository};

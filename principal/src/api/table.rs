@@ -4,21 +4,24 @@ use schemars::JsonSchema as _;
 use tiphys_model::Kind;
 
 use super::{agents, explain, timeline, web};
+use crate::addons::{catalog, commands, topology};
+use crate::delivery::{pause, rollouts};
 use crate::endpoint::FLEET;
 use crate::endpoint::row::{FLAG, NUMBER, Row, SELECTOR, TEXT};
-use crate::{catalog, commands, pause, peers, rollouts, site, sync, topology};
+use crate::ha::{replicas, standby};
+use crate::sync;
 
 /// Returns all rows of the operator API, in the order in which they are documented.
 pub(super) fn rows() -> Vec<Row> {
     let mut rows = fleet_rows();
     rows.extend(timeline::rows());
-    rows.extend(peers::routes::rows());
+    rows.extend(replicas::routes::rows());
     rows.extend(topology::routes::rows());
     rows.extend(catalog::routes::rows());
-    rows.extend(sync::deletions::routes::rows());
+    rows.extend(sync::deletion::controller::routes::rows());
     rows.extend(pause::routes::rows());
     rows.extend(rollouts::routes::rows());
-    rows.extend(site::routes::rows());
+    rows.extend(standby::routes::rows());
     rows.extend(commands::routes::rows());
     rows
 }

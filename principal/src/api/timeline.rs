@@ -33,12 +33,12 @@ pub(crate) use self::cache::TimelineCache;
 use self::entries::{Filter, Source};
 use self::facts::Audience;
 use super::web::search::group_of;
-use crate::agents::roster::ListedAgent;
+use crate::delivery::pause::PauseController;
+use crate::delivery::rollouts::Rollouts;
 use crate::endpoint::row::{NUMBER, Parameter, Row, SELECTOR, TEXT};
 use crate::endpoint::{FLEET, Parts, Refused};
-use crate::pause::PauseController;
-use crate::registry::AgentRegistry;
-use crate::rollouts::Rollouts;
+use crate::fleet::registry::AgentRegistry;
+use crate::fleet::sessions::roster::ListedAgent;
 
 /// The number of threads among which the statuses are divided. The first request has to decompress all of them.
 const READERS: usize = 4;

@@ -33,11 +33,11 @@ use self::agent::AgentDetails;
 pub(crate) use self::applications::OverviewReader;
 use self::fleet::Fleet;
 use self::history::History;
-use crate::agents::other_principals::OtherPrincipal;
-use crate::commands::Runs;
+use crate::addons::commands::Runs;
+use crate::delivery::pause::PauseController;
 use crate::endpoint::access::{self, Access};
 use crate::endpoint::{Parts, Running};
-use crate::pause::PauseController;
+use crate::fleet::sessions::other_principals::OtherPrincipal;
 use crate::servers::{OperatorApi, Port, Principal, Server};
 
 /// The page's Content Security Policy: no content from other hosts, no inline scripts or styles, no embedding in frames.

@@ -23,24 +23,24 @@ use tokio_util::sync::CancellationToken;
 use tonic::codec::CompressionEncoding;
 use tonic::service::{Routes, RoutesBuilder};
 
-use crate::agents::authenticator::Authenticator;
+use crate::addons::messages::service::MessageService;
 use crate::app::control_plane::ControlPlane;
 use crate::app::event_stream::EventStreamService;
 use crate::app::site_login::{MAX_LOGIN, SiteLogin};
 use crate::app::version::VersionService;
-use crate::messages::service::MessageService;
-use crate::onboarding::cluster_certificates::ClusterCertificates;
-use crate::onboarding::login::AuthService;
-use crate::onboarding::metrics::OnboardingMetrics;
-use crate::onboarding::registration::{Registration, RegistrationConfig};
-use crate::onboarding::{Enrolment, EnrolmentConfig, Onboarding, OnboardingServices};
+use crate::delivery::pause::service::ControlService;
+use crate::fleet::onboarding::cluster_certificates::ClusterCertificates;
+use crate::fleet::onboarding::login::AuthService;
+use crate::fleet::onboarding::metrics::OnboardingMetrics;
+use crate::fleet::onboarding::registration::{Registration, RegistrationConfig};
+use crate::fleet::onboarding::{Enrolment, EnrolmentConfig, Onboarding, OnboardingServices};
+use crate::fleet::registry::AgentRegistry;
+use crate::fleet::sessions::authenticator::Authenticator;
+use crate::ha::standby::SharedSite;
 use crate::options::Connections;
-use crate::pause::service::ControlService;
-use crate::registry::AgentRegistry;
-use crate::repo_server::service::ManifestService;
-use crate::resource_proxy;
+use crate::proxies::repo_server::service::ManifestService;
+use crate::proxies::resource;
 use crate::servers::Principal;
-use crate::site::SharedSite;
 
 /// The number of HTTP/1.1 connections that may wait for the WebSocket server to take them.
 pub(super) const WEBSOCKET_QUEUE: usize = 512;
@@ -233,6 +233,6 @@ fn services(
     } else {
         routes.add_service(AuthenticationServer::new(login).max_decoding_message_size(MAX_LOGIN));
     }
-    resource_proxy::add_services(&mut routes, &authenticator, &principal.agents, tasks);
+    resource::add_services(&mut routes, &authenticator, &principal.agents, tasks);
     routes
 }

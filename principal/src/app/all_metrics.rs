@@ -6,18 +6,18 @@ use tiphys_core::process::metrics::{Catalogue, Description, Error, Register, reg
 use tiphys_kube::client::RequestMetrics;
 use tiphys_kube::{credentials, event_recorder};
 
-use crate::agents::blocklist;
-use crate::catalog::metrics::CatalogMetrics;
-use crate::commands::metrics::register_runs;
-use crate::kafka::metrics::KafkaMetrics;
-use crate::messages::metrics::MessageMetrics;
+use crate::addons::catalog::metrics::CatalogMetrics;
+use crate::addons::commands::metrics::register_runs;
+use crate::addons::kafka::metrics::KafkaMetrics;
+use crate::addons::messages::metrics::MessageMetrics;
+use crate::addons::topology::metrics::register_topology;
+use crate::delivery::pause::metrics::PauseMetrics;
+use crate::delivery::rollouts::metrics::{RolloutMetrics, register_rollouts};
+use crate::fleet::onboarding::metrics::OnboardingMetrics;
+use crate::fleet::sessions::blocklist;
+use crate::ha::standby::metrics::SiteMetrics;
 use crate::metrics::{Metrics, register_argocd, register_roster};
-use crate::onboarding::metrics::OnboardingMetrics;
-use crate::pause::metrics::PauseMetrics;
-use crate::repo_server::metrics::register_unrendered_parents;
-use crate::rollouts::metrics::{RolloutMetrics, register_rollouts};
-use crate::site::metrics::SiteMetrics;
-use crate::topology::metrics::register_topology;
+use crate::proxies::repo_server::metrics::register_unrendered_parents;
 
 /// The metrics of the control plane's components. Those of a feature that is turned off are registered too, so that every
 /// principal serves the same ones.

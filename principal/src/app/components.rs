@@ -11,26 +11,28 @@ use tiphys_sync::session::topic::Heartbeat;
 
 use super::all_metrics::FeatureMetrics;
 use super::fleet_metrics;
-use crate::agents::Agents;
+use crate::addons::catalog::Catalog;
+use crate::addons::commands::Runs;
+use crate::addons::commands::metrics::register_runs;
+use crate::addons::kafka::{FeedQueue, Kafka};
+use crate::addons::messages::MessageRelay;
+use crate::addons::topology::Topology;
 use crate::api::timeline::TimelineCache;
 use crate::api::web::OverviewReader;
-use crate::catalog::Catalog;
-use crate::cluster_info::facts::ClusterSecrets;
-use crate::cluster_info::{ClusterReports, ClusterViewWriter};
-use crate::commands::Runs;
-use crate::commands::metrics::register_runs;
 use crate::component::{Component, Components, PlainTask, PlainTopic};
+use crate::delivery::pause::{AgentWindows, PauseController};
+use crate::delivery::rollouts::{HoldState, Rollouts};
 use crate::feed::Feed;
-use crate::kafka::{FeedQueue, Kafka};
-use crate::messages::MessageRelay;
+use crate::fleet::cluster_info::facts::ClusterSecrets;
+use crate::fleet::cluster_info::{ClusterReports, ClusterViewWriter};
+use crate::fleet::onboarding::Onboarding;
+use crate::fleet::registry::AgentRegistry;
+use crate::fleet::sessions::Agents;
+use crate::ha::replicas;
 use crate::metrics::Metrics;
-use crate::onboarding::Onboarding;
-use crate::pause::{AgentWindows, PauseController};
-use crate::redis_proxy::remote::RedisTopic;
-use crate::registry::AgentRegistry;
-use crate::repo_server::{Originals, RepoServer};
-use crate::resource_proxy::argocd_agent::ApiAnswers;
-use crate::rollouts::{HoldState, Rollouts};
+use crate::proxies::redis::remote::RedisTopic;
+use crate::proxies::repo_server::{Originals, RepoServer};
+use crate::proxies::resource::argocd_agent::ApiAnswers;
 use crate::routing::clusters::Clusters;
 use crate::routing::mapping::Mapping;
 use crate::routing::renderer::Renderer;
@@ -38,9 +40,8 @@ use crate::routing::used_urls::UsedUrls;
 use crate::servers::{BoundServer, Principal};
 use crate::sync::admission::Admission;
 use crate::sync::assembly::Synchronization;
-use crate::sync::inventory::Inventory;
-use crate::topology::Topology;
-use crate::{ControlPlane, ControlPlaneConfig, Error, peers};
+use crate::sync::spec::inventory::Inventory;
+use crate::{ControlPlane, ControlPlaneConfig, Error};
 
 /// All components, and direct handles of those that the rest of `app` calls.
 pub(crate) struct Assembly {
@@ -172,8 +173,8 @@ pub(super) fn assemble_serving(
 ) -> Result<Components, Error> {
     let client = &control_plane.client;
     let mut list: Vec<Arc<dyn Component>> = Vec::new();
-    if !servers.iter().any(|server| server.port.name == peers::PORT) {
-        let watching = peers::alone::watch_others(client.clone(), principal.clone());
+    if !servers.iter().any(|server| server.port.name == replicas::PORT) {
+        let watching = replicas::alone::watch_others(client.clone(), principal.clone());
         list.push(Arc::new(PlainTask::new(principal.stop.clone().run_until_cancelled_owned(watching))));
     }
 

@@ -24,25 +24,25 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::Error;
-use crate::agents::{AgentStatus, Agents, SessionHandle};
+use crate::addons::kafka::KafkaConfig;
+use crate::addons::messages::MessageRules;
+use crate::addons::topology::metrics::register_topology;
 use crate::app::all_metrics::FeatureMetrics;
 use crate::app::catch_up::ApplicationVersions;
 use crate::app::components::{Assembly, assemble};
 use crate::app::monitor::AgentMonitor;
-use crate::cluster_info::ClusterViewConfig;
 use crate::component::Components;
-use crate::kafka::KafkaConfig;
-use crate::messages::MessageRules;
+use crate::delivery::pause::{PauseController, agent_pauses};
+use crate::delivery::rollouts::metrics::register_rollouts;
+use crate::fleet::cluster_info::ClusterViewConfig;
+use crate::fleet::registry::AgentRegistry;
+use crate::fleet::sessions::{AgentStatus, Agents, SessionHandle};
 use crate::metrics::{self, Metrics};
 use crate::options::SyncSettings;
-use crate::pause::{PauseController, agent_pauses};
-use crate::registry::AgentRegistry;
-use crate::repo_server::RepoServerConfig;
-use crate::repo_server::metrics::register_unrendered_parents;
-use crate::rollouts::metrics::register_rollouts;
+use crate::proxies::repo_server::RepoServerConfig;
+use crate::proxies::repo_server::metrics::register_unrendered_parents;
 use crate::sync::admission::{Admission, Mismatch};
-use crate::sync::inventory::Inventory;
-use crate::topology::metrics::register_topology;
+use crate::sync::spec::inventory::Inventory;
 
 /// The number of messages that are buffered between a session's pump and its connection. It is small, because a newer
 /// message can replace an older one only while that is still in the outbox.

@@ -13,12 +13,12 @@ use tiphys_sync::session::other_site;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use crate::agents::Login;
-use crate::agents::authenticator::Authenticator;
 use crate::app::control_plane::ControlPlane;
 use crate::app::site_login::refusal;
-use crate::onboarding::registration::Registration;
-use crate::site::SharedSite;
+use crate::fleet::onboarding::registration::Registration;
+use crate::fleet::sessions::Login;
+use crate::fleet::sessions::authenticator::Authenticator;
+use crate::ha::standby::SharedSite;
 
 pub(crate) struct EventStreamService {
     pub(crate) authenticator: Authenticator,

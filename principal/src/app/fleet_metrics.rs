@@ -7,8 +7,8 @@ use std::time::Duration;
 use jiff::Timestamp;
 use tokio::time::Instant;
 
-use crate::agents::AgentStatus;
-use crate::pause::PauseController;
+use crate::delivery::pause::PauseController;
+use crate::fleet::sessions::AgentStatus;
 use crate::servers::Principal;
 
 /// The shortest time between two updates of the metrics about the whole fleet.

@@ -7,7 +7,7 @@ use tiphys_model::AgentName;
 use tiphys_model::event::{Event, EventKind, Target};
 use tiphys_sync::session::topic::{Monitor, Outcome};
 
-use crate::agents::Agents;
+use crate::fleet::sessions::Agents;
 use crate::metrics::Metrics;
 
 pub(crate) struct AgentMonitor {

@@ -21,17 +21,19 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::agents::{AgentStatus, Agents};
+use crate::addons::{commands, messages};
 use crate::app::agent_port::AgentPort;
 use crate::app::components::assemble_serving;
 use crate::app::control_plane::{ControlPlane, ControlPlaneConfig};
 use crate::endpoint::Parts;
 use crate::endpoint::access::{Access, WithoutLogin};
-use crate::onboarding::cluster_certificates::ClusterCertificates;
-use crate::onboarding::metrics::OnboardingMetrics;
+use crate::fleet::onboarding::cluster_certificates::ClusterCertificates;
+use crate::fleet::onboarding::metrics::OnboardingMetrics;
+use crate::fleet::sessions::{AgentStatus, Agents};
+use crate::ha::standby::SharedSite;
+use crate::proxies::{redis, resource};
 use crate::servers::{self, BoundServer, OperatorApi, Principal, Server};
-use crate::site::SharedSite;
-use crate::{Error, api, commands, messages, redis_proxy, resource_proxy};
+use crate::{Error, api};
 
 /// At shutdown, open streams get this long to end by themselves. Background tasks then get the same time again.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -295,8 +297,8 @@ impl Bound {
             forwarded: BTreeMap::from([
                 commands::runner::HANDLER,
                 messages::HANDLER,
-                redis_proxy::other_principal::HANDLER,
-                resource_proxy::other_principal::HANDLER,
+                redis::other_principal::HANDLER,
+                resource::other_principal::HANDLER,
             ]),
             has_site: config.site.is_some(),
             stop: stop.clone(),

@@ -27,15 +27,16 @@ use tiphys_sync::session::spans;
 use tokio_util::sync::CancellationToken;
 
 use super::remembered_site::remembered_site;
-use crate::agents::blocklist;
+use crate::fleet::sessions::blocklist;
+use crate::ha::replicas;
+use crate::ha::standby::{OtherSiteAddress, OtherSiteTls, Site, SiteConfig};
 use crate::options::{
     Identity, ProxySettings, RedisProxy, Roots, Settings, SiteSettings, TokenKey, Transport, Viewers,
     WebSettings,
 };
-use crate::site::{OtherSiteAddress, OtherSiteTls, Site, SiteConfig};
 use crate::{
     Access, AgentPort, ClusterViewConfig, Config, ControlPlaneConfig, EnrolmentConfig, PeersConfig,
-    ProxyConfig, RedisProxyConfig, RegistrationConfig, Server, WebConfig, WithoutLogin, peers,
+    ProxyConfig, RedisProxyConfig, RegistrationConfig, Server, WebConfig, WithoutLogin,
 };
 
 /// The keys of a Secret that may hold a CA's certificate.
@@ -274,7 +275,7 @@ fn second_site(settings: &Settings, site: &SiteSettings, reader: &Reader, client
         keeps_role: settings.site.is_some(),
         other: other.map(|address| OtherSiteAddress { address, tls }),
         auto_promote: site.auto_promote,
-        time_limit: crate::site::LOSS_TIMEOUT,
+        time_limit: crate::ha::standby::LOSS_TIMEOUT,
         has_peers: settings.peers.is_some(),
         catalog: settings.catalog,
     }
@@ -283,7 +284,7 @@ fn second_site(settings: &Settings, site: &SiteSettings, reader: &Reader, client
 /// Prepares the server on which other replicas of the principal reach this one.
 fn peers(listen: &ListenAddress, client: Client) -> Result<Box<dyn Server>, Problem> {
     let address = address(listen, LISTEN_PEERS)?;
-    let unusable = |error: peers::Error| Problem::new(error.to_string(), "leave out --peer-host");
+    let unusable = |error: replicas::Error| Problem::new(error.to_string(), "leave out --peer-host");
     // The name of a pod is its host name.
     Ok(Box::new(PeersConfig::new(address, tiphys_net::host_name(), client).map_err(unusable)?))
 }

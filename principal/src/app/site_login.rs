@@ -17,9 +17,9 @@ use tonic::metadata::MetadataMap;
 use tonic::service::RoutesBuilder;
 use tonic::{Code, Request, Response, Status};
 
-use crate::onboarding::login::AuthService;
-use crate::site::service::SiteService;
-use crate::site::{Caller, SharedSite};
+use crate::fleet::onboarding::login::AuthService;
+use crate::ha::standby::service::SiteService;
+use crate::ha::standby::{Caller, SharedSite};
 
 /// The size limit of a request with credentials, in bytes. It is small, because the sender is not authenticated yet.
 pub(super) const MAX_LOGIN: usize = 64 * 1024;

@@ -20,11 +20,11 @@ use tonic::service::Routes;
 
 use super::agent_port::WEBSOCKET_QUEUE;
 use super::site_login::SiteLogin;
-use crate::agents::authenticator::Authenticator;
+use crate::fleet::onboarding::login::AuthService;
+use crate::fleet::sessions::authenticator::Authenticator;
+use crate::ha::standby::SharedSite;
+use crate::ha::standby::routes::SiteParts;
 use crate::metrics::Metrics;
-use crate::onboarding::login::AuthService;
-use crate::site::SharedSite;
-use crate::site::routes::SiteParts;
 use crate::{Config, ControlPlaneConfig, Error, api, servers};
 
 /// How often a standby checks on which subject of NATS it has to listen.
@@ -71,7 +71,7 @@ pub async fn stand_by(
         () = serve(listener, config, site, recipient.subscribe(), &broker_up, &stop)? => {}
         () = update_recipient(site, &recipient) => {}
         () = site.follow() => {}
-        () = crate::site::replicate(site) => {}
+        () = crate::ha::standby::replicate(site) => {}
         () = site.report() => {}
         () = site.watch_agents() => {}
     }

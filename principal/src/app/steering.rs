@@ -2,8 +2,8 @@
 
 use tiphys_rules::rollouts::command::{Command, Refusal};
 
-use crate::kafka::{States, Steering, SteeringOutcome};
-use crate::rollouts::{Error, Rollouts};
+use crate::addons::kafka::{States, Steering, SteeringOutcome};
+use crate::delivery::rollouts::{Error, Rollouts};
 
 #[tonic::async_trait]
 impl Steering for Rollouts {

@@ -14,7 +14,7 @@ use tiphys_model::argocd::{
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{AgentName, Object};
 
-use crate::registry::AgentRegistry;
+use crate::fleet::registry::AgentRegistry;
 use crate::routing::applications::AgentApplications;
 
 /// The number of an Application's conditions that are counted. It is limited, because an agent chooses the conditions.

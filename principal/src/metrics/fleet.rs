@@ -6,7 +6,7 @@ use tiphys_core::process::metrics::{Error, Register, ScrapedGauges};
 use tiphys_model::versions::Versions;
 
 use super::AGENT;
-use crate::agents::roster::ListedAgent;
+use crate::fleet::sessions::roster::ListedAgent;
 
 /// Registers the gauges about each agent's state, versions, connection, certificate and outbox. At each scrape, they are
 /// filled from the result of `roster`, without the agents that are connected to another principal.

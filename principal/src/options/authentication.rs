@@ -7,7 +7,7 @@ use tiphys_core::process::options::{self, Problem};
 use tiphys_core::security::auth_rule::{AuthRule, Error};
 use tiphys_core::security::spire::Method;
 
-use crate::agents::token_key::TokenKey;
+use crate::fleet::sessions::token_key::TokenKey;
 
 const EXAMPLE: &str =
     "write --auth 'mtls:subject:CN=([^,]+)', --auth userpass:FILE or --auth 'header:NAME:REGEX'";

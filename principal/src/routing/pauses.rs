@@ -6,8 +6,8 @@ use std::fmt::Debug;
 use jiff::Timestamp;
 use tiphys_model::{AgentName, Object};
 
-use crate::agents::Agent;
-use crate::agents::remote_sessions::SessionReport;
+use crate::fleet::sessions::Agent;
+use crate::fleet::sessions::remote_sessions::SessionReport;
 
 /// Answers questions about the pauses of agents. It changes nothing.
 pub(crate) trait PauseStatus: Send + Sync {

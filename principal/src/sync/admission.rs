@@ -14,10 +14,10 @@ use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{AgentName, Kind, Mode, Object, SourceUid};
 
 use crate::earlier_releases;
-use crate::registry::AgentRegistry;
+use crate::fleet::registry::AgentRegistry;
 use crate::routing::mapping::is_copy_of_agents;
-use crate::sync::inventory::Inventory;
-use crate::sync::removals::Removals;
+use crate::sync::deletion::ledger::Removals;
+use crate::sync::spec::inventory::Inventory;
 
 /// Why an authenticated agent gets no session: its mapping, mode, name, cluster, namespace or control plane does not fit, or its
 /// AppProjects would lose the restrictions of global projects. The message names the remedy.

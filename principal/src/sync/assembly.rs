@@ -7,29 +7,29 @@ use tiphys_model::AgentName;
 
 use super::Synchronizer;
 use super::admission::Admission;
-use super::agent_namespaces::AgentNamespaces;
-use super::backlog::Backlog;
-use super::deletions::Deletions;
-use super::destinations::Destinations;
-use super::duplicate_controller::DuplicateController;
-use super::foreign_writes::ForeignWrites;
-use super::inventory::Inventory;
-use super::mirrors::Mirrors;
-use super::outages::Outages;
+use super::autonomous::mirrors::Mirrors;
+use super::deletion::controller::Deletions;
+use super::deletion::ledger::Removals;
+use super::deletion::project_finalizer::ProjectFinalizer;
+use super::operations::requests::Requests;
 use super::outbound::Outbound;
-use super::project_finalizer::ProjectFinalizer;
-use super::quiet_statuses::QuietStatuses;
-use super::removals::Removals;
-use super::requests::Requests;
 use super::resync::Resync;
-use super::rollout_notices::RolloutNotices;
 use super::settings::SyncSettings;
-use super::shared_branches::SharedBranches;
 use super::sources::{ClusterWatch, ResourceWatch, SettingsWatch};
-use super::unwritten_statuses::UnwrittenStatuses;
+use super::spec::agent_namespaces::AgentNamespaces;
+use super::spec::foreign_writes::ForeignWrites;
+use super::spec::inventory::Inventory;
+use super::status::backlog::Backlog;
+use super::status::destinations::Destinations;
+use super::status::duplicate_controller::DuplicateController;
+use super::status::outages::Outages;
+use super::status::quiet::QuietStatuses;
+use super::status::rollout_notices::RolloutNotices;
+use super::status::shared_branches::SharedBranches;
+use super::status::unwritten::UnwrittenStatuses;
 use crate::component::Component;
+use crate::fleet::registry::AgentRegistry;
 use crate::metrics::Metrics;
-use crate::registry::AgentRegistry;
 
 /// The synchronisation's components, and the parts of it that the rest of the principal calls.
 pub(crate) struct Synchronization {

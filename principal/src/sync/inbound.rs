@@ -3,9 +3,7 @@
 //! Only the session identifies an agent. Namespaces and names in its events select among its own resources, never among
 //! those of others.
 
-mod autonomous;
 mod managed;
-pub(super) mod status;
 
 use std::borrow::Cow;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,7 +23,9 @@ use tiphys_sync::reconciler::WRITE_TIMEOUT;
 use tiphys_sync::session::features::{Feature, Features};
 use tiphys_sync::session::topic::{Outcome, Renderer, SYNC_TARGETS, Topic};
 
-use crate::sync::{SyncState, SyncTopic, ignored_dependencies, rollout_notices};
+use crate::sync::spec::ignored_dependencies;
+use crate::sync::status::rollout_notices;
+use crate::sync::{SyncState, SyncTopic};
 
 impl SyncTopic {
     /// Handles the messages of a resync by hash trees, and passes all other events to the handler for the agent's mode.
@@ -54,7 +54,7 @@ impl SyncTopic {
     ///
     /// `decide` gets the stored Application, and whether the event may be older than one of its requests. In that case it
     /// must not end the request. If the event lacks such a request, the agent is asked for a newer status later.
-    async fn with_requests(
+    pub(super) async fn with_requests(
         &self,
         key: &ResourceKey,
         event: &Event,
@@ -70,7 +70,10 @@ impl SyncTopic {
             let is_older = self.sync.requests.may_be_older(&self.agent, key, event, existing)
                 || existing.is_some_and(|existing| self.sync.outages.is_ending_sync(existing));
             was_older.store(is_older, Ordering::Relaxed);
-            has_crossed.store(is_older && status::has_open_request(existing, incoming), Ordering::Relaxed);
+            has_crossed.store(
+                is_older && crate::sync::status::apply::has_open_request(existing, incoming),
+                Ordering::Relaxed,
+            );
 
             let mut decision = decide(existing, is_older);
             if self.agent.outbox.read(|outbox| outbox.is_withdrawing(key)) {
@@ -98,7 +101,12 @@ impl SyncTopic {
     /// Returns an Application from a cluster with the conditions that only the control plane knows: a shared hydrator
     /// branch, dependencies that the agent ignores, a held deletion, the hold of a rollout, and an outage of the cluster that this
     /// status does not end.
-    fn with_conditions<'a>(&self, key: &ResourceKey, event: &Event, incoming: &'a Object) -> Cow<'a, Object> {
+    pub(super) fn with_conditions<'a>(
+        &self,
+        key: &ResourceKey,
+        event: &Event,
+        incoming: &'a Object,
+    ) -> Cow<'a, Object> {
         let mut incoming = Cow::Borrowed(incoming);
         self.sync.shared_branches.add_condition(&self.agent.name, &mut incoming);
         if let Some(ignored) = ignored_dependencies::condition(&incoming, self.agent.mode, &self.features) {

@@ -15,16 +15,16 @@ use tiphys_sync::session::pump::Outgoing;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::projection;
-use crate::agents::Agent;
+use super::spec::projection;
 use crate::component::{Component, ResourceChange};
+use crate::fleet::sessions::Agent;
 use crate::metrics::{Metrics, Verb};
 use crate::routing::mapping::scoped_repository;
 use crate::routing::used_urls;
-use crate::sync::destinations::Destinations;
-use crate::sync::inventory::Inventory;
-use crate::sync::operation_ids::OperationIds;
-use crate::sync::removals::Removals;
+use crate::sync::deletion::ledger::Removals;
+use crate::sync::operations::ids::OperationIds;
+use crate::sync::spec::inventory::Inventory;
+use crate::sync::status::destinations::Destinations;
 
 /// Whether the state of an object is queued as a creation, for an agent that may lack a copy, or as an update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -16,8 +16,9 @@ use tiphys_sync::session::features::Feature;
 use tiphys_sync::session::pump::{Outgoing, resource_ids};
 use tiphys_sync::session::topic::Renderer;
 
-use super::inbound::status::is_mark;
-use super::{SyncState, SyncTopic, keys};
+use super::deletion::catalog_keys;
+use super::status::apply::is_mark;
+use super::{SyncState, SyncTopic};
 use crate::routing::holds::Hold;
 
 impl Renderer for SyncTopic {
@@ -45,7 +46,7 @@ impl Renderer for SyncTopic {
         }
 
         let mut extensions = self.newest_change(kind);
-        let removable_keys = keys::removable_keys(&self.agent, key, item);
+        let removable_keys = catalog_keys::removable_keys(&self.agent, key, item);
         if let Some(keys) = removable_keys {
             extensions.insert(key_removal::PERMISSION.to_owned(), keys.to_string());
         }
@@ -76,7 +77,14 @@ impl Renderer for SyncTopic {
         }
         // A refusal that asks for the permission to remove keys is no error, and settles nothing.
         if let Key::Resource(key) = &acked.key
-            && keys::take_answer(&self.sync.inventory, &self.sync.removals, &self.agent, key, item, refused)
+            && catalog_keys::take_answer(
+                &self.sync.inventory,
+                &self.sync.removals,
+                &self.agent,
+                key,
+                item,
+                refused,
+            )
         {
             return;
         }

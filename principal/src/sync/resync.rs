@@ -1,5 +1,7 @@
 //! Finds and repairs differences between an agent and the control plane.
 
+pub(crate) mod messages;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,13 +19,13 @@ use tiphys_rules::sync::{annotations, checksum};
 use tiphys_sync::session::features::{Feature, Features};
 
 use super::outbound::{Outbound, SendAs};
-use crate::agents::Agent;
+use crate::fleet::sessions::Agent;
 use crate::sync::SyncState;
-use crate::sync::inventory::Inventory;
-use crate::sync::mirror_location::MirrorLocation;
-use crate::sync::removals::Removals;
-use crate::sync::resync_messages::{request_update, send_document, send_report, send_request};
-use crate::sync::unwritten_statuses::UnwrittenStatuses;
+use crate::sync::autonomous::mirror_location::MirrorLocation;
+use crate::sync::deletion::ledger::Removals;
+use crate::sync::resync::messages::{request_update, send_document, send_report, send_request};
+use crate::sync::spec::inventory::Inventory;
+use crate::sync::status::unwritten::UnwrittenStatuses;
 
 /// Compares an agent's resources with the control plane's, and queues the messages that repair the differences.
 #[derive(Debug)]

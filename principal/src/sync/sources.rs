@@ -19,9 +19,9 @@ use tokio_util::sync::CancellationToken;
 use crate::component::{Component, Components, ResourceChange, Stage, WaitingFor};
 use crate::routing::clusters::{self, ClusterSecret, MACHINE};
 use crate::routing::global_projects::{self, FirstRead, Setting};
-use crate::sync::inventory::Inventory;
-use crate::sync::mirrors::Mirrors;
+use crate::sync::autonomous::mirrors::Mirrors;
 use crate::sync::outbound::Outbound;
+use crate::sync::spec::inventory::Inventory;
 
 /// Runs the informers of the synchronised kinds, and tells all components of each change.
 pub(crate) struct ResourceWatch {

@@ -1,7 +1,7 @@
 //! How far an agent has carried out its pauses, as principals tell each other and the CLI.
 //!
 //! The state that `tiphys status` shows, such as `connected` or `stuck`, is another one: it sums up this state and the agent's
-//! connection. See `ListedAgent::state` in `principal/src/agents/roster.rs`.
+//! connection. See `ListedAgent::state` in `principal/src/fleet/sessions/roster.rs`.
 
 use serde::{Deserialize, Serialize};
 

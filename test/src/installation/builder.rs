@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use kube::Client;
 use tiphys_agent::ProxyPolicy;
-use tiphys_agent::connection::Grpc;
+use tiphys_agent::fleet::sessions::Grpc;
 use tiphys_core::process::clock;
 use tiphys_core::security::auth_rule::AuthRule;
 use tiphys_core::security::passwords::Credentials;

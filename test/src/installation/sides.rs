@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use anyhow::Context as _;
 use clap::{Args, Command, FromArgMatches};
 use prometheus::Registry;
-use tiphys_agent::connection::{Grpc, Link};
+use tiphys_agent::fleet::sessions::{Grpc, Link};
 use tiphys_core::process::options::prepare;
 use tiphys_sync::session::spans::Traces;
 use tokio::task::JoinHandle;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _};
-use tiphys_agent::connection::{
+use tiphys_agent::fleet::sessions::{
     Error, Link, LogAndTerminalStreams, ManifestClient, MessageClient, OpenStream, Tunnel,
 };
 use tiphys_model::Mode;

@@ -17,7 +17,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::Api;
 use serde::Serialize;
 use serde_json::json;
-use tiphys_agent::connection::{Grpc, Link as _, ManifestClient, TokenClient as _};
+use tiphys_agent::fleet::sessions::{Grpc, Link as _, ManifestClient, TokenClient as _};
 use tiphys_core::security::tls::Policy;
 use tiphys_kube::kinds;
 use tiphys_model::argocd::{SETTINGS, label};

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Api, Patch, PatchParams, PostParams};
 use serde::Serialize;
 use serde_json::json;
-use tiphys_principal::agents::blocklist::NAME;
+use tiphys_principal::fleet::sessions::blocklist::NAME;
 use tokio::time::{Instant, timeout};
 
 use super::MOST;

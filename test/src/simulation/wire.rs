@@ -10,7 +10,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use futures::StreamExt as _;
 use parking_lot::Mutex;
-use tiphys_agent::connection::{Error, Link, OpenStream};
+use tiphys_agent::fleet::sessions::{Error, Link, OpenStream};
 use tiphys_core::process::clock;
 use tiphys_core::security::token::Subject;
 use tiphys_model::cluster_claims::ClusterClaims;

@@ -71,11 +71,11 @@ pub(crate) struct Fleet {
     /// `--enable-compression` of the agents.
     pub(crate) compression: Option<bool>,
     /// `--liveness-interval` of the agents.
-    pub(crate) liveness: tiphys_agent::connection::Liveness,
+    pub(crate) liveness: tiphys_agent::fleet::sessions::Liveness,
     /// Access to the API of the agents' clusters.
     pub(crate) served: Served,
     /// How agents take part in pauses, if it is not the default.
-    pub(crate) taking_part: BTreeMap<String, tiphys_agent::pause::PauseSettings>,
+    pub(crate) taking_part: BTreeMap<String, tiphys_agent::delivery::pause::PauseSettings>,
     /// How agents treat existing resources.
     pub(crate) adoption: AdoptionPolicy,
     /// The operation that agents start on an Application that they recreate.
@@ -100,7 +100,7 @@ pub(crate) struct Fleet {
     pub(crate) catalog: bool,
     /// `--catalog-import-limit` of the agents.
     pub(crate) import_limit: u64,
-    pub(crate) kafka: Option<tiphys_principal::kafka::KafkaConfig>,
+    pub(crate) kafka: Option<tiphys_principal::addons::kafka::KafkaConfig>,
     pub(crate) repo_server: Option<tiphys_principal::RepoServerConfig>,
     /// `--repo-server-port` of the agents that have it.
     pub(crate) repo_server_ports: BTreeMap<String, SocketAddr>,
@@ -124,7 +124,7 @@ pub(crate) struct Fleet {
     pub(crate) viewers: Option<tiphys_principal::Access>,
     pub(crate) web: Option<SocketAddr>,
     pub(crate) redis: BTreeMap<String, tiphys_sync::redis::Config>,
-    pub(crate) runners: BTreeMap<String, tiphys_agent::commands::RunnerAddress>,
+    pub(crate) runners: BTreeMap<String, tiphys_agent::addons::commands::RunnerAddress>,
     max_message_size: usize,
     /// Metrics of the running principal.
     pub(crate) figures: prometheus::Registry,
@@ -216,7 +216,7 @@ impl Fleet {
             has_peers: false,
             reach: None,
             compression: None,
-            liveness: tiphys_agent::connection::Liveness::default(),
+            liveness: tiphys_agent::fleet::sessions::Liveness::default(),
             served: Served::default(),
             taking_part: BTreeMap::new(),
             adoption: AdoptionPolicy::Always,

@@ -11,7 +11,7 @@ use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
 use tiphys_admin::pause_log;
-use tiphys_agent::pause::PauseSettings;
+use tiphys_agent::delivery::pause::PauseSettings;
 use tiphys_core::process::clock;
 use tiphys_core::process::tasks::Tasks;
 use tiphys_core::security::token::Subject;

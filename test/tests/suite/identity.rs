@@ -8,7 +8,7 @@ use kube::Api;
 use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::json;
 use tiphys_admin::agent_registry::{self, Entry, LEGACY_CLUSTERS};
-use tiphys_agent::pause::PauseSettings;
+use tiphys_agent::delivery::pause::PauseSettings;
 use tiphys_core::process::clock;
 use tiphys_model::Kind;
 use tiphys_model::argocd::label;

@@ -7,7 +7,7 @@ use kube::ResourceExt as _;
 use kube::api::{Api, DeleteParams, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
-use tiphys_agent::connection::{Error, Grpc, Link, OpenStream};
+use tiphys_agent::fleet::sessions::{Error, Grpc, Link, OpenStream};
 use tiphys_model::argocd::annotation::REFRESH;
 use tiphys_model::cluster_claims::ClusterClaims;
 use tiphys_model::{Kind, Mode};

@@ -22,7 +22,7 @@ use tiphys_kube::kinds;
 use tiphys_model::Kind;
 use tiphys_net::transport::bus::Bus;
 use tiphys_principal::EnrolmentConfig;
-use tiphys_principal::site::{OtherSiteAddress, OtherSiteTls, Site, SiteConfig};
+use tiphys_principal::ha::standby::{OtherSiteAddress, OtherSiteTls, Site, SiteConfig};
 use tiphys_test::installation::secrets::AUTHORITIES;
 use tiphys_test::installation::{Builder, Principal, resources};
 

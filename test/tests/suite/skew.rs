@@ -10,7 +10,7 @@ use kube::ResourceExt;
 use kube::api::{Api, ListParams, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
-use tiphys_agent::connection::{Error, Grpc, Link, OpenStream};
+use tiphys_agent::fleet::sessions::{Error, Grpc, Link, OpenStream};
 use tiphys_model::cluster_claims::ClusterClaims;
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{Kind, Mode, Payload};

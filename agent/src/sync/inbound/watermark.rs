@@ -17,16 +17,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The resource version from which on a resource contains a user's request.
 #[derive(Debug, Default)]
-pub(super) struct Watermark(AtomicU64);
+pub(crate) struct Watermark(AtomicU64);
 
 impl Watermark {
     /// Records the version of the state that a decision is based on. It counts if the decision writes nothing.
-    pub(super) fn read(&self, existing: Option<&Object>) {
+    pub(crate) fn read(&self, existing: Option<&Object>) {
         self.0.store(existing.map_or(0, version), Ordering::Relaxed);
     }
 
     /// Records the version that a write has produced, if it has changed the resource.
-    pub(super) fn written(&self, done: &WriteResult) {
+    pub(crate) fn written(&self, done: &WriteResult) {
         if let WriteResult::Created(object) | WriteResult::Updated { object, .. } = done {
             self.read(Some(object));
         }
@@ -37,7 +37,7 @@ impl Watermark {
     ///
     /// # Errors
     /// Returns [`Outcome::Retry`] if the watch does not catch up in time.
-    pub(super) async fn wait(&self, store: &Store, key: &ResourceKey) -> Result<(), Outcome> {
+    pub(crate) async fn wait(&self, store: &Store, key: &ResourceKey) -> Result<(), Outcome> {
         let deadline = Instant::now() + WRITE_TIMEOUT;
         while store.get(key).is_some_and(|known| version(&known) < self.0.load(Ordering::Relaxed)) {
             if Instant::now() >= deadline {

@@ -11,7 +11,7 @@ use kube::api::ListParams;
 use kube::core::{ApiResource, NamespaceResourceScope, Request};
 use kube::{Api, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
-use tiphys_agent::commands::RunnerAddress;
+use tiphys_agent::addons::commands::RunnerAddress;
 use tiphys_agent::options as agent_options;
 use tiphys_core::process::clock;
 use tiphys_core::process::options::{Problem, Problems};

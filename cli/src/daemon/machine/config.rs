@@ -11,7 +11,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use serde_json::{Map, Value};
 use tiphys_agent::app::machine::Settings;
-use tiphys_agent::onboarding::join::{CA_SECRET, CERTIFICATE_SECRET};
+use tiphys_agent::fleet::onboarding::join::{CA_SECRET, CERTIFICATE_SECRET};
 use tiphys_core::process::backoff::Schedule;
 use tiphys_core::process::options::{
     self, HostPort, InvalidValue, KeyPair, LogFormat, Logging, Problem, Problems, Roots,

@@ -17,7 +17,7 @@ use tiphys_rules::rollouts::record::Decision;
 use tiphys_rules::rollouts::report::{PastChange, Stage};
 
 use super::entries::Fact;
-use crate::agents::AgentStatus;
+use crate::fleet::sessions::AgentStatus;
 
 /// The permission of the timeline's reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -12,10 +12,10 @@ use tiphys_sync::session::features::Feature;
 use super::Page;
 use super::applications::{self, ApplicationCounts};
 use super::fleet::{Agent, PrincipalInfo, Reported, ask_others};
-use crate::agents::Agents;
-use crate::agents::recent_errors::RecentError;
+use crate::delivery::pause::PauseController;
 use crate::endpoint::Parts;
-use crate::pause::PauseController;
+use crate::fleet::sessions::Agents;
+use crate::fleet::sessions::recent_errors::RecentError;
 
 /// Limit on the Applications that are listed for an agent. Those with problems come first.
 const MAX_APPLICATIONS: usize = 500;

@@ -17,16 +17,16 @@ use tiphys_runs::View;
 use super::Page;
 use super::applications::{self, ApplicationCounts};
 use super::history::Samples;
-use crate::agents::Agents;
-use crate::agents::recent_errors::RecentError;
-use crate::agents::roster::{AgentState, ListedAgent};
-use crate::catalog::Catalog;
+use crate::addons::catalog::Catalog;
+use crate::delivery::pause::PauseController;
+use crate::delivery::pause::agent_pauses::details;
+use crate::delivery::rollouts::Rollouts;
 use crate::earlier_releases;
 use crate::endpoint::Parts;
+use crate::fleet::sessions::Agents;
+use crate::fleet::sessions::recent_errors::RecentError;
+use crate::fleet::sessions::roster::{AgentState, ListedAgent};
 use crate::metrics::Counters;
-use crate::pause::PauseController;
-use crate::pause::agent_pauses::details;
-use crate::rollouts::Rollouts;
 use crate::servers::Principal;
 
 /// Time limit for the answers of the other principals, so that one which hangs does not hold up the page.

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::MissedTickBehavior;
 
-use crate::agents::Agents;
+use crate::fleet::sessions::Agents;
 
 /// How often a sample is taken.
 const INTERVAL: Duration = Duration::from_secs(30);

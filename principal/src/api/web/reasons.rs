@@ -21,8 +21,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use crate::agents::Agent;
-use crate::redis_proxy::remote;
+use crate::fleet::sessions::Agent;
+use crate::proxies::redis::remote;
 use crate::servers::Principal;
 
 /// For this time after a read has begun, requests wait for it. A slower cluster's answer serves the next request.

@@ -8,7 +8,7 @@ use tiphys_core::security::pki::Usage;
 use tiphys_kube::credentials::Reader;
 use tokio_util::sync::CancellationToken;
 
-use crate::onboarding::own_certificates::{OwnCertificate, Terms};
+use crate::fleet::onboarding::own_certificates::{OwnCertificate, Terms};
 use crate::options::{Identity, Settings, Transport};
 
 /// Starts a task for each Secret with a certificate of the principal, which renews it until `cancel`.

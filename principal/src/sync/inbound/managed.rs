@@ -10,16 +10,16 @@ use tiphys_model::{Event, EventKind, Kind, Object, ResourceKey, SourceUid, Targe
 use tiphys_sync::session::features::Feature;
 use tiphys_sync::session::topic::Outcome;
 
-use super::status;
 use crate::routing::mapping::Rule;
 use crate::sync::SyncTopic;
-use crate::sync::duplicate_controller::keep_condition;
-use crate::sync::rollout_notices::{has_recent_refusal, keep_refusal};
+use crate::sync::status::apply;
+use crate::sync::status::duplicate_controller::keep_condition;
+use crate::sync::status::rollout_notices::{has_recent_refusal, keep_refusal};
 
 impl SyncTopic {
     /// Handles an event from a managed agent: the status, the deletion or the failure of an Application's copy, or a resync
     /// message of argocd-agent. Every other event, such as a changed spec, is refused.
-    pub(super) async fn managed(&self, event: &Event) -> Outcome {
+    pub(crate) async fn managed(&self, event: &Event) -> Outcome {
         match (&event.target, &event.kind, &event.payload) {
             (Target::Application, EventKind::StatusUpdate, Payload::Object(application)) => {
                 self.status_update(event, application).await
@@ -91,8 +91,8 @@ impl SyncTopic {
             // This runs for each attempt to write, because the condition may be added meanwhile.
             let incoming = keep_condition(self.sync.inventory.mapping(), existing, incoming);
             let incoming = keep_refusal(existing, &incoming, now);
-            let decision = status::take_status(existing, &incoming, may_be_older);
-            let first_write = status::show_running_first(existing, &decision);
+            let decision = apply::take_status(existing, &incoming, may_be_older);
+            let first_write = apply::show_running_first(existing, &decision);
             needs_second_write.store(first_write.is_some(), Ordering::Relaxed);
             gate.pass(existing, first_write.unwrap_or(decision))
         };
@@ -117,7 +117,7 @@ impl SyncTopic {
         }
         if let Outcome::Refused(reason) = &outcome {
             let message = format!("the status from agent {} cannot be stored: {reason}", self.agent.name);
-            self.reconcile(&key, |existing| status::set_failure(existing, &message, clock::now())).await;
+            self.reconcile(&key, |existing| apply::set_failure(existing, &message, clock::now())).await;
         }
         outcome
     }
@@ -134,7 +134,7 @@ impl SyncTopic {
         {
             self.sync.removals.finish(&self.agent.name, &key, &uid);
         }
-        self.reconcile(&key, |existing| status::finish_deletion(existing, incoming)).await
+        self.reconcile(&key, |existing| apply::finish_deletion(existing, incoming)).await
     }
 
     /// Returns true if the original with this UID exists, and is not being deleted. All Applications are searched only if it is
@@ -163,6 +163,6 @@ impl SyncTopic {
             events.resource_refused(&self.agent.name, Kind::Application, &object, &failure.message);
         }
         let message = format!("agent {}: {}", self.agent.name, failure.message);
-        self.reconcile(&key, |existing| status::set_failure(existing, &message, clock::now())).await
+        self.reconcile(&key, |existing| apply::set_failure(existing, &message, clock::now())).await
     }
 }

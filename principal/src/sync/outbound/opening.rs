@@ -13,7 +13,7 @@ use tiphys_sync::session::features::{Feature, Features};
 use tiphys_sync::session::pump::Outgoing;
 
 use super::{Outbound, SendAs};
-use crate::agents::Agent;
+use crate::fleet::sessions::Agent;
 
 impl Outbound {
     /// Queues the messages that an agent needs when its stream opens. Unacknowledged ones are in the outbox already.

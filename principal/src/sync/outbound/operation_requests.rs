@@ -11,8 +11,8 @@ use tiphys_sync::session::features::Feature;
 use tiphys_sync::session::pump::Outgoing;
 
 use super::{Outbound, SendAs};
-use crate::agents::Agent;
-use crate::sync::inbound::status::{is_mark, is_sync_caused_by_mark};
+use crate::fleet::sessions::Agent;
+use crate::sync::status::apply::{is_mark, is_sync_caused_by_mark};
 
 impl Outbound {
     /// Sends the agent the change of an Application's operation: a new request, its withdrawal, or its termination.

@@ -11,13 +11,13 @@ use tiphys_model::{AgentName, Kind, Mode, Object};
 use tiphys_sync::session::features::Feature;
 
 use super::{Outbound, SendAs};
-use crate::agents::Agent;
+use crate::fleet::sessions::Agent;
 use crate::metrics::Verb;
 use crate::routing::global_projects::Setting;
 use crate::routing::mapping::{Rule, project_of_repository};
 use crate::sync::SyncState;
-use crate::sync::inventory::may_get_repositories;
-use crate::sync::inventory::projects::names_in_cluster;
+use crate::sync::spec::inventory::may_get_repositories;
+use crate::sync::spec::inventory::projects::names_in_cluster;
 
 /// A deleted global project stays in force until no AppProject was deleted for this long. If all AppProjects are deleted
 /// by mistake, the copies that clusters keep then still have its restrictions.

@@ -74,7 +74,8 @@ async fn measure(options: Options) -> anyhow::Result<()> {
         let slots = Arc::clone(&slots);
         joining.spawn(async move {
             let _slot = slots.acquire_owned().await?;
-            let joined = tiphys_agent::onboarding::join::enrol("127.0.0.1", port, None, &token).await?;
+            let joined =
+                tiphys_agent::fleet::onboarding::join::enrol("127.0.0.1", port, None, &token).await?;
             anyhow::Ok(joined.certificate.fingerprint)
         });
     }

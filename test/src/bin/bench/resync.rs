@@ -15,7 +15,7 @@ use futures::StreamExt as _;
 use kube::api::{Api, Patch, PatchParams, PostParams};
 use prost::Message as _;
 use serde_json::json;
-use tiphys_agent::connection::{Error, Grpc, Link, OpenStream};
+use tiphys_agent::fleet::sessions::{Error, Grpc, Link, OpenStream};
 use tiphys_kube::kinds;
 use tiphys_model::cluster_claims::ClusterClaims;
 use tiphys_model::{Kind, Mode, Object};

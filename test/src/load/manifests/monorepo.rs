@@ -10,7 +10,7 @@ use futures::future::try_join_all;
 use kube::api::{Patch, PatchParams};
 use serde::Serialize;
 use serde_json::json;
-use tiphys_agent::connection::{Link as _, ManifestClient};
+use tiphys_agent::fleet::sessions::{Link as _, ManifestClient};
 use tiphys_core::security::tls::Policy;
 use tiphys_model::Mode;
 use tiphys_model::argocd::annotation;

@@ -8,7 +8,7 @@ use std::fs;
 use prometheus::Registry;
 use serde_json::json;
 use tiphys_agent::Handle;
-use tiphys_agent::connection::Sites;
+use tiphys_agent::fleet::sessions::Sites;
 use tokio::task::JoinSet;
 use tokio_util::sync::{CancellationToken, DropGuard};
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::Context as _;
-use tiphys_agent::connection::{Link as _, ManifestClient};
+use tiphys_agent::fleet::sessions::{Link as _, ManifestClient};
 use tiphys_model::Mode;
 use tiphys_test::chaos::proxy::{Climate, Proxy};
 use tiphys_test::installation::{Servers, until};

@@ -3,7 +3,7 @@
 use kube::api::{Patch, PatchParams};
 use serde_json::{Value, json};
 use tiphys_model::Kind;
-use tiphys_principal::kafka::{Access, KafkaConfig};
+use tiphys_principal::addons::kafka::{Access, KafkaConfig};
 use tiphys_test::brokers::Kafka;
 use tiphys_test::installation::figure;
 use tiphys_test::rollouts::{NAME, commit, install_crds, rollouts, wave};

@@ -4,7 +4,7 @@ use k8s_openapi::api::core::v1::{Namespace, Secret};
 use kube::ResourceExt as _;
 use kube::api::{Api, DeleteParams, PostParams};
 use serde_json::{Value, json};
-use tiphys_agent::onboarding::join::{self, Joined, SecretStore};
+use tiphys_agent::fleet::onboarding::join::{self, Joined, SecretStore};
 use tiphys_core::process::clock;
 use tiphys_core::security::join_token::{JoinToken, hash_secret};
 use tiphys_kube::cluster_secret::Cluster;

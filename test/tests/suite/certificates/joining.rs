@@ -6,7 +6,7 @@ use kube::api::{Api, Patch, PatchParams, PostParams};
 use rustls::pki_types::ServerName;
 use serde_json::json;
 use tiphys_admin::join_secret;
-use tiphys_agent::onboarding::join::{self, SecretStore};
+use tiphys_agent::fleet::onboarding::join::{self, SecretStore};
 use tiphys_core::process::clock;
 use tiphys_core::security::join_token::JoinToken;
 use tiphys_core::security::pki::{Ca, Certificate, CertificateRequest, Purpose};

@@ -7,7 +7,7 @@ use serde_json::json;
 use tiphys_core::process::clock;
 use tiphys_core::security::tls::{Alpn, ClientTls, Policy};
 use tiphys_net::transport::{self, DialOptions};
-use tiphys_principal::agents::blocklist::NAME;
+use tiphys_principal::fleet::sessions::blocklist::NAME;
 
 use super::super::fleet::{DAY, Fleet};
 use super::{NAMESPACE, Stage, figure};

@@ -13,7 +13,7 @@ use prometheus::Registry;
 use serde_json::json;
 use tiphys_admin::join_secret;
 use tiphys_agent::app::machine;
-use tiphys_agent::onboarding::join::{self, SecretStore};
+use tiphys_agent::fleet::onboarding::join::{self, SecretStore};
 use tiphys_core::process::backoff::Schedule;
 use tiphys_core::process::clock;
 use tiphys_core::process::options::{HostPort, KeyPair, Roots};

@@ -8,7 +8,7 @@ use kube::api::{ListParams, WatchEvent, WatchParams};
 use redis::AsyncCommands as _;
 use serde_json::{Value, json};
 use tiphys_agent::SyncSettings;
-use tiphys_agent::connection::Liveness;
+use tiphys_agent::fleet::sessions::Liveness;
 use tiphys_model::Kind;
 use tiphys_test::chaos::proxy::Proxy;
 

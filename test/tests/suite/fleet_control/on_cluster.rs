@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::api::{Api, DeleteParams, ListParams, PostParams};
 use kube::core::{DynamicObject, Status};
 use serde_json::{Value, json};
-use tiphys_agent::pause::PauseSettings;
+use tiphys_agent::delivery::pause::PauseSettings;
 use tiphys_core::process::clock;
 use tiphys_kube::informer::number;
 use tiphys_model::Kind;

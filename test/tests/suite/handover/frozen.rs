@@ -9,7 +9,7 @@ use kube::api::PostParams;
 use kube::core::DynamicObject;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use tiphys_agent::connection::{Error, Grpc, Link, OpenStream};
+use tiphys_agent::fleet::sessions::{Error, Grpc, Link, OpenStream};
 use tiphys_model::cluster_claims::ClusterClaims;
 use tiphys_model::event::Payload;
 use tiphys_model::object::ObjectExt as _;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use parking_lot::Mutex;
-use tiphys_agent::connection::{Error, Link, Liveness, OpenStream, Ping};
+use tiphys_agent::fleet::sessions::{Error, Link, Liveness, OpenStream, Ping};
 use tiphys_model::Mode;
 use tiphys_model::cluster_claims::ClusterClaims;
 use tiphys_net::transport;

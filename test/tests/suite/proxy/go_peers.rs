@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures::StreamExt as _;
 use parking_lot::Mutex;
-use tiphys_agent::connection::{self, Error, Link, LogAndTerminalStreams};
+use tiphys_agent::fleet::sessions::{self, Error, Link, LogAndTerminalStreams};
 use tiphys_agent::{AllowList, ProxyPolicy};
 use tiphys_kube::client::api_server::ApiServer;
 use tiphys_model::cluster_claims::ClusterClaims;
@@ -170,11 +170,11 @@ struct Once {
 const LARGEST: usize = 64 << 10;
 
 impl Link for Once {
-    async fn open(&self, _: Mode, _: Features, _: ClusterClaims) -> Result<connection::OpenStream, Error> {
+    async fn open(&self, _: Mode, _: Features, _: ClusterClaims) -> Result<sessions::OpenStream, Error> {
         let ends = self.ends.lock().take();
         let Some((mut incoming, outgoing)) = ends else { return std::future::pending().await };
         let incoming = futures::stream::poll_fn(move |context| incoming.poll_recv(context)).map(Ok).boxed();
-        Ok(connection::OpenStream {
+        Ok(sessions::OpenStream {
             incoming,
             outgoing,
             features: self.features.clone(),

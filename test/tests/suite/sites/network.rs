@@ -8,7 +8,7 @@ use kube::api::{Api, PostParams};
 use kube::core::DynamicObject;
 use tiphys_admin::site_record::{Role, Status};
 use tiphys_agent::End;
-use tiphys_agent::connection::Sites;
+use tiphys_agent::fleet::sessions::Sites;
 use tiphys_kube::cluster_secret;
 use tiphys_model::{AgentName, Kind, Mode};
 use tiphys_net::transport::DialOptions;

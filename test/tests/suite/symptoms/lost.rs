@@ -9,7 +9,7 @@ use kube::ResourceExt as _;
 use kube::api::{ListParams, PostParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
-use tiphys_agent::connection::{Error, Grpc, Link, OpenStream};
+use tiphys_agent::fleet::sessions::{Error, Grpc, Link, OpenStream};
 use tiphys_model::cluster_claims::ClusterClaims;
 use tiphys_model::{EventKind, Kind, Mode, Target};
 use tiphys_sync::session::codec;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
-use tiphys_agent::connection::Liveness;
+use tiphys_agent::fleet::sessions::Liveness;
 use tiphys_model::Kind;
 use tiphys_net::transport::DialOptions;
 use tiphys_test::chaos::proxy::{Climate, Proxy};

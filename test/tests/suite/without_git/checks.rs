@@ -57,7 +57,7 @@ async fn signature_keys_stop_unsigned_commit_of_old_repo_server() {
 
     // An older agent passes on every answer, so the principal must refuse, too.
     let link = stage.fleet.link(stage.fleet.dial(SHOP));
-    let client = tiphys_agent::connection::Link::manifest_client(&link, Mode::Managed).await.unwrap();
+    let client = tiphys_agent::fleet::sessions::Link::manifest_client(&link, Mode::Managed).await.unwrap();
     let verification = Verification { signature: true, source_integrity: Some(POLICIES.into()) };
     let query = Query { application: APP.to_owned(), verification: Some(verification), ..Query::default() };
     let answer = client.render(query).await.unwrap();

@@ -120,8 +120,9 @@ async fn principal_renders_for_the_agent_of_another_one() {
     let _first = stage.fleet.start_next_principal().await;
     // A balancer leads the connection for manifests to the principal without the session.
     let link = stage.fleet.link(stage.fleet.dial(SHOP));
-    let client =
-        tiphys_agent::connection::Link::manifest_client(&link, tiphys_model::Mode::Managed).await.unwrap();
+    let client = tiphys_agent::fleet::sessions::Link::manifest_client(&link, tiphys_model::Mode::Managed)
+        .await
+        .unwrap();
     let query = tiphys_proto::manifests::Query { application: APP.to_owned(), ..Default::default() };
     let answer = Fleet::until("the answer", async || {
         client.render(query.clone()).await.ok().filter(|it| it.failure.is_none())

@@ -42,20 +42,20 @@ impl Logging {
 const COMPONENTS: [(&str, &str); 16] = [
     ("grpc-event", "tiphys_sync::session"),
     ("grpc-event", "tiphys_net::transport"),
-    ("grpc-event", "tiphys_principal::agents::authenticator"),
+    ("grpc-event", "tiphys_principal::fleet::sessions::authenticator"),
     ("grpc-event", "tiphys_principal::app"),
-    ("grpc-event", "tiphys_principal::onboarding::login"),
-    ("grpc-event", "tiphys_agent::connection"),
+    ("grpc-event", "tiphys_principal::fleet::onboarding::login"),
+    ("grpc-event", "tiphys_agent::fleet::sessions"),
     ("informer-event-buffer", "tiphys_kube"),
     ("informer-event-buffer", "tiphys_sync::reconciler"),
     ("redis-proxy", "tiphys_sync::redis"),
-    ("redis-proxy", "tiphys_principal::redis_proxy"),
-    ("redis-proxy", "tiphys_agent::redis_proxy"),
+    ("redis-proxy", "tiphys_principal::proxies::redis"),
+    ("redis-proxy", "tiphys_agent::proxies::redis"),
     ("resource-proxy", "audit"),
     ("resource-proxy", "tiphys_net::http"),
     ("resource-proxy", "tiphys_net::transport::tunnel"),
-    ("resource-proxy", "tiphys_principal::resource_proxy"),
-    ("resource-proxy", "tiphys_agent::resource_proxy"),
+    ("resource-proxy", "tiphys_principal::proxies::resource"),
+    ("resource-proxy", "tiphys_agent::proxies::resource"),
 ];
 
 impl LogLevels {

@@ -3,7 +3,7 @@
 use futures::StreamExt as _;
 use kube::ResourceExt as _;
 use serde_json::{Value, json};
-use tiphys_agent::connection::{Error, Grpc, Link, OpenStream};
+use tiphys_agent::fleet::sessions::{Error, Grpc, Link, OpenStream};
 use tiphys_model::argocd::annotation;
 use tiphys_model::cluster_claims::ClusterClaims;
 use tiphys_model::event::Payload;

@@ -1,0 +1,4 @@
+//! High availability: replicas of the principal at one site, and a standby at another.
+
+pub(crate) mod replicas;
+pub mod standby;

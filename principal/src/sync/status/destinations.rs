@@ -1,0 +1,482 @@
+//! Applications without an agent to report their status, because their destination leads nowhere or has just changed.
+//!
+//! The principal writes what Argo CD's application controller would: that the state is unknown, and why. The copy and the
+//! workload stay where they are until the destination leads to another cluster. Argo CD ends the deletion of such an
+//! Application without touching its workload, and so does the principal.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use jiff::Timestamp;
+use serde_json::{Value, json};
+use tiphys_core::process::clock;
+use tiphys_core::process::options::without_credentials;
+use tiphys_core::process::work_queue::WorkQueue;
+use tiphys_kube::informer::Change;
+use tiphys_kube::write_result::WriteResult;
+use tiphys_model::argocd::{Application, Condition, HealthStatus, SyncStatus, field};
+use tiphys_model::cluster_claims::ClusterClaims;
+use tiphys_model::object::ObjectExt as _;
+use tiphys_model::{AgentName, Kind, Object, ResourceKey, argocd};
+use tiphys_rules::sync::ownership::Decision;
+use tiphys_rules::sync::resync::digest::{self, Scope};
+use tiphys_rules::sync::resync::tree::Leaf;
+use tiphys_rules::sync::{finalizers, operations};
+use tiphys_sync::session::features::Feature;
+use tokio_util::sync::CancellationToken;
+
+use crate::component::{Component, ResourceChange, Stage};
+use crate::fleet::registry::AgentRegistry;
+use crate::fleet::sessions::{Agent, SessionHandle};
+use crate::routing::cluster_references::ClusterNames;
+use crate::routing::clusters::Destination;
+use crate::routing::mapping::{cluster_text_of, is_copy_of_agents, named};
+use crate::sync::deletion::ledger::Removals;
+use crate::sync::spec::inventory::Inventory;
+use crate::sync::status::apply::replace_if_changed;
+
+/// The type of the condition with which Argo CD reports an invalid destination.
+const INVALID_SPEC: &str = "InvalidSpecError";
+/// How many statuses are written at the same time.
+const WORKERS: usize = 8;
+/// The delay before a failed write of a status is repeated.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The delay between the start and the check of all Applications' destinations. With destination-based mapping, an agent that has
+/// neither a cluster Secret nor an entry in the registry must connect within it, or its Applications are shown as invalid.
+const RECONNECT_TIME: Duration = Duration::from_secs(10);
+
+/// The component that notices changed destinations, and writes the status of Applications that have no agent.
+#[derive(Debug)]
+pub(crate) struct Destinations {
+    inventory: Arc<Inventory>,
+    removals: Arc<Removals>,
+    pub(crate) registry: Arc<AgentRegistry>,
+    queue: WorkQueue<ResourceKey, Unrouted>,
+    /// Whether the cluster Secrets and the names of all known agents have been read. Until then, the destination of a changed
+    /// Application is not checked, although a move to another agent is remembered.
+    is_ready: AtomicBool,
+}
+
+/// An Application whose status has to be reset, because no agent reports it.
+#[derive(Clone, Debug)]
+struct Unrouted {
+    /// The state in which the Application was found to have no agent.
+    seen: Arc<Object>,
+    /// Why its destination leads nowhere, or `None` if it has just moved to another agent.
+    why: Option<String>,
+}
+
+#[tonic::async_trait]
+impl Component for Destinations {
+    fn stage(&self) -> Stage {
+        Stage::Record
+    }
+
+    async fn run(&self, cancel: CancellationToken) {
+        self.write_statuses(cancel).await;
+    }
+
+    /// Remembers that users have moved an Application to another agent, and checks its destination.
+    fn on_resource(&self, change: &ResourceChange<'_>) {
+        let ResourceChange {
+            kind: Kind::Application,
+            change: Change::Applied { old, new },
+            is_mirror: false,
+        } = change
+        else {
+            return;
+        };
+        let before = old.as_ref().and_then(|old| self.inventory.mapping().owner_of_original(old));
+        let after = self.inventory.mapping().owner_of_original(new);
+        if before != after && old.as_ref().is_some_and(|old| named(old) != named(new)) {
+            self.removals.application_moved(&new.key(Kind::Application), before.as_ref(), after.as_ref());
+        }
+        if !is_copy_of_agents(new) {
+            self.check_destination(old.as_ref(), new, before.as_ref(), after.as_ref());
+        }
+    }
+
+    /// Updates the former names of the agent's cluster. With destination-based mapping, also resets the status of the
+    /// Applications whose destinations lead nowhere after this change of its cluster Secrets.
+    fn on_cluster(&self, agent: &AgentName) {
+        self.update_former_names(agent);
+        if !self.inventory.mapping().by_destination {
+            return;
+        }
+        // The Secret of an autonomous agent, or of one that has not connected yet, was only added or changed.
+        if self.inventory.managed(agent).is_none() && self.inventory.mapping().clusters.has(agent) {
+            return;
+        }
+        for application in self.inventory.application_store().all() {
+            if self.inventory.mapping().owner_of_original(&application).is_none_or(|owner| owner == *agent) {
+                self.report_invalid(&application);
+            }
+        }
+    }
+
+    fn on_connect(&self, session: &SessionHandle, claims: &ClusterClaims) {
+        self.inventory.mapping().clusters.set_namespace(&session.agent.name, &claims.namespace);
+        self.update_former_names(&session.agent.name);
+    }
+}
+
+impl Destinations {
+    pub(crate) fn new(
+        inventory: Arc<Inventory>,
+        removals: Arc<Removals>,
+        registry: Arc<AgentRegistry>,
+    ) -> Self {
+        Self { inventory, removals, registry, queue: WorkQueue::default(), is_ready: AtomicBool::default() }
+    }
+
+    /// Returns where an Application is deployed. With destination-based mapping, a name that belongs to no known agent
+    /// leads nowhere: it may be a typing error.
+    fn destination(&self, application: &Object) -> Destination {
+        match self.inventory.mapping().destination(application) {
+            Destination::Agent(agent)
+                if self.inventory.mapping().by_destination && !self.registry.is_known(&agent) =>
+            {
+                Destination::no_such_name(agent.as_str())
+            }
+            found => found,
+        }
+    }
+
+    /// Returns true if users have changed an Application's destination from the agent's cluster to another one.
+    ///
+    /// Call it for an `original` that does not lead to the agent. If users have not moved it, a cluster Secret or an option
+    /// leads it elsewhere, perhaps by mistake. `reported` is the agent's copy, if a resync has reported it.
+    pub(crate) fn is_moved(
+        &self,
+        agent: &Agent,
+        key: &ResourceKey,
+        original: &Object,
+        reported: Option<&Leaf>,
+    ) -> bool {
+        match self.destination(original) {
+            Destination::Nowhere(_) | Destination::Unread => false,
+            Destination::Agent(_) | Destination::Other => {
+                self.removals.has_moved(&agent.name, key)
+                    || reported.is_some_and(|copy| self.was_destination(agent, original, copy))
+            }
+        }
+    }
+
+    /// Returns true if the agent's copy equals the `present` original, except that its destination is the agent's cluster.
+    /// This finds a move that users made while no principal ran.
+    ///
+    /// Only the copy's digest is known, so this tries each name and URL of the cluster as the destination.
+    fn was_destination(&self, agent: &Agent, present: &Object, copy: &Leaf) -> bool {
+        let cluster = self.inventory.mapping().clusters.names(&agent.name);
+        if named(present).is_none_or(|named| cluster.is_meant_by(named)) {
+            return false;
+        }
+        cluster.as_destination_fields().any(|(field, text)| {
+            let mut former = present.clone();
+            let destination = former.data.pointer_mut("/spec/destination").and_then(Value::as_object_mut);
+            if let Some(destination) = destination {
+                destination.retain(|field, _| field != "name" && field != "server");
+                destination.insert(field.to_owned(), json!(text));
+            }
+            let seen = self.inventory.seen_by(agent, Kind::Application, &former);
+            digest::digest(Kind::Application, Scope::Spec, &seen) == copy.digest
+        })
+    }
+
+    /// Resets an Application's status to unknown, with a condition that says why its destination does not lead to the agent
+    /// that keeps its copy. If it leads to another cluster, this is done only when the copy is first held.
+    pub(crate) fn report_kept(&self, agent: &Agent, key: &ResourceKey, original: &Arc<Object>) {
+        let cluster = match self.destination(original) {
+            Destination::Unread => return,
+            Destination::Nowhere(why) => {
+                self.report_unrouted(original, Some(why));
+                return;
+            }
+            // This was reported when the copy was first held. The other cluster may have reported a real status since.
+            _ if self.removals.held_keys(&agent.name).contains(key) => return,
+            Destination::Agent(other) => format!("the cluster of agent {other}"),
+            Destination::Other => "a cluster without an agent".to_owned(),
+        };
+        let why = format!(
+            "application destination {} is {cluster}, but agent {} keeps the application, because the principal has not seen a \
+             change of the destination",
+            cluster_text_of(original),
+            agent.name
+        );
+        self.report_unrouted(original, Some(why));
+    }
+
+    /// Resets the status of a changed original if it leads nowhere or to a new agent, and warns if Argo CD would show it
+    /// on another cluster. `before` and `after` are its former and its present agent.
+    fn check_destination(
+        &self,
+        old: Option<&Arc<Object>>,
+        new: &Arc<Object>,
+        before: Option<&AgentName>,
+        after: Option<&AgentName>,
+    ) {
+        if !self.is_ready.load(Ordering::Relaxed)
+            || !self.inventory.mapping().is_synchronised(Kind::Application, new)
+        {
+            return;
+        }
+        // An Application from a list may be old. A resync finds the changes from before the start.
+        let is_new_destination = match old {
+            Some(old) => named(old) != named(new),
+            None => !self.inventory.application_store().is_listing(),
+        };
+        match self.destination(new) {
+            Destination::Nowhere(why) => {
+                // After a restart, an argocd-agent without a cluster Secret is unknown until it connects. So a deletion is
+                // ended only if the Application has no agent at all, or was found invalid before.
+                let must_end_deletion = new.is_deleting() && (after.is_none() || is_marked(new));
+                if is_new_destination
+                    || must_end_deletion
+                    || (is_marked(new) && operations::is_requested(new))
+                {
+                    self.report_unrouted(new, Some(why));
+                }
+            }
+            Destination::Agent(_) if before.is_some() && before != after => self.report_unrouted(new, None),
+            Destination::Agent(agent)
+                if is_new_destination
+                    && self.inventory.mapping().is_shown_elsewhere(new, &agent)
+                    && self.inventory.managed(&agent).is_some() =>
+            {
+                let name = self.inventory.mapping().clusters.names(&agent);
+                self.inventory.agents().event_recorder.shown_elsewhere(&agent, new, name.name());
+            }
+            Destination::Agent(_) | Destination::Other | Destination::Unread => {}
+        }
+    }
+
+    /// Returns the agents that may still have a copy of an Application whose destination leads nowhere.
+    ///
+    /// These are the agents with a held copy, and those to which it led until a cluster Secret was changed. Older agents,
+    /// which would delete the workload with the copy, are left out.
+    pub(crate) fn former_agents(&self, application: &Object) -> Vec<Arc<Agent>> {
+        if named(application).is_none() || !self.leads_nowhere(application) {
+            return Vec::new();
+        }
+        let mut names = self.removals.agents_keeping(&application.origin_uid());
+        if self.inventory.mapping().by_destination {
+            names.extend(self.removals.agents_called(cluster_text_of(application)));
+        } else if let Ok(agent) = AgentName::new(application.namespace()) {
+            names.insert(agent);
+        }
+        let agents = names.iter().filter_map(|name| self.inventory.managed(name));
+        agents.filter(|agent| agent.has(Feature::OriginalFinalizers)).collect()
+    }
+
+    fn leads_nowhere(&self, application: &Object) -> bool {
+        self.inventory.mapping().is_synchronised(Kind::Application, application)
+            && matches!(self.destination(application), Destination::Nowhere(_))
+    }
+
+    /// Updates the former names of an agent's cluster by which AppProjects still restrict it.
+    ///
+    /// While it has no cluster Secret, all former names count. Otherwise only those count that Applications still use: Argo
+    /// CD alone would deploy nothing for these, so they must not escape the restrictions.
+    pub(crate) fn update_former_names(&self, agent: &AgentName) {
+        let clusters = &self.inventory.mapping().clusters;
+        let present = clusters.names(agent);
+        let is_used = |former: &ClusterNames| {
+            let applications = self.inventory.applications_naming(former);
+            let mut destinations = applications.iter().filter_map(|application| named(application));
+            destinations
+                .any(|destination| former.is_meant_by(destination) && !present.is_meant_by(destination))
+        };
+        let mut former = self.removals.known_names(agent, self.inventory.mapping());
+        former.retain(|former| former.names != present.names || former.server != present.server);
+        former.retain(|former| !clusters.has(agent) || is_used(former));
+        clusters.set_former_names(agent, former);
+    }
+
+    /// Queues the reset of an Application's status if it is an original whose destination leads nowhere.
+    fn report_invalid(&self, application: &Arc<Object>) {
+        if self.inventory.mapping().is_synchronised(Kind::Application, application)
+            && !self.inventory.is_mirror(Kind::Application, application)
+            && let Destination::Nowhere(why) = self.destination(application)
+        {
+            self.report_unrouted(application, Some(why));
+        }
+    }
+
+    /// Queues the reset of an Application's status, unless it would change nothing. `why` is the reason if its destination
+    /// leads nowhere, and `None` if it has moved to another agent.
+    fn report_unrouted(&self, application: &Arc<Object>, why: Option<String>) {
+        // The reason may quote a URL, and is shown in the log and in an Event.
+        let why = why.map(|why| without_credentials(&why));
+        if self.decide_about_unrouted(application, why.as_deref(), Timestamp::UNIX_EPOCH) != Decision::Nothing
+        {
+            self.queue
+                .enqueue(application.key(Kind::Application), Unrouted { seen: Arc::clone(application), why });
+        }
+    }
+
+    /// Returns the next write for an Application without an agent: first that of [`without_agent`], then the failure of a
+    /// sync that waits. Otherwise that sync would start at some time after the destination is corrected.
+    fn decide_about_unrouted(&self, existing: &Object, why: Option<&str>, now: Timestamp) -> Decision {
+        let is_waiting = operations::is_requested(existing) && !operations::is_running(existing);
+        let decision = without_agent(existing, why, now);
+        if decision == Decision::Nothing
+            && is_waiting
+            && let Some(why) = why
+            && let Some(operation) = Application::of(existing).operation()
+            && self.leads_nowhere(existing)
+        {
+            let mut next = existing.clone();
+            next.set_field(field::OPERATION, None);
+            return operations::fail_operation(&next, operation.json(), None, why, now);
+        }
+        decision
+    }
+
+    /// Checks all Applications after the start, and writes the statuses of queued ones, until cancelled.
+    async fn write_statuses(&self, cancel: CancellationToken) {
+        self.is_ready.store(true, Ordering::Relaxed);
+        // An earlier process may have had another mapping, or may have ended before it finished a deletion.
+        for application in self.inventory.application_store().all() {
+            if !self.inventory.mapping().by_destination
+                || (application.is_deleting() && is_marked(&application))
+            {
+                self.report_invalid(&application);
+            }
+        }
+        // The others wait, because an argocd-agent without a cluster Secret is unknown until it connects.
+        let report_others = async {
+            tokio::time::sleep(RECONNECT_TIME).await;
+            for application in self.inventory.application_store().all() {
+                self.report_invalid(&application);
+            }
+        };
+        let work = |key: ResourceKey, unrouted: Unrouted| self.write_status(key, unrouted);
+        tokio::join!(
+            cancel.run_until_cancelled(report_others),
+            self.queue.run(WORKERS, RETRY_DELAY, cancel.clone(), work)
+        );
+    }
+
+    /// Resets the status of one Application without an agent, or ends its deletion or its waiting sync. Writes nothing if
+    /// its destination or status has changed since it was queued. Returns false if the write has to be repeated.
+    async fn write_status(&self, key: ResourceKey, Unrouted { seen, why }: Unrouted) -> bool {
+        let decide = |existing: Option<&Object>| match existing {
+            Some(existing) if named(existing) == named(&seen) && existing.status == seen.status => {
+                self.decide_about_unrouted(existing, why.as_deref(), clock::now())
+            }
+            // Somebody has changed the destination meanwhile, or an agent has reported a status.
+            _ => Decision::Nothing,
+        };
+        // The store is left unchanged, so that the watch reports the write: a deletion may have to be finished after it.
+        let written = match self.inventory.reconciler().apply_unrecorded(&key, decide).await {
+            Ok(written) => written,
+            Err(error) => {
+                tracing::warn!(%key, %error, "cannot write the status of an application without an agent; retrying");
+                return false;
+            }
+        };
+
+        if written != WriteResult::Unchanged
+            && let Some(why) = why
+        {
+            if seen.is_deleting() {
+                tracing::info!(%key, "the deletion of an application without a workload has ended");
+            } else {
+                tracing::warn!(%key, why, "an application has no valid destination; its copy and its workload are kept");
+                self.inventory.agents().event_recorder.leads_nowhere(&seen, &why);
+            }
+        }
+        true
+    }
+}
+
+/// Returns true if an agent has reported a status, so that the Application may have a workload.
+fn has_status(application: &Object) -> bool {
+    // This parses only one small part, and the view would parse all of `sync`.
+    application.parse_status(&[field::SYNC, field::COMPARED_TO]).is_some()
+}
+
+/// Returns true if the Application's status says that its destination is invalid, and no agent has reported one since.
+fn is_marked(application: &Object) -> bool {
+    !has_status(application) && invalid_spec(application).is_some()
+}
+
+fn invalid_spec(application: &Object) -> Option<Condition<'_>> {
+    Application::of(application).condition(INVALID_SPEC)
+}
+
+/// Returns the write that shows an Application's health and sync status as unknown. History and last operation stay.
+///
+/// `why` is the reason if the destination is invalid, and becomes the only condition. If such an Application is being
+/// deleted and has no status from an agent, the write removes Argo CD's finalizers instead.
+fn without_agent(existing: &Object, why: Option<&str>, now: Timestamp) -> Decision {
+    let mut next = existing.clone();
+    if existing.is_deleting() && !has_status(existing) && why.is_some() {
+        finalizers::retain(&mut next, |finalizer| !finalizers::is_argocd_finalizer(finalizer));
+        return replace_if_changed(existing, next);
+    }
+
+    // An unchanged condition keeps its time.
+    let condition = why.map(|why| match invalid_spec(existing) {
+        Some(known) if known.message() == why => known.json().clone(),
+        _ => argocd::condition(INVALID_SPEC, why, now),
+    });
+    next.edit_status(|status| {
+        argocd::replace_conditions(status, |_| true, condition);
+        status[field::SYNC] = json!({"status": SyncStatus::Unknown});
+        status[field::HEALTH] = json!({"status": HealthStatus::Unknown});
+    });
+    replace_if_changed(existing, next)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn application(deleting: bool) -> Object {
+        let mut value = json!({
+            "metadata": {"name": "a", "namespace": "team", "uid": "u", "finalizers": ["resources-finalizer.argocd.argoproj.io", "x/y"]},
+            "spec": {"destination": {"name": "egde"}},
+            "status": {"sync": {"status": "Synced", "comparedTo": {}}, "health": {"status": "Healthy"}, "history": [{"id": 3}]},
+        });
+        if deleting {
+            value["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+        }
+        serde_json::from_value(value).unwrap()
+    }
+
+    fn replaced(decision: Decision) -> Object {
+        match decision {
+            Decision::Replace(object) => *object,
+            other => panic!("expected a replacement, got {other:?}"),
+        }
+    }
+
+    #[test]
+    fn invalid_destination_gets_one_condition() {
+        let shown = replaced(without_agent(&application(false), Some("no cluster"), Timestamp::UNIX_EPOCH));
+        let status = json!({
+            "sync": {"status": "Unknown"}, "health": {"status": "Unknown"}, "history": [{"id": 3}],
+            "conditions": [{"type": "InvalidSpecError", "message": "no cluster", "lastTransitionTime": "1970-01-01T00:00:00Z"}],
+        });
+        assert_eq!(shown.field("status"), Some(&status));
+        assert_eq!(without_agent(&shown, Some("no cluster"), Timestamp::MAX), Decision::Nothing);
+    }
+
+    #[test]
+    fn deletion_without_destination_ends() {
+        let shown = replaced(without_agent(&application(true), Some("no cluster"), Timestamp::UNIX_EPOCH));
+        assert_eq!(shown.metadata.finalizers.as_ref().map(Vec::len), Some(2));
+        let ended = replaced(without_agent(&shown, Some("no cluster"), Timestamp::UNIX_EPOCH));
+        assert_eq!(ended.metadata.finalizers, Some(vec!["x/y".to_owned()]));
+    }
+
+    #[test]
+    fn moved_application_keeps_only_its_history() {
+        let moved = replaced(without_agent(&application(false), None, Timestamp::UNIX_EPOCH));
+        let status =
+            json!({"sync": {"status": "Unknown"}, "health": {"status": "Unknown"}, "history": [{"id": 3}]});
+        assert_eq!(moved.field("status"), Some(&status));
+    }
+}
