@@ -1,32 +1,11 @@
 //! The journeys, by their names on the command line.
 
-mod alarms;
 mod charts;
-mod controllers;
-mod deletions;
-mod dependencies;
-mod destinations;
-mod gates;
-mod guestbook;
-mod hybrid;
-mod links;
-mod modes;
-mod nights;
-mod on_call;
-mod operations;
-mod pace;
-mod pauses;
-mod pods;
-mod projects;
-mod quiet;
-mod releases;
-mod repositories;
-mod resources;
-mod restarts;
-mod rollouts;
-mod sets;
-mod shop;
-mod without_git;
+mod delivery;
+mod fleet;
+mod ha;
+mod proxies;
+mod sync;
 
 use std::time::Duration;
 
@@ -34,6 +13,14 @@ use anyhow::ensure;
 use serde_json::{Value, json};
 use tiphys_test::TOOLS_IMAGE;
 
+use self::delivery::{dependencies, gates, pace, pause, pods, releases, rollouts};
+use self::fleet::{alarms, on_call};
+use self::ha::restarts;
+use self::proxies::{guestbook, without_git};
+use self::sync::{
+    controllers, deletion, destinations, hybrid, links, modes, operations, projects, quiet, repositories,
+    resources, sets,
+};
 use super::journey::{CASCADE, Journey};
 use super::place::{
     ALONE, APART, AUTONOMOUS, BY_DESTINATION, BY_NAMESPACE, MANAGED, REPLICAS, WITH_PODS, WITHOUT_GIT,
@@ -59,7 +46,7 @@ const COMPARED: &[&str] = &[ALONE, BY_NAMESPACE, BY_DESTINATION];
 const RENDERED: &[&str] = &[ALONE, BY_NAMESPACE, BY_DESTINATION, WITHOUT_GIT];
 
 journeys! {
-    &[BY_NAMESPACE, BY_DESTINATION, MANAGED] => pauses: paused;
+    &[BY_NAMESPACE, BY_DESTINATION, MANAGED] => pause: paused;
     // These mostly wait, so they begin early, and share the time with journeys that need the CPUs.
     &[BY_DESTINATION] => gates: stuck, relapsed, scarred;
     RENDERED => operations: automated, hooks, rollback;
@@ -70,8 +57,8 @@ journeys! {
     &[ALONE, BY_DESTINATION] => destinations: mistyped, relocated, unreachable;
     &[BY_DESTINATION] => releases: unrelated, vetoed, misapproved;
     &[BY_NAMESPACE, BY_DESTINATION] => dependencies: ordered;
-    COMPARED => deletions: cascade, orphan, confirmed;
-    RENDERED => deletions: haunted;
+    COMPARED => deletion: cascade, orphan, confirmed;
+    RENDERED => deletion: haunted;
     COMPARED => resources: customized, applied, nested;
     &[BY_NAMESPACE, BY_DESTINATION] => hybrid: hybrid;
     &[BY_NAMESPACE] => hybrid: doubled;
@@ -91,7 +78,7 @@ journeys! {
     &[AUTONOMOUS] => modes: family;
     &[MANAGED, AUTONOMOUS] => controllers: stalled;
     &[MANAGED] => controllers: hydrated, notified, impersonated;
-    &[MANAGED] => deletions: propagated;
+    &[MANAGED] => deletion: propagated;
     &[MANAGED] => projects: retained;
     &[MANAGED] => sets: generated;
     // These are walked only when they are named: see `LONG`.

@@ -13,7 +13,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::timeout;
 
-use super::suite::fleet::{DAY, Fleet};
+use crate::suite::harness::fleet::{DAY, Fleet};
 
 /// Maximum duration of a command.
 const TIMEOUT: Duration = Duration::from_secs(120);

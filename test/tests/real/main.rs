@@ -8,10 +8,7 @@
 #[allow(dead_code, unused_imports, reason = "the embedded suite uses the rest")]
 mod suite {
     pub(crate) mod conformance;
-    pub(crate) mod fleet;
-    pub(crate) mod managed_cases;
-    pub(crate) mod rollout_stage;
-    pub(crate) mod site;
+    pub(crate) mod harness;
 }
 
 mod brokers;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use kube::config::{KubeConfigOptions, Kubeconfig};
 
-use super::suite::fleet::{Cluster, Fleet};
-use super::suite::managed_cases;
+use crate::suite::harness::fleet::{Cluster, Fleet};
+use crate::suite::harness::managed_cases;
 
 /// Administrator's access to the API server of a kubeconfig context.
 pub(super) async fn config(context: &str) -> kube::Config {

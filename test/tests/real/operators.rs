@@ -10,7 +10,7 @@ use tiphys_admin::pause_log;
 use tiphys_test::load::runs;
 
 use super::managed::{cluster, config};
-use super::suite::fleet::Fleet;
+use crate::suite::harness::fleet::Fleet;
 
 /// Creates a service account that may use these verbs on the fleet's commands. Returns its token.
 async fn user(client: &Client, namespace: &str, name: &str, verbs: &[&str]) -> String {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::kubectl::Kubectl;
 use super::managed::cluster;
-use super::suite::fleet::Fleet;
+use crate::suite::harness::fleet::Fleet;
 
 const OBJECTS: &str = "
 apiVersion: v1

@@ -27,8 +27,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::kubectl::Kubectl;
 use super::managed::config;
-use super::suite::fleet::{Cluster, DAY, Fleet, application, create_namespace, delete, merge, revision};
-use super::suite::managed_cases;
+use crate::suite::harness::fleet::{
+    Cluster, DAY, Fleet, application, create_namespace, delete, merge, revision,
+};
+use crate::suite::harness::managed_cases;
 
 mod fleet_commands;
 mod install;

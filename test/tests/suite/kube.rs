@@ -24,7 +24,7 @@ use tiphys_test::installation::resources;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::fleet::{Cluster, DAY, Fleet, application, delete, merge};
+use crate::harness::fleet::{Cluster, DAY, Fleet, application, delete, merge};
 
 fn server() -> ApiServer {
     ApiServer::new(tiphys_test::installation::with_definitions())
@@ -324,7 +324,7 @@ async fn update_builds_on_concurrent_changes() {
 #[tokio::test]
 async fn window_that_is_written_during_a_resume_is_removed() {
     let client = Cluster::embedded().client();
-    let reconciler = super::refusals::reconciler(client.clone());
+    let reconciler = super::sync::spec::refusals::reconciler(client.clone());
     let pauses = [Record { version: 1, ..Record::new(Command::Pause, clock::now()) }];
     reconciler.set_windows(pauses.to_vec());
     let project = json!({

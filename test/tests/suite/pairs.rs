@@ -3,27 +3,27 @@
 //!
 //! | feature | with | test |
 //! |---|---|---|
-//! | pause | rollout | `rollouts::change_waits_for_the_end_of_a_pause` |
-//! | | standby | `sites::fleet_commands_of_both_sites_are_merged`, `sites::cuts::dormant_agent_follows_planned_change`, A |
-//! | | replicas | `fleet_control::preview_includes_changes_held_by_other_principals`, C |
+//! | pause | rollout | `delivery::rollouts::change_waits_for_the_end_of_a_pause` |
+//! | | standby | `ha::standby::fleet_commands_of_both_sites_are_merged`, `ha::standby::cuts::dormant_agent_follows_planned_change`, A |
+//! | | replicas | `delivery::pause::preview_includes_changes_held_by_other_principals`, C |
 //! | | NATS | A |
-//! | | without Git | `without_git::fleet_wide::paused_cluster_is_served_its_own_spec` |
-//! | | autonomous | `fleet_control::on_cluster::autonomous_cluster_freezes_if_it_agrees` |
+//! | | without Git | `proxies::repo_server::fleet_wide::paused_cluster_is_served_its_own_spec` |
+//! | | autonomous | `delivery::pause::on_cluster::autonomous_cluster_freezes_if_it_agrees` |
 //! | | by destination | the journey `paused`, A, C |
 //! | | argocd-agent | C |
-//! | rollout | standby | `rollouts::standby_goes_on_with_a_rejected_change`, `rollouts::standby_keeps_rollouts_whose_crds_are_deleted` |
-//! | | replicas | `rollouts::votes_count_across_principals_and_their_loss` |
+//! | rollout | standby | `delivery::rollouts::standby_goes_on_with_a_rejected_change`, `delivery::rollouts::standby_keeps_rollouts_whose_crds_are_deleted` |
+//! | | replicas | `delivery::rollouts::votes_count_across_principals_and_their_loss` |
 //! | | NATS | B |
-//! | | without Git | `without_git::fleet_wide::scouts_commit_is_pinned_only_if_the_branch_has_it`, B |
+//! | | without Git | `proxies::repo_server::fleet_wide::scouts_commit_is_pinned_only_if_the_branch_has_it`, B |
 //! | | autonomous | D |
 //! | | by destination | the journey `gated`, C |
 //! | | argocd-agent | C |
-//! | standby | replicas | `sites::cuts::principals_of_a_standby_share_the_visits`; refusal: the principal's `auto_promotion_with_replicas_is_refused` |
+//! | standby | replicas | `ha::standby::cuts::principals_of_a_standby_share_the_visits`; refusal: the principal's `auto_promotion_with_replicas_is_refused` |
 //! | | NATS, autonomous, by destination | A |
-//! | | without Git | `without_git::fleet_wide::standby_renders_after_a_failover` |
-//! | | argocd-agent | `sites::argocd_agent_follows_only_a_forced_failover` |
+//! | | without Git | `proxies::repo_server::fleet_wide::standby_renders_after_a_failover` |
+//! | | argocd-agent | `ha::standby::argocd_agent_follows_only_a_forced_failover` |
 //! | replicas | NATS | `brokers::nats::changes_outlast_broker_and_principals` in `tests/real` |
-//! | | without Git | `without_git::fleet_wide::principal_renders_for_the_agent_of_another_one` |
+//! | | without Git | `proxies::repo_server::fleet_wide::principal_renders_for_the_agent_of_another_one` |
 //! | | autonomous | `simulation::two_principals_converge_with_agents`, D |
 //! | | by destination, argocd-agent | C |
 //! | NATS | without Git | B |
@@ -31,11 +31,11 @@
 //! | | argocd-agent | none, because argocd-agent has no option for NATS |
 //! | without Git | autonomous | refusal: the agent's `autonomous_agent_refuses_options_of_managed_mode` |
 //! | | by destination | the journeys `offline` and `confined` |
-//! | | argocd-agent | `without_git::fleet_wide::argocd_agent_gets_no_credentials_but_a_remedy` |
+//! | | argocd-agent | `proxies::repo_server::fleet_wide::argocd_agent_gets_no_credentials_but_a_remedy` |
 //! | autonomous | by destination | A, D; refusal: the agent's `autonomous_agent_refuses_options_of_managed_mode` |
 //! | | argocd-agent | `simulation::sides_converge_despite_faults` |
 //! | by destination | argocd-agent | C |
-//! | | by namespace | refusal: `mistakes::sessions::agent_without_mapping_changes_nothing` |
+//! | | by namespace | refusal: `sync::deletion::sessions::agent_without_mapping_changes_nothing` |
 //!
 //! Four tests have many pairs each. The first two are in `tests/real/brokers/nats_pairs.rs`, and the others here:
 //!
@@ -52,10 +52,10 @@ use tiphys_model::{Kind, Mode, Object};
 use tiphys_rules::pause::Command;
 use tiphys_test::rollouts::{NAME, install_crds, rollout, rollouts, wave};
 
-use super::fleet::{Cluster, Fleet, application, create_namespace, merge, open_project, revision};
-use super::fleet_control::{command, until_agents};
-use super::raw::Raw;
-use super::rollout_stage::{CANARY, PRODUCTION, Stage};
+use crate::delivery::pause::{command, until_agents};
+use crate::harness::fleet::{Cluster, Fleet, application, create_namespace, merge, open_project, revision};
+use crate::harness::raw_agent::Raw;
+use crate::harness::rollout_stage::{CANARY, PRODUCTION, Stage};
 
 async fn control_plane_with_rollouts() -> Cluster {
     let control = Cluster::embedded();

@@ -15,7 +15,7 @@ use tiphys_test::load::principals::process::Principal;
 use tiphys_test::program;
 
 use super::{until_logged, until_published};
-use crate::suite::fleet::{Fleet, application, merge, revision};
+use crate::suite::harness::fleet::{Fleet, application, merge, revision};
 
 const TOPOLOGY: &str = "agentmesh.topology";
 const APPLICATIONS: &str = "agentmesh.applications";

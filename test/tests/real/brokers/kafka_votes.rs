@@ -9,8 +9,8 @@ use tiphys_test::installation::figure;
 use tiphys_test::rollouts::{NAME, commit, install_crds, rollouts, wave};
 
 use super::until_published;
-use crate::suite::fleet::{Cluster, Fleet, revision};
-use crate::suite::rollout_stage::{CANARY, PRODUCTION, Stage};
+use crate::suite::harness::fleet::{Cluster, Fleet, revision};
+use crate::suite::harness::rollout_stage::{CANARY, PRODUCTION, Stage};
 
 const VOTES: &str = "agentmesh.votes";
 const PROPOSALS: &str = "agentmesh.proposals";

@@ -18,7 +18,7 @@ use tiphys_test::installation::{ANY_PORT, Builder, DAY, Installation};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 
-use crate::suite::fleet::{Cluster, Fleet, merge, revision};
+use crate::suite::harness::fleet::{Cluster, Fleet, merge, revision};
 use crate::tiphys;
 
 pub(crate) fn through(fleet: &mut Fleet, nats: &Nats) {

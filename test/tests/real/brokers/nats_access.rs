@@ -18,7 +18,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 
 use super::until_logged;
-use crate::suite::fleet::Fleet;
+use crate::suite::harness::fleet::Fleet;
 
 /// Connects as the agent `edge`, whose certificate `builder` issues.
 async fn dial(builder: &Builder, nats: &Nats, ca: Option<&Path>, credentials: &Path) -> Result<(), String> {

@@ -25,9 +25,11 @@ use tiphys_test::rollouts::{NAME, commit, install_crds};
 
 use super::nats::through;
 use super::nats_access::documented_users;
-use crate::suite::fleet::{Cluster, Fleet, application, create_namespace, merge, open_project, revision};
-use crate::suite::rollout_stage::{PRODUCTION, Stage};
-use crate::suite::site::{Place, free_address, places};
+use crate::suite::harness::fleet::{
+    Cluster, Fleet, application, create_namespace, merge, open_project, revision,
+};
+use crate::suite::harness::rollout_stage::{PRODUCTION, Stage};
+use crate::suite::harness::site::{Place, free_address, places};
 
 /// The agents have the names of the users in [`documented_users`].
 const MANAGED: &str = "edge";

@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use crate::brokers::nats::through;
 use crate::kubectl::{Going, Kubectl, Transport};
 use crate::managed::cluster;
-use crate::suite::fleet::{DAY, Fleet};
+use crate::suite::harness::fleet::{DAY, Fleet};
 use crate::tiphys;
 
 /// Port at which the pods repeat their input.

@@ -16,7 +16,7 @@ use tiphys_test::{TIPHYS_IMAGE, TOOLS_IMAGE};
 
 use crate::kubectl::Kubectl;
 use crate::managed::{cluster, config};
-use crate::suite::fleet::Fleet;
+use crate::suite::harness::fleet::Fleet;
 
 fn only(view: View) -> Outcome {
     view.agents.into_values().next().unwrap()

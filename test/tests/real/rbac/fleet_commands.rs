@@ -10,8 +10,8 @@ use tiphys_core::process::clock;
 use tiphys_rules::pause::{Command, Record};
 
 use super::super::managed::config;
-use super::super::suite::fleet::{Fleet, create_namespace};
 use super::{apply_policy, unique};
+use crate::suite::harness::fleet::{Fleet, create_namespace};
 
 #[tokio::test]
 async fn command_needs_right_to_its_path() {

@@ -19,8 +19,8 @@ use kube::{Client, Config};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
-use super::super::suite::fleet::Fleet;
 use super::record::{Record, Use};
+use crate::suite::harness::fleet::Fleet;
 
 pub(super) struct Variant {
     /// `principal` or `agent`.
@@ -231,7 +231,7 @@ impl Installed {
         (container.args.unwrap(), environment)
     }
 
-    pub(super) fn connect(&self) -> super::super::suite::fleet::Connect {
+    pub(super) fn connect(&self) -> crate::suite::harness::fleet::Connect {
         let (record, config) = (self.record.clone(), self.config.clone());
         std::sync::Arc::new(move || record.client(&config))
     }

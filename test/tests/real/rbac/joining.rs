@@ -16,10 +16,10 @@ use tiphys_model::Kind;
 use tiphys_test::installation::resources;
 
 use super::super::managed::config;
-use super::super::suite::fleet::{DAY, Fleet, application, create_namespace};
 use super::install::{Installed, Variant};
 use super::program::Program;
 use super::{agent, apply_policy, principal, unique};
+use crate::suite::harness::fleet::{DAY, Fleet, application, create_namespace};
 use crate::tiphys;
 
 const CLIENT_TLS: &str = "argocd-agent-client-tls";

@@ -9,11 +9,11 @@ use tiphys_test::TIPHYS_IMAGE;
 use tiphys_test::installation::resources;
 
 use super::super::managed::config;
-use super::super::suite::fleet::{Fleet, application, create_namespace};
 use super::install::Installed;
 use super::joining::{line, operate};
 use super::program::assert_nothing_was_refused;
 use super::{apply, principal, unique};
+use crate::suite::harness::fleet::{Fleet, application, create_namespace};
 use crate::tiphys;
 
 const ROLES: &str = include_str!("../../../../docs/examples/operators/roles.yaml");

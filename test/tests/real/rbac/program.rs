@@ -9,8 +9,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tokio::process::Child;
 
-use super::super::suite::fleet::Fleet;
 use super::install::Installed;
+use crate::suite::harness::fleet::Fleet;
 use crate::tiphys;
 
 /// A running process. Dropping it kills the process; if the test has failed, its log is printed.

@@ -3,9 +3,9 @@
 use tiphys_model::pattern::NamePattern;
 
 use super::super::managed::config;
-use super::super::suite::rollout_stage::{AGENTS, Stage};
 use super::install::Installed;
 use super::{principal, real};
+use crate::suite::harness::rollout_stage::{AGENTS, Stage};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rollout_works_with_its_component() {

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use kube::Client;
 
 use super::super::managed::config;
-use super::super::suite::fleet::{Fleet, create_namespace};
-use super::super::suite::site::{everything_is_copied, places};
 use super::install::Installed;
 use super::joining::restrict;
 use super::{LIMIT, principal, real, unique};
+use crate::suite::harness::fleet::{Fleet, create_namespace};
+use crate::suite::harness::site::{everything_is_copied, places};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn standby_copies_all_kinds_with_its_roles() {

@@ -1,0 +1,3 @@
+//! Journeys with replicas of the principal.
+
+pub(crate) mod restarts;

@@ -1,0 +1,4 @@
+//! Replicas of the principal, and a standby.
+
+pub(crate) mod replicas;
+pub(crate) mod standby;

@@ -1,0 +1,184 @@
+//! The principal caches resource trees, because Argo CD reads them often and has short timeouts.
+
+use serde_json::Value;
+
+use super::subscriptions::next;
+use super::*;
+use crate::harness::fleet::merge;
+
+impl Stage {
+    /// Reads a tree until the principal answers from its cache.
+    async fn until_kept(&self, connection: &mut MultiplexedConnection, tree: &str, expected: &[u8]) {
+        Fleet::until("the tree is kept", async || {
+            let before = self.cluster.reads();
+            let value: Option<Vec<u8>> = connection.get(tree).await.unwrap();
+            (value.as_deref() == Some(expected) && self.cluster.reads() == before).then_some(())
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tree_is_cached_until_it_changes() {
+    let stage = Stage::managed().await;
+    stage.create("shop").await;
+    stage.cluster.keep(&tree("shop"), b"one".into());
+    let mut connection = stage.connection().await;
+    stage.until_kept(&mut connection, &tree("edge_shop"), b"one").await;
+    let reads = stage.cluster.reads();
+    for _ in 0..100 {
+        assert_eq!(connection.get::<_, String>(tree("edge_shop")).await.unwrap(), "one");
+    }
+    assert_eq!(stage.cluster.reads(), reads);
+
+    stage.cluster.keep(&tree("shop"), b"two".into());
+    assert_eq!(stage.cluster.publish(&changes("shop")), 1);
+    stage.until_kept(&mut connection, &tree("edge_shop"), b"two").await;
+    // Other keys are not cached.
+    stage.cluster.keep(&changes("shop"), b"a".into());
+    assert_eq!(until_there(&mut connection, &changes("edge_shop")).await, b"a");
+    stage.cluster.keep(&changes("shop"), b"b".into());
+    assert_eq!(connection.get::<_, String>(changes("edge_shop")).await.unwrap(), "b");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cached_tree_is_served_while_cluster_is_slow() {
+    let stage = Stage::managed().await;
+    stage.create("shop").await;
+    stage.cluster.keep(&tree("shop"), b"one".into());
+    let mut connection = stage.connection().await;
+    stage.until_kept(&mut connection, &tree("edge_shop"), b"one").await;
+    let mut pubsub = stage.pubsub().await;
+    pubsub.subscribe(changes("edge_shop")).await.unwrap();
+
+    stage.cluster.slow(true);
+    stage.cluster.keep(&tree("shop"), b"two".into());
+    assert_eq!(stage.cluster.publish(&changes("shop")), 1);
+    assert_eq!(next(&mut pubsub).await, changes("edge_shop"));
+    assert_eq!(connection.get::<_, String>(tree("edge_shop")).await.unwrap(), "one");
+    stage.cluster.slow(false);
+    assert_eq!(next(&mut pubsub).await, changes("edge_shop"), "the news that the new tree is there");
+    stage.until_kept(&mut connection, &tree("edge_shop"), b"two").await;
+}
+
+impl Stage {
+    /// Writes a tree and then a status on the cluster, as the application controller does. Both have the text `turn`. Returns when
+    /// the control plane has the status.
+    async fn compare(&self, name: &str, turn: &str) {
+        self.cluster.keep(&tree(name), turn.into());
+        let status = json!({"health": {"message": turn}, "resourceHealthSource": "appTree"});
+        merge(&self.fleet.at_cluster(Kind::Application, "edge"), name, json!({"status": status})).await;
+        let originals = self.fleet.at_control(Kind::Application, "edge");
+        Fleet::until_is(&originals, name, turn, |it| it.data["status"]["health"]["message"] == turn).await;
+    }
+}
+
+/// The Applications of a list page. They are more than the principal takes for the pages of single Applications.
+const LISTED: [&str; 5] = ["shop", "search", "login", "mail", "stock"];
+
+async fn read_listed_trees(connection: &mut MultiplexedConnection) {
+    for name in LISTED {
+        let _: String = connection.get(tree(&format!("edge_{name}"))).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn trees_are_prefetched_only_while_several_are_read() {
+    let stage = Stage::managed().await;
+    stage.create("cart").await;
+    for name in LISTED {
+        stage.create(name).await;
+        stage.cluster.keep(&tree(name), name.into());
+    }
+    let mut connection = stage.connection().await;
+    stage.until_kept(&mut connection, &tree("edge_shop"), b"shop").await;
+
+    let reads = stage.cluster.reads();
+    stage.compare("cart", "unread").await;
+    let _: String = connection.get(tree("edge_shop")).await.unwrap();
+    stage.fleet.until_quiet().await;
+    assert_eq!(stage.cluster.reads(), reads);
+
+    for name in LISTED {
+        stage.until_kept(&mut connection, &tree(&format!("edge_{name}")), name.as_bytes()).await;
+    }
+
+    // A slow machine may miss the seconds in which a prefetched tree counts, so each attempt has an Application of its own.
+    let mut attempts = 0;
+    Fleet::until("trees that were not requested by their reader", async || {
+        attempts += 1;
+        let name = format!("new-{attempts}");
+        stage.create(&name).await;
+        for turn in ["first", "second"] {
+            read_listed_trees(&mut connection).await;
+            let before = stage.cluster.reads();
+            stage.compare(&name, turn).await;
+            read_listed_trees(&mut connection).await;
+            Fleet::until("the prefetch", async || (stage.cluster.reads() > before).then_some(())).await;
+            let value: String = connection.get(tree(&format!("edge_{name}"))).await.unwrap();
+            if value != turn || stage.cluster.reads() != before + 1 {
+                return None;
+            }
+        }
+        Some(())
+    })
+    .await;
+}
+
+/// The key of a tree that is not compressed, at the control plane and on the cluster.
+const PLAIN: &str = "app|resources-tree|edge_shop|1.8.3";
+const PLAIN_ON_CLUSTER: &str = "app|resources-tree|shop|1.8.3";
+
+fn tree_of_pod(name: &str) -> Vec<u8> {
+    json!({"nodes": [{"name": name, "health": {"status": "Healthy"}}]}).to_string().into_bytes()
+}
+
+/// Reads the tree [`PLAIN`], and returns the name and the health of its first node.
+async fn first_node(connection: &mut MultiplexedConnection) -> Option<Value> {
+    let tree = connection.get::<_, Option<Vec<u8>>>(PLAIN).await.ok()??;
+    let tree: Value = serde_json::from_slice(&tree).unwrap();
+    let node = &tree["nodes"][0];
+    Some(json!([node["name"], node["health"]["status"]]))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn last_tree_is_served_only_while_agent_is_offline() {
+    let mut stage = Stage::managed().await;
+    stage.create("shop").await;
+    stage.cluster.keep(PLAIN_ON_CLUSTER, tree_of_pod("old"));
+    let mut connection = stage.connection().await;
+    stage.until_kept(&mut connection, PLAIN, &tree_of_pod("old")).await;
+
+    stage.fleet.kill_agent("edge");
+    Fleet::until("the last tree", async || {
+        (first_node(&mut connection).await? == json!(["old", "Unknown"])).then_some(())
+    })
+    .await;
+
+    stage.cluster.keep(PLAIN_ON_CLUSTER, tree_of_pod("new"));
+    stage.cluster.slow(true);
+    stage.fleet.start_agent("edge");
+    stage.create("other").await;
+    assert_eq!(first_node(&mut connection).await, None, "the reader waits until the agent gives up");
+    stage.cluster.slow(false);
+    stage.until_kept(&mut connection, PLAIN, &tree_of_pod("new")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn offline_tree_after_restart_comes_from_status() {
+    let mut stage = Stage::managed().await;
+    crate::api::register(&stage.fleet, "edge").await;
+    stage.create("shop").await;
+    let resources = json!([{"version": "v1", "kind": "ConfigMap", "name": "colour", "status": "Synced"}]);
+    let copies = stage.fleet.at_cluster(Kind::Application, "edge");
+    merge(&copies, "shop", json!({"status": {"resources": resources}})).await;
+    let originals = stage.fleet.at_control(Kind::Application, "edge");
+    Fleet::until_is(&originals, "shop", "the status", |it| it.data["status"]["resources"] == resources).await;
+
+    stage.fleet.kill_agent("edge");
+    stage.fleet.kill_principal();
+    stage.fleet.start_principal().await;
+    let mut connection = stage.connection().await;
+    let node = Fleet::until("the tree", async || first_node(&mut connection).await).await;
+    assert_eq!(node, json!(["colour", "Unknown"]));
+}

@@ -1,0 +1,7 @@
+//! The control plane's resources on their way to managed clusters.
+
+pub(crate) mod configuration;
+pub(crate) mod managed;
+pub(crate) mod recreation;
+pub(crate) mod refusals;
+pub(crate) mod unreadable;

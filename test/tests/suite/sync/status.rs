@@ -1,0 +1,5 @@
+//! The statuses that the control plane shows.
+
+pub(crate) mod backlog;
+pub(crate) mod outages;
+pub(crate) mod quiet;
