@@ -102,6 +102,8 @@ follow upgrade-agents '1\.'
 step "an agent with the chart of $earlier_release, and a workload"
 mkdir "$scratch/earlier" "$scratch/git/manifests"
 git -c safe.directory="$PWD" archive "$earlier_release:manifests/helm/tiphys-agent" | tar --extract --directory "$scratch/earlier"
+# A chart takes the image's tag from its appVersion, and the nodes have only the image of this checkout.
+sed -i "s/^appVersion: .*/$(grep '^appVersion: ' manifests/helm/tiphys-agent/Chart.yaml)/" "$scratch/earlier/Chart.yaml"
 tiphys agent add edge-1 --server "$principal:443" --chart "$scratch/earlier" | sh >/dev/null
 hub apply --filename - <<JSON
 {"apiVersion": "argoproj.io/v1alpha1", "kind": "Application", "metadata": {"name": "guestbook"},
