@@ -1,5 +1,8 @@
 //! Accommodations of earlier releases of Tiphys: of their principals, of the roles that they installed, and of the copies that they
-//! wrote. Each names the newest released commit that needs it.
+//! wrote. Each names the newest build that needs it.
+//!
+//! A commit stands for a build of 0.1.0, because those builds all share that version. Accommodations of later releases name a
+//! version.
 //!
 //! Three more have no function here:
 //!

@@ -1,6 +1,9 @@
 //! Code that exists only for earlier releases of Tiphys: for their principals, their roles, and the data that they have stored.
 //!
-//! Each item names the newest released commit that needs it. These accommodations are only an attribute, a match arm or an
+//! A commit stands for a build of 0.1.0, because those builds all share that version. Accommodations of later releases name a
+//! version.
+//!
+//! Each item names the newest build that needs it. These accommodations are only an attribute, a match arm or an
 //! entry of a list, and stay where they are used:
 //!
 //! - `ignored_pauses` of `operator::agent_states::AgentRow` has a default, because principals of c12f8e6 do not send it.

@@ -1,8 +1,9 @@
 //! The principal's accommodations of earlier releases of Tiphys: of their agents, of their principals during a rolling
 //! update, and of the data that they have stored. All of them must keep working.
 //!
-//! Each names the newest released commit that needs it. The releases are, oldest first, 70f95f1, c12f8e6, 40fe948 and
-//! c79e909e. Code for argocd-agent is not listed, because that is a current peer.
+//! Each names the newest build that needs it. The builds of 0.1.0 share that version, so they are named by
+//! commit: oldest first, 70f95f1, c12f8e6, 40fe948, c79e909e and b02cfb56. Accommodations of later releases name a
+//! version. Code for argocd-agent is not listed, because that is a current peer.
 //!
 //! These accommodations are no functions of their own, and stay where they are used:
 //!

@@ -1,7 +1,10 @@
 //! Code that exists only for earlier releases of Tiphys: for principals and commands that still run one, and for the records that
 //! one has written.
 //!
-//! Each item names the newest released commit that needs it. These further accommodations are only a field or a few lines in
+//! A commit stands for a build of 0.1.0, because those builds all share that version. Accommodations of later releases name a
+//! version.
+//!
+//! Each item names the newest build that needs it. These further accommodations are only a field or a few lines in
 //! their place:
 //!
 //! | place | accommodation | needed by |
@@ -23,7 +26,7 @@ pub const LEGACY_CLUSTERS: &str = "tiphys-clusters";
 /// The form in which a list of held deletions, each of type `D`, is stored in its ConfigMap.
 ///
 /// A principal of c12f8e6 fails on a kind that it does not know, and would then carry out the held deletions. So the deletions of
-/// optional kinds are in a field of their own, which that release ignores.
+/// optional kinds are in a field of their own, which that build ignores.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct StoredListing<D> {
     pub(crate) total: usize,
@@ -34,7 +37,7 @@ pub(crate) struct StoredListing<D> {
 
 /// Returns true if a site's present role, which it has had `since` this time, is the one that was `chosen` automatically.
 ///
-/// The release c12f8e6 changes the role without removing the mark of an automatic choice. So the mark is a time, and counts only
+/// The build c12f8e6 changes the role without removing the mark of an automatic choice. So the mark is a time, and counts only
 /// if it is that of the last change.
 pub(crate) fn is_role_automatic(chosen: Option<Timestamp>, since: Option<Timestamp>) -> bool {
     chosen.is_some() && chosen == since

@@ -93,7 +93,7 @@ pub mod annotation {
     /// agent then deletes its copy, leaves the workload and runs no hooks. The value is [`ELSEWHERE`] or [`WITHDRAWN`].
     pub const RELEASED: &str = "tiphys.io/released";
     /// The value of [`RELEASED`] if the original now belongs to another cluster or has another name. Principals of the
-    /// earlier Tiphys version c12f8e6 send this value in all cases.
+    /// build c12f8e6 of Tiphys 0.1.0 send this value in all cases.
     pub const ELSEWHERE: &str = "true";
     /// The value of [`RELEASED`] if no other cluster gets the original.
     pub const WITHDRAWN: &str = "withdrawn";

@@ -1,6 +1,9 @@
 //! Code that exists only for earlier releases of Tiphys: for peers that still run one, and for objects that one has written.
 //!
-//! Each item names the newest released commit that needs it. These further accommodations are only a line or two in their place:
+//! A commit stands for a build of 0.1.0, because those builds all share that version. Accommodations of later releases name a
+//! version.
+//!
+//! Each item names the newest build that needs it. These further accommodations are only a line or two in their place:
 //!
 //! | place | accommodation | needed by |
 //! |---|---|---|
@@ -49,13 +52,13 @@ pub(crate) fn derived_operation_id(
 
 /// This text is hashed into the checksum of an AppProject's copy, so that the checksums written by c12f8e6 do not match.
 ///
-/// That release does not check which fields of a project the API server drops. Its copies thus look changed, and the control plane
+/// That build does not check which fields of a project the API server drops. Its copies thus look changed, and the control plane
 /// sends the projects again.
 pub(crate) const PROJECT_CHECKSUM_SALT: &[u8] = b"fits";
 
 /// Returns true if a copy's `recorded` digest shows that 70f95f1 has written it, and that it has not changed since.
 ///
-/// That release copies the finalizers of all operators, which nothing on the cluster would remove, and its digest covers them.
+/// That build copies the finalizers of all operators, which nothing on the cluster would remove, and its digest covers them.
 /// `with_all_finalizers` is that digest of the copy, and `of_this_release` computes the digest that covers only Argo CD's.
 pub(crate) fn has_copied_all_finalizers<D: PartialEq>(
     recorded: Option<D>,

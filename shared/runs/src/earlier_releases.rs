@@ -1,4 +1,7 @@
-//! Code that exists only for runners of earlier releases of Tiphys. Each item names the newest released commit that needs it.
+//! Code that exists only for runners of earlier releases of Tiphys. Each item names the newest build that needs it.
+//!
+//! A commit stands for a build of 0.1.0, because those builds all share that version. Accommodations of later releases name a
+//! version.
 //!
 //! The field `knows_stdin` of `runner::Verdict` belongs here, too. It is false by default, because runners of 40fe948 do not send it.
 

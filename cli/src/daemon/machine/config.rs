@@ -447,7 +447,7 @@ impl ConfigFile {
                 _ if *default == LIST => Value::from(self.list(key)).to_string(),
                 _ => scalar(self.get(key)),
             };
-            // The release c79e909e refuses this key, and must still read the file after a downgrade.
+            // The build c79e909e of 0.1.0 refuses this key, and must still read the file after a downgrade.
             let hash = if *key == TLS_FIRST && self.get(key) == *default { "# " } else { "" };
             text.push_str(&format!("{indent}# {meaning}\n{indent}{hash}{name}: {value}\n"));
         }
