@@ -6,9 +6,9 @@
 //!
 //! Three more have no function here:
 //!
-//! - `FleetState::is_releasing` in `pause.rs` has a serde default, because principals up to c12f8e6 do not send it.
+//! - `FleetState::is_releasing` in `delivery/pause.rs` has a serde default, because principals up to c12f8e6 do not send it.
 //! - `cluster_uid` in `sync/claims.rs` goes on without the namespace `kube-system`, which the roles up to c12f8e6 may not read.
-//! - `sync/outdated.rs` rewrites the copies of agents up to c12f8e6, whose destination is the name `in-cluster` and not its URL. The
+//! - `sync/spec/outdated.rs` rewrites the copies of agents up to c12f8e6, whose destination is the name `in-cluster` and not its URL. The
 //!   same code follows changes of Argo CD's settings, so it is needed without them, too.
 
 use tiphys_kube::reflector::Failure;

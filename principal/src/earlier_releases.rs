@@ -10,17 +10,17 @@
 //! | needed by | accommodation | place |
 //! |---|---|---|
 //! | c79e909e | Other principals answer `/api/fleet` without held deletions and most counters. | the serde defaults in `api/web/fleet.rs` and in `tiphys_admin::agent_summary` |
-//! | c79e909e | Agents compare the exact times in statuses, so resyncs count a status that was not written as stored. | `Skipped` in `sync/quiet_statuses.rs` |
-//! | c79e909e | Argo CD's certificates from an intermediate CA lack their chain, and are renewed at once. | `lacks_intermediates` in `onboarding/cluster_certificates.rs` |
-//! | 40fe948 | The ConfigMap `tiphys-clusters` names each agent's cluster. It is watched, overrules the registry, is updated with it, and is copied to a standby. | the items with `legacy` in their names in `registry.rs` and `registry/state.rs`; `LegacyClusters` in `site/copied_kind.rs` |
-//! | c12f8e6 | Other principals report sessions without `pauses`, `instance` and `delivery`. | the serde defaults of `SessionReport` in `agents/remote_sessions.rs` |
-//! | c12f8e6 | Other principals close the connection at an unknown line, so dormant agents are reported only on request. | `WITH_DORMANT` in `peers/link.rs` |
-//! | c12f8e6 | Agents know no schedules, so they are also told the pauses in force as plain ones. | `PauseMessage::pauses` in `pause/agent_pauses.rs` |
-//! | c12f8e6 | Principals write only the entry `uids` of the record of deletions, and drop its decisions and the names of clusters. | `ORIGINALS` in `sync/removals/rules/record.rs`; `learn` in `sync/removals/rules.rs` and `sync/removals/cluster_names.rs` |
-//! | c12f8e6 | Copies of autonomous agents' Applications all show the agent's own cluster, and are corrected from their status. | `has_current_destination` in `sync/mirror_location.rs` |
+//! | c79e909e | Agents compare the exact times in statuses, so resyncs count a status that was not written as stored. | `UnwrittenStatuses` in `sync/status/unwritten.rs` |
+//! | c79e909e | Argo CD's certificates from an intermediate CA lack their chain, and are renewed at once. | `lacks_intermediates` in `fleet/onboarding/cluster_certificates.rs` |
+//! | 40fe948 | The ConfigMap `tiphys-clusters` names each agent's cluster. It is watched, overrules the registry, is updated with it, and is copied to a standby. | the items with `legacy` in their names in `fleet/registry.rs` and `fleet/registry/state.rs`; `LegacyClusters` in `ha/standby/copied_kind.rs` |
+//! | c12f8e6 | Other principals report sessions without `pauses`, `instance` and `delivery`. | the serde defaults of `SessionReport` in `fleet/sessions/remote_sessions.rs` |
+//! | c12f8e6 | Other principals close the connection at an unknown line, so dormant agents are reported only on request. | `WITH_DORMANT` in `ha/replicas/link.rs` |
+//! | c12f8e6 | Agents know no schedules, so they are also told the pauses in force as plain ones. | `PauseMessage::pauses` in `delivery/pause/agent_pauses.rs` |
+//! | c12f8e6 | Principals write only the entry `uids` of the record of deletions, and drop its decisions and the names of clusters. | `ORIGINALS` in `sync/deletion/ledger/rules/record.rs`; `learn` in `sync/deletion/ledger/rules.rs` and `sync/deletion/ledger/cluster_names.rs` |
+//! | c12f8e6 | Copies of autonomous agents' Applications all show the agent's own cluster, and are corrected from their status. | `has_current_destination` in `sync/autonomous/mirror_location.rs` |
 //! | c12f8e6 | Agents do not say whose copies they have in another namespace, so these count as this control plane's. | `other_namespace` in `sync/admission.rs` |
 //! | 70f95f1 | Agents send no claims about their cluster, and are admitted like argocd-agent. | `mismatch` in `sync/admission.rs` |
-//! | 70f95f1 | Agents lack the feature `OriginalFinalizers`, and their copies are deleted like those of argocd-agent. | `sync/deletions/verdict.rs`; `former_agents` in `sync/destinations.rs` |
+//! | 70f95f1 | Agents lack the feature `OriginalFinalizers`, and their copies are deleted like those of argocd-agent. | `sync/deletion/controller/verdict.rs`; `former_agents` in `sync/status/destinations.rs` |
 
 use std::sync::Arc;
 use std::time::Duration;
