@@ -27,7 +27,7 @@ use tiphys_sync::session::features::Features;
 use tiphys_sync::session::topic::Topic;
 
 use self::autonomous::mirrors::Mirrors;
-use self::deletion::ledger::Removals;
+use self::deletion::ledger::DeletionLedger;
 use self::operations::requests::Requests;
 use self::outbound::Outbound;
 use self::resync::Resync;
@@ -45,7 +45,7 @@ use crate::routing::cluster_references::ClusterNames;
 /// parts that the topics of all sessions share, and no task of its own.
 struct Synchronizer {
     inventory: Arc<Inventory>,
-    removals: Arc<Removals>,
+    ledger: Arc<DeletionLedger>,
     outbound: Arc<Outbound>,
     mirrors: Arc<Mirrors>,
     backlog: Arc<Backlog>,

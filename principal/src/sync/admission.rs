@@ -16,7 +16,7 @@ use tiphys_model::{AgentName, Kind, Mode, Object, SourceUid};
 use crate::earlier_releases;
 use crate::fleet::registry::AgentRegistry;
 use crate::routing::mapping::is_copy_of_agents;
-use crate::sync::deletion::ledger::Removals;
+use crate::sync::deletion::ledger::DeletionLedger;
 use crate::sync::spec::inventory::Inventory;
 
 /// Why an authenticated agent gets no session: its mapping, mode, name, cluster, namespace or control plane does not fit, or its
@@ -146,7 +146,7 @@ fn displaced(agent: &AgentName, former: &str) -> String {
 #[derive(Debug)]
 pub(crate) struct Admission {
     pub(crate) inventory: Arc<Inventory>,
-    pub(crate) removals: Arc<Removals>,
+    pub(crate) ledger: Arc<DeletionLedger>,
     pub(crate) registry: Arc<AgentRegistry>,
     /// The UID that identifies this control plane.
     pub(crate) principal_uid: String,
@@ -233,7 +233,7 @@ impl Admission {
             Mode::Autonomous => {
                 let copies = claims.map(|claims| claims.copies.as_slice()).unwrap_or_default();
                 // The list of known originals includes deleted ones.
-                self.removals.knows_any(copies).then_some(Mismatch::CopiesOfManaged)
+                self.ledger.knows_any(copies).then_some(Mismatch::CopiesOfManaged)
             }
         }
     }
@@ -277,7 +277,7 @@ impl Admission {
         let other = claims.namespaces_of.get(agent.as_str())?;
         // The copies there may belong to another control plane's agent with the same name. Earlier releases do not tell.
         let are_ours = claims.copies_elsewhere.get(agent.as_str()).is_none_or(|(control_plane, copy)| {
-            *control_plane == self.principal_uid || self.removals.knows(copy)
+            *control_plane == self.principal_uid || self.ledger.knows(copy)
         });
         are_ours.then(|| Mismatch::AnotherNamespace { own: claims.namespace.clone(), other: other.clone() })
     }
@@ -302,7 +302,7 @@ impl Admission {
         let has_moved = claims.control_planes.keys().any(|uid| approved.contains(uid));
         // The agent may connect if a person confirmed the deletion of the copies, or if their originals were deleted.
         if has_moved
-            || self.removals.is_any_confirmed(agent, &claims.copies, Reason::OtherAgent)
+            || self.ledger.is_any_confirmed(agent, &claims.copies, Reason::OtherAgent)
             || self.are_all_deleted(&claims.copies)
         {
             return None;
@@ -333,7 +333,7 @@ impl Admission {
             |original: &Arc<Object>| original.first_uid().is_some_and(|first| claims.copies.contains(&first));
         let is_known =
             claims.control_planes.keys().any(|uid| *uid == self.principal_uid || approved.contains(uid))
-                || self.removals.knows_any(&claims.copies)
+                || self.ledger.knows_any(&claims.copies)
                 || self.inventory.application_store().all().iter().any(is_imported_original);
         (!is_known).then(|| Mismatch::CopiesOfAnotherControlPlane {
             own: self.principal_uid.clone(),
@@ -366,7 +366,7 @@ impl Admission {
             Mismatch::ShownAsAutonomous => {
                 for (kind, object) in self.inventory.copies_from(agent) {
                     if is_copy_of_agents(&object) {
-                        self.removals.list(agent, object.key(kind), object.origin_uid(), Reason::OtherMode);
+                        self.ledger.list(agent, object.key(kind), object.origin_uid(), Reason::OtherMode);
                     }
                 }
             }
@@ -374,7 +374,7 @@ impl Admission {
                 let copies = claims.map(|claims| claims.copies.as_slice()).unwrap_or_default();
                 for original in self.originals_among(copies) {
                     let key = original.key(Kind::Application);
-                    self.removals.list(agent, key, original.origin_uid(), Reason::OtherAgent);
+                    self.ledger.list(agent, key, original.origin_uid(), Reason::OtherAgent);
                 }
             }
             _ => {}
@@ -383,7 +383,7 @@ impl Admission {
 
     /// Returns true if there are copies, and this control plane has had and deleted the originals of all of them.
     fn are_all_deleted(&self, copies: &[SourceUid]) -> bool {
-        let was_here = |copy| self.removals.knows(copy);
+        let was_here = |copy| self.ledger.knows(copy);
         !copies.is_empty() && copies.iter().all(was_here) && self.originals_among(copies).is_empty()
     }
 

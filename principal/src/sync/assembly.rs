@@ -8,8 +8,8 @@ use tiphys_model::AgentName;
 use super::Synchronizer;
 use super::admission::Admission;
 use super::autonomous::mirrors::Mirrors;
-use super::deletion::controller::Deletions;
-use super::deletion::ledger::Removals;
+use super::deletion::controller::DeletionController;
+use super::deletion::ledger::DeletionLedger;
 use super::deletion::project_finalizer::ProjectFinalizer;
 use super::operations::requests::Requests;
 use super::outbound::Outbound;
@@ -50,14 +50,10 @@ impl Synchronization {
         registry: &Arc<AgentRegistry>,
         metrics: &Arc<Metrics>,
     ) -> Self {
-        let removals = Arc::new(Removals::new(settings.deletion_limit));
-        let destinations = Arc::new(Destinations::new(inventory.clone(), removals.clone(), registry.clone()));
-        let outbound = Arc::new(Outbound::new(
-            inventory.clone(),
-            removals.clone(),
-            destinations.clone(),
-            metrics.clone(),
-        ));
+        let ledger = Arc::new(DeletionLedger::new(settings.deletion_limit));
+        let destinations = Arc::new(Destinations::new(inventory.clone(), ledger.clone(), registry.clone()));
+        let outbound =
+            Arc::new(Outbound::new(inventory.clone(), ledger.clone(), destinations.clone(), metrics.clone()));
         let foreign_writes = Arc::new(ForeignWrites::new(inventory.clone()));
         let unwritten = Arc::new(UnwrittenStatuses::default());
         let quiet = Arc::new(QuietStatuses::new(
@@ -71,7 +67,7 @@ impl Synchronization {
         let outages = Arc::new(Outages::new(inventory.clone(), registry.clone(), settings));
         let synchronizer = Synchronizer {
             inventory: inventory.clone(),
-            removals: removals.clone(),
+            ledger: ledger.clone(),
             outbound: outbound.clone(),
             mirrors: mirrors.clone(),
             backlog: backlog.clone(),
@@ -88,7 +84,11 @@ impl Synchronization {
             Arc::new(ResourceWatch::new(inventory.clone(), mirrors.clone(), informers)),
             Arc::new(SettingsWatch::new(client.clone(), outbound.clone())),
             Arc::new(ClusterWatch::new(client.clone(), inventory.clone())),
-            Arc::new(Deletions::new(client.clone(), outbound.clone(), settings.label_selector.is_some())),
+            Arc::new(DeletionController::new(
+                client.clone(),
+                outbound.clone(),
+                settings.label_selector.is_some(),
+            )),
             destinations,
             outbound.clone(),
             mirrors,
@@ -108,7 +108,7 @@ impl Synchronization {
             Arc::new(synchronizer),
         ];
         let admission =
-            Admission { inventory: inventory.clone(), removals, registry: registry.clone(), principal_uid };
+            Admission { inventory: inventory.clone(), ledger, registry: registry.clone(), principal_uid };
         Self { components, admission, outbound }
     }
 

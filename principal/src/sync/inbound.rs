@@ -113,7 +113,7 @@ impl SyncTopic {
             argocd::add_condition(incoming.to_mut(), ignored);
         }
         if let Some(shown) = self.sync.inventory.application_store().get(key) {
-            if let Some(held) = self.sync.removals.condition(&self.agent.name, &shown) {
+            if let Some(held) = self.sync.ledger.condition(&self.agent.name, &shown) {
                 argocd::add_condition(incoming.to_mut(), held);
             }
             if let Some(rollout) = self.sync.inventory.hold(&self.agent, key.kind, &shown).rollout()
@@ -159,7 +159,7 @@ impl Topic for SyncTopic {
     /// copies from this agent: they are deleted if it is managed now, and taken as correct if it is autonomous.
     fn on_open(&self) {
         if self.is_first {
-            self.sync.removals.forget_agent(&self.agent);
+            self.sync.ledger.forget_agent(&self.agent);
             self.agent.state::<SyncState>().set_resync_acknowledged(false);
             match self.agent.mode {
                 Mode::Managed => self.sync.mirrors.remove_mirrors(&self.agent),

@@ -21,7 +21,7 @@ use crate::fleet::sessions::Agent;
 use crate::metrics::{Metrics, Verb};
 use crate::routing::mapping::scoped_repository;
 use crate::routing::used_urls;
-use crate::sync::deletion::ledger::Removals;
+use crate::sync::deletion::ledger::DeletionLedger;
 use crate::sync::operations::ids::OperationIds;
 use crate::sync::spec::inventory::Inventory;
 use crate::sync::status::destinations::Destinations;
@@ -39,7 +39,7 @@ pub(crate) enum SendAs {
 #[derive(Debug)]
 pub(crate) struct Outbound {
     pub(crate) inventory: Arc<Inventory>,
-    pub(crate) removals: Arc<Removals>,
+    pub(crate) ledger: Arc<DeletionLedger>,
     pub(crate) destinations: Arc<Destinations>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) operation_ids: OperationIds,
@@ -100,13 +100,13 @@ impl Component for Outbound {
 impl Outbound {
     pub(crate) fn new(
         inventory: Arc<Inventory>,
-        removals: Arc<Removals>,
+        ledger: Arc<DeletionLedger>,
         destinations: Arc<Destinations>,
         metrics: Arc<Metrics>,
     ) -> Self {
         Self {
             inventory,
-            removals,
+            ledger,
             destinations,
             metrics,
             operation_ids: OperationIds::default(),
@@ -290,7 +290,7 @@ impl Outbound {
     }
 
     /// Sends one agent the change of an original, unless no part that agents see has changed. `before` or `after` is `None` if
-    /// the original did not or does not belong to the agent. A copy is never deleted here: it is queued for `Deletions`, which
+    /// the original did not or does not belong to the agent. A copy is never deleted here: it is queued for `DeletionController`, which
     /// decides about that.
     fn send_change(
         &self,
@@ -306,7 +306,7 @@ impl Outbound {
             }
             (Some(old), None) => {
                 agent.outbox.fill(|outbox| outbox.retract(&old.key(kind)));
-                self.removals.ask_about_seen(&agent.name, old, kind);
+                self.ledger.ask_about_seen(&agent.name, old, kind);
             }
             _ => {}
         }
@@ -315,14 +315,14 @@ impl Outbound {
     /// Queues an object for an agent: an original for a managed one, or a copy with a user's request for an autonomous one.
     ///
     /// An original Application with a deletion timestamp makes the agent delete its copy. So it is sent only if its deletion has
-    /// passed the limit or was confirmed, and otherwise the copy is queued for `Deletions`, which decides about that.
+    /// passed the limit or was confirmed, and otherwise the copy is queued for `DeletionController`, which decides about that.
     pub(crate) fn send(&self, agent: &Agent, kind: Kind, original: &Arc<Object>, send_as: SendAs) {
         if agent.mode == Mode::Managed
             && kind == Kind::Application
             && original.is_deleting()
-            && !self.removals.is_allowed(&agent.name, &original.origin_uid())
+            && !self.ledger.is_allowed(&agent.name, &original.origin_uid())
         {
-            self.removals.ask_about_seen(&agent.name, original, kind);
+            self.ledger.ask_about_seen(&agent.name, original, kind);
             return;
         }
         put(agent, kind, original, send_as);

@@ -79,7 +79,7 @@ impl Renderer for SyncTopic {
         if let Key::Resource(key) = &acked.key
             && catalog_keys::take_answer(
                 &self.sync.inventory,
-                &self.sync.removals,
+                &self.sync.ledger,
                 &self.agent,
                 key,
                 item,
@@ -91,12 +91,12 @@ impl Renderer for SyncTopic {
 
         self.sync.requests.on_acked(&self.agent, acked);
         if let (Item::Delete(_), Outgoing::Object(last)) = (item, item.value()) {
-            self.sync.removals.acknowledged(&self.agent.name, &last.origin_uid());
+            self.sync.ledger.acknowledged(&self.agent.name, &last.origin_uid());
         }
         if let Key::Resource(key) = &acked.key {
             self.on_resource_acked(key, item, lag, refused);
         }
-        self.sync.removals.reconsider();
+        self.sync.ledger.reconsider();
     }
 
     /// Records a Kubernetes Event on an original that cannot be sent to its agent.
@@ -236,7 +236,7 @@ impl SyncTopic {
         }
         // A state from before the original was deleted or withdrawn from the agent ends no hold: newer events are waiting.
         if matches!(item, Item::State { .. }) && self.sync.inventory.must_have_copy(&self.agent, key) {
-            self.sync.removals.release_copy(&self.agent.name, key);
+            self.sync.ledger.release_copy(&self.agent.name, key);
         }
 
         let metrics = &self.sync.outbound.metrics;

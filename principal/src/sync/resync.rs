@@ -22,7 +22,7 @@ use super::outbound::{Outbound, SendAs};
 use crate::fleet::sessions::Agent;
 use crate::sync::SyncState;
 use crate::sync::autonomous::mirror_location::MirrorLocation;
-use crate::sync::deletion::ledger::Removals;
+use crate::sync::deletion::ledger::DeletionLedger;
 use crate::sync::resync::messages::{request_update, send_document, send_report, send_request};
 use crate::sync::spec::inventory::Inventory;
 use crate::sync::status::unwritten::UnwrittenStatuses;
@@ -31,7 +31,7 @@ use crate::sync::status::unwritten::UnwrittenStatuses;
 #[derive(Debug)]
 pub(crate) struct Resync {
     inventory: Arc<Inventory>,
-    removals: Arc<Removals>,
+    ledger: Arc<DeletionLedger>,
     outbound: Arc<Outbound>,
     unwritten: Arc<UnwrittenStatuses>,
 }
@@ -40,7 +40,7 @@ impl Resync {
     pub(crate) fn new(outbound: Arc<Outbound>, unwritten: Arc<UnwrittenStatuses>) -> Self {
         Self {
             inventory: Arc::clone(&outbound.inventory),
-            removals: Arc::clone(&outbound.removals),
+            ledger: Arc::clone(&outbound.ledger),
             outbound,
             unwritten,
         }
@@ -56,7 +56,7 @@ impl Resync {
             };
             agent.state::<SyncState>().trees.clear();
             self.outbound.destinations.update_former_names(&agent.name);
-            self.removals.ask_about_excluded(&agent.name);
+            self.ledger.ask_about_excluded(&agent.name);
             send_report(agent, &exchange::summary(scope, &self.tree(agent, scope)));
             self.outbound.metrics.count_comparison(&agent.name);
             return true;
@@ -90,7 +90,7 @@ impl Resync {
     /// Builds the tree of the specs that a managed agent must have.
     fn spec_tree(&self, agent: &Agent) -> Tree {
         // Held copies count as correct. They come first, so that an original with the same name replaces them.
-        let mut leaves = self.removals.held_leaves(&agent.name, Scope::Spec);
+        let mut leaves = self.ledger.held_leaves(&agent.name, Scope::Spec);
         leaves.retain(|leaf| agent.gets(leaf.name.kind));
         leaves.extend(self.inventory.spec_leaves(agent));
         leaves.into_iter().collect()
@@ -100,7 +100,7 @@ impl Resync {
     fn status_tree(&self, agent: &Agent) -> Tree {
         let form = agent.features().status_form();
         let originals = self.inventory.originals_of_kind(Kind::Application, &agent.name);
-        let mut leaves = self.removals.held_leaves(&agent.name, Scope::Status);
+        let mut leaves = self.ledger.held_leaves(&agent.name, Scope::Status);
         for original in originals {
             let stored = self.inventory.status_digest(form, &original);
             let digest = self.unwritten.as_reported(&original.key(Kind::Application), stored);
@@ -123,7 +123,7 @@ impl Resync {
             .map(|(kind, copy)| copy.key(*kind))
             .collect();
         // The originals of held copies may be back.
-        let held = self.removals.held_keys(&agent.name);
+        let held = self.ledger.held_keys(&agent.name);
 
         let mirror = self.inventory.reconciler().mirror.lock();
         let mut leaves = Vec::new();
@@ -219,12 +219,12 @@ impl Resync {
             return false;
         }
         if let Some(copy) = unknown_copy {
-            self.removals.ask_about_missing(&agent.name, key, copy.uid.clone(), Some(copy));
+            self.ledger.ask_about_missing(&agent.name, key, copy.uid.clone(), Some(copy));
             return true;
         }
 
         // A held copy is gone or has changed. In the second case the next comparison reports it again.
-        self.removals.release_copy(&agent.name, &key);
+        self.ledger.release_copy(&agent.name, &key);
         if key.kind == Kind::AppProject {
             self.outbound.ask_about_excluding_project(agent, &key.name);
         }
@@ -249,7 +249,7 @@ impl Resync {
     }
 
     /// Compares one resource of argocd-agent, at its request, and sends the original if they differ. If that is missing,
-    /// `Deletions` decides whether the copy is deleted.
+    /// `DeletionController` decides whether the copy is deleted.
     pub(crate) fn compare_resource(&self, agent: &Agent, request: &RequestUpdate) {
         let Some(kind) = Kind::parse(&request.kind).filter(|kind| !kind.is_optional()) else {
             tracing::debug!(agent = %agent.name, kind = request.kind, "agent asks about a kind that is not synchronised");
@@ -259,7 +259,7 @@ impl Resync {
         let reported_uid = SourceUid(request.uid.clone());
         let Some(original) = self.inventory.original_for(agent, &key) else {
             if !agent.outbox.read(Outbox::is_crowded) {
-                self.removals.ask_about_missing(&agent.name, key, reported_uid, None);
+                self.ledger.ask_about_missing(&agent.name, key, reported_uid, None);
             }
             return;
         };

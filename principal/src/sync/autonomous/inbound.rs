@@ -90,7 +90,7 @@ impl SyncTopic {
             return Outcome::Refused(reason);
         }
 
-        self.sync.removals.release_copy(&self.agent.name, &key);
+        self.sync.ledger.release_copy(&self.agent.name, &key);
         let accept = |mirror: &mut Mirror| mirror.accept(key.clone(), Desired::Present(copy));
         let gate = self.sync.backlog.gate(&self.agent, &key);
         let decide = |existing: Option<&Object>| {
@@ -174,7 +174,7 @@ impl SyncTopic {
         if let Err(error) = self.check_name(&key) {
             return Outcome::Refused(error.to_string());
         }
-        self.sync.removals.remove_shown(&self.agent.name, key, SourceUid(incoming.uid().to_owned()));
+        self.sync.ledger.remove_shown(&self.agent.name, key, SourceUid(incoming.uid().to_owned()));
         Outcome::Done
     }
 

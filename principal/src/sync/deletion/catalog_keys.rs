@@ -9,8 +9,8 @@ use tiphys_rules::sync::outbox::Item;
 use tiphys_sync::session::pump::Outgoing;
 
 use crate::fleet::sessions::Agent;
-use crate::sync::deletion::ledger::Removals;
-use crate::sync::deletion::ledger::rules::{Cause, Removal};
+use crate::sync::deletion::ledger::DeletionLedger;
+use crate::sync::deletion::ledger::rules::{Cause, DeletionRequest};
 use crate::sync::spec::inventory::Inventory;
 use crate::sync::{KeyPermission, SyncState};
 
@@ -34,7 +34,7 @@ fn decision_id(key: &ResourceKey, item: &Item<Outgoing>) -> Option<SourceUid> {
 /// permission to remove keys, which is no error.
 pub(crate) fn take_answer(
     inventory: &Inventory,
-    removals: &Removals,
+    ledger: &DeletionLedger,
     agent: &Agent,
     key: &ResourceKey,
     item: &Item<Outgoing>,
@@ -46,10 +46,10 @@ pub(crate) fn take_answer(
 
     let Some(reason) = refused else {
         state.removable_keys.lock().remove(key);
-        removals.acknowledged(&agent.name, &uid);
+        ledger.acknowledged(&agent.name, &uid);
         // An edit of the map may have been held before its deletion.
         if is_deletion {
-            removals.release_copy(&agent.name, key);
+            ledger.release_copy(&agent.name, key);
         }
         return false;
     };
@@ -59,7 +59,7 @@ pub(crate) fn take_answer(
         let is_gone = inventory.original_for(agent, key).is_none();
         if is_gone == is_deletion {
             let cause = if is_deletion { Cause::MapDeleted(keys) } else { Cause::KeysRemoved(keys) };
-            removals.request(Removal {
+            ledger.request(DeletionRequest {
                 copy: (agent.name.clone(), key.clone()),
                 uid,
                 cause,

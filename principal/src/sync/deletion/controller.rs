@@ -34,16 +34,16 @@ use self::config_maps::DeletionStore;
 use crate::component::{Component, ResourceChange, Stage, WaitingFor};
 use crate::fleet::sessions::SessionHandle;
 use crate::metrics::Metrics;
-use crate::sync::deletion::ledger::Removals;
+use crate::sync::deletion::ledger::DeletionLedger;
 use crate::sync::outbound::Outbound;
 use crate::sync::spec::inventory::Inventory;
 use crate::sync::status::destinations::Destinations;
 
 /// The component that decides about each copy whose original is missing, excluded or being deleted, and deletes or holds it.
-/// Other components queue such a copy as a `Question` in [`Removals`].
-pub(crate) struct Deletions {
+/// Other components queue such a copy as a `Question` in [`DeletionLedger`].
+pub(crate) struct DeletionController {
     inventory: Arc<Inventory>,
-    removals: Arc<Removals>,
+    ledger: Arc<DeletionLedger>,
     outbound: Arc<Outbound>,
     destinations: Arc<Destinations>,
     store: DeletionStore,
@@ -57,7 +57,7 @@ pub(crate) struct Deletions {
 }
 
 #[tonic::async_trait]
-impl Component for Deletions {
+impl Component for DeletionController {
     fn stage(&self) -> Stage {
         Stage::Record
     }
@@ -82,7 +82,7 @@ impl Component for Deletions {
         if is_mirror || kind.merged_entries().is_some() {
             return;
         }
-        self.removals.original_changed(kind, change, self.inventory.store(kind).is_listing());
+        self.ledger.original_changed(kind, change, self.inventory.store(kind).is_listing());
         match change {
             Change::Deleted(last) => self.on_deletion(kind, last),
             Change::Applied { new, .. } if kind == Kind::Application && new.is_deleting() => {
@@ -100,7 +100,7 @@ impl Component for Deletions {
     fn on_cluster(&self, agent: &AgentName) {
         let clusters = &self.inventory.mapping().clusters;
         if clusters.has(agent) {
-            self.removals.cluster_changed(agent, clusters.names_by_secret(agent));
+            self.ledger.cluster_changed(agent, clusters.names_by_secret(agent));
         }
     }
 
@@ -108,11 +108,11 @@ impl Component for Deletions {
         let agents = self.inventory.agents();
         let is_connected =
             |name: &AgentName| agents.get(name).is_some_and(|agent| agent.connected_since().is_some());
-        self.removals.accepted(&session.agent.name, claims, is_connected);
+        self.ledger.accepted(&session.agent.name, claims, is_connected);
     }
 }
 
-impl Deletions {
+impl DeletionController {
     /// Handles an original that was deleted or is being deleted.
     ///
     /// If its agent has not connected since this process started, no other component queues the question whether the copy
@@ -141,24 +141,20 @@ impl Deletions {
         if let Some(agent) = agent
             && self.inventory.agents().get(&agent).is_none()
         {
-            self.removals.ask_about_seen(&agent, original, kind);
+            self.ledger.ask_about_seen(&agent, original, kind);
         }
     }
 
     /// Creates the component. `is_selective` tells whether `--label-selector` is set.
     pub(crate) fn new(client: kube::Client, outbound: Arc<Outbound>, is_selective: bool) -> Self {
         let inventory = Arc::clone(&outbound.inventory);
-        let removals = Arc::clone(&outbound.removals);
+        let ledger = Arc::clone(&outbound.ledger);
         Self {
-            store: DeletionStore {
-                client,
-                inventory: Arc::clone(&inventory),
-                removals: Arc::clone(&removals),
-            },
+            store: DeletionStore { client, inventory: Arc::clone(&inventory), ledger: Arc::clone(&ledger) },
             destinations: Arc::clone(&outbound.destinations),
             metrics: Arc::clone(&outbound.metrics),
             inventory,
-            removals,
+            ledger,
             outbound,
             is_selective,
             conditions: WorkQueue::default(),

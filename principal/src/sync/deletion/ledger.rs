@@ -23,7 +23,7 @@ use tokio::sync::Notify;
 
 use self::cluster_names::KnownNames;
 use self::crds::Crds;
-use self::rules::{Cause, CopyId, Question, Removal};
+use self::rules::{Cause, CopyId, DeletionRequest, Question};
 use crate::fleet::sessions::Agent;
 use crate::routing::cluster_references::ClusterNames;
 use crate::routing::mapping::{Mapping, project_of_repository};
@@ -34,15 +34,15 @@ pub(crate) const DELETION_HELD: &str = "DeletionHeldWarning";
 
 /// The state of all deletions, shared between the worker and the parts that ask it about copies.
 #[derive(Debug)]
-pub(crate) struct Removals {
-    pub(crate) state: Mutex<RemovalState>,
+pub(crate) struct DeletionLedger {
+    pub(super) state: Mutex<LedgerState>,
     /// Wakes the worker when it has something to do.
-    pub(crate) changed: Notify,
+    pub(super) changed: Notify,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct RemovalState {
-    pub(crate) rules: rules::Removals,
+pub(super) struct LedgerState {
+    pub(super) rules: rules::DeletionRules,
     /// The originals that older agents were sent without finalizers, so that deleting the copy keeps the workload.
     pub(super) stripped: BTreeSet<(AgentName, SourceUid)>,
     /// The copies of Applications whose destination led to the agent until users changed it. After a restart, only the
@@ -51,29 +51,29 @@ pub(super) struct RemovalState {
     /// The failover term that this control plane had stored when the record was loaded, or `None` without a second site.
     pub(super) term: Option<String>,
     pub(super) crds: Crds,
-    pub(crate) cluster_names: KnownNames,
+    pub(super) cluster_names: KnownNames,
 }
 
-impl RemovalState {
+impl LedgerState {
     /// Returns true if the record in the API server lacks originals, decisions or cluster names.
     pub(super) fn has_unwritten(&self) -> bool {
         self.rules.has_unwritten() || self.cluster_names.has_unwritten()
     }
 }
 
-impl Removals {
+impl DeletionLedger {
     pub(crate) fn new(limit: Option<usize>) -> Self {
-        let state = RemovalState { rules: rules::Removals::new(limit), ..RemovalState::default() };
+        let state = LedgerState { rules: rules::DeletionRules::new(limit), ..LedgerState::default() };
         Self { state: Mutex::new(state), changed: Notify::new() }
     }
 
     /// Runs `act` on the locked state, without waking the worker.
-    pub(crate) fn with<T>(&self, act: impl FnOnce(&mut RemovalState) -> T) -> T {
+    pub(super) fn with<T>(&self, act: impl FnOnce(&mut LedgerState) -> T) -> T {
         act(&mut self.state.lock())
     }
 
     /// Runs `act` on the locked state, and wakes the worker if it then has something to do.
-    fn change<T>(&self, act: impl FnOnce(&mut RemovalState) -> T) -> T {
+    fn change<T>(&self, act: impl FnOnce(&mut LedgerState) -> T) -> T {
         let mut state = self.state.lock();
         let outcome = act(&mut state);
         if state.rules.has_work() || state.cluster_names.has_unwritten() {
@@ -256,20 +256,20 @@ impl Removals {
     /// Requests the deletion of the control plane's copy of an original that an autonomous agent has deleted. The deletion limit
     /// does not apply, and a missing CRD does not hold it. The worker records the deletion first, and then has it carried out.
     pub(crate) fn remove_shown(&self, agent: &AgentName, key: ResourceKey, uid: SourceUid) {
-        let removal = Removal {
+        let deletion = DeletionRequest {
             copy: (agent.clone(), key),
             uid,
             cause: Cause::AtControlPlane,
             budget: None,
             leaf: None,
         };
-        self.request(removal);
+        self.request(deletion);
     }
 
     /// Requests a deletion, and wakes the worker. That later carries it out, or holds it for a person's confirmation, as when it
     /// exceeds its limit. An earlier hold on the same original applies at once.
-    pub(crate) fn request(&self, removal: Removal) {
-        self.change(|state| state.rules.request(removal, clock::now()));
+    pub(crate) fn request(&self, deletion: DeletionRequest) {
+        self.change(|state| state.rules.request(deletion, clock::now()));
     }
 
     /// Returns true if the agent may be told of the original's deletion: that has passed the limit, or a person has confirmed it

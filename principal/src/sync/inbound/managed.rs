@@ -72,7 +72,7 @@ impl SyncTopic {
         // The copy may be a held one, which has no original to write to.
         let held_key =
             self.sync.inventory.key_of(&self.agent, Kind::Application, incoming.namespace(), incoming.name());
-        self.sync.removals.set_status(&self.agent.name, &held_key, self.features.status_form(), incoming);
+        self.sync.ledger.set_status(&self.agent.name, &held_key, self.features.status_form(), incoming);
         let key = match self.application_key(incoming) {
             Ok(key) => key,
             Err(outcome) => return outcome,
@@ -132,7 +132,7 @@ impl SyncTopic {
         if let Some(uid) = incoming.source_uid()
             && !self.is_alive(&key, &uid)
         {
-            self.sync.removals.finish(&self.agent.name, &key, &uid);
+            self.sync.ledger.finish(&self.agent.name, &key, &uid);
         }
         self.reconcile(&key, |existing| apply::finish_deletion(existing, incoming)).await
     }

@@ -186,7 +186,7 @@ impl Outbound {
         }
     }
 
-    /// Has `Deletions` send the agent an AppProject that excludes its cluster, without destinations, if one of its
+    /// Has `DeletionController` send the agent an AppProject that excludes its cluster, without destinations, if one of its
     /// Applications names that project.
     ///
     /// With it, Argo CD on the cluster reports the same error as it would at the control plane. The project `default` is
@@ -202,7 +202,7 @@ impl Outbound {
             && agent.has(Feature::ExcludingProjects)
             && let Some(project) = self.inventory.project(name).filter(is_excluding)
         {
-            self.removals.ask_about_seen(&agent.name, &project, Kind::AppProject);
+            self.ledger.ask_about_seen(&agent.name, &project, Kind::AppProject);
         }
     }
 

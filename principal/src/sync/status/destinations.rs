@@ -32,7 +32,7 @@ use crate::fleet::sessions::{Agent, SessionHandle};
 use crate::routing::cluster_references::ClusterNames;
 use crate::routing::clusters::Destination;
 use crate::routing::mapping::{cluster_text_of, is_copy_of_agents, named};
-use crate::sync::deletion::ledger::Removals;
+use crate::sync::deletion::ledger::DeletionLedger;
 use crate::sync::spec::inventory::Inventory;
 use crate::sync::status::apply::replace_if_changed;
 
@@ -50,7 +50,7 @@ const RECONNECT_TIME: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(crate) struct Destinations {
     inventory: Arc<Inventory>,
-    removals: Arc<Removals>,
+    ledger: Arc<DeletionLedger>,
     pub(crate) registry: Arc<AgentRegistry>,
     queue: WorkQueue<ResourceKey, Unrouted>,
     /// Whether the cluster Secrets and the names of all known agents have been read. Until then, the destination of a changed
@@ -90,7 +90,7 @@ impl Component for Destinations {
         let before = old.as_ref().and_then(|old| self.inventory.mapping().owner_of_original(old));
         let after = self.inventory.mapping().owner_of_original(new);
         if before != after && old.as_ref().is_some_and(|old| named(old) != named(new)) {
-            self.removals.application_moved(&new.key(Kind::Application), before.as_ref(), after.as_ref());
+            self.ledger.application_moved(&new.key(Kind::Application), before.as_ref(), after.as_ref());
         }
         if !is_copy_of_agents(new) {
             self.check_destination(old.as_ref(), new, before.as_ref(), after.as_ref());
@@ -124,10 +124,10 @@ impl Component for Destinations {
 impl Destinations {
     pub(crate) fn new(
         inventory: Arc<Inventory>,
-        removals: Arc<Removals>,
+        ledger: Arc<DeletionLedger>,
         registry: Arc<AgentRegistry>,
     ) -> Self {
-        Self { inventory, removals, registry, queue: WorkQueue::default(), is_ready: AtomicBool::default() }
+        Self { inventory, ledger, registry, queue: WorkQueue::default(), is_ready: AtomicBool::default() }
     }
 
     /// Returns where an Application is deployed. With destination-based mapping, a name that belongs to no known agent
@@ -157,7 +157,7 @@ impl Destinations {
         match self.destination(original) {
             Destination::Nowhere(_) | Destination::Unread => false,
             Destination::Agent(_) | Destination::Other => {
-                self.removals.has_moved(&agent.name, key)
+                self.ledger.has_moved(&agent.name, key)
                     || reported.is_some_and(|copy| self.was_destination(agent, original, copy))
             }
         }
@@ -194,7 +194,7 @@ impl Destinations {
                 return;
             }
             // This was reported when the copy was first held. The other cluster may have reported a real status since.
-            _ if self.removals.held_keys(&agent.name).contains(key) => return,
+            _ if self.ledger.held_keys(&agent.name).contains(key) => return,
             Destination::Agent(other) => format!("the cluster of agent {other}"),
             Destination::Other => "a cluster without an agent".to_owned(),
         };
@@ -259,9 +259,9 @@ impl Destinations {
         if named(application).is_none() || !self.leads_nowhere(application) {
             return Vec::new();
         }
-        let mut names = self.removals.agents_keeping(&application.origin_uid());
+        let mut names = self.ledger.agents_keeping(&application.origin_uid());
         if self.inventory.mapping().by_destination {
-            names.extend(self.removals.agents_called(cluster_text_of(application)));
+            names.extend(self.ledger.agents_called(cluster_text_of(application)));
         } else if let Ok(agent) = AgentName::new(application.namespace()) {
             names.insert(agent);
         }
@@ -287,7 +287,7 @@ impl Destinations {
             destinations
                 .any(|destination| former.is_meant_by(destination) && !present.is_meant_by(destination))
         };
-        let mut former = self.removals.known_names(agent, self.inventory.mapping());
+        let mut former = self.ledger.known_names(agent, self.inventory.mapping());
         former.retain(|former| former.names != present.names || former.server != present.server);
         former.retain(|former| !clusters.has(agent) || is_used(former));
         clusters.set_former_names(agent, former);

@@ -16,12 +16,12 @@ use tiphys_model::{Kind, Object, SourceUid};
 use tiphys_rules::sync::closed_project;
 use tiphys_rules::sync::resync::tree::Leaf;
 
-use super::Deletions;
+use super::DeletionController;
 use super::config_maps::LoggedProblems;
 use super::delivery::stand_in;
 use super::observations::QuestionedCopy;
 use super::verdict::{self, CopyVerdict, OriginalState, Search};
-use crate::sync::deletion::ledger::rules::{Cause, CopyId, Question, Removal};
+use crate::sync::deletion::ledger::rules::{Cause, CopyId, DeletionRequest, Question};
 use crate::sync::outbound::{SendAs, put};
 
 /// UIDs that were listed from the API server, to check whether originals that the informers lack are really gone.
@@ -33,7 +33,7 @@ struct ListedUids {
     optional: BTreeMap<Kind, BTreeSet<SourceUid>>,
 }
 
-impl Deletions {
+impl DeletionController {
     /// Decides for a batch of copies whether each is deleted, held or sent again, and acts on that. If the informers lack
     /// an original, the record of deletions and the API server are consulted first.
     ///
@@ -83,9 +83,9 @@ impl Deletions {
             questioned.act(verdict::judge(key.kind, state, &questioned));
         } else if let Some(cause) = verdict::judge_without_agent(key.kind, state) {
             let budget = self.budget(key.kind, cause, original, question);
-            let removal =
-                Removal { copy: copy.clone(), uid: question.uid.clone(), cause, budget, leaf: None };
-            self.removals.with(|state| state.rules.request(removal, clock::now()));
+            let deletion =
+                DeletionRequest { copy: copy.clone(), uid: question.uid.clone(), cause, budget, leaf: None };
+            self.ledger.with(|state| state.rules.request(deletion, clock::now()));
         }
     }
 
@@ -96,7 +96,7 @@ impl Deletions {
             is_unreadable: self.inventory.store(kind).has_unreadable(uid),
             is_absence_verified: listed.optional.get(&kind).is_some_and(|uids| !uids.contains(uid)),
             is_unselected: listed.without_selector.contains(uid),
-            is_recorded: self.removals.knows(uid),
+            is_recorded: self.ledger.knows(uid),
         }
     }
 
@@ -176,10 +176,10 @@ impl QuestionedCopy<'_> {
                 self.request_deletion(cause);
             }
             (CopyVerdict::CountKeys(cause), _) => {
-                let removal = self.uncounted_removal(cause);
-                let is_held = deletions.removals.with(|state| state.rules.join_held(&removal, clock::now()));
+                let deletion = self.uncounted_deletion(cause);
+                let is_held = deletions.ledger.with(|state| state.rules.join_held(&deletion, clock::now()));
                 if !is_held {
-                    deletions.carry_out(removal);
+                    deletions.carry_out(deletion);
                 }
             }
             (CopyVerdict::CloseDeletedProject, _) => {
@@ -220,9 +220,7 @@ impl QuestionedCopy<'_> {
     /// Lists the copy as held. Resyncs count it as correct while it matches `leaf`, its entry in the agent's hash tree.
     fn hold(&self, reason: Reason, leaf: Option<Leaf>) {
         let uid = self.question.uid.clone();
-        self.deletions
-            .removals
-            .with(|state| state.rules.held.add(self.id(), uid, leaf, reason, clock::now()));
+        self.deletions.ledger.with(|state| state.rules.held.add(self.id(), uid, leaf, reason, clock::now()));
     }
 
     /// Holds the copy of an AppProject, and sends `project`, a form of it with which Argo CD deploys nothing, unless the
@@ -239,25 +237,25 @@ impl QuestionedCopy<'_> {
 
     /// Puts the question aside until an agent acknowledges an event or an Application changes.
     fn defer(&self) {
-        self.deletions.removals.with(|state| state.rules.defer(self.id(), self.question.clone()));
+        self.deletions.ledger.with(|state| state.rules.defer(self.id(), self.question.clone()));
     }
 
     fn request_deletion(&self, cause: Cause) {
         let budget = self.deletions.budget(self.key.kind, cause, self.original, self.question);
-        let removal = Removal { budget, ..self.uncounted_removal(cause) };
-        self.deletions.removals.with(|state| state.rules.request(removal, clock::now()));
+        let deletion = DeletionRequest { budget, ..self.uncounted_deletion(cause) };
+        self.deletions.ledger.with(|state| state.rules.request(deletion, clock::now()));
     }
 
     /// Returns the request to delete this copy, without a limit that it counts towards.
-    fn uncounted_removal(&self, cause: Cause) -> Removal {
+    fn uncounted_deletion(&self, cause: Cause) -> DeletionRequest {
         let Question { uid, leaf, .. } = self.question;
-        Removal { copy: self.id(), uid: uid.clone(), cause, budget: None, leaf: leaf.clone() }
+        DeletionRequest { copy: self.id(), uid: uid.clone(), cause, budget: None, leaf: leaf.clone() }
     }
 
     /// Sends the original without finalizers, under the copy's key, and remembers that.
     fn send_without_finalizers(&self, original: &Object) {
         let stripped = (self.agent.name.clone(), self.question.uid.clone());
-        self.deletions.removals.with(|state| state.stripped.insert(stripped));
+        self.deletions.ledger.with(|state| state.stripped.insert(stripped));
 
         let mut last = original.clone();
         last.metadata.finalizers = None;

@@ -10,7 +10,7 @@ use tiphys_model::{Kind, Object};
 use tiphys_rules::sync::finalizers;
 use tokio::time::Instant;
 
-use super::Deletions;
+use super::DeletionController;
 use crate::sync::deletion::ledger::rules::{Budget, Cause, Question};
 
 /// How long the limit of a deleted AppProject is kept at least, because its Applications may be deleted after it.
@@ -22,7 +22,7 @@ pub(super) struct FormerLimit {
     deleted_at: Instant,
 }
 
-impl Deletions {
+impl DeletionController {
     /// Returns the AppProject and the limit that a deletion counts towards, or `None` if it has no limit.
     ///
     /// Only two deletions have one: that of an Application with a cascading finalizer, and that of a repository's Secret. The
@@ -60,7 +60,7 @@ impl Deletions {
             Some(project) => own_limit(&project).and_then(Result::ok),
             None => self.former_limits.lock().get(project).map(|former| former.limit),
         };
-        Budget::new(project, own, self.removals.state.lock().rules.limit)
+        Budget::new(project, own, self.ledger.state.lock().rules.limit)
     }
 
     /// Remembers the limit of an AppProject that was just deleted, and forgets expired ones.

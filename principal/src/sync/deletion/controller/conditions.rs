@@ -10,7 +10,7 @@ use tiphys_model::{AgentName, Kind, Object, ResourceKey};
 use tiphys_rules::sync::ownership::Decision;
 use tokio_util::sync::CancellationToken;
 
-use super::Deletions;
+use super::DeletionController;
 use crate::sync::deletion::ledger::DELETION_HELD;
 
 /// How many Applications get their condition at the same time.
@@ -18,7 +18,7 @@ const WORKERS: usize = 4;
 /// The delay before a failed write of a condition is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-impl Deletions {
+impl DeletionController {
     /// Queues an update of the Application's condition. Call it when the deletion of a copy was held or released.
     pub(super) fn queue_condition_update(&self, agent: &AgentName, key: &ResourceKey) {
         if key.kind == Kind::Application {
@@ -38,13 +38,13 @@ impl Deletions {
     async fn write_condition(&self, key: &ResourceKey, agent: &AgentName) -> bool {
         let decide = |existing: Option<&Object>| match existing {
             Some(original) if original.is_deleting() => {
-                with_condition(original, self.removals.condition(agent, original))
+                with_condition(original, self.ledger.condition(agent, original))
             }
             _ => Decision::Nothing,
         };
         match self.inventory.reconciler().apply(key, decide).await {
             Ok(WriteResult::Updated { object, .. }) => {
-                if let Some(held) = self.removals.condition(agent, &object) {
+                if let Some(held) = self.ledger.condition(agent, &object) {
                     self.inventory
                         .agents()
                         .event_recorder

@@ -25,7 +25,7 @@ use tiphys_rules::sync::key_removal::Remaining;
 use tokio::time::Instant;
 
 use super::observations::place;
-use crate::sync::deletion::ledger::Removals;
+use crate::sync::deletion::ledger::DeletionLedger;
 use crate::sync::deletion::ledger::cluster_names::{self, shorten};
 use crate::sync::deletion::ledger::crds::{APPLICATION_SETS, Crds, crds};
 use crate::sync::deletion::ledger::rules::{self, Counts, Decided, DeletionRecord};
@@ -80,7 +80,7 @@ impl LoggedProblems {
 pub(super) struct DeletionStore {
     pub(super) client: kube::Client,
     pub(super) inventory: Arc<Inventory>,
-    pub(super) removals: Arc<Removals>,
+    pub(super) ledger: Arc<DeletionLedger>,
 }
 
 /// Decisions that are made, but not yet written.
@@ -96,7 +96,7 @@ impl DeletionStore {
     /// Returns when waiting deletions have to be decided or the CRDs have to be read, whichever comes first.
     pub(super) fn next_decision(&self) -> Instant {
         let now = clock::now();
-        let (due, next_read) = self.removals.with(|state| (state.rules.due(now), state.crds.next_read()));
+        let (due, next_read) = self.ledger.with(|state| (state.rules.due(now), state.crds.next_read()));
         let Some(due) = due else { return next_read };
         let remaining = Duration::try_from(due.duration_since(now)).unwrap_or_default();
         next_read.min(Instant::now() + remaining)
@@ -115,9 +115,9 @@ impl DeletionStore {
         let mut vanishing = Vec::new();
         for (name, kind) in crds().collect::<Vec<_>>() {
             let (present, installed) = present_state(&self.client, name).await?;
-            let was_gone = self.removals.with(|state| state.crds.is_gone(name));
-            let is_changed = self.removals.with(|state| state.crds.update(name, &present));
-            let may_vanish = self.removals.with(|state| state.crds.may_vanish(name));
+            let was_gone = self.ledger.with(|state| state.crds.is_gone(name));
+            let is_changed = self.ledger.with(|state| state.crds.update(name, &present));
+            let may_vanish = self.ledger.with(|state| state.crds.may_vanish(name));
             if is_changed {
                 let existing = self.objects_not_deleting();
                 // If the CRD was missing before, it has just been installed, and all ApplicationSets are new ones.
@@ -126,7 +126,7 @@ impl DeletionStore {
                     owners = vanished_application_sets(&existing, installed);
                 }
                 // The holds are recorded now, because disconnected agents report their copies much later.
-                self.removals.with(|state| {
+                self.ledger.with(|state| {
                     state.rules.hold_missing(&existing, now);
                     state.rules.hold_owned(owners, now);
                 });
@@ -135,7 +135,7 @@ impl DeletionStore {
                 vanishing.push(kind);
             }
         }
-        self.removals.state.lock().crds.read_at = Some(Instant::now());
+        self.ledger.state.lock().crds.read_at = Some(Instant::now());
         Ok(vanishing)
     }
 
@@ -173,7 +173,7 @@ impl DeletionStore {
         let mut listed = read_listing(&list).held;
         let deleting = self.applications_being_deleted();
 
-        self.removals.with(|state| {
+        self.ledger.with(|state| {
             state.term = term;
             state.crds = Crds::read(&data);
             state.cluster_names.learn(&data);
@@ -199,7 +199,7 @@ impl DeletionStore {
     }
 
     /// Holds a copy that an earlier principal has listed, unless the entry is outdated.
-    fn hold_again(&self, rules: &mut rules::Removals, held: HeldDeletion) {
+    fn hold_again(&self, rules: &mut rules::DeletionRules, held: HeldDeletion) {
         // Keys from before `--destination-based-mapping` was changed do not fit any more.
         let fits_mapping = held.kind != Kind::Application
             || self.inventory.mapping().by_destination
@@ -241,7 +241,7 @@ impl DeletionStore {
         }
 
         let draft = last_draft.unwrap_or_else(|| self.decide(None, &without_crd, now));
-        self.removals.with(|state| {
+        self.ledger.with(|state| {
             if is_written {
                 state.crds.is_unwritten = false;
                 state.cluster_names.set_stored(draft.cluster_names);
@@ -256,7 +256,7 @@ impl DeletionStore {
     /// deletions are held because their CRD is gone.
     fn decide(&self, map: Option<&ConfigMap>, without_crd: &[Kind], now: Timestamp) -> Draft {
         let fleet_maps = Remaining::of(self.inventory.store(Kind::FleetKeys).all().iter().map(Arc::as_ref));
-        self.removals.with(|state| {
+        self.ledger.with(|state| {
             if let Some(map) = map {
                 let (record, stored) = read_record(map).unzip();
                 state.cluster_names.learn(&stored.unwrap_or_default());
@@ -288,13 +288,13 @@ impl DeletionStore {
         &self,
         warned: &mut LoggedProblems,
     ) -> Result<Option<Counts>, kube::Error> {
-        if !self.removals.with(|state| std::mem::take(&mut state.rules.held.is_changed)) {
+        if !self.ledger.with(|state| std::mem::take(&mut state.rules.held.is_changed)) {
             return Ok(None);
         }
         let published = self.write_held().await;
         if let Err(error) = &published {
             warned.warn_once(error, LIST_UNAVAILABLE);
-            self.removals.state.lock().rules.held.is_changed = true;
+            self.ledger.state.lock().rules.held.is_changed = true;
         }
         published.map(Some)
     }
@@ -314,7 +314,7 @@ impl DeletionStore {
 
     /// Updates the list and the confirmations in their ConfigMap, and returns the numbers of held copies.
     fn update_listing(&self, map: &mut ConfigMap) -> serde_json::Result<Counts> {
-        let (listing, counts, confirmed) = self.removals.with(|state| {
+        let (listing, counts, confirmed) = self.ledger.with(|state| {
             let rules = &state.rules;
             let (listing, counts) = rules.held.listing(
                 read_listing(map),

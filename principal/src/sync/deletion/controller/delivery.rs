@@ -11,23 +11,23 @@ use tiphys_rules::sync::mirror::Deletion;
 use tiphys_sync::reconciler::Cause as ReconcileCause;
 use tiphys_sync::session::pump::Outgoing;
 
-use super::Deletions;
+use super::DeletionController;
 use super::observations::place;
 use super::verdict::{OriginalState, cause_of_confirmed};
 use crate::fleet::sessions::Agent;
 use crate::sync::deletion::catalog_keys;
-use crate::sync::deletion::ledger::rules::{Cause, Place, Removal};
+use crate::sync::deletion::ledger::rules::{Cause, DeletionRequest, Place};
 use crate::sync::outbound::{SendAs, put};
 
-impl Deletions {
+impl DeletionController {
     /// Queues the held deletions that a person has confirmed to be carried out, regardless of the deletion limit. Those of an
     /// agent whose last session was with another principal are left to that one.
     pub(super) fn release_confirmed(&self) {
-        let confirmed = self.removals.state.lock().rules.confirmed();
+        let confirmed = self.ledger.state.lock().rules.confirmed();
         if confirmed.is_empty() {
             return;
         }
-        let partly_confirmed = self.removals.state.lock().rules.with_unconfirmed_copies();
+        let partly_confirmed = self.ledger.state.lock().rules.with_unconfirmed_copies();
 
         for (copy, held) in confirmed {
             let (agent, key) = &copy;
@@ -43,8 +43,8 @@ impl Deletions {
             };
             let cause = cause_of_confirmed(key.kind, original, held.reason, place);
             let is_for_all = !partly_confirmed.contains(&held.uid);
-            let removal = Removal { copy, uid: held.uid, cause, budget: None, leaf: None };
-            self.removals.with(|state| state.rules.release_confirmed(removal, is_for_all));
+            let deletion = DeletionRequest { copy, uid: held.uid, cause, budget: None, leaf: None };
+            self.ledger.with(|state| state.rules.release_confirmed(deletion, is_for_all));
         }
     }
 
@@ -52,8 +52,8 @@ impl Deletions {
     ///
     /// An agent that has not connected since this process started is sent nothing. For a fleet map, the agent gets the
     /// permission to remove keys, and is sent the map instead of a deletion if that still exists.
-    pub(super) fn carry_out(&self, removal: Removal) {
-        let Removal { copy: (agent_name, key), uid, cause, .. } = removal;
+    pub(super) fn carry_out(&self, deletion: DeletionRequest) {
+        let DeletionRequest { copy: (agent_name, key), uid, cause, .. } = deletion;
         if cause == Cause::AtControlPlane {
             self.inventory.reconciler().mirror.lock().accept_deletion(&key, Deletion::keeping_workload(uid));
             self.inventory.reconciler().mark(key, ReconcileCause::Unwritten);
@@ -95,7 +95,7 @@ impl Deletions {
         let mut last = stand_in(&key, uid);
         // The deletion is released by now, so the next verdict closes or keeps the AppProject.
         if cause == Cause::OriginalDeleted && self.is_deleted_project_needed(agent, &key) {
-            self.removals.ask_about_seen(&agent.name, &last, key.kind);
+            self.ledger.ask_about_seen(&agent.name, &last, key.kind);
             return;
         }
         if matches!(cause, Cause::Released | Cause::Moved) {

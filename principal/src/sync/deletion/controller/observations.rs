@@ -7,7 +7,7 @@ use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{AgentName, Kind, Mode, Object, ResourceKey};
 use tiphys_sync::session::features::Feature;
 
-use super::Deletions;
+use super::DeletionController;
 use super::verdict::{Fact, Observations, OutboxState};
 use crate::fleet::sessions::{Agent, Agents};
 use crate::routing::mapping::{Rule, project_of_repository};
@@ -26,7 +26,7 @@ pub(super) fn place(agents: &Agents, agent: &AgentName) -> Place {
 
 /// A copy on an agent's cluster that may have to be deleted, with everything that is needed to judge it and to act on that.
 pub(super) struct QuestionedCopy<'a> {
-    pub(super) deletions: &'a Deletions,
+    pub(super) deletions: &'a DeletionController,
     pub(super) agent: &'a Agent,
     /// The key that the copy's original would have at the control plane.
     pub(super) key: &'a ResourceKey,
@@ -39,22 +39,22 @@ impl Observations for QuestionedCopy<'_> {
     /// Looks up one fact. A fact about the original is false if the informer lacks the original.
     fn is_true(&self, fact: Fact) -> bool {
         let Self { deletions, agent, key, question, original } = *self;
-        let Deletions { inventory, removals, destinations, .. } = deletions;
+        let DeletionController { inventory, ledger, destinations, .. } = deletions;
         match fact {
             Fact::AgentGetsKind => agent.gets(key.kind),
             Fact::AgentIsElsewhere => agent.is_elsewhere(),
             Fact::AgentCanKeepWorkload => agent.has(Feature::OriginalFinalizers),
             Fact::AgentCanCloseProjects => agent.has(Feature::ClosedProjects),
-            Fact::AgentHasHeldCopies => !removals.held_originals(&agent.name).is_empty(),
+            Fact::AgentHasHeldCopies => !ledger.held_originals(&agent.name).is_empty(),
 
             Fact::NameIsTaken => {
                 inventory.original_for(agent, key).is_some_and(|next| next.origin_uid() != question.uid)
             }
             Fact::DeletedProjectIsNeeded => deletions.is_deleted_project_needed(agent, key),
             Fact::IsDefaultProject => key.name == DEFAULT_PROJECT,
-            Fact::DeletionIsReleased => removals.is_allowed(&agent.name, &question.uid),
+            Fact::DeletionIsReleased => ledger.is_allowed(&agent.name, &question.uid),
             Fact::FinalizersAreStripped => {
-                removals.with(|state| state.stripped.contains(&(agent.name.clone(), question.uid.clone())))
+                ledger.with(|state| state.stripped.contains(&(agent.name.clone(), question.uid.clone())))
             }
             Fact::LastStateWasSent => question.is_seen,
 
@@ -101,7 +101,7 @@ impl Observations for QuestionedCopy<'_> {
     }
 }
 
-impl Deletions {
+impl DeletionController {
     /// Returns true if `key` is a deleted AppProject that Applications of the agent still name. Argo CD on the cluster
     /// cannot finish deleting them without it.
     ///
@@ -120,8 +120,7 @@ impl Deletions {
         if self.is_denied_by_project(kind, original, agent) {
             return false;
         }
-        let former =
-            self.removals.with(|state| state.cluster_names.mappings(agent, self.inventory.mapping()));
+        let former = self.ledger.with(|state| state.cluster_names.mappings(agent, self.inventory.mapping()));
         former
             .iter()
             .any(|mapping| mapping.belongs_to(kind, original, agent, |name| self.inventory.project(name)))
@@ -159,7 +158,7 @@ impl Deletions {
             | Kind::TlsCerts
             | Kind::Settings => return false,
         };
-        let held = self.removals.held_originals(agent);
+        let held = self.ledger.held_originals(agent);
         let is_held_user = |application: &Arc<Object>| {
             project_of(application) == project && held.contains(&application.origin_uid())
         };

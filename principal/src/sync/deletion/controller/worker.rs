@@ -11,7 +11,7 @@ use tiphys_model::object::ObjectExt as _;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::Deletions;
+use super::DeletionController;
 use super::config_maps::{LoggedProblems, read_confirmed, read_listing};
 use super::schedule::{LONGEST_DELAY, Outcome, RecordAccess, Task, WorkSchedule};
 use crate::component::WaitingFor;
@@ -31,7 +31,7 @@ fn new_backoff() -> Backoff {
     Backoff::random(Schedule { max: LONGEST_DELAY, ..Schedule::default() })
 }
 
-impl Deletions {
+impl DeletionController {
     /// Reads the decisions of earlier principals, and writes the record once. Retries while the API server is unavailable.
     ///
     /// The write notes since when the record is complete. If this process ended before its first write, the next one
@@ -59,7 +59,7 @@ impl Deletions {
     pub(super) async fn work(&self, cancel: CancellationToken) {
         // A restored API server has the held deletions of its backup, so they are published again after each relist.
         let mut confirmations = Reflector::one(self.store.maps(), CONFIG_MAP)
-            .before_list(|| self.removals.with(|state| state.rules.held.is_changed = true));
+            .before_list(|| self.ledger.with(|state| state.rules.held.is_changed = true));
         let mut warned = LoggedProblems::default();
         let mut reported = Reported::default();
         let mut schedule = WorkSchedule::new(new_backoff(), new_backoff());
@@ -78,7 +78,7 @@ impl Deletions {
                                 self.take_confirmations(&map.unwrap_or_default());
                             }
                         }
-                        () = self.removals.changed.notified() => {}
+                        () = self.ledger.changed.notified() => {}
                         () = sleep_until(wake_at) => {}
                     }
                     Outcome::Woken
@@ -90,7 +90,7 @@ impl Deletions {
             task = schedule.step(outcome, Instant::now());
         }
 
-        if self.removals.state.lock().has_unwritten() {
+        if self.ledger.state.lock().has_unwritten() {
             // If this fails, the next principal does not know the newest originals, and holds their deletions.
             let _ = timeout(LAST_WRITE_TIMEOUT, self.store.exchange_record(&mut warned)).await;
         }
@@ -99,7 +99,7 @@ impl Deletions {
     /// Takes the confirmations from the ConfigMap of held deletions. If its list is missing, that is written again.
     fn take_confirmations(&self, map: &ConfigMap) {
         let lacks_listing = map.data.as_ref().is_none_or(|data| !data.contains_key(LISTING));
-        self.removals.with(|state| {
+        self.ledger.with(|state| {
             state.rules.set_confirmed(&read_confirmed(map), &read_listing(map).held);
             state.rules.held.is_changed |= lacks_listing;
         });
@@ -116,7 +116,7 @@ impl Deletions {
                 RecordAccess::Unavailable
             }
         };
-        let has_unwritten = self.removals.state.lock().has_unwritten();
+        let has_unwritten = self.ledger.state.lock().has_unwritten();
         Outcome::Answered { record, has_unwritten }
     }
 
@@ -127,18 +127,18 @@ impl Deletions {
         must_write: bool,
         warned: &mut LoggedProblems,
     ) -> Result<bool, kube::Error> {
-        let questions = self.removals.state.lock().rules.take_questions();
+        let questions = self.ledger.state.lock().rules.take_questions();
         if !questions.is_empty()
             && let Err(error) = self.answer_questions(&questions, warned).await
         {
-            self.removals.with(|state| state.rules.ask_again(questions));
+            self.ledger.with(|state| state.rules.ask_again(questions));
             return Err(error);
         }
 
         // A copy may just have been held because of a former name of its cluster. That name has to be stored at once:
         // without it, the next principal would delete the copy.
         let must_store_names =
-            !questions.is_empty() && self.removals.state.lock().cluster_names.has_unwritten();
+            !questions.is_empty() && self.ledger.state.lock().cluster_names.has_unwritten();
         if must_write || must_store_names || self.store.next_decision() <= Instant::now() {
             self.store.exchange_record(warned).await
         } else {
@@ -149,9 +149,9 @@ impl Deletions {
     /// Carries out the deletions that have passed the limit or that a person has confirmed, and announces the newly held copies.
     fn carry_out_released(&self) -> Outcome {
         self.release_confirmed();
-        let released = self.removals.with(|state| state.rules.take_released());
-        for removal in released {
-            self.carry_out(removal);
+        let released = self.ledger.with(|state| state.rules.take_released());
+        for deletion in released {
+            self.carry_out(deletion);
         }
         self.announce_newly_held();
         Outcome::CarriedOut
@@ -170,7 +170,7 @@ impl Deletions {
     /// Logs each copy that was held since the last call, and shows that in Argo CD. If the agent must have the original
     /// again by now, the copy is queued for a new decision.
     fn announce_newly_held(&self) {
-        let newly_held = self.removals.with(|state| std::mem::take(&mut state.rules.held.news));
+        let newly_held = self.ledger.with(|state| std::mem::take(&mut state.rules.held.news));
         for ((agent, key), reason) in newly_held {
             tracing::info!(%agent, %key, %reason, "a copy is kept and not deleted");
             self.queue_condition_update(&agent, &key);
@@ -181,7 +181,7 @@ impl Deletions {
             let Some(original) = self.inventory.original_for(&known_agent, &key) else { continue };
             let is_rightly_held = reason.is_decision() && original.is_deleting();
             if !is_rightly_held {
-                self.removals.ask_about_seen(&agent, &original, key.kind);
+                self.ledger.ask_about_seen(&agent, &original, key.kind);
             }
         }
     }

@@ -102,7 +102,7 @@ impl Cause {
 
 /// The request to delete one copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Removal {
+pub(crate) struct DeletionRequest {
     pub(crate) copy: CopyId,
     /// The UID of the original that the copy was made from.
     pub(crate) uid: SourceUid,
@@ -113,18 +113,18 @@ pub(crate) struct Removal {
     pub(crate) leaf: Option<Leaf>,
 }
 
-impl Removal {
+impl DeletionRequest {
     fn key(&self) -> &ResourceKey {
         let (_, key) = &self.copy;
         key
     }
 }
 
-/// Decisions that take effect with [`Removals::commit`], after they were written.
+/// Decisions that take effect with [`DeletionRules::commit`], after they were written.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Decided {
     /// Each decided deletion, with the reason for which it is held, or `None` if it is released.
-    removals: Vec<(Removal, Option<Reason>)>,
+    deletions: Vec<(DeletionRequest, Option<Reason>)>,
     changes: Vec<RecordChange>,
     /// The record with these decisions, which the caller writes.
     pub(crate) record: DeletionRecord,
@@ -136,7 +136,7 @@ pub(crate) struct Decided {
 
 /// All deletions on their way from a question to a decision, and the record of past decisions.
 #[derive(Debug, Default)]
-pub(crate) struct Removals {
+pub(crate) struct DeletionRules {
     /// The most deletions within [`limit::WINDOW`] for an AppProject without a limit of its own, or `None` for no limit.
     ///
     /// An original counts once, however many copies it has. The keys of fleet maps are counted separately against the
@@ -160,9 +160,9 @@ pub(crate) struct Removals {
     /// The questions that wait for an acknowledgement, or for a change of an Application.
     deferred: BTreeMap<CopyId, Question>,
     /// The deletions that wait for [`Self::decide`].
-    waiting: BTreeMap<CopyId, Removal>,
+    waiting: BTreeMap<CopyId, DeletionRequest>,
     /// The deletions that the caller has to carry out.
-    released: Vec<Removal>,
+    released: Vec<DeletionRequest>,
     /// When the deletions in `waiting` have arrived, or `None` if none waits.
     arrived: Option<Arrivals>,
     pub(crate) held: HeldCopies,
@@ -172,7 +172,7 @@ pub(crate) struct Removals {
     pub(crate) used_confirmations: BTreeSet<Confirmation>,
 }
 
-impl Removals {
+impl DeletionRules {
     pub(crate) fn new(limit: Option<usize>) -> Self {
         Self { limit, ..Self::default() }
     }
@@ -404,54 +404,54 @@ impl Removals {
 
     /// Requests a deletion. It follows an earlier decision about its original, or else waits for [`Self::decide`]. One with
     /// `Cause::Moved` is released at once.
-    pub(crate) fn request(&mut self, removal: Removal, now: Timestamp) {
-        if removal.cause == Cause::Moved {
-            self.released.push(removal);
+    pub(crate) fn request(&mut self, deletion: DeletionRequest, now: Timestamp) {
+        if deletion.cause == Cause::Moved {
+            self.released.push(deletion);
             return;
         }
-        let Some(verdict) = self.verdict(&removal.uid) else {
-            self.wait_for_decision(removal, now);
+        let Some(verdict) = self.verdict(&deletion.uid) else {
+            self.wait_for_decision(deletion, now);
             return;
         };
         match verdict.state {
-            Ruling::Held(reason) => self.held.add(removal.copy, removal.uid, removal.leaf, reason, now),
-            Ruling::Released if removal.cause.ends_original() && verdict.covers(removal.cause.keys()) => {
-                self.released.push(removal);
+            Ruling::Held(reason) => self.held.add(deletion.copy, deletion.uid, deletion.leaf, reason, now),
+            Ruling::Released if deletion.cause.ends_original() && verdict.covers(deletion.cause.keys()) => {
+                self.released.push(deletion);
             }
-            Ruling::Released | Ruling::Counted => self.wait_for_decision(removal, now),
+            Ruling::Released | Ruling::Counted => self.wait_for_decision(deletion, now),
         }
     }
 
     /// Adds a deletion to the waiting ones, unless too many wait, and counts it towards the burst if it shares that limit.
-    fn wait_for_decision(&mut self, removal: Removal, now: Timestamp) {
-        if removal.budget.is_some_and(|budget| is_shared(budget.project)) {
+    fn wait_for_decision(&mut self, deletion: DeletionRequest, now: Timestamp) {
+        if deletion.budget.is_some_and(|budget| is_shared(budget.project)) {
             // While deletions wait, their burst goes on, however long the break was.
             if self.waiting.is_empty() {
                 self.burst.expire(now);
             }
-            self.burst.add(UidHash::of(&removal.uid), now);
+            self.burst.add(UidHash::of(&deletion.uid), now);
         }
         if self.waiting.len() < MAX_COPIES {
-            self.waiting.insert(removal.copy.clone(), removal);
+            self.waiting.insert(deletion.copy.clone(), deletion);
             let first = self.arrived.map_or(now, |arrived| arrived.first);
             self.arrived = Some(Arrivals { first, last: now });
         }
     }
 
     /// Holds this copy too if the deletion of its original is held. Returns true in that case.
-    pub(crate) fn join_held(&mut self, removal: &Removal, now: Timestamp) -> bool {
-        let is_held = self.is_held(&removal.uid);
+    pub(crate) fn join_held(&mut self, deletion: &DeletionRequest, now: Timestamp) -> bool {
+        let is_held = self.is_held(&deletion.uid);
         if is_held {
-            self.request(removal.clone(), now);
+            self.request(deletion.clone(), now);
         }
         is_held
     }
 
     /// Takes the deletions that the caller has to carry out, and removes their copies from the held ones.
-    pub(crate) fn take_released(&mut self) -> Vec<Removal> {
+    pub(crate) fn take_released(&mut self) -> Vec<DeletionRequest> {
         let released = std::mem::take(&mut self.released);
-        for removal in &released {
-            self.held.remove_copy_of(&removal.copy, &removal.uid);
+        for deletion in &released {
+            self.held.remove_copy_of(&deletion.copy, &deletion.uid);
         }
         released
     }
@@ -471,12 +471,12 @@ impl Removals {
         }
 
         let totals = self.totals(now);
-        for removal in self.waiting.values() {
-            let reason = self.reason_to_hold(removal, &totals, &has_crd);
-            decided.removals.push((removal.clone(), reason));
+        for deletion in self.waiting.values() {
+            let reason = self.reason_to_hold(deletion, &totals, &has_crd);
+            decided.deletions.push((deletion.clone(), reason));
         }
 
-        decided.changes = self.changes_for(&decided.removals, now);
+        decided.changes = self.changes_for(&decided.deletions, now);
         decided.record.apply(&decided.changes, |hash| self.seen.contains(hash));
         decided.is_news |= !decided.changes.is_empty();
         decided
@@ -485,61 +485,66 @@ impl Removals {
     /// Returns why a waiting deletion is held, or `None` if it is released.
     fn reason_to_hold(
         &self,
-        removal: &Removal,
+        deletion: &DeletionRequest,
         totals: &limit::Totals,
         has_crd: impl Fn(Kind) -> bool,
     ) -> Option<Reason> {
-        if let Cause::MapDeleted(keys) = removal.cause
+        if let Cause::MapDeleted(keys) = deletion.cause
             && self.fleet_maps.were_last(keys)
         {
             return Some(Reason::LastKeys);
         }
-        if self.repeats_held_edit(removal) {
+        if self.repeats_held_edit(deletion) {
             return Some(Reason::TooMany);
         }
         // The CRDs of the control plane say nothing about originals on an autonomous cluster.
-        if removal.cause != Cause::AtControlPlane && !has_crd(removal.key().kind) {
+        if deletion.cause != Cause::AtControlPlane && !has_crd(deletion.key().kind) {
             return Some(Reason::DefinitionDeleted);
         }
-        self.is_over_limit(removal, totals).then_some(Reason::TooMany)
+        self.is_over_limit(deletion, totals).then_some(Reason::TooMany)
     }
 
     /// Returns true if an edit of this fleet map is held, and this later version removes at least as many keys. If it
     /// removes fewer, somebody has corrected the map, and it is counted afresh.
-    fn repeats_held_edit(&self, removal: &Removal) -> bool {
-        let held = self.verdict(&key_removal::id_of_edits(removal.key()));
-        held.is_some_and(|held| removal.cause.keys() >= held.keys)
+    fn repeats_held_edit(&self, deletion: &DeletionRequest) -> bool {
+        let held = self.verdict(&key_removal::id_of_edits(deletion.key()));
+        held.is_some_and(|held| deletion.cause.keys() >= held.keys)
     }
 
     /// Returns the changes that put these decisions into the record. A deletion with a reason is held.
-    fn changes_for(&self, removals: &[(Removal, Option<Reason>)], now: Timestamp) -> Vec<RecordChange> {
+    fn changes_for(
+        &self,
+        deletions: &[(DeletionRequest, Option<Reason>)],
+        now: Timestamp,
+    ) -> Vec<RecordChange> {
         let keys_by_original = most_keys(self.waiting_keys());
-        let keys_of =
-            |removal: &Removal| keys_by_original.get(&UidHash::of(&removal.uid)).copied().unwrap_or_default();
+        let keys_of = |deletion: &DeletionRequest| {
+            keys_by_original.get(&UidHash::of(&deletion.uid)).copied().unwrap_or_default()
+        };
         let mut changes = Vec::new();
 
         // The copies of one original share a verdict, and the last change wins. That must be one with a budget.
         let (with_budget, without_budget): (Vec<_>, Vec<_>) =
-            removals.iter().partition(|(removal, _)| removal.budget.is_some());
-        for (removal, reason) in without_budget.into_iter().chain(with_budget) {
+            deletions.iter().partition(|(deletion, _)| deletion.budget.is_some());
+        for (deletion, reason) in without_budget.into_iter().chain(with_budget) {
             let state = match reason {
                 Some(reason) => Ruling::Held(*reason),
-                None if removal.cause.ends_original() => Ruling::Released,
+                None if deletion.cause.ends_original() => Ruling::Released,
                 None => Ruling::Counted,
             };
             let mut verdict = Verdict::new(now, state);
-            verdict.keys = keys_of(removal);
-            verdict.project = removal.budget.map_or(0, |budget| budget.project);
-            changes.push(RecordChange::Deletion(UidHash::of(&removal.uid), Some(verdict)));
+            verdict.keys = keys_of(deletion);
+            verdict.project = deletion.budget.map_or(0, |budget| budget.project);
+            changes.push(RecordChange::Deletion(UidHash::of(&deletion.uid), Some(verdict)));
         }
 
         // Each version of a fleet map has another UID. A held edit is also recorded under the map's name, so that the
         // next version cannot remove the same keys.
-        for (removal, reason) in removals {
-            if let (Cause::KeysRemoved(_), Some(reason)) = (removal.cause, reason) {
+        for (deletion, reason) in deletions {
+            if let (Cause::KeysRemoved(_), Some(reason)) = (deletion.cause, reason) {
                 let mut verdict = Verdict::timeless(Ruling::Held(*reason));
-                verdict.keys = keys_of(removal);
-                let edits = key_removal::id_of_edits(removal.key());
+                verdict.keys = keys_of(deletion);
+                let edits = key_removal::id_of_edits(deletion.key());
                 changes.push(RecordChange::Deletion(UidHash::of(&edits), Some(verdict)));
             }
         }
@@ -550,7 +555,7 @@ impl Removals {
     ///
     /// `is_written` is false if this process may not write the record. The decisions then last until it ends.
     pub(crate) fn commit(&mut self, decided: Decided, is_written: bool, now: Timestamp) {
-        let Decided { removals, changes, record, revision, .. } = decided;
+        let Decided { deletions, changes, record, revision, .. } = decided;
         let has_changed_meanwhile = self.revision != revision;
         self.change(&changes);
         if is_written {
@@ -558,19 +563,19 @@ impl Removals {
             self.written = if has_changed_meanwhile { revision } else { self.revision };
         }
 
-        for (removal, reason) in removals {
-            let still_waits = self.waiting.contains_key(&removal.copy);
+        for (deletion, reason) in deletions {
+            let still_waits = self.waiting.contains_key(&deletion.copy);
             // A newer request about the same copy keeps waiting.
-            if self.waiting.get(&removal.copy) == Some(&removal) {
-                self.waiting.remove(&removal.copy);
+            if self.waiting.get(&deletion.copy) == Some(&deletion) {
+                self.waiting.remove(&deletion.copy);
             }
             match reason {
-                None => self.released.push(removal),
+                None => self.released.push(deletion),
                 Some(reason) if still_waits => {
                     // A confirmation that exists already was given for an earlier deletion.
-                    let (agent, _) = &removal.copy;
-                    self.discard_confirmation(agent, &removal.uid);
-                    self.held.add(removal.copy, removal.uid, removal.leaf, reason, now);
+                    let (agent, _) = &deletion.copy;
+                    self.discard_confirmation(agent, &deletion.uid);
+                    self.held.add(deletion.copy, deletion.uid, deletion.leaf, reason, now);
                 }
                 // The agent has got a new original with this name meanwhile, so no copy is left to hold.
                 Some(_) => {}

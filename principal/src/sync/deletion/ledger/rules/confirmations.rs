@@ -9,9 +9,9 @@ use tiphys_admin::held_deletion::{Confirmation, Confirmed, HeldDeletion, Reason,
 use tiphys_model::{AgentName, Kind, SourceUid};
 
 use super::record::Ruling;
-use super::{CopyId, HeldCopy, Removal, Removals};
+use super::{CopyId, DeletionRequest, DeletionRules, HeldCopy};
 
-impl Removals {
+impl DeletionRules {
     /// Replaces the confirmations in memory with those in the ConfigMap. `listed` is the list that people have seen.
     pub(crate) fn set_confirmed(&mut self, stored: &Confirmed, listed: &[HeldDeletion]) {
         self.used_confirmations.retain(|confirmation| stored.contains_key(confirmation));
@@ -124,16 +124,16 @@ impl Removals {
     /// Releases the confirmed deletion of a held copy, without counting it towards a limit.
     ///
     /// With `is_for_all`, the hold on the original ends too, so that clusters which are switched off follow later.
-    pub(crate) fn release_confirmed(&mut self, removal: Removal, is_for_all: bool) {
-        self.held.remove(&removal.copy);
+    pub(crate) fn release_confirmed(&mut self, deletion: DeletionRequest, is_for_all: bool) {
+        self.held.remove(&deletion.copy);
         if is_for_all {
-            self.release_edits(removal.key());
-            if removal.cause.ends_original() {
-                self.release(&removal.uid);
+            self.release_edits(deletion.key());
+            if deletion.cause.ends_original() {
+                self.release(&deletion.uid);
             } else {
-                self.forget_verdict(&removal.uid);
+                self.forget_verdict(&deletion.uid);
             }
         }
-        self.released.push(removal);
+        self.released.push(deletion);
     }
 }

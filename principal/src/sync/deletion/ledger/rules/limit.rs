@@ -11,7 +11,7 @@ use jiff::{SignedDuration, Timestamp};
 use sha2::{Digest as _, Sha256};
 
 use super::record::{Ruling, UidHash, Verdict};
-use super::{Removal, Removals};
+use super::{DeletionRequest, DeletionRules};
 
 /// Deletions within this time are counted together.
 pub(super) const WINDOW: SignedDuration = SignedDuration::from_secs(60);
@@ -105,7 +105,7 @@ pub(super) struct Totals {
     has_too_many_keys: bool,
 }
 
-impl Removals {
+impl DeletionRules {
     /// Puts the recent deletions of the record into the burst, so that a restart does not split a mass deletion.
     pub(super) fn resume_burst(&mut self, now: Timestamp) {
         let shared = self.recent(now).filter(|(_, verdict)| is_shared(verdict.project));
@@ -124,9 +124,9 @@ impl Removals {
     }
 
     /// Returns true if a waiting deletion exceeds the limit of its project, the limit over all projects, or that for keys.
-    pub(super) fn is_over_limit(&self, removal: &Removal, totals: &Totals) -> bool {
-        let Some(budget) = removal.budget else {
-            return totals.has_too_many_keys && removal.cause.keys() > 0;
+    pub(super) fn is_over_limit(&self, deletion: &DeletionRequest, totals: &Totals) -> bool {
+        let Some(budget) = deletion.budget else {
+            return totals.has_too_many_keys && deletion.cause.keys() > 0;
         };
         let in_project = totals.by_project.get(&budget.project).copied().unwrap_or_default();
         // A project with only a few deletions is not held for those of others, unless all came in one burst.
@@ -155,13 +155,13 @@ impl Removals {
     /// Returns true if the waiting deletions need not wait for more: they are very few, or already too many.
     fn can_decide_at_once(&self, now: Timestamp) -> bool {
         let total: usize = self.count_by_project(now).values().sum();
-        let mut budgets = self.waiting.values().filter_map(|removal| removal.budget);
+        let mut budgets = self.waiting.values().filter_map(|deletion| deletion.budget);
         let are_objects_clear = budgets.all(|budget| {
             total <= UNDELAYED.min(budget.limit) || self.exceeds_shared(budget, self.burst.len())
         });
 
         // Even a few keys wait: clients miss them at once, and only the end of a series shows whether they were the last.
-        let has_keys = self.waiting.values().any(|removal| removal.cause.keys() > 0);
+        let has_keys = self.waiting.values().any(|deletion| deletion.cause.keys() > 0);
         are_objects_clear && (!has_keys || self.has_too_many_keys(now))
     }
 
@@ -175,9 +175,9 @@ impl Removals {
     fn count_by_project(&self, now: Timestamp) -> BTreeMap<u32, usize> {
         let mut project_by_original: BTreeMap<UidHash, u32> =
             self.recent(now).map(|(hash, verdict)| (*hash, verdict.project)).collect();
-        for removal in self.waiting.values() {
-            if let Some(budget) = removal.budget {
-                project_by_original.insert(UidHash::of(&removal.uid), budget.project);
+        for deletion in self.waiting.values() {
+            if let Some(budget) = deletion.budget {
+                project_by_original.insert(UidHash::of(&deletion.uid), budget.project);
             }
         }
 
@@ -197,9 +197,9 @@ impl Removals {
                 originals.insert(*hash);
             }
         }
-        for removal in self.waiting.values() {
-            if removal.budget.is_some_and(|budget| is_shared(budget.project)) {
-                originals.insert(UidHash::of(&removal.uid));
+        for deletion in self.waiting.values() {
+            if deletion.budget.is_some_and(|budget| is_shared(budget.project)) {
+                originals.insert(UidHash::of(&deletion.uid));
             }
         }
         originals.len()
@@ -220,7 +220,7 @@ impl Removals {
 
     /// Returns the original of each waiting deletion, with the number of keys that the deletion removes.
     pub(super) fn waiting_keys(&self) -> impl Iterator<Item = (UidHash, u32)> {
-        self.waiting.values().map(|removal| (UidHash::of(&removal.uid), removal.cause.keys()))
+        self.waiting.values().map(|deletion| (UidHash::of(&deletion.uid), deletion.cause.keys()))
     }
 }
 

@@ -26,13 +26,13 @@ fn second(second: i64) -> Timestamp {
     Timestamp::from_second(1_800_000_000 + second).unwrap()
 }
 
-fn removal(agent: &str, original: impl ToString) -> Removal {
+fn deletion(agent: &str, original: impl ToString) -> DeletionRequest {
     let key = ResourceKey::new(Kind::Application, agent, original.to_string());
     let copy = (AgentName::new(agent).unwrap(), key);
-    Removal { copy, uid: uid(original), cause: Cause::OriginalDeleted, budget: None, leaf: None }
+    DeletionRequest { copy, uid: uid(original), cause: Cause::OriginalDeleted, budget: None, leaf: None }
 }
 
-/// Returns the entry of the list of held deletions for the copy that [`removal`] deletes.
+/// Returns the entry of the list of held deletions for the copy that [`deletion`] deletes.
 fn listed(agent: &str, original: u8, reason: Reason) -> HeldDeletion {
     HeldDeletion {
         agent: AgentName::new(agent).unwrap(),
@@ -54,49 +54,49 @@ fn leaf(kind: Kind) -> Leaf {
 }
 
 /// Changes the rules for one row of a table.
-type Arrange = fn(&mut Removals);
+type Arrange = fn(&mut DeletionRules);
 
-impl Removals {
+impl DeletionRules {
     /// Requests a deletion that counts, in one AppProject.
-    fn delete(&mut self, removal: Removal, now: Timestamp) {
-        let budget = Budget::new("default", None, self.limit).filter(|_| removal.cause.keys() == 0);
-        self.request(Removal { budget, ..removal }, now);
+    fn delete(&mut self, deletion: DeletionRequest, now: Timestamp) {
+        let budget = Budget::new("default", None, self.limit).filter(|_| deletion.cause.keys() == 0);
+        self.request(DeletionRequest { budget, ..deletion }, now);
     }
 
     /// Requests deletions in an AppProject at once. `own` is its annotation.
     fn delete_in(&mut self, project: &str, own: Option<usize>, count: usize, now: Timestamp) {
         let budget = Budget::new(project, own, self.limit);
         (0..count).for_each(|n| {
-            self.request(Removal { budget, ..removal("edge", format!("{project}-{n}-{now}")) }, now);
+            self.request(DeletionRequest { budget, ..deletion("edge", format!("{project}-{n}-{now}")) }, now);
         });
     }
 }
 
 /// Decides and commits as the principal does, and returns the number of released deletions.
-fn decide(rules: &mut Removals, now: Timestamp) -> usize {
+fn decide(rules: &mut DeletionRules, now: Timestamp) -> usize {
     let decided = rules.decide(now, |_| true);
     rules.commit(decided, true, now);
     rules.take_released().len()
 }
 
-fn rules(limit: Option<usize>) -> Removals {
-    let mut rules = Removals::new(limit);
+fn rules(limit: Option<usize>) -> DeletionRules {
+    let mut rules = DeletionRules::new(limit);
     rules.load(None, &[], &[], true, second(0));
     rules
 }
 
 /// The deletion of a fleet map, of which the agent's copy has this many keys.
-fn map(agent: &str, name: &str, keys: u32) -> Removal {
+fn map(agent: &str, name: &str, keys: u32) -> DeletionRequest {
     let copy = (AgentName::new(agent).unwrap(), ResourceKey::new(Kind::FleetKeys, "", name));
     let cause = Cause::MapDeleted(KeyRemoval { keys, is_export: false });
-    Removal { copy, uid: uid(name), cause, budget: None, leaf: None }
+    DeletionRequest { copy, uid: uid(name), cause, budget: None, leaf: None }
 }
 
-fn with_other_maps(limit: Option<usize>) -> Removals {
-    Removals { fleet_maps: Remaining::Keys, ..rules(limit) }
+fn with_other_maps(limit: Option<usize>) -> DeletionRules {
+    DeletionRules { fleet_maps: Remaining::Keys, ..rules(limit) }
 }
 
-fn reasons(rules: &Removals) -> Vec<Reason> {
+fn reasons(rules: &DeletionRules) -> Vec<Reason> {
     rules.held.matching(|_, _| true).into_iter().map(|(_, held)| held.reason).collect()
 }
 
@@ -118,7 +118,7 @@ fn keys_count_once_for_all_agents_and_after_restart() {
         first.delete(map(agent, "a", 20), second(0));
     }
     assert_eq!(decide(&mut first, second(1)), 2);
-    let mut next = Removals { fleet_maps: Remaining::Keys, ..Removals::new(Some(25)) };
+    let mut next = DeletionRules { fleet_maps: Remaining::Keys, ..DeletionRules::new(Some(25)) };
     next.load(Some(DeletionRecord::read(&first.record.entries())), &[], &[], false, second(2));
     next.delete(map("one", "b", 5), second(2));
     assert_eq!(decide(&mut next, second(3)), 1);
@@ -141,8 +141,8 @@ fn release_of_few_keys_does_not_cover_a_larger_copy() {
 #[test]
 fn keys_stay_held_when_one_agent_has_lost_its_copy() {
     let mut rules = with_other_maps(Some(25));
-    for removal in [map("one", "a", 20), map("two", "a", 20), map("two", "b", 20)] {
-        rules.delete(removal, second(0));
+    for deletion in [map("one", "a", 20), map("two", "a", 20), map("two", "b", 20)] {
+        rules.delete(deletion, second(0));
     }
     assert_eq!(decide(&mut rules, second(0)), 0);
     assert!(rules.release_copy(&map("one", "a", 20).copy));
@@ -152,7 +152,7 @@ fn keys_stay_held_when_one_agent_has_lost_its_copy() {
 
 #[test]
 fn held_edit_stays_held_in_later_versions_until_it_is_settled() {
-    let edit = |name: &str, version: u32| Removal {
+    let edit = |name: &str, version: u32| DeletionRequest {
         uid: uid(format!("{name}@{version}")),
         cause: Cause::KeysRemoved(KeyRemoval { keys: 20, is_export: false }),
         ..map("edge", name, 0)
@@ -162,15 +162,17 @@ fn held_edit_stays_held_in_later_versions_until_it_is_settled() {
         first.delete(edit(name, 1), second(0));
     }
     assert_eq!(decide(&mut first, second(1)), 0);
-    let mut next = Removals::new(Some(25));
+    let mut next = DeletionRules::new(Some(25));
     next.load(Some(DeletionRecord::read(&first.record.entries())), &[], &[], false, second(2));
-    let try_edit = |rules: &mut Removals, name, version: u32| {
+    let try_edit = |rules: &mut DeletionRules, name, version: u32| {
         rules.delete(edit(name, version), second(i64::from(version) * 100));
         decide(rules, second(i64::from(version) * 100 + 1))
     };
     assert_eq!([try_edit(&mut next, "a", 2), try_edit(&mut next, "b", 3)], [0, 0]);
-    let smaller =
-        Removal { cause: Cause::KeysRemoved(KeyRemoval { keys: 1, is_export: false }), ..edit("a", 9) };
+    let smaller = DeletionRequest {
+        cause: Cause::KeysRemoved(KeyRemoval { keys: 1, is_export: false }),
+        ..edit("a", 9)
+    };
     assert!(!next.repeats_held_edit(&smaller), "a correction that no principal has seen");
     next.release_confirmed(edit("a", 2), true);
     assert_eq!(next.take_released().len(), 1);
@@ -181,7 +183,7 @@ fn held_edit_stays_held_in_later_versions_until_it_is_settled() {
 #[test]
 fn hold_on_edits_ends_with_the_last_held_copy() {
     let cause = Cause::KeysRemoved(KeyRemoval { keys: 30, is_export: false });
-    let edit = |agent| Removal { cause, ..map(agent, "a", 0) };
+    let edit = |agent| DeletionRequest { cause, ..map(agent, "a", 0) };
     let mut rules = with_other_maps(Some(25));
     for agent in ["one", "two"] {
         rules.delete(edit(agent), second(0));
@@ -205,10 +207,10 @@ fn too_many_keys_hold_no_deletion_without_a_limit() {
 fn keys_and_applications_have_the_limit_each_for_themselves() {
     let mut rules = with_other_maps(Some(25));
     rules.delete(map("edge", "a", 30), second(0));
-    rules.delete(removal("edge", 0), second(0));
+    rules.delete(deletion("edge", 0), second(0));
     assert_eq!((decide(&mut rules, second(0)), reasons(&rules)), (1, vec![Reason::TooMany]));
     rules.delete(map("edge", "b", 1), second(1));
-    (1..9).for_each(|original| rules.delete(removal("edge", original), second(1)));
+    (1..9).for_each(|original| rules.delete(deletion("edge", original), second(1)));
     assert_eq!(decide(&mut rules, second(1)), 0, "the series of Applications has not ended");
     assert_eq!(decide(&mut rules, second(2)), 8);
 }
@@ -217,10 +219,10 @@ fn keys_and_applications_have_the_limit_each_for_themselves() {
 fn first_few_deletions_do_not_wait() {
     let mut rules = rules(Some(25));
     for n in 0..UNDELAYED {
-        rules.delete(removal("edge", n), second(0));
+        rules.delete(deletion("edge", n), second(0));
         assert_eq!(decide(&mut rules, second(0)), 1);
     }
-    rules.delete(removal("edge", 9), second(0));
+    rules.delete(deletion("edge", 9), second(0));
     assert_eq!(decide(&mut rules, second(0)), 0);
     assert_eq!(rules.due(second(0)), Some(second(1)));
     assert_eq!(decide(&mut rules, second(1)), 1);
@@ -241,12 +243,12 @@ fn mass_deletion_is_held_except_first_few() {
     let mut gone = 0;
     for n in 0..100 {
         let now = second(0) + SignedDuration::from_millis(n * 50);
-        rules.delete(removal("edge", n), now);
+        rules.delete(deletion("edge", n), now);
         gone += decide(&mut rules, now);
     }
     assert_eq!((gone, rules.held.matching(|_, _| true).len()), (UNDELAYED, 95));
     // After the window, a single deletion is released at once again.
-    rules.delete(removal("edge", 100), second(66));
+    rules.delete(deletion("edge", 100), second(66));
     assert_eq!(decide(&mut rules, second(66)), 1);
 }
 
@@ -255,7 +257,7 @@ fn project_over_its_limit_holds_up_no_other() {
     let mut first = rules(Some(25));
     first.delete_in("a", None, 30, second(0));
     assert_eq!(decide(&mut first, second(1)), 0);
-    let mut restarted = Removals::new(Some(25));
+    let mut restarted = DeletionRules::new(Some(25));
     restarted.load(Some(DeletionRecord::read(&first.record.entries())), &[], &[], false, second(2));
     for mut rules in [first, restarted] {
         rules.delete_in("b", None, 20, second(5));
@@ -292,7 +294,7 @@ fn burst_goes_on_after_a_restart() {
     let mut first = rules(Some(25));
     (0..30).for_each(|n| first.delete_in(&n.to_string(), None, 1, second(0)));
     assert_eq!(decide(&mut first, second(1)), 0);
-    let mut next = Removals::new(Some(25));
+    let mut next = DeletionRules::new(Some(25));
     next.load(Some(DeletionRecord::read(&first.record.entries())), &[], &[], false, second(10));
     (30..50).for_each(|n| next.delete_in(&n.to_string(), None, 1, second(10)));
     assert_eq!(decide(&mut next, second(11)), 0);
@@ -328,9 +330,9 @@ fn project_with_own_limit_counts_for_itself() {
 #[test]
 fn copy_that_follows_during_the_decision_is_not_held() {
     let mut rules = rules(Some(0));
-    let (followed, other) = (removal("edge", 1), removal("edge", 2));
-    for removal in [&followed, &other] {
-        rules.delete(removal.clone(), second(0));
+    let (followed, other) = (deletion("edge", 1), deletion("edge", 2));
+    for deletion in [&followed, &other] {
+        rules.delete(deletion.clone(), second(0));
     }
     let decided = rules.decide(second(0), |_| true);
     rules.release_copy(&followed.copy);
@@ -344,7 +346,7 @@ fn continuous_deletions_wait_at_most_maximum_delay() {
     let mut rules = rules(Some(1000));
     for n in 0..=25 {
         let now = second(0) + SignedDuration::from_millis(n * 500);
-        rules.delete(removal("edge", n), now);
+        rules.delete(deletion("edge", n), now);
         let gone = decide(&mut rules, now);
         // The sixth is the first that waits.
         assert_eq!(gone > 1, n == 25, "{gone} after {n} deletions");
@@ -354,31 +356,31 @@ fn continuous_deletions_wait_at_most_maximum_delay() {
 #[test]
 fn deletions_do_not_wait_without_limit() {
     let mut rules = rules(None);
-    (0..1000).for_each(|n| rules.delete(removal("edge", n), second(0)));
+    (0..1000).for_each(|n| rules.delete(deletion("edge", n), second(0)));
     assert_eq!(decide(&mut rules, second(0)), 1000);
 }
 
 #[test]
 fn limit_of_zero_holds_all_deletions() {
     let mut rules = rules(Some(0));
-    rules.delete(removal("edge", 1), second(0));
+    rules.delete(deletion("edge", 1), second(0));
     assert_eq!((decide(&mut rules, second(0)), rules.is_held(&uid(1))), (0, true));
 }
 
 #[test]
 fn original_with_many_copies_counts_once() {
     let mut rules = rules(Some(25));
-    (0..100).for_each(|agent| rules.delete(removal(&format!("edge-{agent}"), "repository"), second(0)));
+    (0..100).for_each(|agent| rules.delete(deletion(&format!("edge-{agent}"), "repository"), second(0)));
     assert_eq!(decide(&mut rules, second(0)), 100);
 }
 
 #[test]
 fn deletion_of_undefined_kind_stays_held() {
     let mut rules = rules(None);
-    rules.delete(removal("edge", 1), second(0));
+    rules.delete(deletion("edge", 1), second(0));
     let decided = rules.decide(second(0), |kind| kind != Kind::Application);
     rules.commit(decided, true, second(0));
-    rules.delete(removal("edge", 1), second(100));
+    rules.delete(deletion("edge", 1), second(100));
     assert_eq!((decide(&mut rules, second(100)), rules.due(second(100))), (0, None));
 }
 
@@ -397,7 +399,7 @@ fn originals_of_vanished_owner_are_held_one_day() {
         let object = owned(original, owner);
         rules.original_changed(&object, false, false, second(1));
         rules.original_changed(&object, true, false, second(at));
-        rules.delete(removal("edge", original), second(at));
+        rules.delete(deletion("edge", original), second(at));
         assert_eq!(decide(&mut rules, second(at)), usize::from(original != 1), "{original}");
     }
 }
@@ -413,7 +415,7 @@ fn release_covers_all_copies_only_if_the_original_ends() {
     ];
     for (cause, covers_all) in cases {
         let mut rules = rules(Some(25));
-        rules.delete(Removal { cause, ..removal("other", 1) }, second(0));
+        rules.delete(DeletionRequest { cause, ..deletion("other", 1) }, second(0));
         assert_eq!(decide(&mut rules, second(0)), 1, "{cause:?}");
         assert_eq!(rules.is_released(&uid(1)), covers_all, "{cause:?}");
         assert_eq!(rules.is_released_for(&edge(), &uid(1)), covers_all, "{cause:?}");
@@ -423,8 +425,8 @@ fn release_covers_all_copies_only_if_the_original_ends() {
 #[test]
 fn moved_copy_does_not_release_deletion() {
     let mut rules = rules(Some(1));
-    rules.delete(Removal { cause: Cause::Released, ..removal("edge", 1) }, second(0));
-    rules.delete(Removal { cause: Cause::Released, ..removal("edge", 2) }, second(70));
+    rules.delete(DeletionRequest { cause: Cause::Released, ..deletion("edge", 1) }, second(0));
+    rules.delete(DeletionRequest { cause: Cause::Released, ..deletion("edge", 2) }, second(70));
     assert_eq!(decide(&mut rules, second(70)), 0, "both within the limit of one");
     assert!(!rules.is_released(&uid(1)) && rules.is_held(&uid(2)));
 }
@@ -437,7 +439,7 @@ fn confirmation_is_valid_only_for_listed_reason() {
         [1, 2, 3].map(|original| (Confirmation::new(&uid(original), None), BTreeSet::new())).into();
     rules.set_confirmed(&confirmed, &listing);
     (1..=3).for_each(|original| {
-        let (copy, now) = (removal("edge", original).copy, second(0));
+        let (copy, now) = (deletion("edge", original).copy, second(0));
         rules.held.add(copy, uid(original), None, Reason::TooMany, now);
     });
     assert_eq!(rules.confirmed().into_iter().map(|(_, held)| held.uid).collect::<Vec<_>>(), [uid(1)]);
@@ -452,7 +454,7 @@ fn confirmation_is_valid_only_for_listed_reason() {
     );
     // Another principal, after the deletions have left the list.
     let stored = rules.update_confirmed(confirmed.clone());
-    let mut other = Removals::new(None);
+    let mut other = DeletionRules::new(None);
     other.set_confirmed(&stored, &[]);
     assert!(
         !other.is_confirmed(&edge(), &uid(1), Reason::TooMany)
@@ -468,9 +470,9 @@ fn confirmation_is_valid_only_for_listed_reason() {
 fn confirmation_for_one_agent_leaves_other_copies() {
     let mut rules = rules(Some(0));
     let repository = |agent: &str| {
-        let mut removal = removal(agent, 1);
-        removal.copy.1 = ResourceKey::new(Kind::Repository, "argocd", "git");
-        removal
+        let mut deletion = deletion(agent, 1);
+        deletion.copy.1 = ResourceKey::new(Kind::Repository, "argocd", "git");
+        deletion
     };
     for agent in ["edge", "other"] {
         rules.delete(repository(agent), second(0));
@@ -488,7 +490,7 @@ fn confirmation_for_one_agent_leaves_other_copies() {
 struct World {
     now: Timestamp,
     limit: usize,
-    principals: Vec<Removals>,
+    principals: Vec<DeletionRules>,
     stored: Option<Entries>,
     /// True while the original exists. Others were deleted by users.
     originals: BTreeMap<u8, bool>,
@@ -515,8 +517,8 @@ enum Step {
 }
 
 impl World {
-    fn start(&self) -> Removals {
-        let mut rules = Removals::new(Some(self.limit));
+    fn start(&self) -> DeletionRules {
+        let mut rules = DeletionRules::new(Some(self.limit));
         for (original, _) in self.originals.iter().filter(|(_, exists)| **exists) {
             rules.original_changed(&object(*original), false, false, self.now);
         }
@@ -533,13 +535,13 @@ impl World {
         let decided = rules.decide(self.now, |_| true);
         if crash != Some(false) {
             self.stored = Some(decided.record.entries());
-            for (removal, _) in decided.removals.iter().filter(|(_, reason)| reason.is_none()) {
-                self.released.entry(removal.uid.0.parse().unwrap()).or_insert(self.now);
+            for (deletion, _) in decided.deletions.iter().filter(|(_, reason)| reason.is_none()) {
+                self.released.entry(deletion.uid.0.parse().unwrap()).or_insert(self.now);
             }
             rules.commit(decided, true, self.now);
         }
-        for removal in rules.take_released() {
-            assert!(self.released.contains_key(&removal.uid.0.parse().unwrap()), "nobody has decided that");
+        for deletion in rules.take_released() {
+            assert!(self.released.contains_key(&deletion.uid.0.parse().unwrap()), "nobody has decided that");
         }
         if crash.is_some() {
             self.restart(principal);
@@ -568,7 +570,7 @@ impl World {
                 }
                 if !*exists {
                     let principal = usize::from(original) % self.principals.len();
-                    self.principals[principal].delete(removal("edge", original), self.now);
+                    self.principals[principal].delete(deletion("edge", original), self.now);
                 }
             }
             Step::Pass(seconds) => self.now += SignedDuration::from_secs(i64::from(seconds)),

@@ -3,10 +3,10 @@
 use super::*;
 
 /// Returns rules that hold the deletion of original 1 as `too-many`, with a copy of this kind at the agent `edge`.
-fn holding(kind: Kind) -> Removals {
+fn holding(kind: Kind) -> DeletionRules {
     let mut rules = rules(Some(0));
     let copy = (edge(), ResourceKey::new(kind, "edge", "1"));
-    rules.delete(Removal { copy, ..removal("edge", 1) }, second(0));
+    rules.delete(DeletionRequest { copy, ..deletion("edge", 1) }, second(0));
     assert_eq!(decide(&mut rules, second(0)), 0);
     rules
 }

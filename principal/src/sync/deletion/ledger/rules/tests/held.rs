@@ -12,7 +12,7 @@ const AUTONOMOUS: Place = Place::Here { is_autonomous: true };
 /// Returns one held copy of an Application, which is already logged and listed.
 fn one_held(agent: &str, original: u8, reason: Reason, reported: Option<Leaf>) -> HeldCopies {
     let mut held = HeldCopies::default();
-    held.add(removal(agent, original).copy, uid(original), reported, reason, second(0));
+    held.add(deletion(agent, original).copy, uid(original), reported, reason, second(0));
     held.news.clear();
     held.is_changed = false;
     held
@@ -43,7 +43,7 @@ fn copy_held_again_keeps_its_past_for_the_same_original() {
     let cases = [(1, TooMany, false, true), (1, Ignored, true, true), (2, TooMany, true, false)];
     for (original, reason, is_news, keeps_past) in cases {
         let mut held = one_held("edge", 1, TooMany, reported());
-        held.add(removal("edge", 1).copy, uid(original), None, reason, second(9));
+        held.add(deletion("edge", 1).copy, uid(original), None, reason, second(9));
         let case = format!("{original} {reason}");
         assert_eq!(held.is_changed, is_news, "{case}");
         assert_eq!(held.news.len(), usize::from(is_news), "{case}");
@@ -57,7 +57,7 @@ fn copy_held_again_keeps_its_past_for_the_same_original() {
 fn copies_of_an_agent_leave_out_those_of_others() {
     let mut held = one_held("east", 1, TooMany, None);
     for (agent, original) in [("edge", 2), ("edge", 3), ("edge-2", 4)] {
-        held.add(removal(agent, original).copy, uid(original), None, TooMany, second(0));
+        held.add(deletion(agent, original).copy, uid(original), None, TooMany, second(0));
     }
     let agent = edge();
     let uids: Vec<SourceUid> = held.of_agent(&agent).map(|(_, copy)| copy.uid.clone()).collect();
@@ -67,18 +67,18 @@ fn copies_of_an_agent_leave_out_those_of_others() {
 #[test]
 fn copy_joins_only_the_hold_on_its_own_original() {
     let mut rules = rules(Some(0));
-    rules.delete(removal("edge", 1), second(0));
+    rules.delete(deletion("edge", 1), second(0));
     decide(&mut rules, second(0));
-    assert!(rules.join_held(&removal("other", 1), second(1)));
-    assert!(!rules.join_held(&removal("other", 2), second(1)));
+    assert!(rules.join_held(&deletion("other", 1), second(1)));
+    assert!(!rules.join_held(&deletion("other", 2), second(1)));
     assert_eq!(reasons(&rules), [TooMany, TooMany]);
 }
 
 #[test]
 fn deletion_ends_the_hold_only_for_the_same_original() {
     for (original, is_ended) in [(1, true), (2, false)] {
-        let mut rules = Removals { held: one_held("edge", 1, Ignored, None), ..rules(None) };
-        rules.delete(Removal { uid: uid(original), ..removal("edge", 1) }, second(0));
+        let mut rules = DeletionRules { held: one_held("edge", 1, Ignored, None), ..rules(None) };
+        rules.delete(DeletionRequest { uid: uid(original), ..deletion("edge", 1) }, second(0));
         assert_eq!(decide(&mut rules, second(0)), 1);
         assert_eq!(rules.held.is_empty(), is_ended, "{original}");
         assert_eq!(rules.held.is_changed, is_ended, "{original}");
@@ -161,7 +161,7 @@ fn held_copies_of_all_kinds_become_leaves() {
 fn held_copy_has_a_status_leaf_once_that_is_reported() {
     let mut held = one_held("edge", 1, TooMany, reported());
     assert_eq!(held.leaves(&edge(), Scope::Status), []);
-    held.set_status(&removal("edge", 1).copy, Digest(7));
+    held.set_status(&deletion("edge", 1).copy, Digest(7));
     assert_eq!(held.leaves(&edge(), Scope::Status), [Leaf { digest: Digest(7), ..leaf(Kind::Application) }]);
 }
 
@@ -207,7 +207,7 @@ fn stored_entry_stays_unless_this_principal_knows_better() {
 fn list_is_sorted_and_cut_but_counts_all_own_copies() {
     let mut held = HeldCopies::default();
     for original in 0..2001 {
-        held.add(removal("edge", original).copy, uid(original), None, TooMany, second(0));
+        held.add(deletion("edge", original).copy, uid(original), None, TooMany, second(0));
     }
     let of_other_principal = listed("away", 1, Ignored);
     let present = Listing { total: 1, held: vec![of_other_principal.clone()] };

@@ -3,7 +3,7 @@
 use super::*;
 
 fn copy(name: impl ToString) -> CopyId {
-    removal("edge", name).copy
+    deletion("edge", name).copy
 }
 
 fn question(original: impl ToString) -> Question {
@@ -11,7 +11,7 @@ fn question(original: impl ToString) -> Question {
 }
 
 /// Takes the queued questions, and returns the originals that they are about.
-fn asked(rules: &mut Removals) -> Vec<SourceUid> {
+fn asked(rules: &mut DeletionRules) -> Vec<SourceUid> {
     rules.take_questions().into_values().map(|question| question.uid).collect()
 }
 
@@ -58,7 +58,7 @@ fn invented_names_cannot_exhaust_the_memory() {
     let mut rules = rules(None);
     for name in 0..=most {
         rules.ask(copy(name), question(name));
-        rules.request(removal("edge", name), second(0));
+        rules.request(deletion("edge", name), second(0));
         rules.held.add(copy(name), uid(name), None, Reason::UnknownOriginal, second(0));
     }
     assert_eq!([rules.questions.len(), rules.waiting.len(), reasons(&rules).len()], [most; 3]);
@@ -67,12 +67,12 @@ fn invented_names_cannot_exhaust_the_memory() {
 #[test]
 fn worker_has_work_while_anything_is_outstanding() {
     let moved: Arrange =
-        |rules| rules.delete(Removal { cause: Cause::Moved, ..removal("edge", 1) }, second(0));
+        |rules| rules.delete(DeletionRequest { cause: Cause::Moved, ..deletion("edge", 1) }, second(0));
     let cases: [(&str, Arrange, bool); 7] = [
         ("nothing happens", |_| {}, false),
         ("a question is deferred", |rules| rules.defer(copy("a"), question(1)), false),
         ("a question is queued", |rules| rules.ask(copy("a"), question(1)), true),
-        ("a deletion waits", |rules| rules.delete(removal("edge", 1), second(0)), true),
+        ("a deletion waits", |rules| rules.delete(deletion("edge", 1), second(0)), true),
         ("a deletion is released", moved, true),
         ("the list is outdated", |rules| rules.held.is_changed = true, true),
         ("the record is outdated", |rules| rules.release(&uid(1)), true),

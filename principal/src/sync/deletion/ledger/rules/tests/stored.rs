@@ -3,7 +3,7 @@
 use super::*;
 
 /// Decides and commits as the principal does, and returns the record that it has written.
-fn write(rules: &mut Removals) -> DeletionRecord {
+fn write(rules: &mut DeletionRules) -> DeletionRecord {
     let decided = rules.decide(second(0), |_| true);
     let stored = DeletionRecord::read(&decided.record.entries());
     rules.commit(decided, true, second(0));
@@ -19,18 +19,18 @@ fn empty_record() -> DeletionRecord {
 fn record_with_holds(originals: &[u8]) -> DeletionRecord {
     let mut rules = rules(Some(0));
     for original in originals {
-        rules.delete(removal("edge", original), second(0));
+        rules.delete(deletion("edge", original), second(0));
     }
     write(&mut rules)
 }
 
-fn started_from(stored: DeletionRecord) -> Removals {
-    let mut rules = Removals::new(Some(25));
+fn started_from(stored: DeletionRecord) -> DeletionRules {
+    let mut rules = DeletionRules::new(Some(25));
     rules.load(Some(stored), &[], &[], false, second(0));
     rules
 }
 
-fn see(rules: &mut Removals, original: &Object) {
+fn see(rules: &mut DeletionRules, original: &Object) {
     rules.original_changed(original, false, false, second(0));
 }
 
@@ -49,7 +49,7 @@ fn start_holds_deletions_that_the_record_may_lack() {
         ("listed, released in the record", Some(write(&mut releasing)), &on_list, None),
     ];
     for (case, stored, list, expected) in cases {
-        let mut rules = Removals::new(Some(25));
+        let mut rules = DeletionRules::new(Some(25));
         rules.load(stored, list, &[uid(1)], false, second(0));
         assert_eq!(rules.held_for(&edge(), &uid(1)), expected, "{case}");
     }
@@ -64,10 +64,10 @@ fn start_without_record_begins_one_and_waits_a_minute() {
         ("the record was lost", None, false, true, 60),
     ];
     for (case, stored, is_new, must_write, due) in cases {
-        let mut rules = Removals::new(Some(25));
+        let mut rules = DeletionRules::new(Some(25));
         rules.load(stored, &[], &[], is_new, second(0));
         assert_eq!(rules.has_unwritten(), must_write, "{case}");
-        rules.delete(removal("edge", 1), second(10));
+        rules.delete(deletion("edge", 1), second(10));
         assert_eq!(rules.due(second(10)), Some(second(due)), "{case}");
     }
 }
@@ -84,7 +84,7 @@ fn record_is_written_only_if_it_differs() {
         ),
         ("it is lost", |rules| rules.learn(None, second(0)), true),
         ("an original is new", |rules| see(rules, &object(1)), true),
-        ("a deletion is due", |rules| rules.delete(removal("edge", 1), second(0)), true),
+        ("a deletion is due", |rules| rules.delete(deletion("edge", 1), second(0)), true),
     ];
     for (case, arrange, must_write) in cases {
         let mut rules = started_from(empty_record());
@@ -103,7 +103,7 @@ fn write_covers_only_the_changes_that_it_has_stored() {
     ];
     for (case, during_write, is_written, must_write) in cases {
         let mut rules = rules(Some(25));
-        rules.delete(removal("edge", 1), second(0));
+        rules.delete(deletion("edge", 1), second(0));
         let decided = rules.decide(second(0), |_| true);
         during_write(&mut rules);
         rules.commit(decided, is_written, second(0));
