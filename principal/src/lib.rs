@@ -29,7 +29,7 @@ mod sync;
 
 /// Explains why an agent gets a resource or not.
 pub mod explanation {
-    pub use crate::api::explain::{Answer, Error, Question, explain, last_refusal};
+    pub use crate::api::explain::{Error, ExplainResponse, Question, explain, last_refusal};
 }
 
 pub use addons::messages::MessageRules;

@@ -57,7 +57,7 @@ pub use self::message_client::MessageClient;
 pub use self::pause_client::PauseClient;
 pub use self::ping::Ping;
 use self::ping::{PrincipalKind, pings};
-use self::standby::Site;
+use self::standby::SiteId;
 pub use self::standby::Sites;
 
 /// The most messages that wait between the outbox and the connection. It is small, because pending updates belong in the outbox,
@@ -524,8 +524,12 @@ impl Grpc {
     }
 
     /// Returns the site that `dial` leads to. The first site is the one whose address is configured.
-    fn site_of(&self, dial: &DialOptions) -> Site {
-        if dial.host == self.dial.host && dial.port == self.dial.port { Site::First } else { Site::Second }
+    fn site_of(&self, dial: &DialOptions) -> SiteId {
+        if dial.host == self.dial.host && dial.port == self.dial.port {
+            SiteId::First
+        } else {
+            SiteId::Second
+        }
     }
 
     /// Prepares the call that opens the event stream at `site`, with the agent's features and claims as metadata.
@@ -538,7 +542,7 @@ impl Grpc {
         login: Login,
         offer: &Features,
         claims: &ClusterClaims,
-        site: Site,
+        site: SiteId,
     ) -> Result<(OpenStream, impl Future<Output = Subscribed> + Send + use<>), Error> {
         let limit = channel.largest_message(self.max_message_size);
         let principal_kind = if token::is_of_tiphys(&login.token) {

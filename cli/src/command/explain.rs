@@ -10,7 +10,7 @@ use kube::api::ListParams;
 use tiphys_kube::kinds;
 use tiphys_model::argocd::label;
 use tiphys_model::{AgentName, Kind};
-use tiphys_principal::explanation::{Answer, Error, Question, explain, last_refusal};
+use tiphys_principal::explanation::{Error, ExplainResponse, Question, explain, last_refusal};
 use tiphys_principal::routing::{Clusters, Mapping};
 
 use crate::failure::{Failure, OrFail as _, Remedy as _};
@@ -93,7 +93,7 @@ pub(super) async fn run(options: Options, targets: &Targets) -> Result<(), Failu
 
 /// Asks a principal. It computes the answer locally instead if the user has given a principal's options, or if the request
 /// fails, even for lack of permission. Only a principal's 400, 404 or 409, as for a missing resource, is final.
-async fn find_answer(site: &Site, question: &Question, own: &OwnOptions) -> Result<Answer, Failure> {
+async fn find_answer(site: &Site, question: &Question, own: &OwnOptions) -> Result<ExplainResponse, Failure> {
     if !own.options.is_empty() {
         return answer_locally(site, question, own).await;
     }
@@ -106,7 +106,7 @@ async fn find_answer(site: &Site, question: &Question, own: &OwnOptions) -> Resu
 
 /// Records in `answer` whether the resource exists on the agent's cluster, with a note if it should and does not. Only its name
 /// is looked up; its content is not compared.
-async fn check_cluster(cluster: &Site, answer: &mut Answer) -> Result<(), Failure> {
+async fn check_cluster(cluster: &Site, answer: &mut ExplainResponse) -> Result<(), Failure> {
     let namespace = if answer.keeps_namespace {
         answer.namespace.as_str()
     } else {
@@ -123,7 +123,7 @@ async fn check_cluster(cluster: &Site, answer: &mut Answer) -> Result<(), Failur
     Ok(())
 }
 
-async fn ask_principal(site: &Site, question: &Question) -> Result<Answer, ApiError> {
+async fn ask_principal(site: &Site, question: &Question) -> Result<ExplainResponse, ApiError> {
     let Question { agent, kind, name } = question;
     let path =
         with_query("/api/explain", [("agent", agent.as_str()), ("kind", &kind.to_string()), ("name", name)]);
@@ -131,7 +131,11 @@ async fn ask_principal(site: &Site, question: &Question) -> Result<Answer, ApiEr
 }
 
 /// Computes the answer in this process, with the principal's code and options.
-async fn answer_locally(site: &Site, question: &Question, own: &OwnOptions) -> Result<Answer, Failure> {
+async fn answer_locally(
+    site: &Site,
+    question: &Question,
+    own: &OwnOptions,
+) -> Result<ExplainResponse, Failure> {
     let (mapping, mut notes) = mapping(site, own).await?;
     let mode = mode(site, &question.agent).await;
     let answer = explain(&site.client, &mapping, mode.as_deref(), question).await;
@@ -146,7 +150,7 @@ async fn answer_locally(site: &Site, question: &Question, own: &OwnOptions) -> R
         Error::Kube { .. } => Failure::because("cannot explain it", &error),
     })?;
     notes.append(&mut answer.notes);
-    Ok(Answer { notes, ..answer })
+    Ok(ExplainResponse { notes, ..answer })
 }
 
 /// Returns the agent's mode from the principal's metrics, or `None` if they cannot be read or do not list the agent.
@@ -205,9 +209,9 @@ async fn mapping(site: &Site, own: &OwnOptions) -> Result<(Mapping, Vec<String>)
 }
 
 /// Prints the answer. A table of the rules' verdicts comes after a sentence with the result, and after the notes.
-fn print(answer: &Answer, format: Format) -> Result<(), Failure> {
+fn print(answer: &ExplainResponse, format: Format) -> Result<(), Failure> {
     if format.is_table() {
-        let Answer { agent, kind, namespace, name, belongs, is_there, .. } = answer;
+        let ExplainResponse { agent, kind, namespace, name, belongs, is_there, .. } = answer;
         let has = if *belongs { "should have" } else { "does not get" };
         let there = match is_there {
             None => "",

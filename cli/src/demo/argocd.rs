@@ -24,7 +24,7 @@ use super::git::{Git, is_bad};
 use super::guestbook::{reported_revision, wanted_revision};
 use super::ledger::Ledger;
 use super::scenario::{APPLICATION, BROKEN_MESSAGE, BROKEN_RELEASE};
-use super::site::Site;
+use super::site::DemoSite;
 
 /// The number of syncs that Argo CD keeps in an Application's history by default.
 const HISTORY_LIMIT: usize = 10;
@@ -164,7 +164,7 @@ fn history(application: &Object, revision: &str) -> Value {
 
 /// Watches the Applications of a control plane until `stop`, and records their statuses in the ledger. Deletions are recorded
 /// only while the site is active.
-pub(super) async fn observe(site: Site, ledger: Arc<Ledger>, stop: CancellationToken) {
+pub(super) async fn observe(site: DemoSite, ledger: Arc<Ledger>, stop: CancellationToken) {
     let mut events = pin!(events(kinds::api(&site.cluster.client, Kind::Application, None), stop));
     while let Some(event) = events.next().await {
         let (application, gone) = match event {

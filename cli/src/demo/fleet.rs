@@ -26,7 +26,7 @@ use super::members::Members;
 use super::options::Options;
 use super::ports::Addresses;
 use super::scenario::{self, Labels};
-use super::site::Site;
+use super::site::DemoSite;
 use super::{argocd, catalogs, principals, runners};
 use crate::daemon::embedded::kubeconfig_file::{Entry, document, user_with_certificate, user_with_token};
 use crate::daemon::embedded::{self, create_namespace};
@@ -45,7 +45,7 @@ const MAX_CATALOGS: usize = 50;
 pub(super) struct Fleet {
     /// The control plane of the site that is active at the start.
     pub(super) control: Cluster,
-    pub(super) sites: Vec<Site>,
+    pub(super) sites: Vec<DemoSite>,
     /// The clusters that have a running agent.
     pub(super) clusters: Vec<Cluster>,
     /// The cluster whose agent ran only during the start, so that users can see a disconnected one. It is `None` with `--once`,

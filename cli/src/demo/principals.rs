@@ -11,7 +11,7 @@ use super::layer::Layer;
 use super::members::Members;
 use super::options::Options;
 use super::ports::{Addresses, Ports, REPLICAS};
-use super::site::Site;
+use super::site::DemoSite;
 use crate::failure::{Failure, OrFail as _};
 
 /// Starts the principals of one or two control planes, with load balancers in front of them. The first control plane is the
@@ -21,7 +21,7 @@ pub(super) async fn start(
     demo: &Options,
     members: &mut Members,
     layer: &mut Layer,
-) -> Result<(Vec<Site>, Addresses), Failure> {
+) -> Result<(Vec<DemoSite>, Addresses), Failure> {
     let has_standby = control_planes.len() > 1;
     let replicas = if demo.once && !demo.distributed.is_on { 1 } else { REPLICAS };
 
@@ -60,7 +60,7 @@ pub(super) async fn start(
             let options = site.principal_options(&ports);
             principals.push(members.start_principal(&cluster, options, ports, layer).await?);
         }
-        sites.push(Site { cluster, principals });
+        sites.push(DemoSite { cluster, principals });
     }
     Ok((sites, addresses))
 }

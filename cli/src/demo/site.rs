@@ -7,7 +7,7 @@ use crate::daemon::principal::Serving;
 
 /// A control plane with its principals.
 #[derive(Clone)]
-pub(super) struct Site {
+pub(super) struct DemoSite {
     pub(super) cluster: Cluster,
     pub(super) principals: Vec<Principal>,
 }
@@ -21,7 +21,7 @@ pub(super) enum Principal {
     Process,
 }
 
-impl Site {
+impl DemoSite {
     pub(super) fn is_active(&self) -> bool {
         self.principals.iter().any(|principal| match principal {
             Principal::Task(serving) => serving.borrow().is_some(),

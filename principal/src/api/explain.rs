@@ -51,7 +51,7 @@ pub enum Error {
 
 #[derive(Debug, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct Answer {
+pub struct ExplainResponse {
     pub agent: String,
     pub kind: Kind,
     pub namespace: String,
@@ -87,7 +87,7 @@ pub(super) async fn serve(
     Running(rollouts): Running<Rollouts>,
     Running(repo_server): Running<RepoServer>,
     Query(question): Query<Question>,
-) -> Result<Json<Answer>, Refused> {
+) -> Result<Json<ExplainResponse>, Refused> {
     let agents = parts.principal.agents.status();
     let mode = agents.iter().find(|status| status.name == question.agent).map(|status| status.mode.as_str());
     let mapping = &parts.principal.applications.mapping;
@@ -124,7 +124,7 @@ pub async fn explain(
     mapping: &Mapping,
     mode: Option<&str>,
     question: &Question,
-) -> Result<Answer, Error> {
+) -> Result<ExplainResponse, Error> {
     let agent = &question.agent;
     let kind = question.kind;
     let (namespace, name) = namespace_and_name(question, mapping)?;
@@ -152,7 +152,7 @@ pub async fn explain(
     // A refused Application has a condition that says so, unless it is too large for a status. Other refusals are only in
     // Kubernetes Events.
     let has_conditions = kind == Kind::Application && object.status.is_some();
-    Ok(Answer {
+    Ok(ExplainResponse {
         agent: agent.to_string(),
         kind,
         namespace: namespace.to_owned(),
@@ -212,8 +212,8 @@ fn notes(
 /// Returns a note with the newest Kubernetes Event that says an agent has refused the resource of `answer`. Returns `None` if
 /// none exists, if the Events cannot be read, or if `answer` has no UID in `events_of` to look for. The CLI calls this with the
 /// user's own `client`, because RBAC does not let principals read Events.
-pub async fn last_refusal(client: &Client, answer: &Answer) -> Option<String> {
-    let Answer { name, namespace, events_of, .. } = answer;
+pub async fn last_refusal(client: &Client, answer: &ExplainResponse) -> Option<String> {
+    let ExplainResponse { name, namespace, events_of, .. } = answer;
     let fields = format!("involvedObject.name={name},involvedObject.uid={}", events_of.as_ref()?);
     let events: Api<Event> = Api::namespaced(client.clone(), namespace);
     let events = events.list(&ListParams::default().fields(&fields)).await.ok()?;

@@ -17,24 +17,24 @@ pub(crate) enum Content {
 }
 
 /// A type that handlers return, and the body that it stands for.
-pub(crate) trait Answer {
+pub(crate) trait HandlerOutput {
     /// The type of the response body, or `None` if the Rust type does not tell it, so that the row has to.
     const CONTENT: Option<Content>;
 }
 
-impl<T: JsonSchema> Answer for Json<T> {
+impl<T: JsonSchema> HandlerOutput for Json<T> {
     const CONTENT: Option<Content> = Some(Content::Json(T::json_schema));
 }
 
-impl<T: Answer, E> Answer for Result<T, E> {
+impl<T: HandlerOutput, E> HandlerOutput for Result<T, E> {
     const CONTENT: Option<Content> = T::CONTENT;
 }
 
-impl Answer for Response {
+impl HandlerOutput for Response {
     const CONTENT: Option<Content> = None;
 }
 
-/// A handler function that returns an [`Answer`], and so tells the type of its response body. `Extractors` is the tuple of its
+/// A handler function that returns a [`HandlerOutput`], and so tells the type of its response body. `Extractors` is the tuple of its
 /// argument types.
 pub(crate) trait Typed<Extractors> {
     const CONTENT: Option<Content>;
@@ -46,9 +46,9 @@ macro_rules! typed {
         impl<F, R, $($extractor),*> Typed<($($extractor,)*)> for F
         where
             F: FnOnce($($extractor),*) -> R,
-            R: Future<Output: Answer>,
+            R: Future<Output: HandlerOutput>,
         {
-            const CONTENT: Option<Content> = <R::Output as Answer>::CONTENT;
+            const CONTENT: Option<Content> = <R::Output as HandlerOutput>::CONTENT;
         }
     )*};
 }

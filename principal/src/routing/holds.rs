@@ -12,7 +12,7 @@ use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{AgentName, Kind, Object, ResourceKey};
 use tiphys_rules::rollouts::record::{At, Entry};
 use tiphys_rules::rollouts::spec::{self, Revisions, Spec};
-use tiphys_rules::sync::rollout_mark::Mark;
+use tiphys_rules::sync::rollout_mark::RolloutMark;
 use tokio_util::sync::CancellationToken;
 
 /// The rollouts, as the synchronisation and the repo-server see them.
@@ -78,7 +78,7 @@ impl Hold {
     /// Gives an Application that is about to be sent the spec and the rollout version of its entry, if it has one.
     pub(crate) fn apply(&self, seen: &mut Object) {
         // An original that was created from a cluster's manifest may still have that cluster's rollout version.
-        if Mark::of(seen).is_some()
+        if RolloutMark::of(seen).is_some()
             && let Some(annotations) = &mut seen.metadata.annotations
         {
             annotations.remove(annotation::ROLLOUT);

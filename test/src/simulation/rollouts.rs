@@ -26,7 +26,7 @@ use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{AgentName, Kind, Mode, Object};
 use tiphys_rules::rollouts::record::State;
 use tiphys_rules::sync::ownership::MismatchPolicy;
-use tiphys_rules::sync::rollout_mark::Mark;
+use tiphys_rules::sync::rollout_mark::RolloutMark;
 use tiphys_sync::session::features::{Feature, Features};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -219,7 +219,7 @@ impl Scene {
         let deadline = Instant::now() + AGREEMENT_TIMEOUT;
         for cluster in &self.world.clusters {
             let api = cluster.api(Kind::Application, NAMESPACE);
-            while api.get_opt(NAME).await?.as_ref().and_then(Mark::of).is_none() {
+            while api.get_opt(NAME).await?.as_ref().and_then(RolloutMark::of).is_none() {
                 ensure!(Instant::now() < deadline, "the rollout never holds all clusters");
                 sleep(Duration::from_secs(1)).await;
             }
@@ -331,7 +331,7 @@ impl Scene {
         let runs = rollouts::due(spec, history.head).or(history.runs[index]);
         if std::mem::replace(&mut history.runs[index], runs) != runs {
             let (name, mark) =
-                (self.world.name_of(Place::Cluster(index)), Mark::of(copy).map(|it| it.version));
+                (self.world.name_of(Place::Cluster(index)), RolloutMark::of(copy).map(|it| it.version));
             self.world.journal.note(&name, format_args!("deploys {runs:?} with mark {mark:?}"));
         }
         let is_bad = runs.and_then(|runs| history.bad.get(&runs)).is_some_and(|first| *first <= wave);

@@ -30,7 +30,7 @@ struct Connection<'a, L> {
 /// Tells the principal when to answer a request for the fleet's pauses: at once, for an agent that polls, or when they change,
 /// for one that waits for the end of a shutdown.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Answer {
+enum PollMode {
     AtOnce,
     /// The principal holds the request open until the state changes, or for some minutes.
     OnChange,
@@ -38,7 +38,7 @@ enum Answer {
 
 impl<L: Link> Connection<'_, L> {
     /// Asks for the fleet's state. Returns `None` if it has not changed since the last answer.
-    async fn ask(&mut self, answer: Answer) -> Result<Option<FleetState>, Error> {
+    async fn ask(&mut self, answer: PollMode) -> Result<Option<FleetState>, Error> {
         // The client is put back only after a success, so that a failure leads to a new connection.
         let client = match self.client.take().filter(PauseClient::is_fresh) {
             Some(client) => client,
@@ -48,7 +48,7 @@ impl<L: Link> Connection<'_, L> {
             let state = self.pauses.state.lock();
             StateRequest {
                 known: self.known_tag.clone(),
-                wait: answer == Answer::OnChange,
+                wait: answer == PollMode::OnChange,
                 witnessed: json!(state.witnessed()).to_string(),
                 may_deploy: state.may_deploy,
             }
@@ -74,7 +74,7 @@ impl PauseState {
         let mut connection = Connection { link, pauses: self, mode, client: None, known_tag: String::new() };
         let mut backoff = Backoff::random(Schedule::default());
         loop {
-            let wait = match connection.ask(Answer::AtOnce).await {
+            let wait = match connection.ask(PollMode::AtOnce).await {
                 Ok(state) => {
                     backoff.reset();
                     if let Some(state) = state {
@@ -110,7 +110,7 @@ async fn wait_for_resume<L: Link>(pauses: &PauseState, link: &L, mode: Mode) {
     let mut connection = Connection { link, pauses, mode, client: None, known_tag: String::new() };
     let mut backoff = Backoff::random(Schedule::default());
     loop {
-        let wait = match connection.ask(Answer::OnChange).await {
+        let wait = match connection.ask(PollMode::OnChange).await {
             Ok(Some(state)) if !state.shutdown => return,
             Ok(_) => {
                 backoff.reset();

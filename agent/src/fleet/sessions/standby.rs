@@ -37,7 +37,7 @@ const VISIT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// One of the two sites of a control plane. Either can be the active one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Site {
+pub(super) enum SiteId {
     /// The site whose address is in the agent's options.
     #[default]
     First,
@@ -45,7 +45,7 @@ pub(super) enum Site {
     Second,
 }
 
-impl Site {
+impl SiteId {
     fn other(self) -> Self {
         match self {
             Self::First => Self::Second,
@@ -60,9 +60,9 @@ struct KnownSites {
     /// The address of the second site, if the control plane has one.
     second: Option<HostPort>,
     /// The site that the agent tries first when it connects.
-    in_use: Site,
+    in_use: SiteId,
     /// The site that has accepted the last session.
-    last_session: Site,
+    last_session: SiteId,
     /// The newest term that the agent has got, as the active site has signed it. Each failover begins a new term. It is `None` if
     /// the control plane has sent none, as without a standby.
     term: Option<String>,
@@ -76,12 +76,12 @@ impl KnownSites {
     fn entries(&self, first: &DialOptions) -> BTreeMap<String, String> {
         let Some(second) = &self.second else { return BTreeMap::new() };
         // Without a term, only one site is left. The second one's address is then needed only if it is that site.
-        if self.term.is_none() && self.in_use == Site::First {
+        if self.term.is_none() && self.in_use == SiteId::First {
             return BTreeMap::new();
         }
         let in_use = match self.in_use {
-            Site::First => "first",
-            Site::Second => "second",
+            SiteId::First => "first",
+            SiteId::Second => "second",
         };
         let entries = [
             ("first", address(first)),
@@ -99,7 +99,7 @@ impl KnownSites {
             self.second = saved.get("second").and_then(|second| second.parse().ok());
             let uses_second =
                 self.second.is_some() && saved.get("in-use").is_some_and(|site| site == "second");
-            self.in_use = if uses_second { Site::Second } else { Site::First };
+            self.in_use = if uses_second { SiteId::Second } else { SiteId::First };
             self.term = saved.get("term").filter(|term| !term.is_empty()).cloned();
         }
         self.saved = saved;
@@ -151,30 +151,30 @@ impl Sites {
     pub(super) fn in_use(&self, first: &DialOptions) -> DialOptions {
         let state = self.state.lock();
         match &state.second {
-            Some(second) if state.in_use == Site::Second && first.bus.is_none() => of_second(first, second),
+            Some(second) if state.in_use == SiteId::Second && first.bus.is_none() => of_second(first, second),
             _ => first.clone(),
         }
     }
 
     /// Returns the options for dialling the site that is not `current`. Returns `None` without a second site.
-    fn other(&self, first: &DialOptions, current: Site) -> Option<DialOptions> {
+    fn other(&self, first: &DialOptions, current: SiteId) -> Option<DialOptions> {
         let second = self.state.lock().second.clone()?;
         if first.bus.is_some() {
             return Some(DialOptions { bus_recipient: Recipient::Standby, ..first.clone() });
         }
         Some(match current {
-            Site::First => of_second(first, &second),
-            Site::Second => first.clone(),
+            SiteId::First => of_second(first, &second),
+            SiteId::Second => first.clone(),
         })
     }
 
     /// Returns the site that has accepted the last session, or the first site if none has.
-    pub(super) fn of_last_session(&self) -> Site {
+    pub(super) fn of_last_session(&self) -> SiteId {
         self.state.lock().last_session
     }
 
     /// Records that `site` has accepted the event stream, and reads the term and the second site's address from its `metadata`.
-    pub(super) fn begin_session(&self, metadata: &MetadataMap, site: Site) {
+    pub(super) fn begin_session(&self, metadata: &MetadataMap, site: SiteId) {
         self.learn_address(metadata, site);
         let term = metadata.get(TERM_KEY).and_then(|term| term.to_str().ok()).filter(|term| !term.is_empty());
         let mut state = self.state.lock();
@@ -187,8 +187,8 @@ impl Sites {
     ///
     /// Responses of the second site are ignored. It knows the first one only by an address for principals, which may not work for
     /// this agent.
-    fn learn_address(&self, metadata: &MetadataMap, sender: Site) {
-        if sender == Site::First {
+    fn learn_address(&self, metadata: &MetadataMap, sender: SiteId) {
+        if sender == SiteId::First {
             let address = metadata.get(ADDRESS_KEY).and_then(|address| address.to_str().ok());
             self.state.lock().second = address.and_then(|address| address.parse().ok());
         }
@@ -243,7 +243,7 @@ impl Grpc {
     }
 
     /// Returns true if `error` says that `site` is on standby, and then keeps the other site's address that comes with it.
-    fn note_standby(&self, error: &Error, site: Site) -> bool {
+    fn note_standby(&self, error: &Error, site: SiteId) -> bool {
         match error {
             Error::Refused(status) if status.message() == ON_STANDBY => {
                 self.sites.learn_address(status.metadata(), site);
@@ -372,13 +372,13 @@ mod tests {
     #[test]
     fn only_first_site_names_the_second_one() {
         let (sites, first) = (Sites::default(), DialOptions::new("a.example.com", 443, None));
-        assert!(sites.other(&first, Site::First).is_none());
-        sites.begin_session(&metadata("b.example.com:8443"), Site::First);
-        sites.begin_session(&metadata("internal-a:8443"), Site::Second);
-        let second = sites.other(&first, Site::First).unwrap();
+        assert!(sites.other(&first, SiteId::First).is_none());
+        sites.begin_session(&metadata("b.example.com:8443"), SiteId::First);
+        sites.begin_session(&metadata("internal-a:8443"), SiteId::Second);
+        let second = sites.other(&first, SiteId::First).unwrap();
         assert_eq!((second.host.as_str(), second.port), ("b.example.com", 8443));
         assert_eq!(second.server_name.as_deref(), Some("a.example.com"));
-        assert_eq!(sites.other(&first, Site::Second).unwrap().host, "a.example.com");
+        assert_eq!(sites.other(&first, SiteId::Second).unwrap().host, "a.example.com");
     }
 
     #[test]
@@ -387,9 +387,9 @@ mod tests {
         let bus = options.check(false).unwrap();
         let first = DialOptions { bus, ..DialOptions::new("a.example.com", 443, None) };
         let sites = Sites::default();
-        assert!(sites.other(&first, Site::First).is_none());
-        sites.begin_session(&metadata("b.example.com:8443"), Site::First);
-        let other = sites.other(&first, Site::First).unwrap();
+        assert!(sites.other(&first, SiteId::First).is_none());
+        sites.begin_session(&metadata("b.example.com:8443"), SiteId::First);
+        let other = sites.other(&first, SiteId::First).unwrap();
         assert_eq!((other.host.as_str(), other.bus_recipient), ("a.example.com", Recipient::Standby));
         assert_eq!(sites.in_use(&first).bus_recipient, Recipient::Active);
     }
@@ -399,18 +399,18 @@ mod tests {
         let first = DialOptions::new("a.example.com", 443, None);
         let state = KnownSites {
             second: "b.example.com:443".parse().ok(),
-            in_use: Site::Second,
+            in_use: SiteId::Second,
             ..KnownSites::default()
         };
         let mut restored = KnownSites::default();
         restored.restore(state.entries(&first), &first);
-        assert_eq!((restored.second, restored.in_use, restored.term), (state.second, Site::Second, None));
+        assert_eq!((restored.second, restored.in_use, restored.term), (state.second, SiteId::Second, None));
     }
 
     #[test]
     fn stored_sites_of_another_address_are_ignored() {
         let (sites, first) = (Sites::default(), DialOptions::new("a.example.com", 443, None));
-        sites.begin_session(&metadata("[fd00::1]:443"), Site::First);
+        sites.begin_session(&metadata("[fd00::1]:443"), SiteId::First);
         let saved = sites.state.lock().entries(&first);
         let restored = |host| {
             let mut state = KnownSites::default();

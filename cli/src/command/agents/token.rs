@@ -45,7 +45,7 @@ enum Verb {
     /// Create a token for one cluster and print it
     Create(Create),
     /// List unused and declared tokens
-    List(Answer),
+    List(OutputOptions),
     /// Revoke unused tokens
     Delete {
         #[command(flatten)]
@@ -81,7 +81,7 @@ struct Create {
     #[arg(long, value_name = "NAME", default_value = names::CA)]
     ca_secret_name: String,
     #[command(flatten)]
-    answer: Answer,
+    answer: OutputOptions,
     #[command(flatten)]
     dry_run: DryRun,
 }
@@ -125,7 +125,7 @@ struct Ids {
 }
 
 #[derive(Debug, Args)]
-struct Answer {
+struct OutputOptions {
     /// Output format
     #[arg(long, short, value_name = "FORMAT", default_value = "table")]
     output: Format,
@@ -134,7 +134,7 @@ struct Answer {
     json: bool,
 }
 
-impl Answer {
+impl OutputOptions {
     fn format(&self) -> Format {
         if self.json { Format::Json } else { self.output }
     }

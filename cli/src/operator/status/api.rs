@@ -19,7 +19,7 @@ const ERROR_SHOWN_FOR: SignedDuration = SignedDuration::from_mins(5);
 
 /// The parts of the answer that `status` uses. They are documented in `principal/src/api/web/fleet.rs`.
 #[derive(Deserialize)]
-pub(super) struct Answer {
+pub(super) struct FleetResponse {
     agents: Vec<AgentSummary>,
     /// The number of held deletions by the name of their agent. This field has no default: an answer without it also lacks the
     /// counters, and must not be used.
@@ -40,11 +40,11 @@ struct RecentError {
 
 /// Asks a principal's `/api/fleet` for its report about the agents in `only`, or about all if that is empty.
 pub(super) async fn ask(principal: &ApiClient, only: &[String]) -> Result<Report, Failure> {
-    let answer: Answer = principal.get(OWN_FLEET).await?;
+    let answer: FleetResponse = principal.get(OWN_FLEET).await?;
     Ok(answer.into_report(only, clock::now()))
 }
 
-impl Answer {
+impl FleetResponse {
     pub(super) fn into_report(self, only: &[String], now: Timestamp) -> Report {
         let Self { mut agents, mut held_deletions, mut problems } = self;
         problems.retain(|error| error.needs_action && now.duration_since(error.last) < ERROR_SHOWN_FOR);

@@ -115,7 +115,7 @@ async fn principal_answering(status: u16, body: String) -> ApiClient {
 
 #[test]
 fn api_and_metrics_give_the_same_fleet_but_versions() {
-    let answer: api::Answer = serde_json::from_value(fleet_answer()).unwrap();
+    let answer: api::FleetResponse = serde_json::from_value(fleet_answer()).unwrap();
     let mut from_api = Fleet::of(vec![answer.into_report(&[], at(1090))], &BTreeSet::new(), at(1090));
     for row in &mut from_api.agents {
         row.versions = Versions::default();
@@ -138,7 +138,7 @@ fn table_and_json_have_the_known_versions() {
     let mut answer = fleet_answer();
     answer["agents"][2]["argocd_version"] = json!("v3.4.3");
     answer["agents"][2]["kubernetes_version"] = json!("v1.34.3");
-    let rows = serde_json::from_value::<api::Answer>(answer).unwrap().into_report(&[], at(1090)).rows;
+    let rows = serde_json::from_value::<api::FleetResponse>(answer).unwrap().into_report(&[], at(1090)).rows;
     assert_eq!(rows[0].version_cells(), ["0.1.0", "-", "-"]);
     let expected = json!({"agent": "0.1.0", "argocd": "v3.4.3", "kubernetes": "v1.34.3"});
     assert_eq!(json!(rows[2])["versions"], expected);
@@ -149,7 +149,7 @@ fn table_and_json_have_the_known_versions() {
 }
 
 fn fleet_of(answer: Value) -> Fleet {
-    let answer: api::Answer = serde_json::from_value(answer).unwrap();
+    let answer: api::FleetResponse = serde_json::from_value(answer).unwrap();
     Fleet::of(vec![answer.into_report(&[], at(1090))], &BTreeSet::new(), at(1090))
 }
 
@@ -184,7 +184,7 @@ fn answer_of_newer_principal_is_read() {
     answer["agents"][0]["state"] = json!("draining");
     answer["agents"][0]["mode"] = json!("mixed");
     answer["agents"][0]["new_field"] = json!({"a": 1});
-    let answer: api::Answer = serde_json::from_value(answer).unwrap();
+    let answer: api::FleetResponse = serde_json::from_value(answer).unwrap();
     let report = answer.into_report(&[], at(1090));
     assert_eq!(report.rows[0].cells()[..3], ["here", "draining", "mixed"]);
 }
@@ -199,8 +199,8 @@ fn only_fresh_error_that_needs_action_is_a_warning() {
             {"last": at(1080), "agent": "here", "what": "its stream ended"},
             {"last": at(last), "agent": "here", "what": "displaced", "needs_action": needs_action},
         ]);
-        let answer: api::Answer = serde_json::from_value(answer).unwrap();
-        let of_other_principal = serde_json::from_value::<api::Answer>(fleet_answer()).unwrap();
+        let answer: api::FleetResponse = serde_json::from_value(answer).unwrap();
+        let of_other_principal = serde_json::from_value::<api::FleetResponse>(fleet_answer()).unwrap();
         let reports = [of_other_principal, answer].map(|answer| answer.into_report(&[], at(1090)));
         let fleet = Fleet::of(reports.into(), &BTreeSet::new(), at(1090));
         assert_eq!(fleet.row("here").unwrap().warning.as_deref(), expected, "{last} {needs_action}");
@@ -280,7 +280,7 @@ fn stall_has_its_cause_from_both_sources() {
     let mut answer = fleet_answer();
     answer["agents"][2]["state"] = json!("stalled");
     answer["agents"][2]["stall"] = json!("why");
-    let answer: api::Answer = serde_json::from_value(answer).unwrap();
+    let answer: api::FleetResponse = serde_json::from_value(answer).unwrap();
     let agents = json!([{"name": "there", "state": "running", "pauses": [], "principal": "10.0.0.2:8005", "stall": "why"}]);
     let scraped = Report::of_samples(&parse(TEXT), Some(serde_json::from_value(agents).unwrap()), at(1090));
     for report in [answer.into_report(&[], at(1090)), scraped] {

@@ -39,14 +39,14 @@ impl AgentDetails {
     /// If the agent is connected to another principal, asks that one for its queue and certificate, and fills them in.
     pub(super) async fn add_remote_session(&mut self, agents: &Agents, uri: &Uri) {
         #[derive(Deserialize)]
-        struct Answer {
+        struct PeerAgentDetails {
             agent: Reported,
             waiting: Vec<Waiting>,
         }
         if !self.agent.summary.is_elsewhere {
             return;
         }
-        for answer in ask_others::<Answer>(agents, uri, &mut self.problems).await {
+        for answer in ask_others::<PeerAgentDetails>(agents, uri, &mut self.problems).await {
             if let Some((_, session)) = answer.agent.into_session() {
                 self.agent.summary.session = session;
                 self.waiting = answer.waiting;

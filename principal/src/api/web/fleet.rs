@@ -125,12 +125,12 @@ impl Fleet {
     /// Asks the other principals for the sessions and held deletions of their agents, and fills them in.
     pub(super) async fn add_remote_sessions(&mut self, agents: &Agents, uri: &Uri) {
         #[derive(Deserialize)]
-        struct Answer {
+        struct PeerFleet {
             agents: Vec<Reported>,
             #[serde(default)]
             held_deletions: BTreeMap<String, u64>,
         }
-        let answers: Vec<Answer> = ask_others(agents, uri, &mut self.problems).await;
+        let answers: Vec<PeerFleet> = ask_others(agents, uri, &mut self.problems).await;
         let mut sessions = BTreeMap::<AgentName, Session>::new();
         for answer in answers {
             sessions.extend(answer.agents.into_iter().filter_map(Reported::into_session));

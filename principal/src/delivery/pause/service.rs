@@ -52,7 +52,7 @@ impl Drop for DormantGuard<'_> {
 }
 
 /// The fleet's pauses for one agent at one moment, as the service answers them.
-struct Answer {
+struct AgentPauses {
     /// All pauses for the agent, including those whose schedule has not begun.
     standing: Vec<Record>,
     in_force: Vec<Record>,
@@ -62,7 +62,7 @@ struct Answer {
     is_releasing: bool,
 }
 
-impl Answer {
+impl AgentPauses {
     /// Computes the answer for an agent that says it follows the pauses `witnessed`.
     fn new(fleet: &PauseController, agent: &AgentName, witnessed: &[Record], now: Timestamp) -> Self {
         let FleetPauses { logged, unlogged } = fleet.standing(&fleet.log.read(), agent, witnessed, now);
@@ -109,7 +109,7 @@ impl Control for ControlService {
         let mut changes = self.fleet.changed.subscribe();
         loop {
             let now = clock::now();
-            let answer = Answer::new(&self.fleet, &agent, &witnessed, now);
+            let answer = AgentPauses::new(&self.fleet, &agent, &witnessed, now);
             let tag = answer.tag();
             if tag != known {
                 return Ok(Response::new(StateResponse { tag, state: answer.to_json() }));

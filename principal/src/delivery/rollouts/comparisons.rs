@@ -13,7 +13,7 @@ use tiphys_core::process::work_queue::{Progress, WorkQueue};
 use tiphys_model::argocd::{Application, annotation, project_of};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{AgentName, Kind, Object, ResourceKey};
-use tiphys_rules::rollouts::comparison::{Answer, Comparisons, Question};
+use tiphys_rules::rollouts::comparison::{ComparisonResult, Comparisons, Question};
 use tiphys_rules::rollouts::diff::Comparison;
 use tiphys_rules::rollouts::plan::{Plan, key_of};
 use tiphys_rules::rollouts::spec::Spec;
@@ -59,10 +59,10 @@ pub(super) struct Task {
 
 impl Task {
     /// Returns the answer for the planner, or `None` if that should wait.
-    fn answer(&self) -> Option<Answer> {
+    fn answer(&self) -> Option<ComparisonResult> {
         match self.outcome.as_ref()? {
             Ok(comparison) => Some(comparison.answer),
-            Err(_) => (self.attempts >= ATTEMPTS).then_some(Answer::Unknown),
+            Err(_) => (self.attempts >= ATTEMPTS).then_some(ComparisonResult::Unknown),
         }
     }
 
@@ -293,7 +293,10 @@ mod tests {
             answers
         };
         let (answers, ()) = tokio::join!(ask, comparer.run(&changed, cancel.clone()));
-        assert_eq!(answers, [None, None, None, Some(Answer::Unknown), Some(Answer::Same)]);
+        assert_eq!(
+            answers,
+            [None, None, None, Some(ComparisonResult::Unknown), Some(ComparisonResult::Same)]
+        );
         assert_eq!(renderer.calls.load(Ordering::SeqCst), ATTEMPTS + 1);
     }
 

@@ -12,7 +12,7 @@ use tiphys_rules::rollouts::plan::{Records, key_of};
 use tiphys_rules::rollouts::record::{At, Entry};
 use tiphys_rules::rollouts::spec::{Revisions, Spec};
 use tiphys_rules::rollouts::user_syncs;
-use tiphys_rules::sync::rollout_mark::Mark;
+use tiphys_rules::sync::rollout_mark::RolloutMark;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -174,7 +174,7 @@ impl Holds for HoldState {
     }
 
     fn on_status(&self, agent: &AgentName, original: &Object, copy: &Object) {
-        let Some(mark) = Mark::of(copy) else { return };
+        let Some(mark) = RolloutMark::of(copy) else { return };
         let known = match self.of(agent, Kind::Application, original) {
             Hold::By(entry) => Some(entry.mark()),
             Hold::Free | Hold::Awaited => None,

@@ -258,16 +258,16 @@ fn asks_for_renewal(certificate: &Certificate, agent: &AgentName, lifetime: Dura
 
 #[cfg(test)]
 mod tests {
-    use tiphys_core::security::pki::Mark;
+    use tiphys_core::security::pki::PurposeMark;
 
     use super::*;
 
     const DAY: Duration = Duration::from_secs(86_400);
 
     /// The time of the renewal in a Secret with these labels.
-    fn renew_at(lifetime: Duration, mark: Option<Mark>, labels: &[(&str, &str)]) -> Option<Timestamp> {
+    fn renew_at(lifetime: Duration, mark: Option<PurposeMark>, labels: &[(&str, &str)]) -> Option<Timestamp> {
         let ca = Ca::generate("root", now(), 1000 * DAY).unwrap();
-        let uris: Vec<String> = mark.iter().map(Mark::to_string).collect();
+        let uris: Vec<String> = mark.iter().map(PurposeMark::to_string).collect();
         let material = ca.issue_client("edge-1", &uris, now(), lifetime).unwrap();
         let agent = AgentName::new("edge-1").unwrap();
         let server = cluster_secret::server("proxy:9090", &agent);
@@ -289,7 +289,7 @@ mod tests {
     fn only_marked_or_labelled_certificates_are_renewed() {
         let due = Some(Timestamp::UNIX_EPOCH + 70 * DAY);
         let created = Some(Purpose::Cluster.since(now()));
-        let joined = created.map(Mark::renewed_by_principal);
+        let joined = created.map(PurposeMark::renewed_by_principal);
         assert_eq!(renew_at(90 * DAY, joined, &[AGENT]), due);
         assert_eq!(renew_at(90 * DAY, joined, &[AGENT, (label::RENEW, "false")]), None);
         assert_eq!(renew_at(90 * DAY, created, &[AGENT]), None, "`agent create` of c79e909e issued it");

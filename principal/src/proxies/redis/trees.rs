@@ -44,7 +44,7 @@ const IDLE: Duration = Duration::from_secs(600);
 const MAX_BYTES: usize = 64 << 20;
 
 /// The value of a key, or `None` if it does not exist. The failure is shared among all readers of one request.
-type Answer = Result<Option<Bytes>, Arc<Failure>>;
+type RedisReadResult = Result<Option<Bytes>, Arc<Failure>>;
 
 /// The cache of resource trees, by their Redis key.
 pub(super) struct Trees {
@@ -108,7 +108,7 @@ enum Purpose {
 /// A running request for a tree, which all readers of that tree share.
 #[derive(Clone)]
 struct TreeRequest {
-    answer: Shared<BoxFuture<'static, Answer>>,
+    answer: Shared<BoxFuture<'static, RedisReadResult>>,
     origin: Origin,
     /// Until this time, readers wait for the answer even if an older tree is cached.
     until: Instant,
@@ -167,7 +167,7 @@ impl Trees {
     ///
     /// # Errors
     /// If the agent does not answer, or answers with an error. For other keys than trees, also if it is disconnected.
-    pub(super) async fn get(self: &Arc<Self>, name: &AgentName, key: &str) -> Answer {
+    pub(super) async fn get(self: &Arc<Self>, name: &AgentName, key: &str) -> RedisReadResult {
         self.wait_for_outdated_prefetch(key).await;
         let tree = self.tree_key(key);
         let answer = match (self.connected(name), &tree) {
@@ -237,7 +237,7 @@ impl Trees {
     /// Reads a tree of a connected agent, from the cache while it is current. If the cluster is slow to send a newer tree, the
     /// reader gets the outdated one, and a notification later. If the request fails quickly, the reader gets the error, even if
     /// an outdated tree is cached.
-    async fn get_tree(self: &Arc<Self>, agent: &Arc<Agent>, tree: &TreeKey<'_>) -> Answer {
+    async fn get_tree(self: &Arc<Self>, agent: &Arc<Agent>, tree: &TreeKey<'_>) -> RedisReadResult {
         match self.look_up(agent, tree, Purpose::Read) {
             Lookup::Current(value) => Ok(value),
             Lookup::Requested { request, older: None } if !agent.is_silent() => request.answer.await,
@@ -324,7 +324,7 @@ impl Trees {
         TreeRequest { answer: answer.boxed().shared(), origin, until: Instant::now() + REFRESH_WAIT }
     }
 
-    async fn read(&self, agent: &Agent, key: &str) -> Answer {
+    async fn read(&self, agent: &Agent, key: &str) -> RedisReadResult {
         let metrics = &self.subscriptions.principal.metrics;
         metrics.redis_proxy_requests.with_label_values(&[agent.name.as_str(), "get"]).inc();
         let value = remote::get(agent, key).await.map_err(Arc::new)?;
@@ -334,7 +334,7 @@ impl Trees {
     /// Caches the answer to a request for a tree, unless the request has failed. Readers that got an outdated tree are notified
     /// if the new one differs, or if the cluster has reported yet another change. Other trees are dropped if the cache has become
     /// too large.
-    fn store(&self, key: &str, answer: &Answer, origin: Origin) {
+    fn store(&self, key: &str, answer: &RedisReadResult, origin: Origin) {
         let mut entries = self.entries.lock();
         let Some(entry) = entries.get_mut(key) else { return };
         entry.request = None;

@@ -50,7 +50,7 @@ impl RepoServer {
 
         // If no commit has touched the paths, the repo-server keeps the old rendering with its random values.
         let has_paths = job.original.annotation(annotation::GENERATE_PATHS).is_some();
-        if comparison.answer == comparison::Answer::Unknown && has_paths {
+        if comparison.answer == comparison::ComparisonResult::Unknown && has_paths {
             let revisions = repeated.sources.iter().map(|source| source.revision.clone());
             let previous = revisions.map(|revision| Previous { revision, ..Previous::default() }).collect();
             let kept = self.render_spec(job, &job.new, Query { previous, ..Query::default() }).await?;

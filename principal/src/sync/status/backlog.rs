@@ -25,7 +25,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use self::limit::{Answer, ConcurrencyLimit, Start};
+use self::limit::{ConcurrencyLimit, Start, WriteFeedback};
 use self::queue::FairQueue;
 use crate::component::Component;
 use crate::fleet::sessions::Agent;
@@ -248,17 +248,17 @@ impl Backlog {
     /// forgotten.
     fn finish(&self, turn: &Turn, written: &Result<WriteResult, Error>) {
         let answer = match written {
-            Ok(WriteResult::Updated { .. }) => Some(Answer::Stored),
+            Ok(WriteResult::Updated { .. }) => Some(WriteFeedback::Stored),
             // Neither a write that was not needed nor a refusal tells how long a write takes.
             Ok(_) => None,
-            Err(error) => error.retry_after().map(|retry_after| Answer::Unavailable { retry_after }),
+            Err(error) => error.retry_after().map(|retry_after| WriteFeedback::Unavailable { retry_after }),
         };
         let mut state = self.state.lock();
         state.limit.release();
         if let Some(answer) = answer {
             state.limit.adapt(turn.start, answer, Instant::now());
         }
-        if matches!(answer, Some(Answer::Unavailable { .. })) {
+        if matches!(answer, Some(WriteFeedback::Unavailable { .. })) {
             state.queue.push(&turn.deferred.agent.name, &turn.key);
         } else if state.is_newest(turn) {
             self.remove(&mut state, &turn.key);

@@ -35,8 +35,8 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use self::detector::{Cause, Detector, Look, Outage};
-use self::mark::Mark;
-use self::rules::{Answer, Grace};
+use self::mark::OutageMark;
+use self::rules::{Grace, SyncDecision};
 use self::schedule::{Due, RECENT, Schedule, Stage};
 use self::syncs::Syncs;
 use super::apply::{STALLED, UNREACHABLE, replace_if_changed};
@@ -161,7 +161,7 @@ impl Outages {
         incoming: &mut Cow<'_, Object>,
         may_be_older: impl FnOnce() -> bool,
     ) {
-        let Some(mark) = Mark::of(shown) else { return };
+        let Some(mark) = OutageMark::of(shown) else { return };
         if reported_cause(agent).is_some() {
             // The status has no news, and would undo the answers to users' requests.
             incoming.to_mut().status.clone_from(&shown.status);
@@ -354,17 +354,19 @@ impl Outages {
         let cause = cause_for_syncs.as_deref();
         let decided_failure = self.syncs.lock().failure(existing);
         let answer = match decided_failure {
-            Some(why) => Answer::Fail(why),
+            Some(why) => SyncDecision::Fail(why),
             None => rules::answer(existing, cause, self.queue_limit(agent), time),
         };
         match answer {
-            Answer::Nothing => {}
-            Answer::Queue { since, until } => next = queued(next, since, until, cause.unwrap_or_default()),
-            Answer::Remove => next.set_field(field::OPERATION, None),
-            Answer::Terminate => {
+            SyncDecision::Nothing => {}
+            SyncDecision::Queue { since, until } => {
+                next = queued(next, since, until, cause.unwrap_or_default());
+            }
+            SyncDecision::Remove => next.set_field(field::OPERATION, None),
+            SyncDecision::Terminate => {
                 waiting::end(&mut next, &OperationPhase::Failed, "Operation terminated", time);
             }
-            Answer::Fail(why) => {
+            SyncDecision::Fail(why) => {
                 self.syncs.lock().note_failure(existing, &why);
                 waiting::end(&mut next, &OperationPhase::Error, &why, time);
                 return (next, Some(why));
@@ -397,7 +399,7 @@ impl Outages {
         if has_refresh(existing) {
             return None;
         }
-        let refresh = match Mark::of(existing)?.refresh() {
+        let refresh = match OutageMark::of(existing)?.refresh() {
             Some(owed) => owed,
             None if !can_be_asked(&agent) => "normal",
             None => {

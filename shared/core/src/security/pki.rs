@@ -19,7 +19,7 @@ use rcgen::{
 pub use self::certificate::{Certificate, PublicKey, fingerprint};
 pub use self::chain::{first_to_expire, roots, whole_chain, with_renewed_cas};
 pub use self::key::KeyAlgorithm;
-pub use self::purpose::{Mark, Purpose, WrongPurpose};
+pub use self::purpose::{Purpose, PurposeMark, WrongPurpose};
 pub use self::request::CertificateRequest;
 pub use self::trust::{VerifyError, ca_certificates, verify_chain, verify_despite_expiry, verify_pinned};
 use super::pem;
@@ -73,7 +73,7 @@ pub struct CertificateSpec<'a> {
     pub hosts: &'a [String],
     pub usage: Usage,
     /// The purpose to which a client certificate is restricted. With `None`, it may be used for every purpose of a client.
-    pub mark: Option<Mark>,
+    pub mark: Option<PurposeMark>,
     pub key: KeyAlgorithm,
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::sync::rollout_mark::Mark;
+use crate::sync::rollout_mark::RolloutMark;
 use jiff::Timestamp;
 use tiphys_model::argocd::{Application, HealthStatus, SyncStatus, annotation};
 use tiphys_model::object::ObjectExt as _;
@@ -106,7 +106,7 @@ impl Standing {
 
 /// Returns the name of the rollout that holds an Application, if one does.
 pub(super) fn rollout_of(application: &Object) -> Option<String> {
-    Mark::of(application).filter(|mark| !mark.is_released).map(|mark| mark.rollout)
+    RolloutMark::of(application).filter(|mark| !mark.is_released).map(|mark| mark.rollout)
 }
 
 /// Returns the spec that Argo CD compares. One with the source hydrator names no source, so that is taken from the status.

@@ -21,7 +21,7 @@ pub struct Question {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum ComparisonResult {
     Same,
     Different,
     /// One of the specs could not be rendered, or they differ only in fields that any commit changes. The planner takes that
@@ -36,14 +36,14 @@ pub enum Comparisons {
     #[default]
     NotConfigured,
     /// The answers so far. The planner waits for a few minutes for those that are missing.
-    Answered(HashMap<Question, Answer>),
+    Answered(HashMap<Question, ComparisonResult>),
 }
 
 impl Comparisons {
     /// Returns the answer to a question, or `None` if it is still to come.
-    pub(crate) fn answer(&self, question: &Question) -> Option<Answer> {
+    pub(crate) fn answer(&self, question: &Question) -> Option<ComparisonResult> {
         match self {
-            Self::NotConfigured => Some(Answer::Unknown),
+            Self::NotConfigured => Some(ComparisonResult::Unknown),
             Self::Answered(answers) => answers.get(question).copied(),
         }
     }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::sync::rollout_mark::Mark;
+use crate::sync::rollout_mark::RolloutMark;
 use jiff::{SignedDuration, Timestamp};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -147,9 +147,14 @@ impl Entry {
     }
 
     /// Returns the annotation that the Application's copy gets, by which its agent refuses older versions of this entry.
-    pub fn mark(&self) -> Mark {
+    pub fn mark(&self) -> RolloutMark {
         let Self { rollout, version, since, .. } = self;
-        Mark { rollout: rollout.clone(), version: *version, since: *since, is_released: !self.is_held() }
+        RolloutMark {
+            rollout: rollout.clone(),
+            version: *version,
+            since: *since,
+            is_released: !self.is_held(),
+        }
     }
 
     /// Returns true while the rollout controls the Application's spec, and false once it has released the Application.
@@ -273,7 +278,7 @@ impl Entry {
     ///
     /// Returns `None` if the copy has no mark, or its agent would accept `known`.
     pub fn recovered(known: Option<&Self>, copy: &Object, now: Timestamp) -> Option<Self> {
-        let mark = Mark::of(copy)?;
+        let mark = RolloutMark::of(copy)?;
         if !mark.refuses(known.map(Self::mark).as_ref()) {
             return None;
         }

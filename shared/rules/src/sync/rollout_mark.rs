@@ -19,7 +19,7 @@ const RELEASED: &str = "released";
 /// The annotation that says which version of a rollout's record an Application's copy has, so that the agent can refuse an older
 /// spec. Its text is `ROLLOUT VERSION SINCE [released]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Mark {
+pub struct RolloutMark {
     pub rollout: String,
     pub version: u64,
     /// When this version was made. It tells apart two histories that have counted to the same version.
@@ -28,7 +28,7 @@ pub struct Mark {
     pub is_released: bool,
 }
 
-impl Mark {
+impl RolloutMark {
     /// Reads the mark from an Application's annotation. Returns `None` if that is missing or has another form.
     pub fn of(application: &Object) -> Option<Self> {
         let words: Vec<&str> = application.annotation(ROLLOUT)?.split(' ').collect();
@@ -56,7 +56,7 @@ impl Mark {
     }
 }
 
-impl fmt::Display for Mark {
+impl fmt::Display for RolloutMark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {} {}", self.rollout, self.version, self.since)?;
         if self.is_released { write!(f, " {RELEASED}") } else { Ok(()) }
@@ -74,8 +74,8 @@ pub fn refusal(copy: &Object, incoming: &Object, principal_uid: Option<&str>) ->
     if copy.annotation(PRINCIPAL_UID) != principal_uid {
         return None;
     }
-    let own = Mark::of(copy)?;
-    let theirs = Mark::of(incoming);
+    let own = RolloutMark::of(copy)?;
+    let theirs = RolloutMark::of(incoming);
     if incoming.annotation(ROLLOUT) == Some(RELEASED) || !own.refuses(theirs.as_ref()) {
         return None;
     }
@@ -132,8 +132,8 @@ mod tests {
     #[test]
     fn mark_is_read_as_it_is_written() {
         for text in ["shop 7 2026-12-22T04:20:09.113Z", "a.b 1 2026-12-22T04:20:09Z released"] {
-            assert_eq!(Mark::of(&marked(Some(text))).unwrap().to_string(), text);
+            assert_eq!(RolloutMark::of(&marked(Some(text))).unwrap().to_string(), text);
         }
-        assert_eq!(Mark::of(&marked(Some("Shop\n 7 2026-12-22T04:20:09Z"))), None);
+        assert_eq!(RolloutMark::of(&marked(Some("Shop\n 7 2026-12-22T04:20:09Z"))), None);
     }
 }

@@ -8,12 +8,12 @@ use crate::proxies::resource::template::TemplateKind;
 
 /// One row of the policy: verbs, API group, resources, subresources, and the answer. Words are separated by spaces, and `*` stands
 /// for all. A row without a subresource is about the object itself.
-type Row = (&'static str, &'static str, &'static str, &'static str, Answer);
+type Row = (&'static str, &'static str, &'static str, &'static str, AccessRule);
 
 /// How the policy `managed` treats the requests that match a row: it allows them outright, or only if their object, or the owner
 /// of a new one, belongs to an Application. Some rows refuse them on autonomous clusters.
 #[derive(Clone, Copy)]
-enum Answer {
+enum AccessRule {
     Allowed,
     /// The request is allowed if it is about one object that belongs to an Application.
     IfManaged,
@@ -22,7 +22,7 @@ enum Answer {
     /// The request may create an object from an owner of one of these kinds, if that owner belongs to an Application.
     IfMadeFrom(&'static [TemplateKind]),
 }
-use Answer::{Allowed, IfMadeFrom, IfManaged, IfManagedByControlPlane};
+use AccessRule::{Allowed, IfMadeFrom, IfManaged, IfManagedByControlPlane};
 
 /// The rows of the policy. The first one that matches a request decides, and a request that matches none is refused.
 ///

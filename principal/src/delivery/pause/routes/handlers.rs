@@ -35,7 +35,7 @@ fn watch_mode(fleet: &PauseController) -> Option<&'static str> {
     fleet.status.is_current().then_some("change_streams")
 }
 
-type Answer = Result<Json<Issued>, Refused>;
+type PauseResult = Result<Json<Issued>, Refused>;
 
 #[derive(Serialize, schemars::JsonSchema)]
 pub(super) struct Issued {
@@ -64,12 +64,12 @@ impl From<Invalid> for Refused {
 }
 
 type Parameters = Result<Query<Request>, QueryRejection>;
-type Answering = BoxFuture<'static, Answer>;
+type PauseFuture = BoxFuture<'static, PauseResult>;
 
 /// Returns the handler that gives `command` to the fleet, with the parameters in the request's query.
 pub(super) fn command(
     command: Command,
-) -> impl Fn(State<Parts>, Extension<Credentials>, Option<Extension<User>>, Parameters, Bytes) -> Answering
+) -> impl Fn(State<Parts>, Extension<Credentials>, Option<Extension<User>>, Parameters, Bytes) -> PauseFuture
 + Clone
 + Send
 + Sync {
@@ -93,7 +93,7 @@ async fn check_and_issue(
     mut request: Request,
     credentials: &Credentials,
     user: Option<Extension<User>>,
-) -> Answer {
+) -> PauseResult {
     let fleet = &parts.component::<PauseController>()?;
     let principal = &parts.principal;
     // Agents can be under pauses that the log lacks, and a command may name those, too.
@@ -176,7 +176,7 @@ pub(super) async fn undo_last(
     Running(fleet): Running<PauseController>,
     user: Option<Extension<User>>,
     request: Result<Query<Undo>, QueryRejection>,
-) -> Answer {
+) -> PauseResult {
     let Query(Undo { updated_by, reason, if_version }) = request?;
     let log = fleet.log();
     check_version(&log, if_version)?;
@@ -202,7 +202,7 @@ async fn issue(
     mut record: Record,
     position: Position,
     user: Option<Extension<User>>,
-) -> Answer {
+) -> PauseResult {
     if !fleet.status.is_current() {
         let message = "the principal may not list and watch ConfigMaps, so commands have no effect";
         return Err(unavailable(message.to_owned()));

@@ -15,7 +15,7 @@ use crate::endpoint::{Refused, Running};
 /// The author of a command is cut to this many characters, because it is stored in the rollout's record.
 const MAX_NAME: usize = 128;
 
-type Answer = Result<Json<Report>, Refused>;
+type ReportResult = Result<Json<Report>, Refused>;
 
 impl From<Error> for Refused {
     fn from(error: Error) -> Self {
@@ -72,7 +72,13 @@ impl Parameters {
 
     /// Gives a command to the rollout `name`. Its author is the user who has logged in. Without a login, it is the name in
     /// `updated_by`, with a mark that it is unproven.
-    async fn run(&self, rollouts: &Rollouts, name: &str, command: &Command, User(user): &User) -> Answer {
+    async fn run(
+        &self,
+        rollouts: &Rollouts,
+        name: &str,
+        command: &Command,
+        User(user): &User,
+    ) -> ReportResult {
         let author = match (user.as_str(), self.updated_by.as_str()) {
             ("", "") => "somebody without a login".to_owned(),
             ("", claimed) => format!("{claimed} [no login]"),
@@ -87,11 +93,11 @@ pub(super) async fn list(Running(rollouts): Running<Rollouts>) -> Result<Json<Ve
     Ok(Json(rollouts.fresh_reports().await?.to_vec()))
 }
 
-pub(super) async fn show(Running(rollouts): Running<Rollouts>, Path(name): Path<String>) -> Answer {
+pub(super) async fn show(Running(rollouts): Running<Rollouts>, Path(name): Path<String>) -> ReportResult {
     Ok(Json(rollouts.report(&name).await?))
 }
 
-pub(super) async fn refresh(Running(rollouts): Running<Rollouts>, Path(name): Path<String>) -> Answer {
+pub(super) async fn refresh(Running(rollouts): Running<Rollouts>, Path(name): Path<String>) -> ReportResult {
     Ok(Json(rollouts.refresh(&name).await?))
 }
 
@@ -100,7 +106,7 @@ pub(super) async fn vote(
     Extension(user): Extension<User>,
     Path(name): Path<String>,
     Query(given): Query<Parameters>,
-) -> Answer {
+) -> ReportResult {
     given.run(&rollouts, &name, &given.vote(None)?, &user).await
 }
 
@@ -109,7 +115,7 @@ pub(super) async fn vote_as(
     Extension(user): Extension<User>,
     Path((name, approver)): Path<(String, String)>,
     Query(given): Query<Parameters>,
-) -> Answer {
+) -> ReportResult {
     given.run(&rollouts, &name, &given.vote(Some(approver))?, &user).await
 }
 
@@ -118,7 +124,7 @@ pub(super) async fn propose(
     Extension(user): Extension<User>,
     Path(name): Path<String>,
     Query(given): Query<Parameters>,
-) -> Answer {
+) -> ReportResult {
     let command = match (given.replace, given.change) {
         (Some(change), _) => Command::Replace { change },
         (None, Some(change)) => Command::Retry { change },
@@ -134,7 +140,7 @@ pub(super) async fn roll_back(
     Extension(user): Extension<User>,
     Path(name): Path<String>,
     Query(given): Query<Parameters>,
-) -> Answer {
+) -> ReportResult {
     let command = Command::Rollback { change: given.change, reason: given.reason.clone() };
     given.run(&rollouts, &name, &command, &user).await
 }
@@ -144,7 +150,7 @@ pub(super) async fn go_back(
     Extension(user): Extension<User>,
     Path(name): Path<String>,
     Query(given): Query<Parameters>,
-) -> Answer {
+) -> ReportResult {
     let missing =
         || Refused(StatusCode::BAD_REQUEST, "give to=NUMBER, an earlier accepted change".to_owned());
     let command = Command::GoBack { to: given.to.ok_or_else(missing)?, reason: given.reason.clone() };
@@ -156,7 +162,7 @@ pub(super) async fn hotfix(
     Extension(user): Extension<User>,
     Path(name): Path<String>,
     Query(given): Query<Parameters>,
-) -> Answer {
+) -> ReportResult {
     let of = match (&given.revision, given.change) {
         (Some(revision), None) => Subject::Revision(revision.clone()),
         (None, Some(change)) => Subject::Change(change),
@@ -175,6 +181,6 @@ pub(super) async fn release(
     Extension(user): Extension<User>,
     Path(name): Path<String>,
     Query(given): Query<Parameters>,
-) -> Answer {
+) -> ReportResult {
     given.run(&rollouts, &name, &Command::Release { only_unselected: given.unselected }, &user).await
 }

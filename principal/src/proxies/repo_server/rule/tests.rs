@@ -172,7 +172,7 @@ fn spec_that_a_cluster_has_reported_is_hearsay() {
     let mut copy = application(json!({"source": {"repoURL": GIT, "path": "bank", "targetRevision": COMMIT}}));
     let honest = Entry::recovered(None, &copy, clock::now());
     assert!(honest.is_none());
-    let mark = tiphys_rules::sync::rollout_mark::Mark {
+    let mark = tiphys_rules::sync::rollout_mark::RolloutMark {
         rollout: "shop".to_owned(),
         version: 9,
         since: clock::now(),
@@ -184,7 +184,7 @@ fn spec_that_a_cluster_has_reported_is_hearsay() {
     // Saying it twice does not make it true.
     copy.annotate(
         annotation::ROLLOUT,
-        tiphys_rules::sync::rollout_mark::Mark { version: 20, ..mark }.to_string(),
+        tiphys_rules::sync::rollout_mark::RolloutMark { version: 20, ..mark }.to_string(),
     );
     let second = Entry::recovered(Some(&first), &copy, clock::now()).unwrap();
     assert!(Records::default().without_hearsay(&second, &shop()).is_none());

@@ -48,7 +48,7 @@ pub(super) struct Start {
 
 /// The end of a write, as far as it tells the load of the API server.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Answer {
+pub(super) enum WriteFeedback {
     Stored,
     /// The API server is busy or unreachable. `retry_after` is zero unless it has asked for a delay.
     Unavailable {
@@ -92,16 +92,16 @@ impl ConcurrencyLimit {
     }
 
     /// Adapts the limit to the answer that a write has got `now`.
-    pub(super) fn adapt(&mut self, start: Start, answer: Answer, now: Instant) {
+    pub(super) fn adapt(&mut self, start: Start, answer: WriteFeedback, now: Instant) {
         let is_overloaded = match answer {
-            Answer::Stored => {
+            WriteFeedback::Stored => {
                 let latency = now - start.at;
                 // A write that ran alone has waited for no other. Without this, an API server that has become slower for good
                 // would never get two writes at a time again.
                 self.fastest = if start.allowed == 1 { latency } else { self.fastest.min(latency) };
                 latency > self.fastest + TOLERANCE
             }
-            Answer::Unavailable { retry_after } => {
+            WriteFeedback::Unavailable { retry_after } => {
                 let until = now + retry_after.clamp(MIN_DELAY, MAX_DELAY);
                 self.delayed_until = self.delayed_until.max(Some(until));
                 true
@@ -179,7 +179,7 @@ mod tests {
             };
             now = answered_at;
             limit.release();
-            limit.adapt(start, Answer::Stored, now);
+            limit.adapt(start, WriteFeedback::Stored, now);
         }
     }
 
@@ -216,7 +216,7 @@ mod tests {
         for _ in 0..100 {
             let start = limit.start(now);
             limit.release();
-            limit.adapt(start, Answer::Stored, now);
+            limit.adapt(start, WriteFeedback::Stored, now);
         }
         assert_eq!(limit.allowed, INITIAL);
     }
@@ -230,7 +230,11 @@ mod tests {
             assert!(!limit.has_room(now));
             for start in starts {
                 limit.release();
-                limit.adapt(start, Answer::Unavailable { retry_after: Duration::from_secs(asked) }, now);
+                limit.adapt(
+                    start,
+                    WriteFeedback::Unavailable { retry_after: Duration::from_secs(asked) },
+                    now,
+                );
             }
             let until = now + Duration::from_secs(expected);
             assert_eq!(limit.allowed, INITIAL / 2);

@@ -14,13 +14,13 @@ use crate::sync::status::apply::{REFRESH_PENDING, is_mark};
 
 /// The conditions about an outage that a principal has written into an Application.
 #[derive(Debug)]
-pub(super) struct Mark {
+pub(super) struct OutageMark {
     conditions: Vec<Value>,
     /// The cluster's controller ignores the Application, so it would never do a refresh.
     skips_reconcile: bool,
 }
 
-impl Mark {
+impl OutageMark {
     /// Returns the mark of an Application, or `None` if it has none.
     pub(super) fn of(application: &Object) -> Option<Self> {
         let status = Application::of(application).status();
@@ -65,14 +65,14 @@ impl Mark {
 /// A requested refresh is answered: its annotation is replaced with a condition that says that the cluster owes it. An
 /// Application that may be a step of a progressive sync gets that condition even without a request.
 pub(super) fn mark(existing: &Object, kind: &str, cause: &str, now: Timestamp) -> Object {
-    let known = Mark::of(existing);
+    let known = OutageMark::of(existing);
     let mut next = existing.clone();
     if known.is_none() {
         let health = json!({"status": HealthStatus::Unknown, "lastTransitionTime": argocd::time_text(now)});
         set_unknown(&mut next, health);
     }
 
-    let known_cause = known.as_ref().and_then(Mark::cause);
+    let known_cause = known.as_ref().and_then(OutageMark::cause);
     if known_cause.is_none_or(|known| known.kind() != kind) {
         let state = match known_cause {
             Some(former) => last_known_in(former.message()).to_owned(),
@@ -86,7 +86,7 @@ pub(super) fn mark(existing: &Object, kind: &str, cause: &str, now: Timestamp) -
     }
 
     let requested = answer_refresh(&mut next, now);
-    let owed = known.as_ref().and_then(Mark::refresh);
+    let owed = known.as_ref().and_then(OutageMark::refresh);
     // A hard refresh replaces a normal one, but never the other way round.
     match (requested.as_deref(), owed) {
         (Some("hard"), None | Some("normal")) => set_owed_refresh(&mut next, "hard", now),
@@ -102,7 +102,7 @@ pub(super) fn mark(existing: &Object, kind: &str, cause: &str, now: Timestamp) -
 /// Makes the cluster of a marked Application owe a refresh, unless it owes one already. The mark then outlasts the status that
 /// the cluster has at its return.
 pub(super) fn await_refresh(marked: &mut Object, now: Timestamp) {
-    if Mark::of(marked).is_some_and(|mark| mark.refresh().is_none()) {
+    if OutageMark::of(marked).is_some_and(|mark| mark.refresh().is_none()) {
         set_owed_refresh(marked, "normal", now);
     }
 }
@@ -245,19 +245,19 @@ mod tests {
         {
             let owned = json!({"metadata": {"ownerReferences": [owner]}, "spec": {"syncPolicy": {"automated": automated}}});
             let marked = mark(&serde_json::from_value(owned).unwrap(), UNREACHABLE, "off", NOW);
-            assert_eq!(Mark::of(&marked).unwrap().refresh(), pending, "{automated}");
+            assert_eq!(OutageMark::of(&marked).unwrap().refresh(), pending, "{automated}");
         }
     }
 
     #[test]
     fn answered_refreshes_keep_the_hardest() {
         let mut marked = mark(&application(&json!({})), UNREACHABLE, "off", NOW);
-        assert_eq!(Mark::of(&marked).unwrap().refresh(), None);
+        assert_eq!(OutageMark::of(&marked).unwrap().refresh(), None);
         for (requested, pending) in [("normal", "normal"), ("hard", "hard"), ("normal", "hard")] {
             marked.annotate(annotation::REFRESH, requested);
             marked = mark(&marked, UNREACHABLE, "off", NOW);
             assert_eq!(marked.annotation(annotation::REFRESH), None);
-            let known = Mark::of(&marked).unwrap();
+            let known = OutageMark::of(&marked).unwrap();
             assert_eq!((known.refresh(), known.conditions.len()), (Some(pending), 2));
         }
     }
@@ -266,11 +266,11 @@ mod tests {
     fn awaited_refresh_replaces_no_hard_one() {
         let mut marked = mark(&application(&json!({})), UNREACHABLE, "off", NOW);
         await_refresh(&mut marked, NOW);
-        assert_eq!(Mark::of(&marked).unwrap().refresh(), Some("normal"));
+        assert_eq!(OutageMark::of(&marked).unwrap().refresh(), Some("normal"));
         marked.annotate(annotation::REFRESH, "hard");
         marked = mark(&marked, UNREACHABLE, "off", NOW);
         await_refresh(&mut marked, NOW);
-        assert_eq!(Mark::of(&marked).unwrap().refresh(), Some("hard"));
+        assert_eq!(OutageMark::of(&marked).unwrap().refresh(), Some("hard"));
     }
 
     #[test]
@@ -279,12 +279,12 @@ mod tests {
         asked.annotate(annotation::REFRESH, "normal");
         let mut skipped_later = mark(&asked, UNREACHABLE, "off", NOW);
         skipped_later.annotate(annotation::SKIP_RECONCILE, "true");
-        assert_eq!(Mark::of(&skipped_later).unwrap().refresh(), None);
+        assert_eq!(OutageMark::of(&skipped_later).unwrap().refresh(), None);
 
         asked.annotate(annotation::SKIP_RECONCILE, "true");
         let answered = mark(&asked, UNREACHABLE, "off", NOW);
         assert_eq!(answered.annotation(annotation::REFRESH), None);
-        assert_eq!(Mark::of(&answered).unwrap().conditions.len(), 1);
+        assert_eq!(OutageMark::of(&answered).unwrap().conditions.len(), 1);
     }
 
     #[test]
@@ -303,7 +303,7 @@ mod tests {
     fn other_kind_of_outage_replaces_only_the_cause() {
         let before = application(&json!({"sync": {"status": "Synced", "revision": "a1"}}));
         let stalled = mark(&mark(&before, UNREACHABLE, "off", NOW), STALLED, "dead", NOW);
-        let known = Mark::of(&stalled).unwrap();
+        let known = OutageMark::of(&stalled).unwrap();
         assert_eq!((known.conditions.len(), known.cause().unwrap().kind()), (1, STALLED));
         assert_eq!(message(&stalled), "dead; last known state: Synced at revision a1");
     }
@@ -314,12 +314,12 @@ mod tests {
         asked.annotate(annotation::REFRESH, "hard");
         let shown = mark(&asked, UNREACHABLE, "off", NOW);
         let mut back = application(&json!({"sync": {"status": "Synced", "revision": "a1"}}));
-        Mark::of(&shown).unwrap().keep_until_refreshed(&mut back, &shown);
+        OutageMark::of(&shown).unwrap().keep_until_refreshed(&mut back, &shown);
         assert_eq!(Application::of(&back).sync_status(), Some(SyncStatus::Unknown));
-        let kept = Mark::of(&back).unwrap();
+        let kept = OutageMark::of(&back).unwrap();
         assert_eq!((kept.cause(), kept.refresh()), (None, Some("hard")));
 
-        let off_again = Mark::of(&mark(&back, UNREACHABLE, "off again", NOW)).unwrap();
+        let off_again = OutageMark::of(&mark(&back, UNREACHABLE, "off again", NOW)).unwrap();
         assert_eq!((off_again.cause().unwrap().message(), off_again.refresh()), ("off again", Some("hard")));
     }
 }

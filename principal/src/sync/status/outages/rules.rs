@@ -15,7 +15,7 @@ use tiphys_rules::sync::operations::waiting;
 use tokio::time::Instant;
 
 use super::detector::{Cause, Outage};
-use super::mark::{Mark, may_gate_a_rollout};
+use super::mark::{OutageMark, may_gate_a_rollout};
 use crate::routing::holds::Hold;
 use crate::sync::status::apply::is_sync_caused_by_mark;
 
@@ -92,7 +92,7 @@ impl Grace {
         // A webhook refreshes all steps of a progressive sync at once, so the answer for this one must not come last.
         outage.cause == Cause::Silent
             || self.has_waited(REFRESH_GRACE, outage, now)
-            || Mark::of(application).is_some()
+            || OutageMark::of(application).is_some()
             || (self.has_waited(Duration::ZERO, outage, now) && is_idle_step(application))
     }
 
@@ -142,7 +142,7 @@ fn is_idle_step(application: &Object) -> bool {
 
 /// The principal's answer to the sync that is requested on an Application.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Answer {
+pub(super) enum SyncDecision {
     /// No sync waits, or it may go on waiting as it is.
     Nothing,
     /// The sync is shown as queued, from its request until its time limit.
@@ -164,34 +164,40 @@ pub(super) fn answer(
     outage: Option<&str>,
     queue_for: Duration,
     now: Timestamp,
-) -> Answer {
+) -> SyncDecision {
     let view = Application::of(application);
     let is_ended_by_user =
         !view.has_operation() || view.operation_phase() == Some(OperationPhase::Terminating);
     if is_ended_by_user && waiting::is_queued(application) {
-        return Answer::Terminate;
+        return SyncDecision::Terminate;
     }
     if let Some(until) = waiting::queued_until(application) {
-        return if now < until { Answer::Nothing } else { expired(until) };
+        return if now < until { SyncDecision::Nothing } else { expired(until) };
     }
-    let (Some(sync), Some(cause)) = (waiting::unstarted(application), outage) else { return Answer::Nothing };
+    let (Some(sync), Some(cause)) = (waiting::unstarted(application), outage) else {
+        return SyncDecision::Nothing;
+    };
     if sync.is_progressive_sync()
         && let Some(failed_at) = failure_of_progressive_sync(application)
     {
-        return if now.duration_since(failed_at) < REPEAT_TIME { Answer::Remove } else { Answer::Nothing };
+        return if now.duration_since(failed_at) < REPEAT_TIME {
+            SyncDecision::Remove
+        } else {
+            SyncDecision::Nothing
+        };
     }
 
     let key = label::QUEUE_SYNCS_FOR;
     let since = waiting::requested_at(application).unwrap_or(now);
     let waited = Duration::try_from(now.duration_since(since)).unwrap_or_default();
     match time_limit(sync, queue_for, waited) {
-        Err(invalid) => Answer::Fail(format!("{key}: {invalid}")),
-        Ok(limit) if limit.is_zero() => Answer::Fail(format!(
+        Err(invalid) => SyncDecision::Fail(format!("{key}: {invalid}")),
+        Ok(limit) if limit.is_zero() => SyncDecision::Fail(format!(
             "{NOT_CONFIRMED}: {cause}. Sync again when it is back, or queue the sync with --async --info {key}=12h"
         )),
         Ok(limit) => {
             let until = since.checked_add(limit).unwrap_or(Timestamp::MAX);
-            if now < until { Answer::Queue { since, until } } else { expired(until) }
+            if now < until { SyncDecision::Queue { since, until } } else { expired(until) }
         }
     }
 }
@@ -204,8 +210,8 @@ fn failure_of_progressive_sync(application: &Object) -> Option<Timestamp> {
     if has_failed { view.operation_finished_at()?.parse().ok() } else { None }
 }
 
-fn expired(until: Timestamp) -> Answer {
-    Answer::Fail(format!(
+fn expired(until: Timestamp) -> SyncDecision {
+    SyncDecision::Fail(format!(
         "the cluster has not started this queued sync by {until:.0}. Sync again when it is back"
     ))
 }
@@ -267,7 +273,7 @@ pub(super) fn is_caused_by_outage(application: &Object, has_just_recovered: bool
 
 /// Returns true if an Application shows a queued sync that a user has ended, or whose time is over.
 pub(super) fn needs_ending(application: &Object, now: Timestamp) -> bool {
-    answer(application, None, Duration::ZERO, now) != Answer::Nothing
+    answer(application, None, Duration::ZERO, now) != SyncDecision::Nothing
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer;
 use x509_parser::x509::{AttributeTypeAndValue, X509Name, X509Version};
 
-use super::purpose::Mark;
+use super::purpose::PurposeMark;
 use super::{Error, malformed};
 use crate::security::pem;
 
@@ -29,7 +29,7 @@ pub struct Certificate {
     /// The URIs among the subject alternative names, such as SPIFFE IDs. The URI that states the purpose is not included.
     pub uris: Vec<String>,
     /// The purpose to which Tiphys has restricted the certificate. With `None`, it may be used for everything.
-    pub(super) mark: Option<Mark>,
+    pub(super) mark: Option<PurposeMark>,
     pub dns_names: Vec<String>,
     pub addresses: Vec<IpAddr>,
     pub not_before: Timestamp,
@@ -97,7 +97,7 @@ impl Certificate {
         let extension = parsed.subject_alternative_name().map_err(malformed)?;
         for name in extension.map(|names| names.value.general_names.as_slice()).unwrap_or_default() {
             match name {
-                GeneralName::URI(uri) => match Mark::parse(uri) {
+                GeneralName::URI(uri) => match PurposeMark::parse(uri) {
                     Some(mark) => certificate.mark = Some(mark),
                     None => certificate.uris.push((*uri).into()),
                 },

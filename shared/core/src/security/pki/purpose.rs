@@ -41,16 +41,16 @@ impl Purpose {
     }
 
     /// Returns the content of the `tiphys:` URI for a certificate with this purpose that is issued `now`, and is not a renewal.
-    pub fn since(self, now: Timestamp) -> Mark {
+    pub fn since(self, now: Timestamp) -> PurposeMark {
         // The time is cut to milliseconds, because the blocklist compares it with times of that precision.
         let since = Timestamp::from_millisecond(now.as_millisecond()).unwrap_or(now);
-        Mark { purpose: Some(self), since, is_renewed: false }
+        PurposeMark { purpose: Some(self), since, is_renewed: false }
     }
 }
 
 /// The content of the URI with which Tiphys marks a client certificate: its purpose, and when it was first issued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Mark {
+pub struct PurposeMark {
     /// The purpose, or `None` if the URI names one that this release does not support, or has no valid time. The certificate
     /// may then be used for nothing.
     purpose: Option<Purpose>,
@@ -61,7 +61,7 @@ pub struct Mark {
     is_renewed: bool,
 }
 
-impl Mark {
+impl PurposeMark {
     /// Adds the statement that the principal should renew the certificate, even if its Secret has no label that asks for it.
     #[must_use]
     pub fn renewed_by_principal(self) -> Self {
@@ -84,7 +84,7 @@ impl Mark {
 }
 
 /// Writes the mark as the URI that goes into a certificate.
-impl fmt::Display for Mark {
+impl fmt::Display for PurposeMark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let purpose = self.purpose.map_or("unknown", Purpose::as_str);
         let renewed = if self.is_renewed { RENEWED } else { "" };
@@ -105,7 +105,7 @@ impl Certificate {
     /// may be used for everything.
     pub fn check_purpose(&self, wanted: Purpose) -> Result<(), WrongPurpose> {
         match self.mark {
-            Some(Mark { purpose, .. }) if purpose != Some(wanted) => {
+            Some(PurposeMark { purpose, .. }) if purpose != Some(wanted) => {
                 Err(WrongPurpose { subject: self.subject.clone(), own: purpose, wanted })
             }
             _ => Ok(()),
@@ -138,7 +138,7 @@ impl Certificate {
         let mut uris = self.uris.clone();
         // Libraries for SPIFFE refuse a certificate that has another URI besides its SPIFFE ID.
         if !self.has_spiffe_id() {
-            let mark = Mark { purpose: Some(Purpose::Agent), since: self.since(), is_renewed: false };
+            let mark = PurposeMark { purpose: Some(Purpose::Agent), since: self.since(), is_renewed: false };
             // The mark comes last, because peers may take the first URI for the name.
             uris.push(mark.to_string());
         }

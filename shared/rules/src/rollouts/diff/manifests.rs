@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::fields::{self, Leaves};
 use super::{Effect, Resource};
-use crate::rollouts::comparison::Answer;
+use crate::rollouts::comparison::ComparisonResult;
 
 /// The most lines that are shown of all resources of an Application.
 const MAX_LINES: usize = 1000;
@@ -100,12 +100,12 @@ impl Rendering {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Comparison {
     /// The answer is unknown if only volatile fields differ.
-    pub answer: Answer,
+    pub answer: ComparisonResult,
     pub resources: Vec<Resource>,
 }
 
 impl Comparison {
-    pub const SAME: Self = Self { answer: Answer::Same, resources: Vec::new() };
+    pub const SAME: Self = Self { answer: ComparisonResult::Same, resources: Vec::new() };
 
     /// Compares two renderings. `repeated` is a second rendering of the old spec, which reveals the random values.
     pub fn of(old: &Rendering, new: &Rendering, repeated: &Rendering) -> Self {
@@ -157,7 +157,10 @@ impl Comparison {
         if resources.is_empty() {
             return Self::SAME;
         }
-        Self { answer: if is_proven { Answer::Different } else { Answer::Unknown }, resources }
+        Self {
+            answer: if is_proven { ComparisonResult::Different } else { ComparisonResult::Unknown },
+            resources,
+        }
     }
 }
 
@@ -190,19 +193,19 @@ mod tests {
     #[test]
     fn only_a_stable_difference_proves_a_change() {
         let cases = [
-            ("a=x b=y", "b=y a=x", "a=x b=y", Answer::Same),
-            ("a=x", "a=y", "a=x", Answer::Different),
-            ("a=x", "a=x b=y", "a=x", Answer::Different),
-            ("a=x b=y", "a=x", "a=x b=y", Answer::Different),
-            ("a=x a=y", "a=y a=x", "a=x a=y", Answer::Different),
+            ("a=x b=y", "b=y a=x", "a=x b=y", ComparisonResult::Same),
+            ("a=x", "a=y", "a=x", ComparisonResult::Different),
+            ("a=x", "a=x b=y", "a=x", ComparisonResult::Different),
+            ("a=x b=y", "a=x", "a=x b=y", ComparisonResult::Different),
+            ("a=x a=y", "a=y a=x", "a=x a=y", ComparisonResult::Different),
             // These have a random value or name.
-            ("a=r1 b=x", "a=r2 b=x", "a=r3 b=x", Answer::Unknown),
-            ("a=r1 b=x", "a=r2 b=y", "a=r3 b=x", Answer::Different),
-            ("r1=x", "r2=x", "r3=x", Answer::Unknown),
+            ("a=r1 b=x", "a=r2 b=x", "a=r3 b=x", ComparisonResult::Unknown),
+            ("a=r1 b=x", "a=r2 b=y", "a=r3 b=x", ComparisonResult::Different),
+            ("r1=x", "r2=x", "r3=x", ComparisonResult::Unknown),
             // These contain the commit.
-            ("a=web:1111111", "a=web:2222222", "a=web:1111111", Answer::Unknown),
-            ("a=web:1111111", "a=api:2222222", "a=web:1111111", Answer::Different),
-            ("job-11111111=x", "job-22222222=x", "job-11111111=x", Answer::Unknown),
+            ("a=web:1111111", "a=web:2222222", "a=web:1111111", ComparisonResult::Unknown),
+            ("a=web:1111111", "a=api:2222222", "a=web:1111111", ComparisonResult::Different),
+            ("job-11111111=x", "job-22222222=x", "job-11111111=x", ComparisonResult::Unknown),
         ];
         for (old, new, repeated, expected) in cases {
             assert_eq!(compare(old, new, repeated).answer, expected, "{old} → {new}");

@@ -10,7 +10,7 @@ use tiphys_model::text::{counted, joined};
 use super::members::Held;
 use super::waves::Stuck;
 use super::{Planner, RolloutMemory};
-use crate::rollouts::comparison::{Answer, Comparisons, Question};
+use crate::rollouts::comparison::{ComparisonResult, Comparisons, Question};
 use crate::rollouts::record::{Change, Hotfix, Next, Phase, Subject, Unchanged, keep_last};
 use crate::rollouts::spec::{Revisions, Spec, is_named, short};
 
@@ -217,14 +217,17 @@ impl<'a> Planner<'a> {
         for (held, spec) in self.held().zip(&candidate.specs).filter(|(held, spec)| self.differs(held, spec))
         {
             let question = if is_comparing { self.question(held, spec, has_veto) } else { None };
-            let answer =
-                question.as_ref().map_or(Some(Answer::Unknown), |it| self.snapshot.comparisons.answer(it));
+            let answer = question
+                .as_ref()
+                .map_or(Some(ComparisonResult::Unknown), |it| self.snapshot.comparisons.answer(it));
             is_unanswered |= answer.is_none();
             difference = difference.max(match answer {
-                Some(Answer::Same) if self.reference(held).has_shape_of(spec) => Difference::SameManifests,
-                Some(Answer::Different) => Difference::Changed,
+                Some(ComparisonResult::Same) if self.reference(held).has_shape_of(spec) => {
+                    Difference::SameManifests
+                }
+                Some(ComparisonResult::Different) => Difference::Changed,
                 None if !is_overdue => Difference::Comparing,
-                Some(Answer::Same | Answer::Unknown) | None => unknown,
+                Some(ComparisonResult::Same | ComparisonResult::Unknown) | None => unknown,
             });
             if difference == Difference::Changed {
                 // One difference decides, so the missing answers are not needed. The others stay, or they would be asked anew.

@@ -16,7 +16,7 @@ use tiphys_model::{AgentName, Object};
 
 use super::{Agent, Application, Edit, Memory, Plan, Records, Snapshot, key_of, plan};
 use crate::rollouts::command::{Command, Refusal};
-use crate::rollouts::comparison::{Answer, Comparisons, Question};
+use crate::rollouts::comparison::{ComparisonResult, Comparisons, Question};
 use crate::rollouts::policy::Rollout;
 use crate::rollouts::record::Entry;
 use crate::rollouts::report::{Report, Stage};
@@ -234,7 +234,10 @@ impl Fleet {
         };
         for question in questions {
             let is_same = content(&question.old) == content(&question.new);
-            answers.insert(question.clone(), if is_same { Answer::Same } else { Answer::Different });
+            answers.insert(
+                question.clone(),
+                if is_same { ComparisonResult::Same } else { ComparisonResult::Different },
+            );
         }
     }
 

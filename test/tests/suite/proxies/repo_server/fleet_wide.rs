@@ -2,7 +2,7 @@
 
 use tiphys_core::process::clock;
 use tiphys_rules::pause::Command;
-use tiphys_rules::sync::rollout_mark::Mark;
+use tiphys_rules::sync::rollout_mark::RolloutMark;
 use tiphys_test::installation::resources;
 use tiphys_test::rollouts::{self, NAME, install_crds};
 
@@ -82,7 +82,7 @@ async fn spec_that_a_rollout_has_from_a_cluster_is_not_rendered() {
     let (mut stage, git) = held().await;
     // As if the rollout's record were lost, and the cluster ran another path.
     stage.fleet.kill_agent(PRODUCTION);
-    let mark = Mark { rollout: NAME.to_owned(), version: 50, since: clock::now(), is_released: false };
+    let mark = RolloutMark { rollout: NAME.to_owned(), version: 50, since: clock::now(), is_released: false };
     let copies = stage.fleet.at_cluster(Kind::Application, PRODUCTION);
     let source = json!({"path": "payroll", "targetRevision": commit(66)});
     merge(&copies, NAME, json!({"metadata": {"annotations": {annotation::ROLLOUT: mark.to_string()}}, "spec": {"source": source}})).await;

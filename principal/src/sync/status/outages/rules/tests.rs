@@ -188,18 +188,18 @@ fn each_deadline_causes_one_more_check() {
 fn repeated_progressive_sync_fails_only_once() {
     let answer_to = |application: &Object| answer(application, Some("it is off"), Duration::ZERO, at(1060));
     let mut failed = with_sync(step(), by_set());
-    let Answer::Fail(why) = answer_to(&failed) else { panic!("it does not fail") };
+    let SyncDecision::Fail(why) = answer_to(&failed) else { panic!("it does not fail") };
     waiting::end(&mut failed, &OperationPhase::Error, &why, at(1060));
     failed.set_field("operation", Some(by_set()));
-    assert_eq!(answer_to(&failed), Answer::Remove);
-    assert_eq!(answer(&failed, Some("it is off"), Duration::ZERO, at(1090)), Answer::Nothing);
+    assert_eq!(answer_to(&failed), SyncDecision::Remove);
+    assert_eq!(answer(&failed, Some("it is off"), Duration::ZERO, at(1090)), SyncDecision::Nothing);
     failed.set_field("operation", Some(by_user()));
-    assert!(matches!(answer_to(&failed), Answer::Fail(_)));
+    assert!(matches!(answer_to(&failed), SyncDecision::Fail(_)));
 }
 
 #[test]
 fn undeliverable_sync_fails_unless_it_may_be_queued() {
-    let queued_until = |second| Answer::Queue { since: at(1000), until: at(second) };
+    let queued_until = |second| SyncDecision::Queue { since: at(1000), until: at(second) };
     let answer_to =
         |operation, limit| answer(&with_sync(plain(), operation), Some("it is off"), limit, at(1060));
     assert_eq!(answer_to(by_user(), NIGHT), queued_until(44_200));
@@ -213,7 +213,7 @@ fn undeliverable_sync_fails_unless_it_may_be_queued() {
         (queued_for("a night"), NIGHT, "is not a duration"),
     ] {
         let answer = answer_to(operation, limit);
-        assert!(matches!(&answer, Answer::Fail(why) if why.contains(reason)), "{answer:?}");
+        assert!(matches!(&answer, SyncDecision::Fail(why) if why.contains(reason)), "{answer:?}");
     }
 }
 
@@ -252,8 +252,13 @@ fn sync_with_retries_is_queued_until_their_end() {
         operation["retry"] = json!({"limit": retries});
         let answer = answer(&with_sync(plain(), operation), Some("it is off"), of_cluster, at(1060));
         match expected {
-            Some(until) => assert_eq!(answer, Answer::Queue { since: at(1000), until: at(until) }, "{case}"),
-            None => assert!(matches!(&answer, Answer::Fail(why) if why.starts_with(NOT_CONFIRMED)), "{case}"),
+            Some(until) => {
+                assert_eq!(answer, SyncDecision::Queue { since: at(1000), until: at(until) }, "{case}");
+            }
+            None => assert!(
+                matches!(&answer, SyncDecision::Fail(why) if why.starts_with(NOT_CONFIRMED)),
+                "{case}"
+            ),
         }
     }
 }
@@ -261,13 +266,13 @@ fn sync_with_retries_is_queued_until_their_end() {
 #[test]
 fn sync_without_outage_or_with_start_is_left_alone() {
     let requested = with_sync(plain(), by_user());
-    assert_eq!(answer(&requested, None, Duration::ZERO, at(900_000)), Answer::Nothing);
-    assert_eq!(answer(&plain(), Some("it is off"), Duration::ZERO, at(2000)), Answer::Nothing);
+    assert_eq!(answer(&requested, None, Duration::ZERO, at(900_000)), SyncDecision::Nothing);
+    assert_eq!(answer(&plain(), Some("it is off"), Duration::ZERO, at(2000)), SyncDecision::Nothing);
 
     let mut started = requested.clone();
     let state = json!({"phase": "Running", "operation": requested.data["operation"]});
     started.edit_status(|status| status["operationState"] = state);
-    assert_eq!(answer(&started, Some("it is off"), Duration::ZERO, at(2000)), Answer::Nothing);
+    assert_eq!(answer(&started, Some("it is off"), Duration::ZERO, at(2000)), SyncDecision::Nothing);
 }
 
 #[test]
@@ -275,16 +280,16 @@ fn queued_sync_expires_or_is_terminated() {
     let mut queued = with_sync(plain(), by_user());
     waiting::show_queued(&mut queued, at(1000), at(44_200), "it is off");
     // Each replica describes the outage in its own words, and must not write them over those of another.
-    assert_eq!(answer(&queued, Some("it is off since noon"), NIGHT, at(44_199)), Answer::Nothing);
+    assert_eq!(answer(&queued, Some("it is off since noon"), NIGHT, at(44_199)), SyncDecision::Nothing);
     assert!(!needs_ending(&queued, at(44_199)) && needs_ending(&queued, at(44_200)));
-    assert!(matches!(answer(&queued, None, NIGHT, at(44_200)), Answer::Fail(_)));
+    assert!(matches!(answer(&queued, None, NIGHT, at(44_200)), SyncDecision::Fail(_)));
 
     let mut terminated = queued.clone();
     terminated.edit_status(|status| status["operationState"]["phase"] = json!("Terminating"));
     let mut removed = queued;
     removed.set_field("operation", None);
     for ended in [terminated, removed] {
-        assert_eq!(answer(&ended, Some("it is off"), NIGHT, at(2000)), Answer::Terminate);
+        assert_eq!(answer(&ended, Some("it is off"), NIGHT, at(2000)), SyncDecision::Terminate);
     }
 }
 

@@ -250,7 +250,7 @@ fn version_is_partial_until_production_has_one_like_staging() {
 
 #[test]
 fn difference_keeps_the_questions_that_have_answers() {
-    use crate::rollouts::comparison::Answer::{Different, Same};
+    use crate::rollouts::comparison::ComparisonResult::{Different, Same};
 
     let mut fleet = Fleet::new(&[1, 1], &json!({})).with_repo_server();
     fleet.push_unrelated();
