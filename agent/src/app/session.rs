@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use tiphys_core::process::backoff::{Backoff, Schedule};
 use tiphys_core::process::readiness::Condition;
 use tiphys_core::process::{clock, tasks};
+use tiphys_model::timing::{AGENT_PING_TIMEOUT, AGENT_SHORT_BACKOFF};
 use tiphys_model::{EventKind, Payload, Target};
 use tiphys_net::transport;
 use tiphys_sync::session::features::{Feature, Features};
@@ -23,7 +24,7 @@ use tonic::Code;
 use crate::app::components::Assembly;
 use crate::app::tunnel::keep_tunnel_open;
 use crate::delivery::pause::PauseSettings;
-use crate::fleet::sessions::ping::{self, wait_for_silence};
+use crate::fleet::sessions::ping::wait_for_silence;
 use crate::fleet::sessions::principal::Principal;
 use crate::fleet::sessions::{Error, Link, OpenStream};
 use crate::metrics::SessionMetrics;
@@ -34,8 +35,6 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a process that leaves the cluster to another replica of the agent waits for the principal's answer to its next
 /// stream. Unless it is refused within this time, it takes over.
 const ANSWER_TIME: Duration = Duration::from_secs(1);
-/// The longest backoff after errors that are [retried soon](Error::is_retried_soon).
-const SHORT_DELAY: Duration = Duration::from_secs(5);
 
 /// Publishes the connection's state to the agent's handle, the health check and the readiness check.
 #[derive(Debug)]
@@ -103,7 +102,7 @@ impl<L: Link> Session<L> {
     pub(crate) async fn run(self, cancel: CancellationToken) -> Result<(), transport::Error> {
         let mut was_connected = false;
         let mut backoff = Backoff::random(self.backoff);
-        let mut ping_timeout = ping::TIMEOUT;
+        let mut ping_timeout = AGENT_PING_TIMEOUT;
         loop {
             let is_first = !was_connected;
             let reason = tokio::select! {
@@ -114,7 +113,7 @@ impl<L: Link> Session<L> {
             match reason {
                 // With a longer timeout, a large message on a slow link gets through in the end.
                 Error::Stalled => ping_timeout = MAX_TIMEOUT.min(2 * ping_timeout),
-                Error::Ended(_) => ping_timeout = ping::TIMEOUT,
+                Error::Ended(_) => ping_timeout = AGENT_PING_TIMEOUT,
                 _ => {}
             }
             // A replica that waits for its turn is refused again and again, which is logged only once.
@@ -309,7 +308,7 @@ fn reason_of(end: pump::End) -> Error {
 /// with `Aborted`.
 fn next_delay(backoff: &mut Backoff, reason: &Error, worked: Duration) -> Duration {
     if reason.is_retried_soon() {
-        backoff.limit(SHORT_DELAY);
+        backoff.limit(AGENT_SHORT_BACKOFF);
     }
     // An operator moves this agent, and the next attempt may reach the right principal.
     if matches!(reason, Error::Ended(pump::End::Broken(status)) if status.code() == Code::Aborted) {

@@ -9,6 +9,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use tiphys_core::body::{self, Body};
 use tiphys_core::process::backoff::Backoff;
+use tiphys_model::timing::AGENT_PING_TIMEOUT;
 use tiphys_model::{Mode, messages};
 use tiphys_net::http::refusal::Refusal;
 use tiphys_net::transport::tunnel::{self, StrictBody};
@@ -20,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::addons::commands::RunnerLink;
 use crate::addons::messages::Sink;
-use crate::fleet::sessions::ping::{TIMEOUT, wait_for_silence};
+use crate::fleet::sessions::ping::wait_for_silence;
 use crate::fleet::sessions::{BACKOFF, Link, Ping, Tunnel};
 use crate::proxies::resource::Proxy;
 
@@ -135,7 +136,7 @@ async fn serve_tunnel(
             Ok(()) => tracing::info!("tunnel ended"),
             Err(error) => tracing::warn!(%error, "tunnel broke"),
         },
-        _ = wait_for_silence(ping, ping_interval, TIMEOUT) => {
+        _ = wait_for_silence(ping, ping_interval, AGENT_PING_TIMEOUT) => {
             tracing::warn!("the tunnel's principal has fallen silent");
         }
     }

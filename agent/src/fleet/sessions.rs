@@ -33,6 +33,7 @@ use tiphys_core::security::token;
 use tiphys_model::Mode;
 use tiphys_model::cluster_claims::{self, ClusterClaims};
 use tiphys_model::profile::Profile;
+use tiphys_model::timing::{AGENT_MAX_BACKOFF, AGENT_RPC_TIMEOUT};
 use tiphys_net::transport::{self, Channel, DialOptions, tunnel};
 use tiphys_proto::auth::authentication_client::AuthenticationClient;
 use tiphys_proto::auth::{AuthRequest, AuthResponse};
@@ -65,9 +66,6 @@ pub use self::standby::Sites;
 const OUTGOING: usize = 32;
 /// The largest response that the agent accepts to a login, or to a request to the control plane's other site, in bytes.
 const MAX_RESPONSE_BYTES: usize = 64 * 1024;
-/// How long the agent waits for the response to a login, and for the response that begins the tunnel or a Tiphys principal's
-/// event stream. It does not limit open streams, nor requests for pauses or manifests.
-const RPC_TIMEOUT: Duration = Duration::from_secs(30);
 /// The agent reconnects when a quarter of the validity of the connection's client certificate is left, as soon as it has loaded a
 /// newer one. That is before the principal warns that the old one expires. This does not decide when a certificate is renewed.
 const RENEWAL_FRACTION: u32 = 4;
@@ -75,7 +73,7 @@ const RENEWAL_FRACTION: u32 = 4;
 /// is still used.
 pub(crate) const BACKOFF: Schedule = Schedule {
     initial: Duration::from_secs(1),
-    max: Duration::from_secs(30),
+    max: AGENT_MAX_BACKOFF,
     stable_after: Duration::from_secs(1),
 };
 /// How long an attempt to connect may stay unanswered before another one starts beside it, if the last principal has stopped
@@ -175,7 +173,7 @@ impl Error {
 
 /// Waits for the response of a unary RPC or for the beginning of a stream.
 async fn response<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Error> {
-    match tokio::time::timeout(RPC_TIMEOUT, call).await {
+    match tokio::time::timeout(AGENT_RPC_TIMEOUT, call).await {
         Err(_) => Err(Error::TimedOut),
         Ok(Ok(response)) => Ok(response.into_inner()),
         // Over WebSocket each call has its own connection, so a failed call may hide a transport error.
@@ -489,7 +487,7 @@ impl Grpc {
                 return Ok(OpenStream { incoming, ..stream });
             }
 
-            let incoming = match tokio::time::timeout(RPC_TIMEOUT, opened).await {
+            let incoming = match tokio::time::timeout(AGENT_RPC_TIMEOUT, opened).await {
                 Err(_) => return Err(Error::TimedOut),
                 Ok(Ok(response)) => {
                     // The principal may have moved to another namespace since the login.

@@ -9,13 +9,13 @@ mod subscriptions;
 mod translate;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use tiphys_kube::informer::Store;
 use tiphys_model::event::random_uuid;
 use tiphys_model::redis::{RedisAnswer, RedisCommand, RedisRequest, RedisResponse};
+use tiphys_model::timing::AGENT_RESPONSE_TIMEOUT;
 use tiphys_model::{Event, EventId, EventKind, Payload, Target};
 use tiphys_sync::redis::{self, Redis};
 use tiphys_sync::session::topic::{Outcome, Topic};
@@ -29,9 +29,6 @@ use self::translate::{KeyTranslator, Refused};
 use crate::argocd_settings::ArgoCdSettings;
 use crate::component::{Component, Context};
 
-/// How long the principal waits for the response to a Redis request. The agent counts it from the request's arrival, and drops a
-/// response that it could not send within this time.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of values that are read and sent at the same time. It is small, because each stays in memory until it is sent.
 const READERS: usize = 4;
 /// The most `GET` requests that may wait for a reader. Further ones are refused.
@@ -123,7 +120,7 @@ impl RedisProxy {
         };
         let response = event(&uuid, connection, answer);
         // Delivery is not awaited: the principal repeats a request that gets no response.
-        drop(self.keys.principal.outbox().send_now(response, Instant::now() + RESPONSE_TIMEOUT));
+        drop(self.keys.principal.outbox().send_now(response, Instant::now() + AGENT_RESPONSE_TIMEOUT));
     }
 
     /// Executes a command without waiting for Redis. Returns its answer, or `None` for a `GET`, which is only queued.
@@ -149,7 +146,7 @@ impl RedisProxy {
                     uuid: uuid.to_owned(),
                     connection: connection.to_owned(),
                     key,
-                    until: Instant::now() + RESPONSE_TIMEOUT,
+                    until: Instant::now() + AGENT_RESPONSE_TIMEOUT,
                 };
                 workers.get_requests.try_send(request).map_err(|_| RequestError::QueueFull)?;
                 Ok(None)

@@ -29,13 +29,14 @@ use serde::de::DeserializeOwned;
 use tiphys_core::body::Body;
 use tiphys_kube::pod_status::NotRunning;
 use tiphys_model::AgentName;
+use tiphys_model::timing::CLI_LONG_TIMEOUT;
 use tokio::sync::Mutex;
 
 pub(crate) use self::error::ApiError;
 use self::metrics_port::Metrics;
 pub(crate) use self::retry::Retry;
+use self::server::Server;
 pub(crate) use self::server::whole;
-use self::server::{LONG_TIMEOUT, Server};
 pub(crate) use self::web_port::Route;
 use super::site::Site;
 use super::targets::Targets;
@@ -138,7 +139,7 @@ impl ApiClient {
 
     /// Gives metrics ports more time to answer a GET. Use it for requests that principals forward to each other.
     pub(crate) fn with_long_timeout(self) -> Self {
-        Self { get_timeout: LONG_TIMEOUT, ..self }
+        Self { get_timeout: CLI_LONG_TIMEOUT, ..self }
     }
 
     /// Makes the client choose a principal by its answer to a GET of `probe_path`. Use it for commands that a principal accepts
@@ -229,12 +230,12 @@ impl ApiClient {
     }
 
     /// Returns the whole body of the answer. Transient failures of a web port or a runner are retried for up to
-    /// [`LONG_TIMEOUT`]. Those of metrics ports are not, because a standby answers 503 there for as long as it is one.
+    /// [`CLI_LONG_TIMEOUT`]. Those of metrics ports are not, because a standby answers 503 there for as long as it is one.
     async fn read(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Vec<u8>, ApiError> {
         if self.port == PortKind::Metrics {
             return self.read_once(method, path, body).await;
         }
-        let mut retry = Retry::new(LONG_TIMEOUT);
+        let mut retry = Retry::new(CLI_LONG_TIMEOUT);
         loop {
             match self.read_once(method.clone(), path, body.clone()).await {
                 Ok(page) => return Ok(page),
@@ -256,7 +257,7 @@ impl ApiClient {
     ) -> Result<Vec<u8>, ApiError> {
         match self.port {
             PortKind::Metrics if method == Method::GET => self.get_from_any(path).await,
-            PortKind::Metrics => self.server().await?.read(method, path, body, LONG_TIMEOUT).await,
+            PortKind::Metrics => self.server().await?.read(method, path, body, CLI_LONG_TIMEOUT).await,
             PortKind::Web | PortKind::RunnerSocket => whole(self.open(method, path, body).await?).await,
         }
     }
@@ -273,7 +274,7 @@ impl ApiClient {
     /// Sends a request once, and returns the body of the answer as a stream when its headers have arrived.
     pub(crate) async fn open(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Body, ApiError> {
         let server = self.server().await?;
-        let answer = server.open(method, path, body, 2 * LONG_TIMEOUT).await;
+        let answer = server.open(method, path, body, 2 * CLI_LONG_TIMEOUT).await;
         self.forget_if_failed(&server, answer).await
     }
 

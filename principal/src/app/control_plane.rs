@@ -50,7 +50,7 @@ const OUTGOING_BUFFER: usize = 32;
 
 /// The delay between the end of a session and telling the components of it. Agents usually reconnect within this time,
 /// perhaps to another principal, and Argo CD then never shows them as disconnected.
-const RECONNECT_TIME: Duration = Duration::from_secs(1);
+const DISCONNECT_NOTICE_DELAY: Duration = Duration::from_secs(1);
 
 pub struct ControlPlaneConfig {
     pub client: kube::Client,
@@ -267,7 +267,7 @@ impl ControlPlane {
     }
 
     /// Starts the task that exchanges a session's events, and returns the events to send to the agent. When the stream
-    /// ends, the task ends the session, and tells the components after [`RECONNECT_TIME`] unless a newer session had
+    /// ends, the task ends the session, and tells the components after [`DISCONNECT_NOTICE_DELAY`] unless a newer session had
     /// replaced it.
     fn spawn_pump(
         &self,
@@ -295,7 +295,7 @@ impl ControlPlane {
             let name = session.agent.name.clone();
             let was_newest = finish_session(&registry, &metrics, session, &end);
             if was_newest {
-                shutdown.run_until_cancelled(tokio::time::sleep(RECONNECT_TIME)).await;
+                shutdown.run_until_cancelled(tokio::time::sleep(DISCONNECT_NOTICE_DELAY)).await;
                 for component in components.iter() {
                     component.on_disconnect(&name);
                 }

@@ -42,7 +42,7 @@ use crate::routing::clusters::{Clusters, Destination};
 const WRITE_DELAY: Duration = Duration::from_secs(1);
 const WRITE_BACKOFF: Schedule = Schedule::between(WRITE_DELAY, Duration::from_secs(60));
 /// After an agent's cluster Secret was deleted, its entry is forgotten once it has had no session for this long.
-const RECONNECT_TIME: Duration = Duration::from_secs(10);
+const FORGET_REMOVED_AFTER: Duration = Duration::from_secs(10);
 /// How long the set of agents that have Applications is cached, because finding it reads all Applications. It is needed
 /// only while an agent has neither a cluster Secret nor a session.
 const MAX_SEARCH_AGE: Duration = Duration::from_secs(10);
@@ -318,16 +318,16 @@ impl AgentRegistry {
     }
 
     /// Checks the agents whose cluster Secret was deleted during a session. Once such an agent has been disconnected
-    /// for [`RECONNECT_TIME`], all components are told again that its cluster is gone, and the registry then forgets
+    /// for [`FORGET_REMOVED_AFTER`], all components are told again that its cluster is gone, and the registry then forgets
     /// it.
     async fn forget_removed(&self, all: &Components) {
         loop {
-            tokio::time::sleep(RECONNECT_TIME / 5).await;
+            tokio::time::sleep(FORGET_REMOVED_AFTER / 5).await;
             let has_stopped_leaving = |agent: &AgentName, last_connected: &mut Instant| {
                 if self.agents.get_connected(agent).is_some() {
                     *last_connected = Instant::now();
                 }
-                self.clusters.has(agent) || last_connected.elapsed() >= RECONNECT_TIME
+                self.clusters.has(agent) || last_connected.elapsed() >= FORGET_REMOVED_AFTER
             };
             let decided: Vec<_> = self.leaving.lock().extract_if(.., has_stopped_leaving).collect();
             for (agent, _) in &decided {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tiphys_model::pattern::NamePattern;
+use tiphys_model::timing::DISCONNECT_GRACE_PERIOD;
 use tiphys_rules::sync::quiet;
 use tiphys_sync::reconciler::NamespaceCreation;
 
@@ -58,7 +59,7 @@ impl Default for SyncSettings {
             label_selector: None,
             unchanged_status_interval: Some(quiet::DEFAULT_INTERVAL),
             resync_interval: Some(Duration::from_secs(60)),
-            disconnect_grace_period: Some(Duration::from_secs(60)),
+            disconnect_grace_period: Some(DISCONNECT_GRACE_PERIOD),
             queue_syncs_for: Duration::ZERO,
             controller_settings: false,
             unscoped_repositories: false,

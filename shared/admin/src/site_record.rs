@@ -13,6 +13,7 @@ use serde_json::json;
 use tiphys_core::process::clock;
 use tiphys_kube::compare_and_swap;
 use tiphys_model::text::counted;
+use tiphys_model::timing::FAILOVER_NOTICE_TIME;
 
 use crate::earlier_releases;
 
@@ -66,8 +67,6 @@ pub struct Record {
 /// of changes takes some time.
 const COPY_AGE: SignedDuration = SignedDuration::from_secs(45);
 
-/// The longest time that an agent is assumed to need to notice that the active site has failed, and to try the standby.
-pub const NOTICE_TIME: Duration = Duration::from_secs(150);
 /// Maximum number of names in an [`AgentSample`].
 const SAMPLE_SIZE: usize = 10;
 
@@ -250,7 +249,7 @@ impl Status {
     pub fn resumed(self, now: Timestamp) -> Self {
         let was_alive = self.other_seen.is_some_and(|seen| self.time.duration_since(seen) <= CONTACT_AGE);
         // The other site can have served agents during a long break.
-        let is_short = now.duration_since(self.time).unsigned_abs() < NOTICE_TIME;
+        let is_short = now.duration_since(self.time).unsigned_abs() < FAILOVER_NOTICE_TIME;
         Self {
             has_missed: self.has_missed || was_alive,
             lost_agents: 0,
@@ -277,7 +276,7 @@ impl Status {
     /// which the other site is known to have run. If agents lost that site much later, the copy must be that much newer.
     pub fn was_in_sync(&self, contact: Timestamp) -> bool {
         // The connection between the sites can have broken before the other one was lost.
-        let lost = self.lost_since.and_then(|since| since.checked_sub(NOTICE_TIME).ok());
+        let lost = self.lost_since.and_then(|since| since.checked_sub(FAILOVER_NOTICE_TIME).ok());
         let contact = lost.map_or(contact, |lost| lost.max(contact));
         !self.has_missed && self.in_sync.is_some_and(|in_sync| contact.duration_since(in_sync) <= COPY_AGE)
     }

@@ -27,6 +27,7 @@ pub mod resource_tree;
 pub mod selector;
 pub mod stream_requests;
 pub mod text;
+pub mod timing;
 pub mod uses;
 pub mod value;
 pub mod versions;

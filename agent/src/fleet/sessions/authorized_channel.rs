@@ -1,12 +1,12 @@
 //! A connection to the principal, together with the access token for its requests.
 
+use tiphys_model::timing::ACCESS_TOKEN_REUSE_TIME;
 use tiphys_net::transport::Channel;
 use tokio::time::Instant;
 use tonic::Request;
 use tonic::metadata::{Ascii, MetadataValue};
 
 use super::Error;
-use super::last_login::TOKEN_TIME;
 
 #[derive(Clone, Debug)]
 pub(super) struct AuthorizedChannel {
@@ -20,7 +20,7 @@ impl AuthorizedChannel {
     /// Pairs a connection with a token, which must have been issued just now, because its age is counted from here.
     pub(super) fn new(channel: Channel, token: &str) -> Result<Self, Error> {
         let token = token.parse().map_err(|_| Error::BadToken)?;
-        Ok(Self { channel, token, until: Instant::now() + TOKEN_TIME })
+        Ok(Self { channel, token, until: Instant::now() + ACCESS_TOKEN_REUSE_TIME })
     }
 
     /// Returns true while the token is young enough for new requests.

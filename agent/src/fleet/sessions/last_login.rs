@@ -2,16 +2,13 @@
 //! plane.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use tiphys_model::Mode;
+use tiphys_model::timing::ACCESS_TOKEN_REUSE_TIME;
 use tiphys_net::transport::DialOptions;
 use tokio::time::Instant;
 use tonic::{Code, Status};
-
-/// How long a token is used for new requests. This leaves a margin, because the token is valid for five minutes.
-pub(super) const TOKEN_TIME: Duration = Duration::from_secs(240);
 
 /// The result of a successful login at a principal.
 #[derive(Clone, Debug)]
@@ -28,7 +25,7 @@ impl Login {
     /// Records a login. `token` must have been issued just now, because its age is counted from here.
     pub(super) fn new(dial: &DialOptions, mode: Mode, token: String, principal_namespace: String) -> Self {
         let scope = LoginScope::new(dial, mode);
-        Self { token, principal_namespace, scope, until: Instant::now() + TOKEN_TIME }
+        Self { token, principal_namespace, scope, until: Instant::now() + ACCESS_TOKEN_REUSE_TIME }
     }
 }
 
@@ -86,7 +83,7 @@ mod tests {
         assert_eq!(token().as_deref(), Some("token"));
         assert!(last.get(&dial, Mode::Autonomous).is_none());
         assert!(last.get(&DialOptions::new("b.example.com", 443, None), Mode::Managed).is_none());
-        tokio::time::advance(TOKEN_TIME).await;
+        tokio::time::advance(ACCESS_TOKEN_REUSE_TIME).await;
         assert_eq!(token(), None);
         last.set(Login::new(&dial, Mode::Managed, "token".to_owned(), "argocd".to_owned()));
         assert!(!last.forget_if_refused(&Status::unavailable("busy")));

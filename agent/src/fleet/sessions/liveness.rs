@@ -5,9 +5,8 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-/// The default time between two pings. Together with the ping's timeout and a new connection, it replaces a lost connection within
-/// 15 seconds. It is no shorter, because each ping of each agent costs the principal CPU time.
-const DEFAULT: Duration = Duration::from_secs(5);
+use tiphys_model::timing::AGENT_PING_INTERVAL;
+
 /// The default time between two pings if the principal has replicas, so that another one can take over sooner.
 const DEFAULT_WITH_REPLICAS: Duration = Duration::from_secs(3);
 /// The shortest interval of HTTP/2 keepalive pings that the agent chooses by itself, because principals can limit their rate.
@@ -26,7 +25,7 @@ impl Liveness {
 
     /// Returns the time between two pings on the event stream's connection to a single principal, and on each WebSocket.
     pub(crate) fn ping_interval(self) -> Duration {
-        self.interval.unwrap_or(DEFAULT)
+        self.interval.unwrap_or(AGENT_PING_INTERVAL)
     }
 
     /// Returns the time between two pings on the event stream's connection if the principal has replicas.

@@ -1,16 +1,12 @@
 //! The client that asks the principal for the fleet's pauses, on a connection of its own.
 
-use std::time::Duration;
-
+use tiphys_model::timing::PAUSE_REQUEST_TIMEOUT;
 use tiphys_net::transport::Channel;
 use tiphys_proto::control::control_client::ControlClient;
 use tiphys_proto::control::{StateRequest, StateResponse};
 
 use super::Error;
 use super::authorized_channel::AuthorizedChannel;
-
-/// The timeout of a request. It is longer than the four minutes within which the principal answers a long poll.
-const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A connection on which the agent asks for the fleet's pauses.
 #[derive(Clone, Debug)]
@@ -35,7 +31,7 @@ impl PauseClient {
     pub(crate) async fn ask(&self, request: StateRequest) -> Result<StateResponse, Error> {
         let request = self.0.request(request);
         let mut client = ControlClient::new(self.0.channel.clone());
-        match tokio::time::timeout(TIMEOUT, client.state(request)).await {
+        match tokio::time::timeout(PAUSE_REQUEST_TIMEOUT, client.state(request)).await {
             Err(_) => Err(Error::TimedOut),
             Ok(Ok(answer)) => Ok(answer.into_inner()),
             Ok(Err(status)) => Err(Error::Refused(Box::new(status))),

@@ -8,16 +8,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use tiphys_model::timing::AGENT_PING_TIMEOUT;
 use tiphys_net::transport::Channel;
 use tiphys_proto::event_stream::PingRequest;
 use tiphys_proto::event_stream::event_stream_client::EventStreamClient;
 use tiphys_proto::version::VersionRequest;
 use tiphys_proto::version::version_client::VersionClient;
 use tokio::time::{Instant, sleep, timeout};
-
-/// The timeout of a ping, after which the agent gives up the connection. It is the minimum: pings get more time after a slow
-/// answer, or after a connection whose first ping got no answer.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(7);
 
 /// A function that makes one call on an open connection. Its future completes when the call ends in any way, also with an error,
 /// so only a call that never ends shows a problem. It has no timeout of its own.
@@ -57,7 +54,7 @@ pub(super) fn pings(channel: &Channel, principal: PrincipalKind, awaits_answer: 
 /// `ping`, it never returns.
 ///
 /// The first ping has the timeout `time_limit`. On a slow link a ping waits behind the data in the buffers, so each further one may
-/// take twice as long as the last one did, and at least [`TIMEOUT`].
+/// take twice as long as the last one did, and at least [`AGENT_PING_TIMEOUT`].
 pub(crate) async fn wait_for_silence(
     ping: Option<Ping>,
     interval: Duration,
@@ -72,7 +69,7 @@ pub(crate) async fn wait_for_silence(
             return has_answered;
         }
         has_answered = true;
-        time_limit = TIMEOUT.max(2 * began.elapsed());
+        time_limit = AGENT_PING_TIMEOUT.max(2 * began.elapsed());
     }
 }
 
@@ -90,7 +87,7 @@ mod tests {
         let ping: Ping =
             Arc::new(move || Box::pin(sleep(Duration::from_secs(answers.lock().next().unwrap_or(1000)))));
         let began = Instant::now();
-        let has_answered = wait_for_silence(Some(ping), INTERVAL, TIMEOUT).await;
+        let has_answered = wait_for_silence(Some(ping), INTERVAL, AGENT_PING_TIMEOUT).await;
         (began.elapsed().as_secs(), has_answered)
     }
 

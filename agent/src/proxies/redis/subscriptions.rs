@@ -8,6 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tiphys_core::process::backoff::{Backoff, Schedule};
 use tiphys_model::redis::RedisAnswer;
+use tiphys_model::timing::REDIS_SUBSCRIPTION_TTL;
 use tiphys_sync::redis::{Config, Error, Subscriber};
 use tiphys_sync::session::pump::Outgoing;
 use tokio::sync::Notify;
@@ -17,9 +18,6 @@ use super::event;
 use super::metrics::Metrics;
 use super::translate::{KeyTranslator, LocalKey, Refused};
 
-/// The subscriptions of one of the principal's Redis client connections expire this long after that connection's last ping or new
-/// subscription.
-const SUBSCRIPTION_TTL: Duration = Duration::from_secs(600);
 /// How often expired subscriptions are removed.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 /// The most subscriptions that the principal may have in all, which bounds the agent's memory. Further ones are refused.
@@ -147,7 +145,7 @@ impl Subscriptions {
     fn expire(&self) {
         let mut listeners = self.listeners.lock();
         let SubscriptionTable { all, connections } = &mut *listeners;
-        connections.retain(|_, heard| heard.elapsed() < SUBSCRIPTION_TTL);
+        connections.retain(|_, heard| heard.elapsed() < REDIS_SUBSCRIPTION_TTL);
         all.retain(|_, listener| connections.contains_key(&listener.connection));
         self.set_metric(&listeners);
     }

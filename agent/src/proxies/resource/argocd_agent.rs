@@ -12,7 +12,6 @@ mod translate;
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::BoxFuture;
 use http::header::{ACCEPT, CONTENT_TYPE};
@@ -24,6 +23,7 @@ use tiphys_core::process::tasks::Tasks;
 use tiphys_model::api_request::ApiRequest;
 use tiphys_model::event::{ResourceRequest, ResourceResponse};
 use tiphys_model::headers::REQUEST_ID;
+use tiphys_model::timing::AGENT_RESPONSE_TIMEOUT;
 use tiphys_model::{Event, EventId, EventKind, Mode, Payload, Target};
 use tiphys_net::http::audit::AuditRecord;
 use tiphys_net::http::refusal::Refusal;
@@ -42,8 +42,6 @@ use crate::component::Context;
 use crate::fleet::sessions::Link;
 use crate::fleet::sessions::principal::Principal;
 
-/// How long an argocd-agent principal waits for a response. A later one is not sent.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of requests that are answered at the same time. It is small, because each response stays in memory until it is sent.
 const MAX_PARALLEL_REQUESTS: usize = 4;
 /// The most requests that may wait or be in progress. Further ones are refused with status 429.
@@ -103,7 +101,7 @@ impl EventRequests {
             );
             return;
         }
-        let until = Instant::now() + RESPONSE_TIMEOUT;
+        let until = Instant::now() + AGENT_RESPONSE_TIMEOUT;
         let Some(proxy) = self.proxy.clone() else {
             self.refuse(&request, &streams::not_served(), until);
             return;

@@ -8,15 +8,13 @@ use serde_json::json;
 use tiphys_admin::principal_lease::{MOVE_PREFIX, Principal};
 use tiphys_core::process::clock;
 use tiphys_model::AgentName;
+use tiphys_model::timing::MOVE_TIMEOUT;
 use tokio::time::Instant;
 
 use crate::failure::{Failure, OrFail as _, Remedy as _};
 use crate::operator::{Site, agent_states, leases};
 use crate::output;
 
-/// How long `agent move` waits for the agent to connect to the chosen principal. The other principals refuse it for the same
-/// time.
-const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time between two checks where the agent is connected.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 

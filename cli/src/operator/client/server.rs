@@ -9,6 +9,7 @@ use kube::client::Connection;
 use serde_json::Value;
 use tiphys_core::body::{self, Body};
 use tiphys_kube::client::is_forbidden;
+use tiphys_model::timing::CLI_LONG_TIMEOUT;
 use tokio::time;
 
 use super::error::ApiError;
@@ -18,8 +19,6 @@ use crate::output;
 
 /// The largest answer that is read, in bytes. The limit is needed because `--metrics-url` may point to any server.
 const MAX_ANSWER_BYTES: usize = 64 << 20;
-/// How long a server may take to answer a request that changes something, or to finish a long answer.
-pub(super) const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 /// The remedy for a principal whose metrics port does not answer as expected.
 pub(super) const CHECK: &str =
     "check that the principal runs, and --metrics-url or permission to forward ports of its pod";
@@ -105,7 +104,10 @@ impl Server {
     /// Tries once to open a WebSocket with the channels of `kubectl exec`.
     pub(super) async fn upgrade(&self, path: &str) -> Result<Connection, ApiError> {
         let request = http::Request::get(path).body(Vec::new()).or_fail("cannot write the request")?;
-        match time::timeout(LONG_TIMEOUT, self.http.connect(request)).await.map_err(|_| self.timed_out())? {
+        match time::timeout(CLI_LONG_TIMEOUT, self.http.connect(request))
+            .await
+            .map_err(|_| self.timed_out())?
+        {
             Err(kube::Error::Api(refusal)) => {
                 let status = StatusCode::from_u16(refusal.code).unwrap_or(StatusCode::BAD_GATEWAY);
                 Err(self.refusal(true, path, status, refusal.message.as_bytes()))
@@ -119,7 +121,8 @@ impl Server {
         if let Port::Web { .. } = self.port {
             return whole(body).await;
         }
-        let page = time::timeout(timeout.max(LONG_TIMEOUT), body::read_limited(body, MAX_ANSWER_BYTES)).await;
+        let page =
+            time::timeout(timeout.max(CLI_LONG_TIMEOUT), body::read_limited(body, MAX_ANSWER_BYTES)).await;
         let page = page.map_err(|_| self.timed_out())?;
         Ok(page.or_fail(format!("the answer of {} cannot be read", self.name))?.into())
     }
@@ -190,7 +193,7 @@ impl Server {
 
 /// Reads the body of an answer to its end. A body that breaks off, is too large or takes too long is a transient error.
 pub(crate) async fn whole(body: Body) -> Result<Vec<u8>, ApiError> {
-    match time::timeout(LONG_TIMEOUT, body::read_limited(body, MAX_ANSWER_BYTES)).await {
+    match time::timeout(CLI_LONG_TIMEOUT, body::read_limited(body, MAX_ANSWER_BYTES)).await {
         Ok(Ok(page)) => Ok(page.into()),
         Ok(Err(error)) => Err(ApiError::lost(format!("the answer cannot be read: {error}"))),
         Err(_) => Err(ApiError::lost("the answer does not end")),

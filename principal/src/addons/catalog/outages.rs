@@ -8,14 +8,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tiphys_model::AgentName;
+use tiphys_model::timing::{AGENT_MAX_BACKOFF, FLEET_RECONNECT_TIME};
 use tokio::time::Instant;
 
 /// How long an agent may be disconnected before it counts as lost. One that restarts, or moves to another principal, is
 /// back within this time.
 const GRACE: Duration = Duration::from_secs(20);
 /// The longer time that all agents get to connect after the principal has started, or after none of them could reach
-/// it.
-const GRACE_AFTER_OWN_OUTAGE: Duration = Duration::from_secs(90);
+/// it. No further grace period follows, so they get one more backoff than elsewhere.
+const GRACE_AFTER_OWN_OUTAGE: Duration = FLEET_RECONNECT_TIME.saturating_add(AGENT_MAX_BACKOFF);
 
 /// Tracks for how long each agent that exports services has been disconnected.
 pub(super) struct Outages {

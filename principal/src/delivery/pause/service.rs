@@ -2,11 +2,11 @@
 //! long-polls here until the shutdown ends.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use jiff::Timestamp;
 use tiphys_core::process::clock;
 use tiphys_model::AgentName;
+use tiphys_model::timing::PAUSE_LONG_POLL;
 use tiphys_proto::control::control_server::{Control, ControlServer};
 use tiphys_proto::control::{StateRequest, StateResponse};
 use tiphys_rules::pause::{MAX_WITNESSED, Record, in_force};
@@ -16,9 +16,6 @@ use tonic::{Request, Response, Status};
 use super::PauseController;
 use crate::delivery::pause::agent_pauses::{FleetPauses, Pauses, document};
 use crate::fleet::sessions::authenticator::Authenticator;
-
-/// A long poll is answered after this time even if nothing has changed, because proxies close silent connections.
-const LONGEST_WAIT: Duration = Duration::from_secs(240);
 
 pub(crate) struct ControlService {
     authenticator: Authenticator,
@@ -94,7 +91,7 @@ impl AgentPauses {
 #[tonic::async_trait]
 impl Control for ControlService {
     /// Answers with the agent's pauses and their tag. If the agent knows that tag already, the answer has no body, and
-    /// a request with `wait` is first kept open until the pauses change or [`LONGEST_WAIT`] has passed.
+    /// a request with `wait` is first kept open until the pauses change or [`PAUSE_LONG_POLL`] has passed.
     async fn state(&self, request: Request<StateRequest>) -> Result<Response<StateResponse>, Status> {
         let agent = self.authenticator.identify(&request)?.agent;
         let StateRequest { known, wait, witnessed, may_deploy } = request.into_inner();
@@ -105,7 +102,7 @@ impl Control for ControlService {
         witnessed.truncate(MAX_WITNESSED);
 
         let _dormant = wait.then(|| DormantGuard::new(&self.fleet, agent.clone(), may_deploy));
-        let end = Instant::now() + LONGEST_WAIT;
+        let end = Instant::now() + PAUSE_LONG_POLL;
         let mut changes = self.fleet.changed.subscribe();
         loop {
             let now = clock::now();

@@ -10,6 +10,7 @@ use http::StatusCode;
 use indexmap::IndexMap;
 use serde::Deserialize;
 use tiphys_model::object::ObjectExt as _;
+use tiphys_model::timing::ROLLOUT_DIFF_WAIT;
 use tiphys_rules::rollouts::diff::{Comparison, Diff, Group, Resource, Step};
 use tiphys_rules::rollouts::plan::Records;
 use tiphys_rules::rollouts::record::{Phase, State};
@@ -22,8 +23,6 @@ use crate::routing::renderer::Job;
 
 /// The most comparisons for one request. Applications that share one count once.
 const MAX_COMPARISONS: usize = 100;
-/// How long a request waits for comparisons. Its client asks again for those that take longer.
-const MAX_WAIT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const NOT_CONFIGURED: &str = "the principal uses no repo-server: start it with --compare-rollout-manifests";
 const TOO_MANY: &str =
@@ -125,9 +124,9 @@ impl Rollouts {
         cases
     }
 
-    /// Returns the outcome of each case, once none is pending or [`MAX_WAIT`] has passed.
+    /// Returns the outcome of each case, once none is pending or [`ROLLOUT_DIFF_WAIT`] has passed.
     async fn wait_for_outcomes(&self, cases: &[Case]) -> Vec<Outcome> {
-        let deadline = Instant::now() + MAX_WAIT;
+        let deadline = Instant::now() + ROLLOUT_DIFF_WAIT;
         loop {
             let outcomes: Vec<Outcome> =
                 cases.iter().enumerate().map(|(index, case)| self.outcome(case, index)).collect();

@@ -10,6 +10,7 @@ use jiff::{SignedDuration, Timestamp};
 use tiphys_admin::agent_registry::Outage;
 use tiphys_core::process::clock;
 use tiphys_model::AgentName;
+use tiphys_model::timing::FLEET_RECONNECT_TIME;
 
 use super::AgentRegistry;
 use super::state::Edit;
@@ -19,7 +20,7 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// A disconnection is stored once it has lasted this long.
 const MIN_OUTAGE: SignedDuration = SignedDuration::from_secs(3);
 /// The time that agents get to come back after the principal's start. Those that take longer count as disconnected since then.
-const RETURN_TIME: SignedDuration = SignedDuration::from_secs(60);
+const RETURN_TIME: SignedDuration = SignedDuration::from_secs(FLEET_RECONNECT_TIME.as_secs().cast_signed());
 
 /// An agent's connection, as this principal sees it.
 #[derive(Clone, Copy, Debug)]

@@ -5,17 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use tiphys_model::AgentName;
+use tiphys_model::timing::MOVE_TIMEOUT;
 use tokio::time::Instant;
 
 use super::Agents;
-
-/// How long a principal refuses an agent that is to move. Afterwards the agent is accepted everywhere, because the load
-/// balancer may always choose the same principal for it.
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 pub(super) struct Moves {
@@ -57,21 +53,21 @@ impl Agents {
     /// back here, because agents open two connections.
     pub(crate) fn refuse_once(&self, agents: &[AgentName]) {
         let mut refused = self.moves.refused.lock();
-        refused.retain(|_, since| since.elapsed() < TIMEOUT);
+        refused.retain(|_, since| since.elapsed() < MOVE_TIMEOUT);
         refused.extend(agents.iter().map(|agent| (agent.clone(), Instant::now())));
     }
 
-    /// Returns true if [`Self::refuse_once`] has named the agent within the last [`TIMEOUT`]. The call uses up that
+    /// Returns true if [`Self::refuse_once`] has named the agent within the last [`MOVE_TIMEOUT`]. The call uses up that
     /// refusal, so the agent's next attempt is accepted.
     pub(crate) fn is_refused_once(&self, agent: &AgentName) -> bool {
-        self.moves.refused.lock().remove(agent).is_some_and(|since| since.elapsed() < TIMEOUT)
+        self.moves.refused.lock().remove(agent).is_some_and(|since| since.elapsed() < MOVE_TIMEOUT)
     }
 
     /// Returns true if this principal must refuse the agent, because an operator is moving it to another principal and
     /// it has not arrived there yet. A move counts only while this principal is connected to that other one.
     pub(crate) fn must_move(&self, agent: &AgentName) -> bool {
         let moves = self.moves.last.lock();
-        let Some(next) = moves.get(agent).filter(|next| next.since.elapsed() < TIMEOUT) else {
+        let Some(next) = moves.get(agent).filter(|next| next.since.elapsed() < MOVE_TIMEOUT) else {
             return false;
         };
         let has_arrived = || {
@@ -105,7 +101,7 @@ mod tests {
         assert!(!agents.must_move(&name), "it was moved back here");
         agents.move_to(&name, "10.1.0.4:8005", "4");
         assert!(agents.must_move(&name));
-        tokio::time::sleep(TIMEOUT).await;
+        tokio::time::sleep(MOVE_TIMEOUT).await;
         assert!(!agents.must_move(&name), "the balancer does not lead it there");
         agents.refuse_once(std::slice::from_ref(&name));
         assert!(agents.is_refused_once(&name) && !agents.is_refused_once(&name));

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use futures::future::try_join_all;
 use http::{Request, StatusCode, Uri};
@@ -11,6 +10,7 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tiphys_core::body;
 use tiphys_model::AgentName;
+use tiphys_model::timing::PEER_REQUEST_TIMEOUT;
 use tiphys_net::transport::tunnel::Requester;
 
 use super::Agents;
@@ -18,8 +18,6 @@ use super::remote_sessions::DormantReport;
 
 /// The host name that marks a request on a peer connection as one for the other principal's operator API.
 pub(crate) const OPERATOR_HOST: &str = "operator";
-/// How long another principal may take to answer a question.
-const TIMEOUT: Duration = Duration::from_secs(10);
 /// The largest answer that is read from another principal, in bytes.
 const MAX_ANSWER: usize = 64 << 20;
 
@@ -127,7 +125,7 @@ impl Agents {
         let reachable = |other: &Connection| Some((Arc::clone(&other.address), other.requester.clone()?));
         let others: Vec<_> = self.principals.connections.lock().iter().filter_map(reachable).collect();
         let questions = others.into_iter().map(|(address, requester)| async move {
-            let answer = tokio::time::timeout(TIMEOUT, ask(&requester, uri)).await;
+            let answer = tokio::time::timeout(PEER_REQUEST_TIMEOUT, ask(&requester, uri)).await;
             let answer = answer.unwrap_or(Err(AskError::TimedOut));
             answer.map_err(|reason| NoAnswer { address, reason })
         });

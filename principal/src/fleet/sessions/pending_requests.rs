@@ -4,18 +4,15 @@
 //! their agent, so that no other agent can answer them.
 
 use std::collections::HashMap;
-use std::time::Duration;
 
 use parking_lot::Mutex;
+use tiphys_model::timing::AGENT_RESPONSE_TIMEOUT;
 use tiphys_model::{Event, EventKind, Payload, Target};
 use tiphys_sync::session::urgent::SendError;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::Agent;
-
-/// How long an agent may take to answer or to open a stream. argocd-agent itself waits 5 s for its API server.
-pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NoAnswer {
@@ -50,7 +47,7 @@ impl<T> PendingRequests<T> {
         awaited.is_some_and(|awaited| awaited.send(answer).is_ok())
     }
 
-    /// Sends a request to the agent, and waits up to [`ANSWER_TIMEOUT`] for the answer. `payload` builds the body from
+    /// Sends a request to the agent, and waits up to [`AGENT_RESPONSE_TIMEOUT`] for the answer. `payload` builds the body from
     /// the request's UUID. Fails with [`NoAnswer::Busy`] if `max_pending` requests are waiting already.
     pub(crate) async fn ask(
         &self,
@@ -61,7 +58,7 @@ impl<T> PendingRequests<T> {
         payload: impl FnOnce(String) -> Payload,
     ) -> Result<T, NoAnswer> {
         let session = agent.session_token().ok_or(NoAnswer::NotConnected)?;
-        let until = Instant::now() + ANSWER_TIMEOUT;
+        let until = Instant::now() + AGENT_RESPONSE_TIMEOUT;
         let mut event = Event::request(target, kind, Payload::Empty);
         event.payload = payload(event.id.0.clone());
         let (sender, answer) = oneshot::channel();

@@ -11,17 +11,15 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Patch, PatchParams};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tiphys_admin::site_record::{self, AgentSample, NOTICE_TIME, Role, Status};
+use tiphys_admin::site_record::{self, AgentSample, Role, Status};
 use tiphys_core::process::clock;
 use tiphys_model::AgentName;
+use tiphys_model::timing::{FAILOVER_NOTICE_TIME, STANDBY_ATTEMPT_LIFETIME};
 use tokio::time::Instant;
 
 use super::Site;
 use crate::fleet::registry::AgentRegistry;
 
-/// A Tiphys agent's attempt to connect to the standby counts for this long. The agent tries again sooner, even if the active
-/// site keeps it waiting.
-const CALL_AGE: Duration = Duration::from_secs(45);
 /// The key in the site's ConfigMap under which the replicas of the principal share their [`Calls`].
 const ENTRY: &str = "calls";
 /// An active site lists its agents anew after this time even if no session and no cluster Secret has changed, because the registry
@@ -88,8 +86,8 @@ impl Calls {
     fn forget_old(&mut self, now: Timestamp) {
         self.0.retain(|_, (time, caller)| {
             let limit = match caller {
-                Caller::Served | Caller::Lost => CALL_AGE,
-                Caller::LostArgocdAgent => NOTICE_TIME,
+                Caller::Served | Caller::Lost => STANDBY_ATTEMPT_LIFETIME,
+                Caller::LostArgocdAgent => FAILOVER_NOTICE_TIME,
             };
             Duration::from_millis(now.as_millisecond().abs_diff(*time)) < limit
         });

@@ -7,8 +7,9 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use tiphys_admin::site_record::{NOTICE_TIME, Record, Role, Status};
+use tiphys_admin::site_record::{Record, Role, Status};
 use tiphys_core::process::clock;
+use tiphys_model::timing::FAILOVER_NOTICE_TIME;
 use tokio::time::Instant;
 
 use super::calls::Roster;
@@ -138,7 +139,7 @@ impl Site {
     /// Updates the standby's status from the agents' recent attempts to connect to it, and returns that status.
     ///
     /// `majority_last_lost` is when most agents last reported the loss of the other site. The status forgets such a loss
-    /// only after [`NOTICE_TIME`] without one, because agents pause between their calls.
+    /// only after [`FAILOVER_NOTICE_TIME`] without one, because agents pause between their calls.
     fn count_calls(&self, majority_last_lost: &mut Instant) -> Status {
         let roster = self.others_roster.lock();
         let mut status = self.status.lock();
@@ -147,7 +148,7 @@ impl Site {
         if status.is_lost_by(0) {
             *majority_last_lost = Instant::now();
             status.lost_since.get_or_insert_with(clock::now);
-        } else if majority_last_lost.elapsed() > NOTICE_TIME {
+        } else if majority_last_lost.elapsed() > FAILOVER_NOTICE_TIME {
             status.lost_since = None;
         }
         status.clone()

@@ -4,13 +4,13 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tiphys_core::process::tasks;
 use tiphys_model::event::random_uuid;
 use tiphys_model::redis::{RedisAnswer, RedisCommand, RedisRequest, RedisResponse};
+use tiphys_model::timing::REDIS_SUBSCRIPTION_RENEWAL;
 use tiphys_model::{Event, EventKind, Payload, Target};
 use tiphys_sync::session::topic::{Outcome, Topic};
 use tokio::sync::Notify;
@@ -21,8 +21,6 @@ use super::other_principal;
 use crate::fleet::sessions::Agent;
 use crate::fleet::sessions::pending_requests::{NoAnswer, PendingRequests};
 
-/// How often a subscription is renewed. The agent ends it after ten times this period.
-const PING_INTERVAL: Duration = Duration::from_secs(60);
 /// Limit on the Redis requests to one agent that wait for their answer. Further ones fail at once.
 const MAX_PENDING: usize = 512;
 
@@ -168,7 +166,7 @@ impl Subscription {
         }
         let keep = async {
             loop {
-                tokio::time::sleep(PING_INTERVAL).await;
+                tokio::time::sleep(REDIS_SUBSCRIPTION_RENEWAL).await;
                 match ask(&self.agent, self.connection.clone(), RedisCommand::Ping {}).await {
                     Ok(RedisAnswer::Pong {}) => {}
                     Ok(_) => return Failure::UnexpectedAnswer,

@@ -44,7 +44,7 @@ const WORKERS: usize = 8;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The delay between the start and the check of all Applications' destinations. With destination-based mapping, an agent that has
 /// neither a cluster Secret nor an entry in the registry must connect within it, or its Applications are shown as invalid.
-const RECONNECT_TIME: Duration = Duration::from_secs(10);
+const FIRST_CHECK_DELAY: Duration = Duration::from_secs(10);
 
 /// The component that notices changed destinations, and writes the status of Applications that have no agent.
 #[derive(Debug)]
@@ -346,7 +346,7 @@ impl Destinations {
         }
         // The others wait, because an argocd-agent without a cluster Secret is unknown until it connects.
         let report_others = async {
-            tokio::time::sleep(RECONNECT_TIME).await;
+            tokio::time::sleep(FIRST_CHECK_DELAY).await;
             for application in self.inventory.application_store().all() {
                 self.report_invalid(&application);
             }

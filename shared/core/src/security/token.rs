@@ -18,6 +18,7 @@ use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, Header, Validation};
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
+use tiphys_model::timing::ACCESS_TOKEN_LIFETIME;
 use tokio::sync::watch;
 
 pub use self::key_info::{KeyInfo, inspect_key};
@@ -27,7 +28,6 @@ use tiphys_model::agent::{AgentName, Mode};
 
 /// The `iss` claim of all tokens. The principals of argocd-agent write and expect the same.
 pub const ISSUER: &str = "argocd-agent-server";
-pub const ACCESS_LIFETIME: Duration = Duration::from_secs(5 * 60);
 pub const REFRESH_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 /// When an agent refreshes its access token, it also gets a new refresh token if the present one expires sooner than this.
 pub const REFRESH_RENEWAL: Duration = Duration::from_secs(10 * 60);
@@ -226,7 +226,8 @@ impl Issuer {
         let tokens = if expires_soon {
             self.issue_pair(Algorithm::RS512, &subject, now)?
         } else {
-            let access = self.sign_for_agent(Algorithm::RS512, "access", &subject, now, ACCESS_LIFETIME)?;
+            let access =
+                self.sign_for_agent(Algorithm::RS512, "access", &subject, now, ACCESS_TOKEN_LIFETIME)?;
             TokenPair { access, refresh: None }
         };
         Ok((subject, tokens))
@@ -258,7 +259,7 @@ impl Issuer {
         subject: &str,
         now: Timestamp,
     ) -> Result<String, Error> {
-        let lifetime = (purpose == PrincipalToken::Access).then_some(ACCESS_LIFETIME);
+        let lifetime = (purpose == PrincipalToken::Access).then_some(ACCESS_TOKEN_LIFETIME);
         // The record of a run is signed again at each change, so it gets the fast algorithm.
         let algorithm = if purpose == PrincipalToken::Run { Algorithm::HS512 } else { Algorithm::RS512 };
         self.sign(algorithm, purpose.audience(), subject, now, lifetime)
@@ -291,7 +292,7 @@ impl Issuer {
         now: Timestamp,
     ) -> Result<TokenPair, Error> {
         let refresh = self.sign_for_agent(algorithm, "refresh", subject, now, REFRESH_LIFETIME)?;
-        let access = self.sign_for_agent(algorithm, "access", subject, now, ACCESS_LIFETIME)?;
+        let access = self.sign_for_agent(algorithm, "access", subject, now, ACCESS_TOKEN_LIFETIME)?;
         Ok(TokenPair { access, refresh: Some(refresh) })
     }
 

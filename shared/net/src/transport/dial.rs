@@ -12,6 +12,7 @@ use rustls::pki_types::ServerName;
 use tiphys_core::forward_writes;
 use tiphys_core::process::no_proxy;
 use tiphys_core::security::tls::ClientTls;
+use tiphys_model::timing::CONNECT_TIMEOUT;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
@@ -77,7 +78,7 @@ impl DialOptions {
             proxy: None,
             bus: None,
             bus_recipient: Recipient::Active,
-            connect_timeout: Duration::from_secs(10),
+            connect_timeout: CONNECT_TIMEOUT,
             attempt_interval: Duration::from_secs(2),
             attempts: 5,
             keepalive_interval: None,

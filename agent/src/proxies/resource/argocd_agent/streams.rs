@@ -13,6 +13,7 @@ use tiphys_core::body::{self, Body};
 use tiphys_model::Mode;
 use tiphys_model::api_request::ApiRequest;
 use tiphys_model::stream_requests::{LogRequest, TerminalRequest};
+use tiphys_model::timing::AGENT_RESPONSE_TIMEOUT;
 use tiphys_net::http::audit::AuditRecord;
 use tiphys_net::http::refusal::Refusal;
 use tokio::sync::mpsc;
@@ -21,7 +22,7 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::super::Proxy;
-use super::{RESPONSE_TIMEOUT, logs, shorten_id, terminal, translate, uri};
+use super::{logs, shorten_id, terminal, translate, uri};
 use crate::fleet::sessions::{Link, LogAndTerminalStreams};
 
 /// The most logs and terminals that are open at the same time. Further requests wait.
@@ -71,7 +72,7 @@ impl StreamRequests {
         let uuid = request.uuid();
         if !self.recent.lock().is_new(&uuid) {
             tracing::info!(uuid, "ignored a repeated request for a log or a terminal");
-        } else if self.sender.try_send((Instant::now() + RESPONSE_TIMEOUT, request)).is_err() {
+        } else if self.sender.try_send((Instant::now() + AGENT_RESPONSE_TIMEOUT, request)).is_err() {
             tracing::warn!(uuid, "too many pending requests for logs and terminals; dropped one");
         }
     }
@@ -184,9 +185,10 @@ impl Proxy {
             request = request.header(name, value);
         }
         let answer = self.forward_allowed(record, &asked, request, Vec::new());
-        let answer = tokio::time::timeout(RESPONSE_TIMEOUT, answer).await;
+        let answer = tokio::time::timeout(AGENT_RESPONSE_TIMEOUT, answer).await;
         let answer = answer.map_err(|_| {
-            let why = format!("the cluster's API server did not begin to answer within {RESPONSE_TIMEOUT:?}");
+            let why =
+                format!("the cluster's API server did not begin to answer within {AGENT_RESPONSE_TIMEOUT:?}");
             Refusal::new(StatusCode::GATEWAY_TIMEOUT, "timeout", why)
         })??;
         if answer.status().is_success() || answer.status() == StatusCode::SWITCHING_PROTOCOLS {

@@ -1,6 +1,7 @@
 //! Sends API requests to argocd-agent, and turns missing answers into refusals.
 
 use http::StatusCode;
+use tiphys_model::timing::AGENT_RESPONSE_TIMEOUT;
 use tiphys_model::{AgentName, EventKind, Payload, Target};
 use tiphys_net::http::refusal::Refusal;
 use tiphys_sync::session::urgent::SendError;
@@ -8,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::super::bad_request;
 use crate::fleet::sessions::Agent;
-use crate::fleet::sessions::pending_requests::{ANSWER_TIMEOUT, NoAnswer, PendingRequests};
+use crate::fleet::sessions::pending_requests::{NoAnswer, PendingRequests};
 
 /// Limit on the requests of one type (API requests, logs or terminals) that wait for one agent. Further ones get 429. It is low
 /// because each answer may be as large as a message.
@@ -45,7 +46,7 @@ fn refusal(name: &AgentName, cause: NoAnswer) -> Refusal {
         }
         NoAnswer::TimedOut | NoAnswer::Unsent(SendError::Expired) => {
             let why = format!(
-                "agent {name} did not answer within {ANSWER_TIMEOUT:?}; argocd-agent never answers with --enable-resource-proxy=false"
+                "agent {name} did not answer within {AGENT_RESPONSE_TIMEOUT:?}; argocd-agent never answers with --enable-resource-proxy=false"
             );
             Refusal::new(StatusCode::GATEWAY_TIMEOUT, "timeout", why)
         }

@@ -6,10 +6,9 @@ use std::time::Duration;
 use jiff::Timestamp;
 use tiphys_model::AgentName;
 use tiphys_model::argocd::time_text;
+use tiphys_model::timing::FLEET_RECONNECT_TIME;
 use tokio::time::Instant;
 
-/// The longest backoff of an agent. After a start or an outage of this principal, agents get this time to connect again.
-const RECONNECT_TIME: Duration = Duration::from_secs(60);
 /// If two checks of the agents are further apart than this, the principal was frozen or had lost its API server.
 const MAX_GAP: Duration = Duration::from_secs(10);
 
@@ -90,9 +89,9 @@ impl Detector {
         // After its own start or outage, the principal counts all outages anew.
         let was_blind = self.is_blind(now);
         if was_blind {
-            self.not_before = Some(now + RECONNECT_TIME);
+            self.not_before = Some(now + FLEET_RECONNECT_TIME);
             for outage in self.outages.values_mut() {
-                outage.counts_from = now + RECONNECT_TIME;
+                outage.counts_from = now + FLEET_RECONNECT_TIME;
             }
         }
         self.last_look = Some(now);

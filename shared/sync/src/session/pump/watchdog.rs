@@ -6,13 +6,11 @@
 use std::time::Duration;
 
 use tiphys_model::event::{Event, EventKind, Payload, Target};
+use tiphys_model::timing::HEARTBEAT_AFTER;
 use tokio::time::Instant;
 
 use super::SharedOutbox;
 
-/// A peer that owes an acknowledgement, and has sent nothing for this long, is sent a heartbeat. It is well below the default of
-/// `--disconnect-grace-period`, so that a healthy cluster answers before its Applications become `Unknown`.
-const HEARTBEAT_AFTER: Duration = Duration::from_secs(20);
 /// The stream is dead if the peer has sent nothing for this long after that heartbeat.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(80);
 
