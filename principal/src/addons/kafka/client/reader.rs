@@ -204,14 +204,8 @@ impl Reader<'_> {
         partitions: &Offsets,
         error: KrafkaError,
     ) -> Result<(), Error> {
-        // The library names the partition only in the text of its error. With another text, one bad batch would block all later
-        // votes, so the test `only_a_voters_readable_record_decides_a_wave` sends such a batch through a real broker.
-        let text = error.to_string();
-        let is_named = |(partition, _): &(i32, i64)| {
-            text.contains(&format!("batch at {}-{partition} offset", self.name))
-        };
-        let positions = self.positions(consumer, partitions).await;
-        let (partition, offset) = positions.into_iter().find(is_named).ok_or(error)?;
+        let Some(partition) = undecodable_partition(&error, &self.name) else { return Err(error.into()) };
+        let offset = *self.positions(consumer, partitions).await.get(&partition).ok_or(error)?;
         let why = format!("its batch is damaged, or larger than {MAX_BATCH} bytes");
         self.ignore(Position { partition, offset }, why);
         Ok(consumer.seek(&self.name, partition, offset + 1).await?)
@@ -340,4 +334,16 @@ impl Reader<'_> {
     fn count(&self, outcome: &str) {
         self.kafka.metrics.kafka_records.with_label_values(&[self.topic.as_str(), outcome]).inc();
     }
+}
+
+/// Returns the partition of `topic` whose next batch cannot be decoded, if `error` says that.
+///
+/// krafka 0.28.1 has no type for this error, and names the partition only in the message (`FetchFault::into_error`). With another
+/// wording, one bad batch would block all later votes. So the library's version is pinned, and the test
+/// `only_a_voters_readable_record_decides_a_wave` sends such a batch through a real broker.
+fn undecodable_partition(error: &KrafkaError, topic: &str) -> Option<i32> {
+    let KrafkaError::Protocol { message, .. } = error else { return None };
+    let place = message.strip_prefix("undecodable record batch at ")?;
+    let (partition, _) = place.strip_prefix(topic)?.strip_prefix('-')?.split_once(" offset ")?;
+    partition.parse().ok()
 }
