@@ -8,8 +8,8 @@ mod cases;
 mod documented;
 mod git;
 mod journey;
-mod missed_requests;
 mod place;
+mod stuck_applications;
 mod view;
 
 use std::path::Path;
@@ -24,6 +24,7 @@ use tokio::time::{Instant, timeout};
 
 use self::journey::Journey;
 use self::place::{AUTONOMOUS, MANAGED, Place, STAGES, WITH_PODS};
+use self::stuck_applications::Refreshes;
 
 /// Walks journeys with Argo CD alone and with Tiphys, and compares what people see.
 #[derive(Parser)]
@@ -57,12 +58,14 @@ async fn walk(options: Options) -> anyhow::Result<()> {
 
     let (folder, mut failures) = (tempfile::tempdir()?, Vec::new());
     git::configure(folder.path())?;
+    let refreshes = Refreshes::default();
     for stage in STAGES {
         let mut journeys = cases::ALL.to_vec();
         journeys.retain(|(name, places)| is_wanted(name) && places.iter().any(|it| stage.contains(it)));
-        let outcome = walk_stage(stage, &journeys, options.parallel, folder.path()).await;
+        let outcome = walk_stage(stage, &journeys, options.parallel, folder.path(), &refreshes).await;
         failures.extend(outcome.unwrap_or_else(|error| vec![format!("{error:#}")]));
     }
+    failures.extend(refreshes.check().err().map(|error| error.to_string()));
     ensure!(failures.is_empty(), "failed:\n{}\nlogs: {}", failures.join("\n"), folder.keep().display());
     Ok(())
 }
@@ -73,6 +76,7 @@ async fn walk_stage(
     journeys: &[(&'static str, &[&str])],
     parallel: usize,
     folder: &Path,
+    refreshes: &Refreshes,
 ) -> anyhow::Result<Vec<String>> {
     let needed = stage.iter().filter(|place| journeys.iter().any(|(_, places)| places.contains(place)));
     let begun = Instant::now();
@@ -104,7 +108,7 @@ async fn walk_stage(
     for (journeys, parallel) in [(exclusive, 1), (others, parallel)] {
         let outcomes: Vec<_> = tokio::select! {
             outcomes = stream::iter(journeys).map(&walk).buffer_unordered(parallel).collect() => outcomes,
-            Err(error) = missed_requests::wake_controllers(&places) => return Err(error),
+            Err(error) = refreshes.watch(&places) => return Err(error),
         };
         failures.extend(outcomes.into_iter().flatten());
     }
