@@ -25,8 +25,8 @@ pub(crate) const CASCADE: &str = "resources-finalizer.argocd.argoproj.io";
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Time until all places have to show the same.
 const SETTLED: Duration = Duration::from_secs(20);
-/// Pause between two requests for a comparison.
-const REFRESH: Duration = Duration::from_secs(5);
+/// The delays after which [`ask_until`] repeats its request, in seconds.
+const REPEAT_DELAYS: [u64; 4] = [5, 10, 20, 40];
 /// Pause between two looks.
 const LOOK: Duration = Duration::from_millis(100);
 
@@ -322,25 +322,14 @@ impl<'a> Journey<'a> {
         .await
     }
 
-    /// Refreshes the Application until it is so. Argo CD may compare before it has seen a change of the project.
+    /// Refreshes the Application a few times, until it is so. Argo CD may compare before it has seen a change of the project.
     pub(crate) async fn refresh_until(
         &self,
         application: &str,
         what: &str,
         is_so: impl Fn(&Value) -> bool,
     ) -> anyhow::Result<()> {
-        tokio::select! {
-            outcome = self.until(application, what, is_so) => outcome,
-            outcome = self.refresh_always(application) => outcome,
-        }
-    }
-
-    /// Returns only after an error.
-    async fn refresh_always(&self, application: &str) -> anyhow::Result<()> {
-        loop {
-            self.refresh(application).await?;
-            tokio::time::sleep(REFRESH).await;
-        }
+        ask_until(async || self.refresh(application).await, self.until(application, what, is_so)).await
     }
 
     /// Waits until the Applications of this name are so on the cluster. There is one at most.
@@ -409,6 +398,27 @@ impl<'a> Journey<'a> {
         if !found.is_empty() {
             self.differences.lock().push(format!("{step}:\n  {}", found.join("\n  ")));
         }
+    }
+}
+
+/// Makes a request, and waits for its `effect`. Meanwhile it repeats the request, but only a few times, because endless repetition
+/// would hide requests that get lost.
+pub(crate) async fn ask_until(
+    request: impl AsyncFn() -> anyhow::Result<()>,
+    effect: impl Future<Output = anyhow::Result<()>>,
+) -> anyhow::Result<()> {
+    let requests = async {
+        request().await?;
+        for seconds in REPEAT_DELAYS {
+            tokio::time::sleep(Duration::from_secs(seconds)).await;
+            request().await?;
+        }
+        tokio::time::sleep(TIMEOUT).await;
+        bail!("{} requests have had no effect", REPEAT_DELAYS.len() + 1)
+    };
+    tokio::select! {
+        outcome = effect => outcome,
+        outcome = requests => outcome,
     }
 }
 

@@ -1,7 +1,5 @@
 //! Everything that Argo CD's command and user interface do with a running Deployment. It passes both proxies.
 
-use std::time::Duration;
-
 use anyhow::{Context as _, ensure};
 use futures::{AsyncBufReadExt as _, SinkExt as _, StreamExt as _, TryStreamExt as _};
 use serde_json::{Value, json};
@@ -11,7 +9,7 @@ use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
 
 use crate::cases::{TOOLS_IMAGE, config_map, has_ended, is_out_of_sync, is_synced_to, text};
-use crate::journey::{Journey, wait};
+use crate::journey::{Journey, ask_until, wait};
 use crate::place::{EDGE, Place};
 
 const NAME: &str = "guestbook";
@@ -211,14 +209,6 @@ async fn restart(place: &Place) -> anyhow::Result<()> {
         Ok(())
     };
     // A change before Argo CD has subscribed is not pushed.
-    let restarts = async {
-        loop {
-            place.run(&format!("app actions run {EDGE}/{NAME} restart --kind Deployment")).await?;
-            tokio::time::sleep(Duration::from_secs(5)).await;
-        }
-    };
-    tokio::select! {
-        outcome = pushed => outcome,
-        outcome = restarts => outcome,
-    }
+    let restart = format!("app actions run {EDGE}/{NAME} restart --kind Deployment");
+    ask_until(async || place.run(&restart).await.map(drop), pushed).await
 }

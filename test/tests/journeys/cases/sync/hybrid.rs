@@ -7,7 +7,7 @@ use tiphys_model::argocd::{DUPLICATE_CONTROLLER, IN_CLUSTER, IN_CLUSTER_SERVER, 
 use tiphys_test::installation::realm::ARGOCD;
 
 use crate::cases::{automated, config_map, config_maps, has_condition, is_out_of_sync};
-use crate::journey::{Journey, wait};
+use crate::journey::{Journey, ask_until, wait};
 use crate::place::{self, EDGE, Place};
 
 /// An app of apps at the control plane creates a child for the agent's cluster. Syncs of the child work, also after
@@ -73,15 +73,10 @@ pub(crate) async fn doubled(on: &Journey<'_>) -> anyhow::Result<()> {
 async fn until_root_is_synced(place: &Place) -> anyhow::Result<()> {
     let roots = place::workloads(&place.control, "Application", ARGOCD);
     let refresh = Patch::Merge(json!({"metadata": {"annotations": {annotation::REFRESH: "normal"}}}));
-    let look = async || {
-        let root = roots.get("root").await?;
-        let status = root.data["status"]["sync"]["status"].clone();
-        if status == "Unknown" {
-            roots.patch("root", &PatchParams::default(), &refresh).await?;
-        }
-        Ok(status)
-    };
-    wait("the sync of the root", look, |status| status == "Synced").await.map(drop)
+    let request = async || Ok(roots.patch("root", &PatchParams::default(), &refresh).await.map(drop)?);
+    let look = async || Ok(roots.get("root").await?.data["status"]["sync"]["status"].clone());
+    let synced = async { wait("the sync of the root", look, |status| status == "Synced").await.map(drop) };
+    ask_until(request, synced).await
 }
 
 /// Waits until the cluster Secret has `skip-reconcile` again, beside the annotation that has replaced it.
