@@ -8,8 +8,8 @@ use serde_json::Value;
 use tiphys_model::argocd::{Application, Comparison};
 use tiphys_model::profile::Profile;
 use tiphys_model::{AgentName, Object};
+use tiphys_rules::pinning::Revisions;
 use tiphys_rules::rollouts::plan::key_of;
-use tiphys_rules::rollouts::spec::Revisions;
 
 /// Texts that come from a cluster are cut off after this many characters.
 const MAX_TEXT: usize = 1024;

@@ -35,7 +35,7 @@ use tiphys_model::{AgentName, Kind, Mode, Object, ResourceKey};
 use tiphys_net::transport::DialOptions;
 use tiphys_proto::manifests::Query;
 use tiphys_proto::manifests::failure::Kind as Cause;
-use tiphys_rules::rollouts::spec::{Revisions, Spec};
+use tiphys_rules::pinning::{Revisions, Spec};
 use tiphys_sync::session::features::Feature;
 use tokio_util::sync::CancellationToken;
 

@@ -10,8 +10,8 @@ use futures::future::BoxFuture;
 use tiphys_model::argocd::{Application, annotation};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{AgentName, Kind, Object, ResourceKey};
+use tiphys_rules::pinning::{self, Revisions, Spec};
 use tiphys_rules::rollouts::record::{At, Entry};
-use tiphys_rules::rollouts::spec::{self, Revisions, Spec};
 use tiphys_rules::sync::rollout_mark::RolloutMark;
 use tokio_util::sync::CancellationToken;
 
@@ -104,7 +104,7 @@ impl Hold {
     pub(crate) fn confine(&self, operation: &mut serde_json::Value) {
         let Self::By(entry) = self else { return };
         match entry.at {
-            At::Pinned => spec::confine(operation),
+            At::Pinned => pinning::confine(operation),
             // The cluster's spec follows the branches, which may have a rejected commit.
             At::Preview => entry.pinned().write_into(operation),
             At::Scout | At::Released => {}

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use tiphys_model::{AgentName, Object};
+use tiphys_rules::pinning::Spec;
 use tiphys_rules::rollouts::diff::Comparison;
-use tiphys_rules::rollouts::spec::Spec;
 
 #[tonic::async_trait]
 pub(crate) trait Renderer: Send + Sync {

@@ -1,7 +1,7 @@
 //! The order between the Applications of one cluster, which their annotation `tiphys.io/depends-on` asks for.
 //!
 //! A managed agent keeps one [`Order`]. It tells the reconciler which spec each *dependent* may have, and Argo CD's automated sync
-//! deploys that spec. Like a rollout, it pins with [`crate::rollouts::spec`], and judges readiness with [`crate::rollouts::status`].
+//! deploys that spec. Like a rollout, it pins with [`crate::pinning`], and judges readiness with [`crate::readiness`].
 //!
 //! 1. **A new dependent has no automated sync** until its dependencies are ready.
 //! 2. **A branch that it shares with a dependency is pinned** to the commit at which that is ready. Waiting for health would not
@@ -41,8 +41,8 @@ use self::dependent::{Dependent, Step};
 pub use self::graph::Graph;
 use self::graph::Node;
 use self::standing::{Ambiguity, Standing};
-use crate::rollouts::spec::Spec;
-use crate::rollouts::status::{Status, line};
+use crate::pinning::Spec;
+use crate::readiness::{Status, line};
 
 /// Changes and deletions that arrive within this time belong together. The control plane sends them one by one.
 const QUIET: SignedDuration = SignedDuration::from_secs(5);

@@ -11,5 +11,7 @@
 pub mod dependencies;
 mod earlier_releases;
 pub mod pause;
+pub mod pinning;
+pub mod readiness;
 pub mod rollouts;
 pub mod sync;

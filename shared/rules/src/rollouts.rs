@@ -4,8 +4,8 @@
 //! follows the branches. When they or the originals move, [`plan::plan`] captures that as a change, and gives it to one wave after
 //! the other. The module [`plan`] describes the states and the rules.
 //!
-//! [`spec`] pins Applications, and [`status`] says whether one is ready at a spec. These two know nothing of rollouts. With
-//! them, [`dependencies`](crate::dependencies) decides about the order between the Applications of one cluster.
+//! [`pinning`](crate::pinning) gives an Application exact revisions, and [`readiness`](crate::readiness) says whether it is ready at
+//! them. The order between Applications uses the same two.
 
 pub mod command;
 pub mod comparison;
@@ -15,8 +15,6 @@ pub mod plan;
 pub mod policy;
 pub mod record;
 pub mod report;
-pub mod spec;
-pub mod status;
 pub mod user_syncs;
 
 use tiphys_model::resource::ApiNames;

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use http::StatusCode;
 use tiphys_core::process::clock;
+use tiphys_rules::pinning::is_named;
 use tiphys_rules::rollouts::record::Subject;
 use tiphys_rules::rollouts::report::{PastChange, Report, Stage};
-use tiphys_rules::rollouts::spec::is_named;
 use tokio::time::{Instant, sleep};
 
 use super::{POLL_INTERVAL, RolloutClient, find_principals, show};

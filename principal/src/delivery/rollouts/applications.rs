@@ -9,9 +9,9 @@ use tiphys_kube::write_result::WriteResult;
 use tiphys_model::argocd::{Application, OperationPhase, annotation, field};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{Kind, Object, ResourceKey};
+use tiphys_rules::pinning::Spec;
 use tiphys_rules::rollouts::plan::{Action, Request, key_of};
 use tiphys_rules::rollouts::report::Report;
-use tiphys_rules::rollouts::spec::Spec;
 use tiphys_rules::sync::ownership::Decision;
 use tokio::time::{Instant, sleep};
 

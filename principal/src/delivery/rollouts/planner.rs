@@ -9,10 +9,10 @@ use jiff::Timestamp;
 use tiphys_core::process::clock;
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{AgentName, Kind, Mode, Object};
+use tiphys_rules::pinning::Revisions;
 use tiphys_rules::rollouts::comparison::Comparisons;
 use tiphys_rules::rollouts::plan::{self, Agent, Application, Memory, Plan, Records, Snapshot, key_of};
 use tiphys_rules::rollouts::report::Stage;
-use tiphys_rules::rollouts::spec::Revisions;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Rollouts;

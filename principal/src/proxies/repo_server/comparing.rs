@@ -8,9 +8,9 @@ use tiphys_manifests::packed;
 use tiphys_model::argocd::{Application, annotation};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_proto::manifests::{Answer, Cluster, Previous, Query};
+use tiphys_rules::pinning::Spec;
 use tiphys_rules::rollouts::comparison;
 use tiphys_rules::rollouts::diff::{Comparison, Rendering};
-use tiphys_rules::rollouts::spec::Spec;
 
 use super::{Error, RepoServer};
 use crate::routing::holds::Hold;

@@ -6,8 +6,8 @@ use tiphys_model::Object;
 use tiphys_model::argocd::{Application, DEPENDENCY_ERROR, DEPENDENCY_WARNING, WAITING_FOR_DEPENDENCY};
 
 use super::is_dependent;
-use crate::rollouts::spec::{Revisions, Spec};
-use crate::rollouts::status::Status;
+use crate::pinning::{Revisions, Spec};
+use crate::readiness::Status;
 
 /// Returns the message of the condition about an Application's dependencies, if it has one.
 pub fn message(original: &Object) -> Option<&str> {

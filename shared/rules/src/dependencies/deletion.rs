@@ -10,7 +10,7 @@ use tiphys_model::{Object, ResourceKey};
 
 use super::graph::Graph;
 use super::{Clock, QUIET, Wait};
-use crate::rollouts::spec::Spec;
+use crate::pinning::Spec;
 
 /// How far the deletion of a dependency has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

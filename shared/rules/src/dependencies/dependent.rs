@@ -12,8 +12,8 @@ use tiphys_model::object::ObjectExt as _;
 
 use super::standing::{Standing, rollout_of};
 use super::{Clock, QUIET, Wait, names, spec_of};
-use crate::rollouts::spec::{Revisions, Spec, is_full_hash};
-use crate::rollouts::status::{Readiness, Status};
+use crate::pinning::{Revisions, Spec, is_full_hash};
+use crate::readiness::{Readiness, Status};
 
 /// Decides by which rule a dependent gets its next spec. It is `Following` whenever it has the spec that it would get.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,9 +10,9 @@ use tiphys_model::{Object, ResourceKey};
 
 use super::dependent::Step;
 use super::{Clock, Wait, spec_of};
-use crate::rollouts::evidence::AMBIGUOUS_FOR;
-use crate::rollouts::spec::{Revisions, Spec};
-use crate::rollouts::status::{Readiness, Status};
+use crate::pinning::{Revisions, Spec};
+use crate::readiness::AMBIGUOUS_FOR;
+use crate::readiness::{Readiness, Status};
 
 /// The memory about a dependency that is ready although it stays out of sync. Its health may be from before the end of its sync.
 #[derive(Debug)]

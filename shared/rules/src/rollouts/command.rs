@@ -5,9 +5,9 @@
 use jiff::Timestamp;
 use tiphys_model::text::{joined, with_cause};
 
+use crate::readiness::line;
 use crate::rollouts::policy::Policy;
 use crate::rollouts::record::{Change, Decision, Hotfix, Mode, Phase, State, Subject};
-use crate::rollouts::status::line;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 
 use tiphys_model::AgentName;
 
-use crate::rollouts::spec::Spec;
+use crate::pinning::Spec;
 
 /// Asks whether two specs of one Application have the same manifests. Both have exact revisions, so an answer stays true.
 /// Neither of them rests on a cluster's word alone.

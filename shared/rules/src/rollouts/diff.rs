@@ -12,8 +12,8 @@ use tiphys_model::Object;
 use tiphys_model::argocd::Application;
 
 pub use self::manifests::{Comparison, Rendering};
+use crate::pinning::Spec;
 use crate::rollouts::record::{Entry, State};
-use crate::rollouts::spec::Spec;
 
 /// The most lines that are shown of one resource or spec.
 const MAX_LINES_OF_RESOURCE: usize = 200;
@@ -149,8 +149,8 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
+    use crate::pinning::Revisions;
     use crate::rollouts::record::{Next, Phase};
-    use crate::rollouts::spec::Revisions;
 
     fn source(path: &str, revision: &str) -> Value {
         json!({"source": {"repoURL": "https://example.com/shop", "path": path, "targetRevision": revision}})

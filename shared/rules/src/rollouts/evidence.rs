@@ -6,16 +6,14 @@
 
 use jiff::{SignedDuration, Timestamp};
 
+use crate::pinning::Spec;
+use crate::readiness::AMBIGUOUS_FOR;
+use crate::readiness::{Assessment, Readiness};
 use crate::rollouts::policy::DEFAULT_HEALTH_TIMEOUT;
-use crate::rollouts::spec::Spec;
-use crate::rollouts::status::{Assessment, Readiness};
 
 /// An Application that was seen unhealthy must stay healthy for this long before it counts as healthy, even without a soak time.
 /// A container that crashes after its start is ready for a moment after each restart.
 const SETTLING_TIME: SignedDuration = SignedDuration::from_secs(10);
-/// How long the health of an Application that stays out of sync after a successful sync must be the same before it counts. Argo
-/// CD's times have whole seconds, so its health may be from before the end of the sync.
-pub(crate) const AMBIGUOUS_FOR: SignedDuration = SignedDuration::from_secs(5);
 /// `Degraded` is a no after the soak time, but after this time at the latest. An autoscaler is `Degraded` until new pods have
 /// metrics.
 const MAX_DEGRADED_FOR: SignedDuration = SignedDuration::from_mins(1);

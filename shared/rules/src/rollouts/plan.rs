@@ -50,12 +50,12 @@ use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{AgentName, Object};
 
 use self::members::{Cluster, Held, Members, Orphan};
+use crate::pinning::{Revisions, Spec};
+use crate::readiness::Status;
 use crate::rollouts::comparison::{Comparisons, Question};
 use crate::rollouts::policy::{Labels, Policy, Rollout};
 use crate::rollouts::record::{At, Entries, Entry, Mode, Phase, State};
 use crate::rollouts::report::{Problem, Report};
-use crate::rollouts::spec::{Revisions, Spec};
-use crate::rollouts::status::Status;
 
 /// An original at the control plane. Make it once for each version.
 #[derive(Debug)]

@@ -12,7 +12,7 @@ use tiphys_model::selector::Selector;
 use tiphys_model::value;
 use tiphys_model::{AgentName, Object};
 
-use crate::rollouts::status::line;
+use crate::readiness::line;
 
 pub type Labels = BTreeMap<String, String>;
 

@@ -13,8 +13,8 @@ use tiphys_model::Object;
 use tiphys_model::argocd::Application;
 use tiphys_model::event::random_uuid;
 
-use crate::rollouts::spec::{Revisions, Spec, is_named};
-use crate::rollouts::status;
+use crate::pinning::{Revisions, Spec, is_named};
+use crate::readiness;
 
 /// The number of accepted changes that can be undone. Each costs room in every entry.
 pub const MAX_UNDONE: usize = 5;
@@ -317,7 +317,7 @@ fn running_spec(copy: &Object, known: Option<&Entry>) -> Spec {
     if !written.floats() {
         return written;
     }
-    let Some(deployed) = status::deployed(copy, &written) else { return written.without_automated_sync() };
+    let Some(deployed) = readiness::deployed(copy, &written) else { return written.without_automated_sync() };
     // A scout lacks automated sync only while it looks for commits. A rollback to a spec without it would deploy nothing.
     match known.filter(|known| known.accepted.without_automated_sync().has_shape_of(&deployed)) {
         Some(known) => known.accepted.with_targets(deployed.targets().to_vec()),

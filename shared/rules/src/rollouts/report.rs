@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;
 use tiphys_model::AgentName;
 
+use crate::pinning::is_named;
 use crate::rollouts::record::{Decision, Unchanged};
-use crate::rollouts::spec::is_named;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Report {

@@ -6,10 +6,10 @@
 use tiphys_model::Object;
 use tiphys_model::argocd::{Application, SyncOperation, annotation};
 
+use crate::pinning::{SourcesFingerprint, Spec, is_full_hash, is_named, short};
+use crate::readiness::{REFUSED, Status};
 use crate::rollouts::plan::key_of;
 use crate::rollouts::record::{At, Entry, Phase, State};
-use crate::rollouts::spec::{SourcesFingerprint, Spec, is_full_hash, is_named, short};
-use crate::rollouts::status::{REFUSED, Status};
 
 /// A sync whose `info` has this value under the name [`annotation::ROLLOUT`] asks for the pinned spec, whichever revision it has.
 const PINNED: &str = "pinned";
@@ -101,8 +101,8 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::readiness::Readiness;
     use crate::rollouts::record::Unchanged;
-    use crate::rollouts::status::Readiness;
 
     const PIN: &str = "1111111111111111111111111111111111111111";
     const HEAD: &str = "2222222222222222222222222222222222222222";

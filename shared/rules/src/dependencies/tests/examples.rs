@@ -1,8 +1,8 @@
 //! Examples for the rules in the documentation of the order, and for its mistakes and limits.
 
 use super::*;
-use crate::rollouts::spec::Revisions;
-use crate::rollouts::status::Status;
+use crate::pinning::Revisions;
+use crate::readiness::Status;
 
 const PAIR: [(&str, &str); 2] = [("db", ""), ("web", "db")];
 const CHAIN: [(&str, &str); 3] = [("db", ""), ("api", "db"), ("web", "api")];

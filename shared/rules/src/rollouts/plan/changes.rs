@@ -10,9 +10,9 @@ use tiphys_model::text::{counted, joined};
 use super::members::Held;
 use super::waves::Stuck;
 use super::{Planner, RolloutMemory};
+use crate::pinning::{Revisions, Spec, is_named, short};
 use crate::rollouts::comparison::{ComparisonResult, Comparisons, Question};
 use crate::rollouts::record::{Change, Hotfix, Next, Phase, Subject, Unchanged, keep_last};
-use crate::rollouts::spec::{Revisions, Spec, is_named, short};
 
 /// A change is captured when the originals have been still for this long: an ApplicationSet updates them one by one, and the first
 /// wave must not miss its part.

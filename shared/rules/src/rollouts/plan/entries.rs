@@ -6,9 +6,9 @@ use jiff::SignedDuration;
 
 use super::members::{Cluster, Held, Member, Orphan};
 use super::{Edit, Planner, Records};
+use crate::pinning::{Digest, Spec};
+use crate::readiness;
 use crate::rollouts::record::{At, Change, Entry, Mode, Next, Phase, State};
-use crate::rollouts::spec::{Digest, Spec};
-use crate::rollouts::status;
 
 /// A sync that a pin has caused counts for `maxParallel` at most this long, so that a stuck one leaves no cluster unheld.
 const PIN_SYNC_TIME: SignedDuration = SignedDuration::from_mins(1);
@@ -188,7 +188,7 @@ impl<'a> Planner<'a> {
         if !application.status.is_later_than(application.created()) {
             return None;
         }
-        let deployed = status::deployed(&application.object, &application.original)?;
+        let deployed = readiness::deployed(&application.object, &application.original)?;
         Some(Entry { is_reported: true, ..Entry::new(self.name, deployed, self.now) })
     }
 

@@ -11,11 +11,11 @@ use tiphys_model::text::counted;
 
 use super::Planner;
 use super::members::{Cluster, Held};
+use crate::pinning::Spec;
+use crate::readiness::{Assessment, Readiness};
 use crate::rollouts::evidence::{Evidence, Standing, Verdict};
 use crate::rollouts::policy::DEFAULT_HEALTH_TIMEOUT;
 use crate::rollouts::record::{At, Change, Mode};
-use crate::rollouts::spec::Spec;
-use crate::rollouts::status::{Assessment, Readiness};
 
 /// After a restart, agents reconnect and crash loops show within this time. Before that, a few clusters would be a quorum.
 const WARM_UP: SignedDuration = SignedDuration::from_secs(15);

@@ -14,9 +14,9 @@ use tiphys_model::AgentName;
 use super::members::{Cluster, Held};
 use super::{Application, Planner};
 use crate::dependencies::found_by_scout;
+use crate::pinning::Revisions;
 use crate::rollouts::record::{At, Change, Mode, Phase};
 use crate::rollouts::report::Problem;
-use crate::rollouts::spec::Revisions;
 
 /// Another cluster takes over from a scout that is disconnected or paused for this long.
 const TAKEOVER: SignedDuration = SignedDuration::from_mins(1);

@@ -7,14 +7,14 @@ use jiff::SignedDuration;
 use super::Planner;
 use super::members::{Cluster, Held};
 use super::poll::{Observations, Poll, Role};
+use crate::pinning::short;
+use crate::readiness::{Readiness, last_synced};
 use crate::rollouts::evidence::Standing;
 use crate::rollouts::policy::Wave;
 use crate::rollouts::record::{At, Change, Mode, Phase, Subject};
 use crate::rollouts::report::{
     self, Accepted, Approval, Approver, Broken, PastChange, Problem, Remedy, Report, Stage, Vote, WaveState,
 };
-use crate::rollouts::spec::short;
-use crate::rollouts::status::{Readiness, last_synced};
 
 /// The most entries of [`Accepted::revisions`].
 const MAX_REVISIONS: usize = 100;

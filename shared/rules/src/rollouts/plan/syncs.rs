@@ -5,8 +5,8 @@ use std::sync::Arc;
 use super::members::Held;
 use super::poll::Observations;
 use super::{Action, Planner, Request};
+use crate::readiness::Readiness;
 use crate::rollouts::record::{At, Mode, Phase};
-use crate::rollouts::status::Readiness;
 
 impl<'a> Planner<'a> {
     pub(super) fn requests(&self, observations: &Observations) -> Vec<Request> {

@@ -15,12 +15,12 @@ use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{AgentName, Object};
 
 use super::{Agent, Application, Edit, Memory, Plan, Records, Snapshot, key_of, plan};
+use crate::pinning::Spec;
 use crate::rollouts::command::{Command, Refusal};
 use crate::rollouts::comparison::{ComparisonResult, Comparisons, Question};
 use crate::rollouts::policy::Rollout;
 use crate::rollouts::record::Entry;
 use crate::rollouts::report::{Report, Stage};
-use crate::rollouts::spec::Spec;
 
 const NAME: &str = "shop";
 const BRANCH: &str = "main";

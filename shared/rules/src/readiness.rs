@@ -1,6 +1,6 @@
 //! Reads from the status of an Application whether it is ready at a spec. This module knows neither rollouts nor time.
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use tiphys_model::Object;
 use tiphys_model::argocd::{
     self, Application, HealthStatus, OperationPhase, OperationState, ResourceStatus, SyncStatus, annotation,
@@ -8,7 +8,11 @@ use tiphys_model::argocd::{
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::text::{is_treacherous, with_cause};
 
-use crate::rollouts::spec::{Digest, Revisions, SourcesFingerprint, Spec};
+use crate::pinning::{Digest, Revisions, SourcesFingerprint, Spec};
+
+/// How long the health of an Application that stays out of sync after a successful sync must be the same before it counts. Argo
+/// CD's times have whole seconds, so its health may be from before the end of the sync.
+pub(crate) const AMBIGUOUS_FOR: SignedDuration = SignedDuration::from_secs(5);
 
 /// A sync that is retried without a limit has failed after as many retries as Argo CD makes by default.
 const DEFAULT_RETRIES: u64 = 5;
