@@ -2,7 +2,10 @@
 # import between them.
 #
 # A folder is a module with all its files: any module directly below the root of its crate, and deeper ones that have
-# several files. An import counts between the two folders that have the same parent. It is any path that begins with
+# several files. The members of a group, whose path matches the variable `groups`, count as if they stood in its place.
+# In the model, whose types refer to each other, only modules with several files are folders.
+#
+# An import counts between the two folders that have the same parent. It is any path that begins with
 # `crate`, `super` or `self`. Names that a module imports or exports again are followed to the module that has them. Tests
 # in the sources do not count.
 
@@ -16,7 +19,7 @@ END {
   report()
 }
 
-# The module of a file is its path: "principal::site::link".
+# The module of a file is its path: "principal::ha::standby::link".
 function start(file) {
   is_test = 0
   text = ""
@@ -28,6 +31,7 @@ function start(file) {
   gsub(/\//, "::", file)
   module = file
   is_module[module] = 1
+  file = ungrouped(file)
   sub(/::[^:]*$/, "", file)
   has_files[file] = 1
 }
@@ -111,11 +115,17 @@ function folder(path, parent) {
   path = substr(path, length(parent) + 3)
   sub(/::.*/, "", path)
   path = parent "::" path
-  return parent == root(path) || path in has_files ? path : ""
+  return (parent == root(path) && parent != "model") || path in has_files ? path : ""
+}
+
+# Joins a member's name to its group's: "principal::ha::standby::link" becomes "principal::ha/standby::link".
+function ungrouped(path) {
+  return match(path, groups) ? substr(path, 1, RLENGTH - 2) "/" substr(path, RLENGTH + 1) : path
 }
 
 function connect(from, to,   parent, a, b) {
-  to = resolve(to)
+  from = ungrouped(from)
+  to = ungrouped(resolve(to))
   if (root(from) != root(to)) return
   for (parent = from; index(to "::", parent "::") != 1; ) sub(/::[^:]*$/, "", parent)
   a = folder(from, parent)

@@ -17,6 +17,7 @@ use kube::Client;
 use kube::api::{Api, ListParams, Patch, PatchParams};
 use parking_lot::Mutex;
 use serde_json::json;
+use tiphys_kube::client::{is_conflict, is_not_found};
 use tiphys_model::Object;
 use tiphys_model::argocd::{Application, SyncStatus, annotation};
 use tiphys_model::object::ObjectExt as _;
@@ -137,7 +138,7 @@ async fn refresh(cluster: &Client, application: &Object) -> anyhow::Result<()> {
     let api = place::workloads(cluster, "Application", application.namespace());
     match api.patch(application.name(), &PatchParams::default(), &Patch::Merge(patch)).await {
         Ok(_) => Ok(()),
-        Err(kube::Error::Api(status)) if status.is_not_found() || status.is_conflict() => Ok(()),
+        Err(error) if is_not_found(&error) || is_conflict(&error) => Ok(()),
         Err(error) => Err(error.into()),
     }
 }

@@ -98,7 +98,7 @@ pub(crate) async fn concurrent_updates_are_not_lost(lab: &mut Lab) {
                 data.insert("n".to_owned(), (count + 1).to_string());
                 match api.replace("counter", &PostParams::default(), &map).await {
                     Ok(_) => break,
-                    Err(kube::Error::Api(status)) if status.is_conflict() => {}
+                    Err(kube::Error::Api(status)) if status.reason == "Conflict" => {}
                     Err(other) => panic!("{other}"),
                 }
             }

@@ -1,4 +1,4 @@
-//! Decides which requested deletions are released, and when. It uses no locks, no client and no clock.
+//! Decides which requested deletions are released, and when. It does no I/O and reads no clock.
 //!
 //! ```text
 //! request ─▶ waits until the others have arrived ─▶ released ─▶ carried out by the caller

@@ -49,7 +49,7 @@ async fn application_deleted_on_both_sides_stays_deleted() {
         let by_hand = async {
             match here.delete("doomed", &DeleteParams::background()).await {
                 // The synchronised deletion may come first.
-                Err(kube::Error::Api(status)) if with_agent && status.is_not_found() => {}
+                Err(error) if with_agent && tiphys_kube::client::is_not_found(&error) => {}
                 deleted => drop(deleted.unwrap()),
             }
         };
