@@ -23,7 +23,6 @@ mod server;
 mod tls;
 mod web;
 
-pub use crate::sync::settings::SyncSettings;
 use authentication::AuthenticationOptions;
 use embedded::EmbeddedOptions;
 pub use embedded::EmbeddedSettings;
@@ -55,6 +54,7 @@ use crate::proxies::repo_server::options::RepoServerOptions;
 pub use crate::proxies::repo_server::options::RepoServerSettings;
 use crate::proxies::resource::options::ProxyOptions;
 pub use crate::proxies::resource::options::ProxySettings;
+pub use crate::sync::settings::SyncSettings;
 
 /// The principal's options as given on the command line.
 #[derive(Debug, Clone, Args)]

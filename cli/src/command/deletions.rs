@@ -350,9 +350,8 @@ async fn write_confirmation(site: &Site, shown: &Confirmed, dry_run: bool) -> Re
 
 #[cfg(test)]
 mod tests {
-    use tiphys_model::SourceUid;
-
     use clap::{Command, FromArgMatches as _};
+    use tiphys_model::SourceUid;
 
     use super::*;
 

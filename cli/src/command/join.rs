@@ -8,10 +8,8 @@ use tiphys_agent::fleet::onboarding::join::{self, CA_SECRET, CERTIFICATE_SECRET,
 use tiphys_core::process::options::HostPort;
 use tiphys_core::security::join_token::{self, JoinToken};
 use tiphys_model::AgentName;
-use tiphys_net::transport::{
-    self,
-    bus::{Bus, BusOptions},
-};
+use tiphys_net::transport::bus::{Bus, BusOptions};
+use tiphys_net::transport::{self};
 use tokio_util::sync::CancellationToken;
 
 use crate::failure::{Failure, OrFail as _, Remedy as _, error_chain};

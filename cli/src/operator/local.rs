@@ -5,8 +5,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use tiphys_model::AgentName;
-use tiphys_model::text;
+use tiphys_model::{AgentName, text};
 
 use super::installation::Part;
 use crate::failure::{Failure, OrFail as _, Remedy as _};

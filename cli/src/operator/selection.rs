@@ -5,8 +5,7 @@ use tiphys_kube::cluster_secret::{Summary, selection};
 use tiphys_model::AgentName;
 use tiphys_model::selector::{self, Selector};
 
-use super::client::ApiClient;
-use super::client::with_query;
+use super::client::{ApiClient, with_query};
 use super::site::Site;
 use super::targets::Targets;
 use crate::failure::Failure;

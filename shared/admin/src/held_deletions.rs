@@ -119,8 +119,7 @@ fn merged(before: &str, listing: &Listing, shown: &Confirmed) -> String {
 
 #[cfg(test)]
 mod tests {
-    use tiphys_model::SourceUid;
-    use tiphys_model::{AgentName, Kind};
+    use tiphys_model::{AgentName, Kind, SourceUid};
 
     use super::*;
     use crate::held_deletion::Reason;

@@ -12,9 +12,8 @@ use serde_json::{Map, Value, json};
 use tiphys_core::security::pki::Certificate;
 use tiphys_core::security::tls::TlsCredentials;
 use tiphys_core::security::token;
-use tiphys_model::AgentName;
 use tiphys_model::argocd::{annotation, label};
-use tiphys_model::profile;
+use tiphys_model::{AgentName, profile};
 
 /// The value of the annotation `managed-by` on the cluster Secrets of agents. argocd-agent writes the same.
 const WRITER: &str = "argocd-agent";

@@ -8,8 +8,7 @@ use indexmap::IndexSet;
 use prost::Message as _;
 use tiphys_proto::profile::{Location, Mapping, Profile, Sample, ValueType};
 
-use super::mappings;
-use super::{Error, Stacks};
+use super::{Error, Stacks, mappings};
 
 /// Builds a profile in pprof's format from the sampled stacks and the code mappings of a process. Sampling `began` at
 /// this time since the Unix epoch, `took` this long, and visited the threads `rounds` times.

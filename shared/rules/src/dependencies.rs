@@ -24,8 +24,6 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::sync::held_spec;
-use crate::sync::mirror::Desired;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 use tiphys_model::argocd::{
@@ -43,6 +41,8 @@ use self::graph::Node;
 use self::standing::{Ambiguity, Standing};
 use crate::pinning::Spec;
 use crate::readiness::{Status, line};
+use crate::sync::held_spec;
+use crate::sync::mirror::Desired;
 
 /// Changes and deletions that arrive within this time belong together. The control plane sends them one by one.
 const QUIET: SignedDuration = SignedDuration::from_secs(5);

@@ -4,12 +4,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::sync::normalized;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
 use tiphys_model::argocd::{ApplicationSpec, AutomatedSync, Source, Sources, normalize_git_url};
 use tiphys_model::go_json;
+
+use crate::sync::normalized;
 
 const TARGET: &str = "targetRevision";
 /// The fields of a destination that name the cluster.

@@ -5,9 +5,8 @@ use std::ops::Not;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tiphys_model::AgentName;
 use tiphys_model::selector::Selector;
-use tiphys_model::value;
+use tiphys_model::{AgentName, value};
 
 use super::{CommandRequest, Name};
 

@@ -17,7 +17,6 @@ use tiphys_kube::write_result::WriteResult;
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::resource::{Dependents, Watched};
 use tiphys_model::{Object, ResourceKey};
-
 use tiphys_rules::sync::ownership::Decision;
 
 #[derive(Debug, thiserror::Error)]

@@ -26,16 +26,16 @@ use tiphys_model::object::ObjectExt as _;
 use tiphys_model::pattern::NamePattern;
 use tiphys_model::resource::{Adoption, Published};
 use tiphys_model::{Kind, Object, ResourceKey, SourceUid};
-use tokio::time::Instant;
-
-pub use self::gate::Gate;
-use super::backend::{Backend, Error};
 use tiphys_rules::pause::{self, Record};
 use tiphys_rules::sync::mirror::{Desired, Mirror, Refusal};
 use tiphys_rules::sync::ownership::{self, AdoptionPolicy, Decision, Policy};
 use tiphys_rules::sync::preserved::PreservedKeys;
 use tiphys_rules::sync::resync::digest::Scope;
 use tiphys_rules::sync::{annotations, backup, refused};
+use tokio::time::Instant;
+
+pub use self::gate::Gate;
+use super::backend::{Backend, Error};
 
 /// How long `Reconciler::accept` retries a write while the API server is unavailable. It then returns the error, but the change
 /// is not lost: the background task goes on trying.

@@ -5,11 +5,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::Plan;
 use super::ledger::Ledger;
-use super::mistakes;
 use super::proxy::Order;
 use super::stage::Stage;
+use super::{Plan, mistakes};
 use crate::process::Process;
 
 /// Interval of progress messages.

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use tiphys_proto::manifests::{self, failure::Kind};
+use tiphys_proto::manifests::failure::Kind;
+use tiphys_proto::manifests::{self};
 use tonic::{Code, Status};
 
 use super::wanted::Wanted;

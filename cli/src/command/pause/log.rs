@@ -14,12 +14,11 @@ use tiphys_model::argocd::{PRINCIPAL_IDENTITY, label};
 use tiphys_model::selector::Selector;
 use tiphys_rules::pause::{self, Command, Details, Invalid, Record, Request, relevant};
 
-use crate::earlier_releases;
 use crate::failure::{Failure, OrFail as _};
 use crate::operator::selection::listed;
 use crate::operator::standby::check_role;
 use crate::operator::{ApiClient, Site, with_query};
-use crate::output;
+use crate::{earlier_releases, output};
 
 /// Returns all commands in the fleet's log, the oldest first. A principal is asked if the user may not list the ConfigMaps.
 pub(super) async fn read_log(site: &Site) -> Result<Vec<Record>, Failure> {

@@ -10,8 +10,7 @@ use tiphys_model::argocd::{
     Application, CLUSTER_UNREACHABLE, CONTROLLER_STALLED, FailedSync, HealthStatus, Overview, PastSync,
 };
 use tiphys_model::selector::describe_agents;
-use tiphys_model::text::abridged;
-use tiphys_model::text::counted;
+use tiphys_model::text::{abridged, counted};
 use tiphys_rules::pause::{Command, GLOBAL, Record};
 use tiphys_rules::rollouts::record::Decision;
 use tiphys_rules::rollouts::report::{PastChange, Stage};

@@ -6,9 +6,8 @@ use std::sync::Arc;
 use tiphys_model::argocd::{Application, OperationPhase, annotation, project_of};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{Kind, Mode, Object};
-use tiphys_rules::sync::annotations;
-use tiphys_rules::sync::operations;
 use tiphys_rules::sync::outbox::Outbox;
+use tiphys_rules::sync::{annotations, operations};
 use tiphys_sync::session::features::{Feature, Features};
 use tiphys_sync::session::pump::Outgoing;
 

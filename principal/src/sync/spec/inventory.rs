@@ -24,8 +24,7 @@ use tiphys_rules::sync::resync::digest::{self, Digest, Scope};
 use tiphys_rules::sync::resync::tree::{Leaf, LeafName};
 use tiphys_rules::sync::tracking::Tracking;
 use tiphys_sync::backend::Backend;
-use tiphys_sync::reconciler::NamespaceCreation;
-use tiphys_sync::reconciler::{Reconciler, Rules};
+use tiphys_sync::reconciler::{NamespaceCreation, Reconciler, Rules};
 use tiphys_sync::session::features::Feature;
 
 use super::projection;

@@ -4,11 +4,11 @@ use std::path::PathBuf;
 
 use http::HeaderMap;
 use regex::Regex;
+use tiphys_model::agent::{AgentName, InvalidName};
+use tiphys_model::value::regex_fault;
 
 use super::pki::{Certificate, Purpose, WrongPurpose};
 use super::spire;
-use tiphys_model::agent::{AgentName, InvalidName};
-use tiphys_model::value::regex_fault;
 
 /// The field of a client certificate that contains the name of the agent: its subject, or a URI among its subject alternative
 /// names.

@@ -9,11 +9,11 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
+use tiphys_model::AgentName;
 use tokio_util::sync::CancellationToken;
 
 use super::auth_rule::AuthRule;
 use super::pki::{Certificate, Purpose};
-use tiphys_model::AgentName;
 
 /// The certificates that one entry of the blocklist revokes: a single one by its fingerprint, or all that were issued to an
 /// agent up to a time, with their renewals.

@@ -15,10 +15,10 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use rustls::crypto::aws_lc_rs;
 use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq as _;
+use tiphys_model::agent::{AgentName, InvalidName, is_dns_label};
 
 use super::pki::{self, Certificate};
 use super::secret::Secret;
-use tiphys_model::agent::{AgentName, InvalidName, is_dns_label};
 
 const PREFIX: &str = "tiphys1";
 /// The length of a token's secret in bytes. A SHA-256 hash has the same length.

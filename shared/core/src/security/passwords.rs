@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::RwLock;
+use tiphys_model::agent::AgentName;
+use tiphys_model::text;
 use tokio::sync::Semaphore;
 
 pub use self::credentials::{CLIENT_ID, CLIENT_SECRET, Credentials};
 use super::secret::Secret;
-use tiphys_model::agent::AgentName;
-use tiphys_model::text;
 
 /// The bcrypt cost of new hashes. It is also the cost of checking an unknown user if the file has no users.
 const DEFAULT_COST: u32 = 10;

@@ -2,9 +2,9 @@
 
 use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tiphys_model::text;
 
 use super::secret::Secret;
-use tiphys_model::text;
 
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 

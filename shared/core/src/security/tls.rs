@@ -26,20 +26,19 @@ use rustls::server::{NoServerSessionStorage, WantsServerCert, WebPkiClientVerifi
 use rustls::{ClientConfig, ConfigBuilder, ServerConfig};
 use tokio::sync::watch;
 
+use self::ca_bundle::CaBundle;
 pub use self::ca_bundle::ServerVerifier;
+use self::client_verifier::ClientVerifier;
 pub use self::policy::{
     Alpn, ClientCertificate, Policy, ServerIdentity, Version, cipher_suite, cipher_suite_names,
 };
+use self::process_clock::ProcessClock;
 pub use self::read_ahead::ReadAhead;
+use self::svid::SvidVerifier;
+use self::without_ca::AcceptAnyServer;
 use super::blocklist::Blocklist;
 pub use super::pem::TlsCredentials;
 use super::{pem, pki};
-
-use self::ca_bundle::CaBundle;
-use self::client_verifier::ClientVerifier;
-use self::process_clock::ProcessClock;
-use self::svid::SvidVerifier;
-use self::without_ca::AcceptAnyServer;
 
 /// The words for this end's certificate chain in error messages.
 const CHAIN: &str = "the certificate chain";

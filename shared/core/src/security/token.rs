@@ -18,13 +18,13 @@ use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, Header, Validation};
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
+use tiphys_model::agent::{AgentName, Mode};
 use tiphys_model::timing::ACCESS_TOKEN_LIFETIME;
 use tokio::sync::watch;
 
 pub use self::key_info::{KeyInfo, inspect_key};
 use self::key_set::KeySet;
 use super::secret::Secret;
-use tiphys_model::agent::{AgentName, Mode};
 
 /// The `iss` claim of all tokens. The principals of argocd-agent write and expect the same.
 pub const ISSUER: &str = "argocd-agent-server";

@@ -12,12 +12,12 @@ use axum::response::Response;
 use bytes::Bytes;
 use http::{Method, StatusCode, request};
 use http_body::{Body as _, Frame, SizeHint};
+use tiphys_core::body::{self, Body, BoxError};
+use tiphys_model::headers::{REQUEST_ID, USER};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use super::refusal::Refusal;
-use tiphys_core::body::{self, Body, BoxError};
-use tiphys_model::headers::{REQUEST_ID, USER};
 
 /// A request's path is cut off after this many characters in the audit log.
 const MAX_PATH_CHARS: usize = 1024;

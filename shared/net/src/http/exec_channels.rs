@@ -7,9 +7,8 @@ use http::HeaderMap;
 use http::header::SEC_WEBSOCKET_PROTOCOL;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
-
 use tiphys_model::headers::items;
+use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
 
 /// The largest WebSocket message that is accepted, in bytes. Clients send only 32 KiB at a time.
 pub const LARGEST: usize = 1 << 20;

@@ -6,12 +6,12 @@ use futures::future::BoxFuture;
 use http::{Method, Request, Response};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use tiphys_core::body::{self, Body};
 use tiphys_core::process::tasks;
 use tokio_util::sync::CancellationToken;
 
 use super::audit::AuditRecord;
 use crate::transport::tunnel::{Requester, StrictBody, copy_both};
-use tiphys_core::body::{self, Body};
 
 /// A response of the resource proxy, together with the upgraded connection that may follow it.
 pub struct ProxyAnswer {

@@ -4,9 +4,8 @@ use axum::response::IntoResponse as _;
 use http::header::{CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderValue, Response, StatusCode};
 use serde_json::{Value, json};
-use tiphys_model::api_request::Invalid;
-
 use tiphys_core::body::{self, Body};
+use tiphys_model::api_request::Invalid;
 
 /// An error with which principal or agent answer a request that they should have forwarded, as to an API server or the runner. It
 /// covers refusals by a policy, bad requests, and failures such as a server that cannot be reached.

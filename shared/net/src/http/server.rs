@@ -11,6 +11,7 @@ use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
+use tiphys_core::body::{Body, BoxError};
 use tiphys_core::security::tls::ServerTls;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
@@ -20,7 +21,6 @@ use tower::util::BoxCloneService;
 use tower::{Service, ServiceExt as _};
 
 use crate::transport::{self, Limits, OnFailure, Peer, Stream};
-use tiphys_core::body::{Body, BoxError};
 
 /// The limit of concurrent requests on one HTTP/2 connection. It is high because Argo CD keeps a watch open for each kind
 /// of resource on a cluster.

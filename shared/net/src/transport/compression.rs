@@ -12,13 +12,13 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
 use http_body::Frame;
 use http_body_util::BodyExt as _;
 use tiphys_model::gzip;
+use tiphys_model::headers::has_item;
 use tonic::body::Body;
 use tonic::server::NamedService;
 use tower::{Service, ServiceExt as _};
 
 use super::channel::Channel;
 use super::websocket::frame::{COMPRESSED, HEADER_LEN, MessageSplitter};
-use tiphys_model::headers::has_item;
 
 /// Messages with fewer bytes than this are sent as they are. They fit into one packet anyway.
 const MIN_BYTES: usize = 1024;

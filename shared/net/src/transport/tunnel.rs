@@ -26,15 +26,14 @@ use hyper::body::Incoming;
 use hyper::client::conn::http2::SendRequest;
 use hyper::service::HttpService;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use tiphys_model::AgentName;
+use tiphys_core::body::Body;
+use tiphys_model::{AgentName, headers};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 pub use self::copy::copy_both;
 pub use self::stream::{ByteStream, QUEUE};
 pub use self::strict_body::StrictBody;
 use super::Stream;
-use tiphys_core::body::Body;
-use tiphys_model::headers;
 
 /// The limit of concurrent requests in one tunnel, or for each agent in a tunnel between principals. Senders keep to it by
 /// calling `Requester::reserve`.

@@ -2,8 +2,6 @@
 //!
 //! Only deletions that remove the workload have an order. A deletion is only delayed: one that a dependent outlives is carried out.
 
-use crate::sync::held_spec;
-use crate::sync::mirror::{Deletion, Desired};
 use jiff::Timestamp;
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{Object, ResourceKey};
@@ -11,6 +9,8 @@ use tiphys_model::{Object, ResourceKey};
 use super::graph::Graph;
 use super::{Clock, QUIET, Wait};
 use crate::pinning::Spec;
+use crate::sync::held_spec;
+use crate::sync::mirror::{Deletion, Desired};
 
 /// How far the deletion of a dependency has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -3,8 +3,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::sync::resync::digest;
-use crate::sync::{held_spec, refused};
 use jiff::Timestamp;
 use tiphys_model::Object;
 use tiphys_model::argocd::{Application, Operation, SyncOperation};
@@ -14,6 +12,8 @@ use super::standing::{Standing, rollout_of};
 use super::{Clock, QUIET, Wait, names, spec_of};
 use crate::pinning::{Revisions, Spec, is_full_hash};
 use crate::readiness::{Readiness, Status};
+use crate::sync::resync::digest;
+use crate::sync::{held_spec, refused};
 
 /// Decides by which rule a dependent gets its next spec. It is `Following` whenever it has the spec that it would get.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::sync::mirror::{Desired, Mirror};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::{Kind, Object, ResourceKey};
 
 use super::{Wait, is_dependent, names};
+use crate::sync::mirror::{Desired, Mirror};
 
 /// The most Applications that the message about a cycle names.
 const MAX_NAMED: usize = 12;

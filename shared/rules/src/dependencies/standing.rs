@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use crate::sync::rollout_mark::RolloutMark;
 use jiff::Timestamp;
 use tiphys_model::argocd::{Application, HealthStatus, SyncStatus, annotation};
 use tiphys_model::object::ObjectExt as _;
@@ -11,8 +10,8 @@ use tiphys_model::{Object, ResourceKey};
 use super::dependent::Step;
 use super::{Clock, Wait, spec_of};
 use crate::pinning::{Revisions, Spec};
-use crate::readiness::AMBIGUOUS_FOR;
-use crate::readiness::{Readiness, Status};
+use crate::readiness::{AMBIGUOUS_FOR, Readiness, Status};
+use crate::sync::rollout_mark::RolloutMark;
 
 /// The memory about a dependency that is ready although it stays out of sync. Its health may be from before the end of its sync.
 #[derive(Debug)]

@@ -3,13 +3,13 @@
 mod examples;
 mod orders;
 
+use tiphys_model::Kind;
+
+use super::*;
 use crate::sync::held_spec;
 use crate::sync::mirror::{Deletion, Mirror};
 use crate::sync::ownership::{self, AdoptionPolicy, Decision, MismatchPolicy, Policy};
 use crate::sync::resync::digest::Scope;
-use tiphys_model::Kind;
-
-use super::*;
 
 const BRANCH: &str = "main";
 const CASCADE: &str = "resources-finalizer.argocd.argoproj.io";

@@ -7,8 +7,7 @@
 use jiff::{SignedDuration, Timestamp};
 
 use crate::pinning::Spec;
-use crate::readiness::AMBIGUOUS_FOR;
-use crate::readiness::{Assessment, Readiness};
+use crate::readiness::{AMBIGUOUS_FOR, Assessment, Readiness};
 use crate::rollouts::policy::DEFAULT_HEALTH_TIMEOUT;
 
 /// An Application that was seen unhealthy must stay healthy for this long before it counts as healthy, even without a soak time.

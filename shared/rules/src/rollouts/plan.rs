@@ -45,9 +45,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use tiphys_model::argocd;
 use tiphys_model::object::ObjectExt as _;
-use tiphys_model::{AgentName, Object};
+use tiphys_model::{AgentName, Object, argocd};
 
 use self::members::{Cluster, Held, Members, Orphan};
 use crate::pinning::{Revisions, Spec};

@@ -2,17 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::pause::percentile;
-use crate::sync::rollout_mark::is_rollout_name;
 use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 use serde_json::Value;
 use tiphys_model::agent::is_dns_label;
 use tiphys_model::selector::Selector;
-use tiphys_model::value;
-use tiphys_model::{AgentName, Object};
+use tiphys_model::{AgentName, Object, value};
 
+use crate::pause::percentile;
 use crate::readiness::line;
+use crate::sync::rollout_mark::is_rollout_name;
 
 pub type Labels = BTreeMap<String, String>;
 

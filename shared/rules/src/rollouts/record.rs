@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::sync::rollout_mark::RolloutMark;
 use jiff::{SignedDuration, Timestamp};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -15,6 +14,7 @@ use tiphys_model::event::random_uuid;
 
 use crate::pinning::{Revisions, Spec, is_named};
 use crate::readiness;
+use crate::sync::rollout_mark::RolloutMark;
 
 /// The number of accepted changes that can be undone. Each costs room in every entry.
 pub const MAX_UNDONE: usize = 5;

@@ -6,12 +6,12 @@ use tiphys_core::process::work_queue::Progress;
 use tiphys_kube::write_result::WriteResult;
 use tiphys_model::ResourceKey;
 use tiphys_model::object::ObjectExt as _;
+use tiphys_rules::sync::mirror::Desired;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::{Cause, Reconciler};
 use crate::backend::Error;
-use tiphys_rules::sync::mirror::Desired;
 
 /// Number of resources that are reconciled concurrently.
 const WORKERS: usize = 8;

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use serde_json::Value;
 use tiphys_model::argocd::Operation;
 use tiphys_model::{Kind, Object, ResourceKey};
-
-use super::Reconciler;
 use tiphys_rules::sync::mirror::Desired;
 use tiphys_rules::sync::operations;
 use tiphys_rules::sync::ownership::Decision;
+
+use super::Reconciler;
 
 /// Decides how much of an Application's desired state is written now. When its answer changes for another reason than a call of
 /// these methods, the feature has to call [`Reconciler::mark`].

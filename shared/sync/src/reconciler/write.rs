@@ -10,14 +10,14 @@ use tiphys_model::argocd::{Application, annotation};
 use tiphys_model::object::ObjectExt as _;
 use tiphys_model::resource::Part;
 use tiphys_model::{Kind, Object, ResourceKey};
-
-use super::{Cause, Reconciler};
-use crate::backend::{Decide, Error};
 use tiphys_rules::pause;
 use tiphys_rules::sync::mirror::Desired;
 use tiphys_rules::sync::ownership::Decision;
 use tiphys_rules::sync::resync::digest::{self, Scope};
 use tiphys_rules::sync::{backup, stored_form};
+
+use super::{Cause, Reconciler};
+use crate::backend::{Decide, Error};
 
 /// Maximum number of dry runs before a write. One may not be enough, because the API server can alter the altered form again.
 const DRY_RUNS: usize = 3;

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 
 use strum::{EnumString, IntoStaticStr, VariantArray};
 use tiphys_model::Kind;
-
 use tiphys_rules::sync::quiet::StatusForm;
 
 /// Metadata key that offers and confirms features, as a comma-separated list.

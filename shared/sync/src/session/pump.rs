@@ -14,6 +14,8 @@ use futures::stream::{BoxStream, FuturesUnordered, StreamExt as _};
 use prost::Message as _;
 use tiphys_model::event::{Event, EventId, Payload, REFUSED, Target};
 use tiphys_proto::event_stream::Event as WireEvent;
+use tiphys_rules::sync::inbox::{Inbox, Limits};
+use tiphys_rules::sync::outbox::{Acked, Item, Key, Outbox};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -25,8 +27,6 @@ use super::codec::{self, Malformed};
 use super::topic::{Lane, Outcome, Topic, Topics};
 use super::urgent::SendError;
 use crate::session::features::{Feature, Features};
-use tiphys_rules::sync::inbox::{Inbox, Limits};
-use tiphys_rules::sync::outbox::{Acked, Item, Key, Outbox};
 
 /// The limits of each stream's inbox. If an admission webhook hangs, up to 160 requests wait at the API server. By default, a
 /// kube-apiserver handles about 245 requests of all service accounts at once, and other clients need some of those.

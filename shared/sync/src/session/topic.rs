@@ -8,11 +8,11 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tiphys_model::Kind;
 use tiphys_model::event::{Event, EventKind, Target};
+use tiphys_rules::sync::inbox::SlowLanes;
+use tiphys_rules::sync::outbox::{Acked, Item, Key};
 
 use super::features::Features;
 use super::pump::Outgoing;
-use tiphys_rules::sync::inbox::SlowLanes;
-use tiphys_rules::sync::outbox::{Acked, Item, Key};
 
 /// Targets of the events that synchronise Argo CD resources, on both sides.
 pub static SYNC_TARGETS: LazyLock<Vec<Target>> = LazyLock::new(|| {

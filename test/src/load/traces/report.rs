@@ -5,9 +5,8 @@ use std::fmt;
 use anyhow::Context as _;
 use serde::Serialize;
 
-use crate::load::latency::median;
-
 use super::{Flow, Pair, Plan, Setting};
+use crate::load::latency::median;
 
 /// Results of one setting, compared with a process without traces. Ratios are medians of all rounds.
 #[derive(Clone, Debug, Serialize)]

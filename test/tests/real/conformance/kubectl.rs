@@ -1,10 +1,12 @@
 //! Typical kubectl commands.
 
-use std::{path::Path, process::Stdio};
+use std::path::Path;
+use std::process::Stdio;
 
 use serde_json::{Value, json};
 use tiphys_apiserver::{ApiServer, Options};
-use tokio::{io::AsyncWriteExt, process::Command};
+use tokio::io::AsyncWriteExt;
+use tokio::process::Command;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::suite::conformance::lab::DEADLINE;

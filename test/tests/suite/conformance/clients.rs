@@ -4,11 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::ConfigMap;
-use kube::{
-    Api,
-    api::PostParams,
-    runtime::watcher::{Config, Event, watcher},
-};
+use kube::Api;
+use kube::api::PostParams;
+use kube::runtime::watcher::{Config, Event, watcher};
 use serde_json::{Value, json};
 
 use super::lab::{DEADLINE, Lab, config_map, version};

@@ -1,11 +1,9 @@
 //! Gives a case its own namespace on an API server, and records the responses.
 
-use std::{
-    collections::VecDeque,
-    pin::Pin,
-    sync::atomic::{AtomicU32, Ordering},
-    time::Duration,
-};
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
 use futures::{Stream, StreamExt};
 use http::{Request, header};

@@ -4,9 +4,8 @@
 pub(crate) mod syncs;
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
-use kube::Client;
-use kube::ResourceExt as _;
 use kube::api::{Api, DeleteParams, ListParams, PostParams};
+use kube::{Client, ResourceExt as _};
 use serde_json::{Value, json};
 use tiphys_admin::site_record::Status;
 use tiphys_admin::site_requests::SiteRequest;

@@ -123,7 +123,6 @@ fn is_set_anew<T: PartialEq>(before: Option<T>, after: Option<T>) -> bool {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-
     use tiphys_model::argocd::annotation;
 
     use super::*;

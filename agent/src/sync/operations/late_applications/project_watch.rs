@@ -138,7 +138,6 @@ fn is_waiting(application: &Object, is_project_closed: bool, changed_at: Timesta
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-
     use tiphys_model::argocd::annotation;
 
     use super::*;

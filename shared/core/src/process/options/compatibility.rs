@@ -5,7 +5,6 @@ use std::marker::PhantomData;
 
 use clap::builder::ValueParser;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
-
 use tiphys_model::value;
 
 const HEADING: &str = "Flags of argocd-agent without effect";

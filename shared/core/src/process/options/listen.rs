@@ -1,14 +1,13 @@
 //! Addresses to listen on and to connect to.
 
-use std::fmt;
-use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::str::FromStr;
+use std::{fmt, io};
 
+use tiphys_model::value::InvalidValue;
 use tokio::net::TcpListener;
 
 use super::Problem;
-use tiphys_model::value::InvalidValue;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListenAddress {

@@ -8,12 +8,13 @@ use std::path::{Path, PathBuf};
 
 use clap::builder::ValueParser;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{Arg, ArgAction, ArgMatches, Args, Command, parser::ValueSource};
+use clap::parser::ValueSource;
+use clap::{Arg, ArgAction, ArgMatches, Args, Command};
 use serde_json::{Map, Value};
+use tiphys_model::value::{self, InvalidValue};
 
 use super::{Problem, Problems};
 use crate::text_file;
-use tiphys_model::value::{self, InvalidValue};
 
 /// The flag that names the file of options. Flatten it into the options of a command.
 #[derive(Debug, Clone, Default, Args)]

@@ -1,10 +1,10 @@
 use std::collections::BTreeMap;
 
 use clap::ValueEnum;
+use tiphys_model::value::InvalidValue;
 use tracing::level_filters::LevelFilter;
 
 use super::Problems;
-use tiphys_model::value::InvalidValue;
 
 /// Log format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

@@ -1,8 +1,9 @@
-use super::{Problem, Problems};
 use tiphys_model::agent::is_dns_label;
 use tiphys_model::pattern::NamePattern;
 use tiphys_model::selector::Selector;
 use tiphys_model::value::InvalidValue;
+
+use super::{Problem, Problems};
 
 /// Checks the syntax of a label selector when the process starts. Otherwise a typing error would appear only at the first
 /// watch.

@@ -1,10 +1,11 @@
 use std::path::{Path, PathBuf};
 
+use tiphys_model::text;
+use tiphys_model::value::InvalidValue;
+
 use super::{Problem, Problems};
 use crate::security::pem;
 use crate::security::tls::{self, Policy, Version};
-use tiphys_model::text;
-use tiphys_model::value::InvalidValue;
 
 /// Where a certificate chain and its private key are stored: in two PEM files, or in one Secret.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,10 +2,9 @@ use std::fmt::{self, Write as _};
 
 use jiff::Timestamp;
 use serde_json::Value;
+use tiphys_model::text::is_treacherous;
 use tracing::Level;
 use tracing::field::{Field, Visit};
-
-use tiphys_model::text::is_treacherous;
 
 /// Fields of an event or span, in the order in which they were recorded.
 #[derive(Debug, Default)]

@@ -6,7 +6,6 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
-
 use tiphys_core::body::BoxError;
 
 /// A body from a tunnel, which ends with an error if it is incomplete.

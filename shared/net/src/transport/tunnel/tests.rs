@@ -7,12 +7,12 @@ use http::{Method, StatusCode};
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use tiphys_core::body;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::{Notify, mpsc};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::*;
-use tiphys_core::body;
 
 /// Two byte streams that are connected to each other.
 fn joined() -> (ByteStream, ByteStream) {

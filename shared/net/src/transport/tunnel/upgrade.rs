@@ -8,7 +8,6 @@
 use http::header::{CONNECTION, CONTENT_LENGTH, UPGRADE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, request, response};
 use hyper::ext::Protocol;
-
 use tiphys_model::headers;
 
 /// The header that keeps the original method of a request that was packed into a CONNECT.

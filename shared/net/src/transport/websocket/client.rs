@@ -19,6 +19,7 @@ use hyper::upgrade::Upgraded;
 use parking_lot::Mutex;
 use tiphys_core::process::tasks;
 use tiphys_core::security::tls::Alpn;
+use tiphys_model::headers::has_item;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 use tokio_tungstenite::tungstenite::handshake::client::generate_key;
@@ -35,7 +36,6 @@ use super::socket::{self, CallError, OpenSocket, Reader, Writer};
 use super::{LARGEST_MESSAGE, LINGER, MAX_HTTP_HEAD, PROTOCOL};
 use crate::transport::connect::{self, Connected};
 use crate::transport::{DialOptions, Error, Keepalive};
-use tiphys_model::headers::has_item;
 
 /// An unused first connection is discarded after this time, because the other side may have closed it.
 const MAX_IDLE: Duration = Duration::from_secs(5);

@@ -18,6 +18,7 @@ use hyper::service::service_fn;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tiphys_core::process::tasks::Tasks;
+use tiphys_model::headers::{has_item, strip_prefixed};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
@@ -34,7 +35,6 @@ use super::frame::{self, Frame, Malformed};
 use super::socket::{self, CallError, OpenSocket, Reader, Writer};
 use super::{LINGER, MAX_HTTP_HEAD, PROTOCOL};
 use crate::transport::{Connection, HandshakeError, HandshakeFailure, Keepalive, OnFailure, Peer};
-use tiphys_model::headers::{has_item, strip_prefixed};
 
 /// The time that a client has to send the headers of its handshake request.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);

@@ -7,7 +7,6 @@ mod rules;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::sync::rollout_mark::refusal;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 use tiphys_model::argocd::annotation;
@@ -21,6 +20,7 @@ use crate::rollouts::comparison::{ComparisonResult, Comparisons, Question};
 use crate::rollouts::policy::Rollout;
 use crate::rollouts::record::Entry;
 use crate::rollouts::report::{Report, Stage};
+use crate::sync::rollout_mark::refusal;
 
 const NAME: &str = "shop";
 const BRANCH: &str = "main";

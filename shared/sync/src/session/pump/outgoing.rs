@@ -8,12 +8,12 @@ use parking_lot::Mutex;
 use tiphys_core::process::clock;
 use tiphys_model::Object;
 use tiphys_model::event::{Event, EventId};
+use tiphys_rules::sync::outbox::{Acked, Key, Outbox};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::session::spans::EventSpans;
 use crate::session::urgent::{SendError, UrgentQueue};
-use tiphys_rules::sync::outbox::{Acked, Key, Outbox};
 
 /// The content of an outbox entry: a resource or a topic's state, whose event is built only when it is sent, or a complete event.
 #[derive(Clone, Debug)]
