@@ -136,6 +136,9 @@ pub(crate) const EXCLUSIVE: [&str; 19] = [
     "quiet",
 ];
 
+/// Journeys that stop a cluster's application controller on purpose.
+pub(crate) const STOP_THE_CONTROLLER: [&str; 2] = ["stalled", "alarms"];
+
 /// Returns `TIPHYS_ROUNDS`, which enlarges the journeys that print figures. Without it, they have the size that CI can afford.
 fn rounds() -> Option<u32> {
     std::env::var("TIPHYS_ROUNDS").ok()?.parse().ok()

@@ -24,6 +24,7 @@ use tiphys_model::object::ObjectExt as _;
 use tiphys_rules::sync::operations;
 use tokio::time::Instant;
 
+use super::cases::STOP_THE_CONTROLLER;
 use super::place::{self, Place};
 
 /// The time between two lists of a cluster's Applications.
@@ -35,7 +36,7 @@ const MAX_WAITING: usize = 10;
 /// The most refreshes that a run may need, in all its journeys together.
 const MAX_NEEDED: usize = 5;
 
-/// The refreshes of a run that have ended a wait.
+/// The refreshes that a run has needed.
 #[derive(Default)]
 pub(crate) struct Refreshes {
     /// The place and the Application of each.
@@ -44,16 +45,8 @@ pub(crate) struct Refreshes {
 
 /// The wait of one Application for its controller. It gets one refresh at most.
 enum Wait {
-    Unchanged {
-        resource_version: Option<String>,
-        since: Instant,
-    },
-    /// The refresh was requested after the last list.
-    JustRefreshed {
-        name: String,
-    },
-    /// The refresh has not helped, as when a journey has stopped the controller.
-    RefreshedInVain,
+    Unchanged { resource_version: Option<String>, since: Instant },
+    Refreshed,
 }
 
 impl Refreshes {
@@ -82,21 +75,20 @@ impl Refreshes {
         loop {
             tokio::time::sleep(INTERVAL).await;
             let mut waiting = all.list(&ListParams::default()).await?.items;
-            waiting.retain(|it| has_open_request(it) || has_outdated_sync_status(it));
+            waiting.retain(waits_for_controller);
             let has_backlog = waiting.len() > MAX_WAITING;
 
             let mut earlier_waits = std::mem::take(&mut waits);
             for application in waiting {
                 let version = &application.metadata.resource_version;
                 let wait = match earlier_waits.remove(&application.metadata.uid) {
-                    Some(Wait::JustRefreshed { .. } | Wait::RefreshedInVain) => Wait::RefreshedInVain,
+                    Some(Wait::Refreshed) => Wait::Refreshed,
                     Some(Wait::Unchanged { resource_version, since }) if resource_version == *version => {
-                        if has_backlog || since.elapsed() < STUCK_AFTER {
-                            Wait::Unchanged { resource_version, since }
+                        let is_stuck = !has_backlog && since.elapsed() >= STUCK_AFTER;
+                        if is_stuck && self.refresh(place, cluster, &application).await? {
+                            Wait::Refreshed
                         } else {
-                            println!("{place}: refreshing {}, which is stuck", application.name());
-                            refresh(cluster, &application).await?;
-                            Wait::JustRefreshed { name: application.name().to_owned() }
+                            Wait::Unchanged { resource_version, since }
                         }
                     }
                     Some(Wait::Unchanged { .. }) | None => {
@@ -105,14 +97,37 @@ impl Refreshes {
                 };
                 waits.insert(application.metadata.uid, wait);
             }
-
-            for ended in earlier_waits.into_values() {
-                if let Wait::JustRefreshed { name } = ended {
-                    self.needed.lock().push(format!("{name}, {place}"));
-                }
-            }
         }
     }
+
+    /// Requests a refresh, and counts it. Returns false if the Application has changed or gone meanwhile.
+    async fn refresh(&self, place: &str, cluster: &Client, application: &Object) -> anyhow::Result<bool> {
+        // A request for the refresh that already waits would change nothing, so the controller would not hear of it.
+        let kind =
+            if application.annotation(annotation::REFRESH) == Some("normal") { "hard" } else { "normal" };
+        let patch = json!({"metadata": {
+            "resourceVersion": application.metadata.resource_version,
+            "annotations": {annotation::REFRESH: kind},
+        }});
+        let name = application.name();
+        let api = place::workloads(cluster, "Application", application.namespace());
+        match api.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await {
+            Ok(_) => {
+                println!("{place}: {name} is stuck, and gets a {kind} refresh");
+                self.needed.lock().push(format!("{name}, {place}"));
+                Ok(true)
+            }
+            Err(error) if is_not_found(&error) || is_conflict(&error) => Ok(false),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+fn waits_for_controller(application: &Object) -> bool {
+    // Each journey deploys to a namespace of its own name.
+    let journey = Application::of(application).spec().destination().namespace();
+    !STOP_THE_CONTROLLER.contains(&journey)
+        && (has_open_request(application) || has_outdated_sync_status(application))
 }
 
 fn has_open_request(application: &Object) -> bool {
@@ -125,20 +140,4 @@ fn has_outdated_sync_status(application: &Object) -> bool {
     status.sync().status() == Some(SyncStatus::OutOfSync)
         && status.resources().next().is_some()
         && status.resources().all(|resource| resource.sync_status() == Some(SyncStatus::Synced))
-}
-
-/// Requests a refresh, unless the Application has changed or gone meanwhile.
-async fn refresh(cluster: &Client, application: &Object) -> anyhow::Result<()> {
-    // A request for the refresh that already waits would change nothing, so the controller would not hear of it.
-    let kind = if application.annotation(annotation::REFRESH) == Some("normal") { "hard" } else { "normal" };
-    let patch = json!({"metadata": {
-        "resourceVersion": application.metadata.resource_version,
-        "annotations": {annotation::REFRESH: kind},
-    }});
-    let api = place::workloads(cluster, "Application", application.namespace());
-    match api.patch(application.name(), &PatchParams::default(), &Patch::Merge(patch)).await {
-        Ok(_) => Ok(()),
-        Err(error) if is_not_found(&error) || is_conflict(&error) => Ok(()),
-        Err(error) => Err(error.into()),
-    }
 }
