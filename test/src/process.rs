@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use parking_lot::Mutex;
@@ -15,7 +16,10 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, BufReader};
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
+
+/// Kubernetes gives a pod this long to end after SIGTERM, by default.
+const GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// A process, which is killed on drop.
 #[derive(Debug)]
@@ -160,6 +164,15 @@ impl Process {
         let status = child.wait().await?;
         ensure!(status.success(), "{} ended with {status}: {}", self.name, self.heard.reason());
         Ok(())
+    }
+
+    /// Terminates the process, and starts another binary with the same arguments and log, as an upgrade does.
+    pub async fn replace(&mut self, program: &Path) -> anyhow::Result<()> {
+        let terminated = timeout(GRACE_PERIOD, self.terminate()).await;
+        terminated.with_context(|| format!("{} has not ended after SIGTERM", self.name))??;
+        self.heard.note(&format!("--- replaced by {}", program.display()));
+        self.program = program.to_owned();
+        self.start()
     }
 
     /// Returns true if the process runs. Records an unexpected exit.

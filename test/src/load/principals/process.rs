@@ -15,7 +15,9 @@ pub struct Principal {
     pub process: Process,
     /// Address for agents.
     pub address: SocketAddr,
-    metrics: u16,
+    /// The port of the metrics and the operator API.
+    pub metrics: u16,
+    health: u16,
 }
 
 impl Principal {
@@ -33,14 +35,15 @@ impl Principal {
         let arguments = arguments.chain(ports).chain(control.options());
         let mut process = Process::new(name, program, arguments.collect(), control.folder())?;
         process.start()?;
-        let ready = async {
-            until("a principal that is ready", async || page(health, "/readyz").await.is_ok()).await?;
-            let address = *process.listens().borrow();
-            address.context("the principal has no address")
-        };
-        let log = process.log();
-        let address = ready.await.with_context(|| std::fs::read_to_string(log).unwrap_or_default())?;
-        Ok(Self { process, address, metrics })
+        let address = until_ready(&process, health).await?;
+        Ok(Self { process, address, metrics, health })
+    }
+
+    /// Replaces the principal by that of another binary with the same options, and waits until it is ready.
+    pub async fn replace(&mut self, program: &Path) -> anyhow::Result<()> {
+        self.process.replace(program).await?;
+        self.address = until_ready(&self.process, self.health).await?;
+        Ok(())
     }
 
     /// Gives a command to the operator API. The principal needs `--metrics-login=remote` for that.
@@ -69,6 +72,16 @@ impl Principal {
         line.and_then(|number| number.trim().parse().ok())
             .with_context(|| format!("the principal has no {name}"))
     }
+}
+
+/// Waits until a principal is ready, and returns its address for agents. An error has the principal's log.
+async fn until_ready(process: &Process, health: u16) -> anyhow::Result<SocketAddr> {
+    let ready = async {
+        until("a principal that is ready", async || page(health, "/readyz").await.is_ok()).await?;
+        let address = *process.listens().borrow();
+        address.context("the principal has no address")
+    };
+    ready.await.with_context(|| std::fs::read_to_string(process.log()).unwrap_or_default())
 }
 
 /// Fetches a page. Fails unless the answer is 200.
