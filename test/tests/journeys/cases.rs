@@ -4,6 +4,7 @@ mod charts;
 mod delivery;
 mod fleet;
 mod ha;
+mod previous_release;
 mod proxies;
 mod sync;
 
@@ -23,7 +24,8 @@ use self::sync::{
 };
 use super::journey::{CASCADE, Journey};
 use super::place::{
-    ALONE, APART, AUTONOMOUS, BY_DESTINATION, BY_NAMESPACE, MANAGED, REPLICAS, WITH_PODS, WITHOUT_GIT,
+    ALONE, APART, AUTONOMOUS, BY_DESTINATION, BY_NAMESPACE, MANAGED, REPLACEABLE, REPLICAS, WITH_PODS,
+    WITHOUT_GIT,
 };
 
 /// Names all journeys with their places, and calls the function of a journey by its name.
@@ -85,6 +87,7 @@ journeys! {
     &[MANAGED, AUTONOMOUS] => quiet: quiet;
     &[APART] => alarms: alarms;
     &[REPLICAS] => restarts: restarts;
+    &[REPLACEABLE] => previous_release: upgraded;
     &[BY_NAMESPACE, MANAGED] => dependencies: trailing;
     &[BY_DESTINATION] => on_call: paged;
     &[BY_NAMESPACE] => dependencies: crowded;
@@ -94,11 +97,12 @@ journeys! {
     &[WITH_PODS] => pods: crashing, shortlived, collapsed, imageless, scaled;
 }
 
-/// Journeys that are too long for CI. They are walked only when they are named, as `make long-journeys` does.
-pub(crate) const LONG: [&str; 15] = [
+/// Journeys that are too long for CI. They are walked only when they are named, as `make nightly` does.
+pub(crate) const LONG: [&str; 16] = [
     "quiet",
     "alarms",
     "restarts",
+    "upgraded",
     "paged",
     "trailing",
     "crowded",

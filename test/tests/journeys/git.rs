@@ -42,6 +42,11 @@ impl Git {
         Ok(git)
     }
 
+    /// Creates a second repository beside this one.
+    pub(crate) async fn create_another(&self, name: &str) -> anyhow::Result<Self> {
+        Self::create(self.folder.parent().context("the repository is in no directory")?, name).await
+    }
+
     pub(crate) fn url(&self) -> String {
         format!("file://{}", self.folder.display())
     }

@@ -244,9 +244,14 @@ impl<'a> Journey<'a> {
 
     /// Sets the phase of a pod, as a kubelet does.
     pub(crate) async fn end_pod(&self, name: &str, phase: &str) -> anyhow::Result<()> {
+        self.end_pod_on(EDGE, name, phase).await
+    }
+
+    /// The same on the cluster with this name.
+    pub(crate) async fn end_pod_on(&self, cluster: &str, name: &str, phase: &str) -> anyhow::Result<()> {
         let patch = json!({"status": {"phase": phase}});
         self.each(async |place| {
-            let pods = place::workloads(&place.cluster, "Pod", self.name);
+            let pods = place::workloads(place.cluster_named(cluster)?, "Pod", self.name);
             pods.patch_status(name, &PatchParams::default(), &Patch::Merge(&patch)).await?;
             Ok(())
         })

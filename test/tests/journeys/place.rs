@@ -3,6 +3,7 @@
 mod controller;
 mod on_node;
 mod operator;
+mod replaceable;
 mod replicas;
 mod without_git;
 
@@ -31,6 +32,8 @@ use tokio::sync::Mutex;
 pub(crate) use self::controller::Polling;
 use self::on_node::OnNode;
 pub(crate) use self::operator::Operator;
+pub(crate) use self::replaceable::Release;
+use self::replaceable::Replaceable;
 use self::replicas::Replicas;
 use super::argocd::{ArgoCd, REDIS_PASSWORD};
 
@@ -42,16 +45,19 @@ pub(crate) const MANAGED: &str = "managed, on a node";
 pub(crate) const AUTONOMOUS: &str = "autonomous, on a node";
 /// The place whose principals are processes that a journey can kill.
 pub(crate) const REPLICAS: &str = "with replicas";
+/// The place that begins with the previous release, and whose principal and agents a journey can replace.
+pub(crate) const REPLACEABLE: &str = "with two releases";
 /// Like [`BY_DESTINATION`], for a journey that needs empty clusters and leaves them broken.
 pub(crate) const APART: &str = "apart";
 /// Like [`BY_DESTINATION`], with real API servers and nodes. It takes the same clusters as [`MANAGED`] and [`AUTONOMOUS`].
 pub(crate) const WITH_PODS: &str = "with pods";
 /// Places that run at the same time: those with embedded API servers, those with real ones, and those that stand apart.
-pub(crate) const STAGES: [&[&str]; 5] = [
+pub(crate) const STAGES: [&[&str]; 6] = [
     &[ALONE, BY_NAMESPACE, BY_DESTINATION, WITHOUT_GIT],
     &[MANAGED, AUTONOMOUS],
     &[APART],
     &[REPLICAS],
+    &[REPLACEABLE],
     &[WITH_PODS],
 ];
 
@@ -81,7 +87,7 @@ pub(crate) struct Place {
     pub(crate) second: Option<Client>,
     /// API server of [`THIRD`], in [`BY_DESTINATION`] and [`WITH_PODS`].
     third: Option<Client>,
-    /// The same two places have the operator API.
+    /// The same two places have the operator API, and so does [`REPLACEABLE`].
     operator: Option<Operator>,
     /// Argo CD's own API.
     pub(crate) argocd: Client,
@@ -102,6 +108,7 @@ enum Sides {
     Two(Box<Installation>, Vec<Edge>, Vec<Proxy>),
     OnNode(Box<OnNode>),
     Replicas(Box<Replicas>),
+    Replaceable(Box<Replaceable>),
 }
 
 /// A control plane with a principal, and Argo CD without an application controller.
@@ -158,6 +165,7 @@ impl Place {
             MANAGED => Self::on_node(name, Mode::Managed, 0, root).await,
             AUTONOMOUS => Self::on_node(name, Mode::Autonomous, 2, root).await,
             REPLICAS => Self::with_replicas(root).await,
+            REPLACEABLE => Self::with_previous_release(root, &by_destination).await,
             other => anyhow::bail!("{other} is no place"),
         }?;
         until(&format!("Argo CD's server, {name}"), async || {
@@ -346,7 +354,7 @@ impl Place {
     /// True if all agents that run have this state in the fleet.
     pub(crate) fn are_agents(&self, state: &str) -> bool {
         let (installation, agents) = match &self.sides {
-            Sides::One(..) | Sides::Replicas(_) => return false,
+            Sides::One(..) | Sides::Replicas(_) | Sides::Replaceable(_) => return false,
             Sides::Two(installation, _, links) => (&**installation, links.len()),
             Sides::OnNode(sides) => (&sides.installation, 1),
         };
@@ -357,6 +365,7 @@ impl Place {
     pub(crate) fn link(&self) -> Option<(&Proxy, SocketAddr)> {
         match &self.sides {
             Sides::Two(installation, _, links) => Some((&links[0], installation.principal.address)),
+            Sides::Replaceable(sides) => Some((&sides.links[0], sides.control.address)),
             Sides::One(..) | Sides::OnNode(_) | Sides::Replicas(_) => None,
         }
     }
@@ -424,6 +433,7 @@ impl Place {
             Sides::One(control, _away) => control.end(Vec::new()).await?,
             Sides::Two(installation, edges, _links) => installation.end(edges).await?,
             Sides::Replicas(replicas) => replicas.end().await?,
+            Sides::Replaceable(sides) => sides.end().await?,
             Sides::OnNode(sides) => {
                 let mut agent = sides.agent.into_inner();
                 agent.look();
@@ -446,11 +456,22 @@ fn real_servers(first: usize) -> anyhow::Result<Servers> {
 
 /// Starts the built program as the agent of a cluster, with these further options.
 fn start_agent(name: &str, root: &Path, cluster: &ServedCluster, options: &str) -> anyhow::Result<Process> {
+    start_agent_of(&program::built(None)?, name, root, cluster, options)
+}
+
+/// Like [`start_agent`], with another binary.
+fn start_agent_of(
+    binary: &Path,
+    name: &str,
+    root: &Path,
+    cluster: &ServedCluster,
+    options: &str,
+) -> anyhow::Result<Process> {
     let line = format!(
         "agent --creds=mtls:any --server-address=127.0.0.1 --redis-password={REDIS_PASSWORD} --metrics-port=0 --healthz-port=0 {options}"
     );
     let line = line.split(' ').map(str::to_owned).chain(cluster.named()).collect();
-    let mut agent = Process::new(name, &program::built(None)?, line, root)?;
+    let mut agent = Process::new(name, binary, line, root)?;
     agent.start()?;
     Ok(agent)
 }

@@ -82,7 +82,7 @@ impl Place {
     fn node(&self) -> anyhow::Result<&OnNode> {
         match &self.sides {
             Sides::OnNode(sides) => Ok(sides),
-            Sides::One(..) | Sides::Two(..) | Sides::Replicas(_) => {
+            Sides::One(..) | Sides::Two(..) | Sides::Replicas(_) | Sides::Replaceable(_) => {
                 anyhow::bail!("{} has no node", self.name)
             }
         }

@@ -1,15 +1,17 @@
-//! The operator API of a principal in this process, and the `tiphys` command that talks to it.
+//! The operator API of a principal, and the `tiphys` command that talks to it.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::ensure;
 use kube::{Client, Config};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tiphys_net::http::pages::TrustedClients;
 use tiphys_net::http::server::HttpServer;
 use tiphys_test::installation::realm::ARGOCD;
-use tiphys_test::installation::{ANY_PORT, Installation};
+use tiphys_test::installation::{ANY_PORT, ControlPlane, Installation};
+use tiphys_test::load::principals::process::Principal;
 use tiphys_test::program;
 use tokio::net::TcpListener;
 use tokio::process::Command;
@@ -19,11 +21,14 @@ use super::create;
 
 pub(crate) struct Operator {
     api: Client,
+    /// The binary of the command.
+    binary: Mutex<PathBuf>,
     /// Kubeconfig of the control plane.
     kubeconfig: PathBuf,
     /// Home directory of the command.
     home: PathBuf,
-    _serving: DropGuard,
+    /// A principal that is a process serves the API itself.
+    _serving: Option<DropGuard>,
 }
 
 /// The result of a `tiphys` command.
@@ -53,10 +58,32 @@ impl Operator {
         create(&installation.control.client(), record).await?;
         Ok(Self {
             api: Client::try_from(Config::new(format!("http://{address}").parse()?))?,
+            binary: Mutex::new(program::built(None)?),
             kubeconfig: installation.control.cluster.kubeconfig().to_owned(),
             home: home.to_owned(),
-            _serving: serving,
+            _serving: Some(serving),
         })
+    }
+
+    /// Uses the API of a principal that is a process, and runs commands with this binary.
+    pub(super) fn of_process(
+        principal: &Principal,
+        binary: &Path,
+        control: &ControlPlane,
+        home: &Path,
+    ) -> anyhow::Result<Self> {
+        Ok(Self {
+            api: Client::try_from(Config::new(format!("http://127.0.0.1:{}", principal.metrics).parse()?))?,
+            binary: Mutex::new(binary.to_owned()),
+            kubeconfig: control.cluster.kubeconfig().to_owned(),
+            home: home.to_owned(),
+            _serving: None,
+        })
+    }
+
+    /// Runs the following commands with another binary.
+    pub(super) fn use_binary(&self, binary: &Path) {
+        binary.clone_into(&mut self.binary.lock());
     }
 
     /// Reads a path of the API. That costs far less than a command, and so suits waits.
@@ -66,7 +93,7 @@ impl Operator {
 
     /// Runs `tiphys` with the words of this line, whatever its exit code.
     pub(crate) async fn attempt(&self, line: &str) -> anyhow::Result<Answer> {
-        let mut tiphys = Command::new(program::built(None)?);
+        let mut tiphys = Command::new(self.binary.lock().as_path());
         tiphys.args(line.split(' ')).arg("--kubeconfig").arg(&self.kubeconfig);
         tiphys.env("HOME", &self.home).stdin(Stdio::null()).kill_on_drop(true);
         let output = tiphys.output().await?;

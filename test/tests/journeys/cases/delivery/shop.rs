@@ -20,17 +20,17 @@ use crate::place::{self, EDGE, Operator, Place, SECOND, THIRD};
 use crate::view;
 
 /// A canary and production.
-pub(super) const TWO: &[&str] = &[EDGE, SECOND];
-pub(super) const THREE: &[&str] = &[EDGE, SECOND, THIRD];
+pub(crate) const TWO: &[&str] = &[EDGE, SECOND];
+pub(crate) const THREE: &[&str] = &[EDGE, SECOND, THIRD];
 /// Time limit of each wait for the rollout.
 const TIMEOUT: Duration = Duration::from_mins(5);
 /// A wave that is opened wrongly has deployed its change within this time.
 const TIME_TO_DEPLOY: Duration = Duration::from_secs(5);
 
-pub(super) struct Shop<'a> {
+pub(crate) struct Shop<'a> {
     pub(crate) on: &'a Journey<'a>,
     pub(crate) place: &'a Place,
-    pub(super) tiphys: &'a Operator,
+    pub(crate) tiphys: &'a Operator,
     /// The first cluster is the scout.
     clusters: &'static [&'static str],
 }
@@ -42,7 +42,7 @@ pub(crate) fn version(name: &str) -> [Value; 2] {
 }
 
 /// Returns the waves `canary` with [`EDGE`] and these further fields, and `rest`.
-pub(super) fn canary_first(fields: &Value) -> Value {
+pub(crate) fn canary_first(fields: &Value) -> Value {
     let mut canary = wave("canary", &[EDGE]);
     for (field, value) in fields.as_object().into_iter().flatten() {
         canary[field] = value.clone();
@@ -51,19 +51,19 @@ pub(super) fn canary_first(fields: &Value) -> Value {
 }
 
 /// Returns the waves `canary` with [`EDGE`], `half` with [`SECOND`] and the approver `qa`, and `rest`.
-pub(super) fn approved_in_the_middle() -> Value {
+pub(crate) fn approved_in_the_middle() -> Value {
     let mut half = wave("half", &[SECOND]);
     half["approvers"] = json!(["qa"]);
     json!([wave("canary", &[EDGE]), half, {"name": "rest"}])
 }
 
 /// Returns true if the newest change has this number and state.
-pub(super) fn is_in(report: &Report, number: u64, state: Stage) -> bool {
+pub(crate) fn is_in(report: &Report, number: u64, state: Stage) -> bool {
     report.state == state && report.change.as_ref().is_some_and(|change| change.number == number)
 }
 
 /// Returns true if the change with this number waits in this wave.
-pub(super) fn is_at(report: &Report, number: u64, wave: &str) -> bool {
+pub(crate) fn is_at(report: &Report, number: u64, wave: &str) -> bool {
     let open = report.change.as_ref().and_then(|change| change.wave.as_deref());
     is_in(report, number, Stage::Progressing) && open == Some(wave)
 }
@@ -76,7 +76,7 @@ impl<'a> Shop<'a> {
     }
 
     /// Returns when all clusters are healthy with these manifests, and a rollout with this spec holds them.
-    pub(super) async fn open(
+    pub(crate) async fn open(
         on: &'a Journey<'a>,
         clusters: &'static [&'static str],
         manifests: &[Value],
@@ -106,7 +106,7 @@ impl<'a> Shop<'a> {
     }
 
     /// Creates the rollout once all Applications are healthy, and waits until it holds them.
-    pub(super) async fn hold(&self, spec: Value) -> anyhow::Result<()> {
+    pub(crate) async fn hold(&self, spec: Value) -> anyhow::Result<()> {
         let is_healthy = |it: &Value| {
             has_ended(it)
                 && text(it, "/status/sync/status") == "Synced"
@@ -138,7 +138,7 @@ impl<'a> Shop<'a> {
     }
 
     /// Waits until the scout follows the branch, so that a refresh finds the next commit.
-    pub(super) async fn until_scouting(&self) -> anyhow::Result<()> {
+    pub(crate) async fn until_scouting(&self) -> anyhow::Result<()> {
         self.on.until(&self.name(self.clusters[0]), "the scout's return to the branch", follows_branch).await
     }
 
@@ -150,12 +150,12 @@ impl<'a> Shop<'a> {
     }
 
     /// Commits a file that no Application deploys. Returns the commit.
-    pub(super) async fn edit_readme(&self, content: &str) -> anyhow::Result<String> {
+    pub(crate) async fn edit_readme(&self, content: &str) -> anyhow::Result<String> {
         self.on.git.commit_files("docs", [("README.md", &json!(content))]).await
     }
 
     /// Refreshes all Applications, as Git's webhook does.
-    pub(super) async fn announce(&self) -> anyhow::Result<()> {
+    pub(crate) async fn announce(&self) -> anyhow::Result<()> {
         for cluster in self.clusters {
             self.on.refresh(&self.name(cluster)).await?;
         }
@@ -163,7 +163,7 @@ impl<'a> Shop<'a> {
     }
 
     /// Runs `tiphys rollout` with this verb, the rollout's name and the further words of the line. Returns its output.
-    pub(super) async fn steer(&self, line: &str) -> anyhow::Result<String> {
+    pub(crate) async fn steer(&self, line: &str) -> anyhow::Result<String> {
         self.tiphys.run(&self.command(line)).await
     }
 
@@ -185,16 +185,16 @@ impl<'a> Shop<'a> {
     }
 
     /// Waits until the change with this number has this state, and returns that report.
-    pub(super) async fn until_state(&self, number: u64, state: Stage) -> anyhow::Result<Report> {
+    pub(crate) async fn until_state(&self, number: u64, state: Stage) -> anyhow::Result<Report> {
         self.until(&format!("change {number} {state:?}"), |it| is_in(it, number, state)).await
     }
 
-    pub(super) async fn until_yes(&self, cluster: &str) -> anyhow::Result<()> {
+    pub(crate) async fn until_yes(&self, cluster: &str) -> anyhow::Result<()> {
         self.until_cluster(cluster, "the yes", |it| it.vote == Some(Vote::Yes)).await
     }
 
     /// Waits until the report explains a cluster's vote with this word.
-    pub(super) async fn until_reason(&self, cluster: &str, word: &str) -> anyhow::Result<()> {
+    pub(crate) async fn until_reason(&self, cluster: &str, word: &str) -> anyhow::Result<()> {
         self.until_cluster(cluster, word, |it| it.reason.contains(word)).await
     }
 
@@ -212,13 +212,13 @@ impl<'a> Shop<'a> {
     }
 
     /// Waits until a cluster has deployed the version with this name.
-    pub(super) async fn until_runs(&self, cluster: &str, version: &str) -> anyhow::Result<()> {
+    pub(crate) async fn until_runs(&self, cluster: &str, version: &str) -> anyhow::Result<()> {
         let client = self.place.cluster_named(cluster)?;
         let look = async || view::workloads(client, "ConfigMap", self.on.name).await;
         wait(&format!("{version} on {cluster}"), look, |it| text(it, "/one/a") == version).await.map(drop)
     }
 
-    pub(super) async fn until_all_run(&self, version: &str) -> anyhow::Result<()> {
+    pub(crate) async fn until_all_run(&self, version: &str) -> anyhow::Result<()> {
         for cluster in self.clusters {
             self.until_runs(cluster, version).await?;
         }
@@ -233,14 +233,14 @@ impl<'a> Shop<'a> {
     }
 
     /// Fails if a cluster has ever synced this revision, after a while in which it could have.
-    pub(super) async fn spares(&self, cluster: &str, revision: &str) -> anyhow::Result<()> {
+    pub(crate) async fn spares(&self, cluster: &str, revision: &str) -> anyhow::Result<()> {
         sleep(TIME_TO_DEPLOY).await;
         ensure!(!self.has_synced(cluster, revision).await?, "{cluster} has deployed {revision}");
         Ok(())
     }
 
     /// Sets the health that the pods of a [`version`] have on one cluster, now or when it deploys them.
-    pub(super) async fn set_health(&self, cluster: &str, name: &str, health: &str) -> anyhow::Result<()> {
+    pub(crate) async fn set_health(&self, cluster: &str, name: &str, health: &str) -> anyhow::Result<()> {
         let client = self.place.cluster_named(cluster)?;
         let [_, mut pods] = version(name);
         pods["metadata"]["namespace"] = json!(self.on.name);
