@@ -8,12 +8,14 @@ SHELL := bash
 .PHONY: conformance manifest-check catalog-clients quick-start journeys small-fleet on-nodes first-cluster direct-clusters
 .PHONY: build-distributed docker-up run-distributed coverage
 .PHONY: nightly simulate mutants chaos long-journeys nightly-images gitops upgrades fuzz rules without-kafka providers spire advisories
-.PHONY: cert-manager cert-manager-controllers
+.PHONY: cert-manager cert-manager-controllers previous-release
 
 export CARGO_TARGET_DIR ?= $(CURDIR)/target
 # Of the programs in the image.
 export PROFILE ?= dev
 COMPOSE ?= docker compose
+# The commit of the previous release, which is 0.1.0.
+PREVIOUS ?= b02cfb56
 
 bin := $(CARGO_TARGET_DIR)/debug
 dist := $(CARGO_TARGET_DIR)/dist
@@ -174,7 +176,7 @@ bench: ## Builds target/release/tiphys and target/release/bench
 	cargo build --release -p tiphys
 	cargo build --release -p tiphys-test
 
-nightly: simulate mutants chaos long-journeys gitops upgrades cert-manager fuzz rules without-kafka providers spire advisories ## The next twelve tasks, and advisories of dependencies
+nightly: simulate mutants chaos long-journeys previous-release gitops upgrades cert-manager fuzz rules without-kafka providers spire advisories ## The next thirteen tasks, and advisories of dependencies
 
 simulate: bench ## 5,000 fresh seeds of the simulation, each twice, and 500 with rollouts
 	$(CARGO_TARGET_DIR)/release/bench simulate --first $$(date +%s)0000 --seeds 5000 --twice
@@ -195,6 +197,10 @@ long-journeys: ## The journeys that `make argocd` leaves out: Applications at re
 	$(MAKE) journeys JOURNEYS='quiet alarms restarts paged window dark'
 	$(MAKE) journeys JOURNEYS='trailing crowded staged operated'
 	$(MAKE) journeys JOURNEYS='crashing shortlived collapsed imageless scaled'
+
+previous-release: build ## Upgrades a running fleet from the binary of the previous release, and back; PREVIOUS names another commit
+	TIPHYS_PREVIOUS=$$(hack/previous-release.sh '$(PREVIOUS)'); export TIPHYS_PREVIOUS TIPHYS=$(bin)/tiphys; \
+	hack/tools.sh $(cargo-test) --test journeys -- upgraded
 
 # These images have a directory of their own, because the nodes of the other tasks load all that are in theirs.
 nightly-images: binaries

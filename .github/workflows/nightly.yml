@@ -19,6 +19,7 @@ jobs:
           - mutants
           - chaos
           - long-journeys
+          - previous-release
           - gitops
           - upgrades
           - cert-manager
@@ -34,7 +35,7 @@ jobs:
     steps:
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
-          # The task `upgrades` begins with the chart of an earlier commit.
+          # `previous-release` builds an earlier commit, and `upgrades` begins with the chart of one.
           fetch-depth: 0
       - uses: ./.github/actions/task
         with:
