@@ -166,10 +166,15 @@ impl Process {
         Ok(())
     }
 
-    /// Terminates the process, and starts another binary with the same arguments and log, as an upgrade does.
-    pub async fn replace(&mut self, program: &Path) -> anyhow::Result<()> {
+    /// Terminates the process, awaits `while_stopped`, and starts another binary with the same arguments and log, as an upgrade does.
+    pub async fn replace(
+        &mut self,
+        program: &Path,
+        while_stopped: impl Future<Output = anyhow::Result<()>>,
+    ) -> anyhow::Result<()> {
         let terminated = timeout(GRACE_PERIOD, self.terminate()).await;
         terminated.with_context(|| format!("{} has not ended after SIGTERM", self.name))??;
+        while_stopped.await?;
         self.heard.note(&format!("--- replaced by {}", program.display()));
         self.program = program.to_owned();
         self.start()

@@ -39,9 +39,13 @@ impl Principal {
         Ok(Self { process, address, metrics, health })
     }
 
-    /// Replaces the principal by that of another binary with the same options, and waits until it is ready.
-    pub async fn replace(&mut self, program: &Path) -> anyhow::Result<()> {
-        self.process.replace(program).await?;
+    /// Replaces the principal by that of another binary as [`Process::replace`] does, and waits until it is ready.
+    pub async fn replace(
+        &mut self,
+        program: &Path,
+        while_stopped: impl Future<Output = anyhow::Result<()>>,
+    ) -> anyhow::Result<()> {
+        self.process.replace(program, while_stopped).await?;
         self.address = until_ready(&self.process, self.health).await?;
         Ok(())
     }

@@ -66,12 +66,16 @@ pub(crate) struct Replaceable {
 }
 
 impl Replaceable {
-    /// Replaces all agents, without waiting for their connections.
-    pub(crate) async fn replace_agents(&self, release: &Release) -> anyhow::Result<()> {
-        for agent in self.agents.lock().await.iter_mut() {
-            agent.replace(&release.binary).await?;
-        }
-        Ok(())
+    /// Replaces all agents, without waiting for their connections. `while_stopped` is awaited while [`SECOND`] has no agent.
+    pub(crate) async fn replace_agents(
+        &self,
+        release: &Release,
+        while_stopped: impl Future<Output = anyhow::Result<()>>,
+    ) -> anyhow::Result<()> {
+        let mut agents = self.agents.lock().await;
+        let [edge, second] = &mut agents[..] else { anyhow::bail!("there are {} agents", agents.len()) };
+        edge.replace(&release.binary, async { Ok(()) }).await?;
+        second.replace(&release.binary, while_stopped).await
     }
 
     /// Fails unless the principal and the agents execute the binaries of these releases.
@@ -182,8 +186,12 @@ impl Place {
 
     /// Replaces the principal, and waits until it is ready. The `tiphys` command is replaced with it, because some of its
     /// subcommands write stored objects themselves.
-    pub(crate) async fn replace_principal(&self, release: &Release) -> anyhow::Result<()> {
-        self.replaceable()?.principal.lock().await.replace(&release.binary).await?;
+    pub(crate) async fn replace_principal(
+        &self,
+        release: &Release,
+        while_stopped: impl Future<Output = anyhow::Result<()>>,
+    ) -> anyhow::Result<()> {
+        self.replaceable()?.principal.lock().await.replace(&release.binary, while_stopped).await?;
         self.operator()?.use_binary(&release.binary);
         Ok(())
     }

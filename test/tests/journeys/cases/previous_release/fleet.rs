@@ -27,6 +27,21 @@ enum Side {
     Agents,
 }
 
+/// When the sync ends that is running at the beginning of a replacement.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SyncEnd {
+    /// The successor then finds a request at the control plane that the cluster has already carried out.
+    WhileStopped,
+    AfterReconnect,
+}
+
+/// The replacement of one side.
+#[derive(Clone, Copy)]
+struct Step {
+    side: Side,
+    sync_end: SyncEnd,
+}
+
 /// The releases that run after a step.
 #[derive(Clone, Copy)]
 struct Running<'a> {
@@ -80,12 +95,16 @@ impl<'a> Fleet<'a> {
         let mut running = Running { principal: from, agents: from };
         self.check(transition, running, &check_holds).await.context("before the first replacement")?;
 
-        let sides = match transition.order {
+        let [first, second] = match transition.order {
             Order::PrincipalFirst => [Side::Principal, Side::Agents],
             Order::AgentsFirst => [Side::Agents, Side::Principal],
         };
-        for side in sides {
-            let step = match side {
+        let steps = [
+            Step { side: first, sync_end: SyncEnd::WhileStopped },
+            Step { side: second, sync_end: SyncEnd::AfterReconnect },
+        ];
+        for step in steps {
+            let name = match step.side {
                 Side::Principal => {
                     running.principal = to;
                     "replacement of the principal"
@@ -95,11 +114,11 @@ impl<'a> Fleet<'a> {
                     "replacement of the agents"
                 }
             };
-            self.replace(transition, side, running).await.with_context(|| format!("in the {step}"))?;
+            self.replace(transition, step, running).await.with_context(|| format!("in the {name}"))?;
             sleep(TIME_TO_DEPLOY).await;
             self.check(transition, running, &check_holds)
                 .await
-                .with_context(|| format!("after the {step}"))?;
+                .with_context(|| format!("after the {name}"))?;
         }
         Ok(())
     }
@@ -115,16 +134,23 @@ impl<'a> Fleet<'a> {
 
     /// Replaces one side while a sync runs, if the situation allows one. So in each transition, a principal and an agent of
     /// different releases exchange the result of one sync and the request for another.
-    async fn replace(&self, transition: Transition, side: Side, running: Running<'_>) -> anyhow::Result<()> {
+    async fn replace(&self, transition: Transition, step: Step, running: Running<'_>) -> anyhow::Result<()> {
         let sync =
             if transition.situation.allows_syncs() { Some(RunningSync::start(self).await?) } else { None };
-        match side {
-            Side::Principal => self.place.replace_principal(running.principal).await?,
-            Side::Agents => self.place.replaceable()?.replace_agents(running.agents).await?,
+        let finish_sync_at = async |moment: SyncEnd| match &sync {
+            Some(sync) if moment == step.sync_end => sync.finish_on_cluster(self).await,
+            Some(_) | None => Ok(()),
+        };
+
+        let while_stopped = finish_sync_at(SyncEnd::WhileStopped);
+        match step.side {
+            Side::Principal => self.place.replace_principal(running.principal, while_stopped).await?,
+            Side::Agents => self.place.replaceable()?.replace_agents(running.agents, while_stopped).await?,
         }
         self.check_releases(running, transition.situation.connected_clusters()).await?;
+        finish_sync_at(SyncEnd::AfterReconnect).await?;
         match sync {
-            Some(sync) => sync.finish(self).await,
+            Some(sync) => sync.until_succeeded(self).await,
             None => Ok(()),
         }
     }

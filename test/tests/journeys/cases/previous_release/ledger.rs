@@ -10,7 +10,7 @@ use kube::{Client, ResourceExt as _};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use crate::cases::text;
+use crate::cases::{phase, text};
 use crate::journey::wait;
 use crate::place::{self, EDGE, Place, SECOND};
 
@@ -39,6 +39,8 @@ struct Syncs {
     /// When the last operation has started. This shows a further sync that fails or still runs, and so is not in the history.
     /// It is `None` if the journey expects a sync whose start it has not seen.
     last_start: Option<String>,
+    /// Whether a sync is requested or runs. A repeated sync with a hook never ends, and so never reaches the history.
+    is_active: bool,
 }
 
 impl Syncs {
@@ -49,6 +51,7 @@ impl Syncs {
         Self {
             succeeded: last_id.map_or(0, |id| id + 1),
             last_start: Some(text(application, "/status/operationState/startedAt").to_owned()),
+            is_active: !application["operation"].is_null() || phase(application) == "Running",
         }
     }
 }
@@ -95,11 +98,12 @@ impl Inventory {
         Ok(())
     }
 
-    /// Returns the Applications that have fewer syncs in `found` than here.
+    /// Returns the Applications that still sync in `found`, or have fewer syncs there than here.
     fn unfinished_syncs(&self, found: &Self) -> Vec<String> {
         let is_behind = |key: &Key, expected: &Syncs| {
             let is_same_object = self.uids.get(key) == found.uids.get(key);
-            is_same_object && found.syncs.get(key).is_some_and(|syncs| syncs.succeeded < expected.succeeded)
+            let is_unfinished = |syncs: &Syncs| syncs.is_active || syncs.succeeded < expected.succeeded;
+            is_same_object && found.syncs.get(key).is_some_and(is_unfinished)
         };
         self.syncs
             .iter()
@@ -172,12 +176,12 @@ impl<'a> Ledger<'a> {
         expected.syncs.retain(|key, _| key.name != application);
     }
 
-    /// Waits until the expected syncs have ended. Then fails with all differences from the expected objects and syncs.
+    /// Waits until the expected syncs have ended, and no other one runs. Then fails with all differences from the expected objects and syncs.
     pub(super) async fn check(&self) -> anyhow::Result<()> {
         let expected = self.expected.lock().clone();
         let read = async || Inventory::read(self.place, self.namespace).await;
         let unfinished = async || Ok(json!(expected.unfinished_syncs(&read().await?)));
-        wait("the end of the expected syncs", unfinished, |names| *names == json!([])).await?;
+        wait("the end of all syncs", unfinished, |names| *names == json!([])).await?;
 
         let found = read().await?;
         let differences = expected.differences(&found);

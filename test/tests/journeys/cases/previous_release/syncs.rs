@@ -118,8 +118,8 @@ impl RunningSync {
         Ok(Self { commit, hook_uid })
     }
 
-    /// Lets the hook succeed, and waits for the end of the sync.
-    pub(super) async fn finish(self, fleet: &Fleet<'_>) -> anyhow::Result<()> {
+    /// Lets the hook succeed, and waits until the sync has ended on the cluster. That needs neither principal nor agent.
+    pub(super) async fn finish_on_cluster(&self, fleet: &Fleet<'_>) -> anyhow::Result<()> {
         let uid = hook_uid(fleet).await?;
         ensure!(
             uid == self.hook_uid,
@@ -127,6 +127,13 @@ impl RunningSync {
             self.hook_uid
         );
         fleet.on.end_pod_on(SECOND, HOOK, "Succeeded").await?;
+        let copies = place::workloads(fleet.place.cluster_named(SECOND)?, "Application", EDGE);
+        let look = async || Ok(copies.get(RUNNING).await?.data);
+        wait(&format!("the end of the sync on {SECOND}"), look, has_ended).await.map(drop)
+    }
+
+    /// Waits until the control plane shows that the sync has succeeded.
+    pub(super) async fn until_succeeded(self, fleet: &Fleet<'_>) -> anyhow::Result<()> {
         until_succeeded(fleet, RUNNING, &self.commit).await
     }
 }
