@@ -19,7 +19,7 @@ grep -q 'BEGIN CERTIFICATE' "$certificates" || fail "no CA certificates in $cert
 
 profile=${PROFILE:-release}
 for name in tiphys tiphys-keeper; do
-  # Only the last step of the build differs from that of `cargo install`. cli/build.rs links the keeper at a fixed address.
+  # Only the last step of the build differs from that of `cargo build`. cli/build.rs links the keeper at a fixed address.
   flags=(-C target-feature=+crt-static)
   [ "$name" = tiphys ] || flags+=(-C relocation-model=static)
   cargo rustc --locked --profile "$profile" "${@:2}" -p tiphys --bin "$name" -- "${flags[@]}"
