@@ -1,8 +1,14 @@
 //! Argo CD's components, as processes beside an API server.
 
+mod settings;
+
 use std::fs::{File, create_dir_all};
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 
+use tokio::process::Command;
+
+pub use self::settings::{TLS_CERTS, default_project, project, settings};
 use crate::process::{Process, free_port};
 
 pub const REDIS_PASSWORD: &str = "of-the-journeys";
@@ -10,6 +16,14 @@ pub const REDIS_PASSWORD: &str = "of-the-journeys";
 /// Returns the file with git's settings for the components in `root`. It need not exist.
 pub fn git_config(root: &Path) -> PathBuf {
     root.join("gitconfig")
+}
+
+/// Returns the `argocd` command with the words of this line, for the API at this address.
+pub fn command(address: &str, home: &Path, line: &str) -> Command {
+    let mut argocd = Command::new("argocd");
+    argocd.args(["--plaintext", "--server", address]).args(line.split(' ')).env("HOME", home);
+    argocd.stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
+    argocd
 }
 
 /// Starts components for one API server. The processes end when this is dropped.
@@ -120,6 +134,11 @@ impl ArgoCd {
                 &format!("--redis={redis}"),
             ],
         )
+    }
+
+    /// Returns the process that [`Self::application_controller`] has started.
+    pub fn controller(&mut self) -> Option<&mut Process> {
+        self.processes.iter_mut().find(|process| process.name == "argocd-application-controller")
     }
 
     pub fn applicationset_controller(&mut self, repo_server: &str) -> anyhow::Result<()> {

@@ -227,6 +227,14 @@ pub fn free_port() -> anyhow::Result<u16> {
     ports::free_port_in(20_000..32_768).context("no port is free")
 }
 
+/// The standard output of a command that succeeds.
+pub async fn output_of(command: &mut Command) -> anyhow::Result<String> {
+    let output = command.output().await.with_context(|| format!("{:?}", command.as_std()))?;
+    let [out, error] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    ensure!(output.status.success(), "{:?}: {out}{error}", command.as_std());
+    Ok(out.into_owned())
+}
+
 async fn listen(output: impl AsyncRead + Unpin, heard: Arc<Heard>) {
     let mut lines = BufReader::new(output).lines();
     while let Ok(Some(line)) = lines.next_line().await {

@@ -3,12 +3,14 @@
 use std::fmt::Display;
 use std::fs;
 use std::future::Future;
-use std::path::PathBuf;
-use std::process::ExitCode;
+use std::path::{Path, PathBuf};
+use std::process::{ExitCode, Stdio};
 
 use anyhow::{Context as _, anyhow, ensure};
 use serde::Serialize;
+use tokio::process::Command;
 use tokio::runtime::{Builder, Runtime};
+use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt::{self, MakeWriter, TestWriter};
 use tracing_subscriber::prelude::*;
@@ -96,6 +98,14 @@ pub fn built(given: Option<PathBuf>) -> anyhow::Result<PathBuf> {
     Ok(program)
 }
 
+/// Returns the command `tiphys` with the words of this line, for the control plane of this kubeconfig.
+pub fn command(binary: &Path, kubeconfig: &Path, home: &Path, line: &str) -> Command {
+    let mut tiphys = Command::new(binary);
+    tiphys.args(line.split(' ')).arg("--kubeconfig").arg(kubeconfig);
+    tiphys.env("HOME", home).stdin(Stdio::null()).kill_on_drop(true);
+    tiphys
+}
+
 /// Returns the given seed or a random one, and prints it for reuse.
 pub fn seed(given: Option<u64>) -> u64 {
     let seed = given.unwrap_or_else(|| fastrand::u64(..1_000_000));
@@ -118,6 +128,20 @@ pub async fn interrupted() {
         // Without signal handling, run until the work ends.
         std::future::pending::<()>().await;
     }
+}
+
+/// Returns a future that completes on Ctrl-C, SIGTERM or SIGHUP. A program that awaits it can end its child processes first.
+pub fn terminated() -> anyhow::Result<impl Future<Output = ()>> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut hang_up = signal(SignalKind::hangup())?;
+    Ok(async move {
+        tokio::select! {
+            () = interrupted() => {}
+            _ = terminate.recv() => {}
+            _ = hang_up.recv() => {}
+        }
+        eprintln!("interrupted");
+    })
 }
 
 /// Soft limit of open files of this process.

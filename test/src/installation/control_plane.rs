@@ -1,14 +1,17 @@
 //! The API server of a control plane, with the Secrets that principals need, and the clusters of its agents.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::Deref;
 use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
+use kube::api::{Api, PostParams};
 use tempfile::TempDir;
 use tiphys_core::security::tls::TlsCredentials;
-use tiphys_model::Mode;
+use tiphys_kube::cluster_secret;
+use tiphys_model::{AgentName, Mode};
 use tokio_util::sync::CancellationToken;
 
 use super::realm::{ARGOCD, Realm};
@@ -139,6 +142,16 @@ impl ControlPlane {
     pub async fn new_cluster(&self, name: &str) -> anyhow::Result<ServedCluster> {
         create_namespace(&self.client(), name).await?;
         self.servers.next(self.folder.path(), name, &self.stop).await
+    }
+
+    /// Creates the cluster Secret of an agent, with a client certificate for the resource proxy at this port. Returns its URL.
+    pub async fn create_cluster_secret(&self, port: u16, name: &str) -> anyhow::Result<String> {
+        let agent = AgentName::new(name)?;
+        let server = cluster_secret::server(&format!("127.0.0.1:{port}"), &agent);
+        let cluster = cluster_secret::Cluster::new(&agent, server.clone(), &self.client_certificate(name)?);
+        let secret = cluster.into_secret(&agent, BTreeMap::new());
+        Api::namespaced(self.client(), ARGOCD).create(&PostParams::default(), &secret).await?;
+        Ok(server)
     }
 
     /// Starts the managed agent of a cluster with these additional options. Does not wait until it is connected.

@@ -6,7 +6,7 @@
 
 mod cases;
 mod documented;
-mod git;
+mod git_server;
 mod journey;
 mod place;
 mod stuck_applications;
@@ -19,7 +19,7 @@ use anyhow::{anyhow, ensure};
 use clap::Parser;
 use futures::future::try_join_all;
 use futures::{StreamExt as _, stream};
-use tiphys_test::{argocd, program};
+use tiphys_test::{argocd, git, program};
 use tokio::time::{Instant, timeout};
 
 use self::journey::Journey;

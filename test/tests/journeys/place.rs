@@ -7,24 +7,24 @@ mod replaceable;
 mod replicas;
 mod without_git;
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 
-use anyhow::{Context as _, ensure};
-use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, Patch, PatchParams, PostParams};
+use anyhow::Context as _;
+use kube::api::{Api, DynamicObject};
 use kube::{Client, Config};
 use serde_json::{Value, json};
-use tiphys_kube::cluster_secret;
-use tiphys_model::{AgentName, Mode};
+use tiphys_model::Mode;
+pub(crate) use tiphys_test::argocd::{TLS_CERTS, project};
 use tiphys_test::chaos::proxy::{Climate, Proxy};
 use tiphys_test::installation::realm::ARGOCD;
 use tiphys_test::installation::{
     ControlPlane, Edge, Installation, ServedCluster, Servers, create_namespace, figure, until,
 };
+pub(crate) use tiphys_test::objects::{create, resource, workloads};
 use tiphys_test::process::Process;
-use tiphys_test::{program, rollouts};
+pub(crate) use tiphys_test::process::output_of;
+use tiphys_test::{process_fleet, program, rollouts};
 use tokio::net::TcpSocket;
 use tokio::process::Command;
 use tokio::sync::Mutex;
@@ -35,7 +35,7 @@ pub(crate) use self::operator::Operator;
 pub(crate) use self::replaceable::Release;
 use self::replaceable::Replaceable;
 use self::replicas::Replicas;
-use super::argocd::{ArgoCd, REDIS_PASSWORD};
+use super::argocd::{self, ArgoCd, REDIS_PASSWORD, default_project, settings};
 
 pub(crate) const ALONE: &str = "alone";
 pub(crate) const BY_NAMESPACE: &str = "mapped by namespace";
@@ -71,11 +71,7 @@ pub(crate) const AWAY: &str = "edge-2";
 pub(crate) const THIRD: &str = "edge-3";
 /// Stands for Argo CD's URL of the cluster in the manifests of journeys.
 pub(crate) const SERVER: &str = "https://edge-0.example.com";
-pub(crate) const TLS_CERTS: &str = "argocd-tls-certs-cm";
 const DESTINATIONS: &str = "--destination-based-mapping";
-/// A health check for `argocd-cm`, which takes the health from a label.
-const HEALTH: &str =
-    "return {status = (obj.metadata.labels or {}).health or 'Healthy', message = 'by its label'}";
 
 pub(crate) struct Place {
     pub(crate) name: &'static str,
@@ -165,7 +161,7 @@ impl Place {
             MANAGED => Self::on_node(name, Mode::Managed, 0, root).await,
             AUTONOMOUS => Self::on_node(name, Mode::Autonomous, 2, root).await,
             REPLICAS => Self::with_replicas(root).await,
-            REPLACEABLE => Self::with_previous_release(root, &by_destination).await,
+            REPLACEABLE => Self::with_previous_release(root).await,
             other => anyhow::bail!("{other} is no place"),
         }?;
         until(&format!("Argo CD's server, {name}"), async || {
@@ -383,13 +379,7 @@ impl Place {
 
     /// The `argocd` command with these words.
     pub(crate) fn command(&self, line: &str) -> Command {
-        let mut argocd = Command::new("argocd");
-        argocd
-            .args(["--plaintext", "--server", &self.argocd_address])
-            .args(line.split(' '))
-            .env("HOME", &self.home);
-        argocd.stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
-        argocd
+        argocd::command(&self.argocd_address, &self.home, line)
     }
 
     /// Runs [`Self::command`], and returns its output.
@@ -456,135 +446,10 @@ fn real_servers(first: usize) -> anyhow::Result<Servers> {
 
 /// Starts the built program as the agent of a cluster, with these further options.
 fn start_agent(name: &str, root: &Path, cluster: &ServedCluster, options: &str) -> anyhow::Result<Process> {
-    start_agent_of(&program::built(None)?, name, root, cluster, options)
+    process_fleet::start_agent(&program::built(None)?, name, root, cluster, options)
 }
 
-/// Like [`start_agent`], with another binary.
-fn start_agent_of(
-    binary: &Path,
-    name: &str,
-    root: &Path,
-    cluster: &ServedCluster,
-    options: &str,
-) -> anyhow::Result<Process> {
-    let line = format!(
-        "agent --creds=mtls:any --server-address=127.0.0.1 --redis-password={REDIS_PASSWORD} --metrics-port=0 --healthz-port=0 {options}"
-    );
-    let line = line.split(' ').map(str::to_owned).chain(cluster.named()).collect();
-    let mut agent = Process::new(name, binary, line, root)?;
-    agent.start()?;
-    Ok(agent)
-}
-
-/// The standard output of a command that succeeds.
-pub(crate) async fn output_of(command: &mut Command) -> anyhow::Result<String> {
-    let output = command.output().await.with_context(|| format!("{:?}", command.as_std()))?;
-    let [out, error] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
-    ensure!(output.status.success(), "{:?}: {out}{error}", command.as_std());
-    Ok(out.into_owned())
-}
-
-pub(crate) fn resource(kind: &str) -> ApiResource {
-    let (group, version) = match kind {
-        "Application" | "ApplicationSet" | "AppProject" => ("argoproj.io", "v1alpha1"),
-        "Deployment" => ("apps", "v1"),
-        "RoleBinding" => ("rbac.authorization.k8s.io", "v1"),
-        _ => ("", "v1"),
-    };
-    ApiResource::from_gvk(&GroupVersionKind::gvk(group, version, kind))
-}
-
-/// Resources of this kind on a cluster.
-pub(crate) fn workloads(cluster: &Client, kind: &str, namespace: &str) -> Api<DynamicObject> {
-    Api::namespaced_with(cluster.clone(), namespace, &resource(kind))
-}
-
-/// Creates a resource in the namespace that it names.
-pub(crate) async fn create(client: &Client, object: Value) -> anyhow::Result<()> {
-    let object: DynamicObject = serde_json::from_value(object)?;
-    let resource = resource(object.types.as_ref().map_or("", |types| &types.kind));
-    let api: Api<DynamicObject> = match &object.metadata.namespace {
-        Some(namespace) => Api::namespaced_with(client.clone(), namespace, &resource),
-        None => Api::all_with(client.clone(), &resource),
-    };
-    api.create(&PostParams::default(), &object).await?;
-    Ok(())
-}
-
-/// Creates the cluster Secret of an agent, with a client certificate for the resource proxy. Returns its URL.
+/// Creates the cluster Secret of an agent, and returns its URL.
 async fn known_cluster(installation: &Installation, name: &str) -> anyhow::Result<String> {
-    create_cluster_secret(&installation.control, installation.proxy.port(), name).await
-}
-
-/// Like [`known_cluster`], for a resource proxy at this port.
-async fn create_cluster_secret(control: &ControlPlane, port: u16, name: &str) -> anyhow::Result<String> {
-    let agent = AgentName::new(name)?;
-    let server = cluster_secret::server(&format!("127.0.0.1:{port}"), &agent);
-    let cluster = cluster_secret::Cluster::new(&agent, server.clone(), &control.client_certificate(name)?);
-    let secret = cluster.into_secret(&agent, BTreeMap::new());
-    Api::namespaced(control.client(), ARGOCD).create(&PostParams::default(), &secret).await?;
-    Ok(server)
-}
-
-/// Creates the settings that Argo CD's manifests install. The clusters get their projects from the control plane.
-async fn settings(client: &Client, is_control_plane: bool) -> anyhow::Result<()> {
-    let part = json!({"app.kubernetes.io/part-of": "argocd"});
-    let frozen = "- projectName: freeze\n  labelSelector: {matchLabels: {tier: frozen}}\n";
-    let mut data = json!({"resource.customizations.health.Secret": HEALTH, "exec.enabled": "true"});
-    if is_control_plane {
-        data["globalProjects"] = json!(frozen);
-    }
-    create(
-        client,
-        json!({
-            "apiVersion": "v1", "kind": "ConfigMap",
-            "metadata": {"name": "argocd-cm", "namespace": ARGOCD, "labels": part},
-            "data": data,
-        }),
-    )
-    .await?;
-    create(
-        client,
-        json!({
-            "apiVersion": "v1", "kind": "Secret",
-            "metadata": {"name": "argocd-secret", "namespace": ARGOCD, "labels": part},
-            "stringData": {
-                "server.secretkey": "0123456789abcdef0123456789abcdef",
-                "admin.password": "x",
-                "admin.passwordMtime": "2026-01-01T00:00:00Z",
-            },
-        }),
-    )
-    .await?;
-    for name in [TLS_CERTS, "argocd-ssh-known-hosts-cm"] {
-        let map =
-            json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "labels": part}});
-        // The agent may have created it.
-        workloads(client, "ConfigMap", ARGOCD)
-            .patch(name, &PatchParams::apply("journeys"), &Patch::Apply(map))
-            .await?;
-    }
-    if is_control_plane {
-        create(client, default_project()).await?;
-    }
-    Ok(())
-}
-
-fn default_project() -> Value {
-    project("default", json!({"clusterResourceWhitelist": [{"group": "*", "kind": "*"}]}))
-}
-
-/// An AppProject that allows everything but what `spec` says.
-pub(crate) fn project(name: &str, spec: Value) -> Value {
-    let mut all = json!({
-        "sourceNamespaces": ["*"], "sourceRepos": ["*"],
-        "destinations": [{"name": "*", "server": "*", "namespace": "*"}],
-    });
-    for (field, value) in spec.as_object().into_iter().flatten() {
-        all[field] = value.clone();
-    }
-    json!({
-        "apiVersion": "argoproj.io/v1alpha1", "kind": "AppProject",
-        "metadata": {"name": name, "namespace": ARGOCD}, "spec": all,
-    })
+    installation.control.create_cluster_secret(installation.proxy.port(), name).await
 }

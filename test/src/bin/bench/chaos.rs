@@ -9,7 +9,6 @@ use anyhow::{Context as _, ensure};
 use clap::Args;
 use tiphys_test::chaos::{Plan, run};
 use tiphys_test::program;
-use tokio::signal::unix::{SignalKind, signal};
 
 /// Runs a principal and agents as processes, kills them and breaks their connections while users act on all sides.
 /// Checks that in the end every owner's changes are in place everywhere.
@@ -81,16 +80,7 @@ async fn chaos(options: Options) -> anyhow::Result<()> {
         program,
         folder: std::path::absolute(&folder)?,
     };
-    let (mut terminate, mut hang_up) = (signal(SignalKind::terminate())?, signal(SignalKind::hangup())?);
-    let interrupted = async {
-        tokio::select! {
-            _ = tokio::signal::ctrl_c() => {}
-            _ = terminate.recv() => {}
-            _ = hang_up.recv() => {}
-        }
-        eprintln!("interrupted");
-    };
-    let outcome = run(&plan, interrupted).await;
+    let outcome = run(&plan, program::terminated()?).await;
     let failed = outcome.as_ref().map_or(true, |outcome| !outcome.all_well());
     if failed && options.logs.is_none() {
         println!("logs are kept in {}", temporary.keep().display());

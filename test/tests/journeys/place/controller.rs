@@ -34,8 +34,7 @@ impl Polling {
 impl Place {
     async fn controller(&self) -> anyhow::Result<MappedMutexGuard<'_, Process>> {
         let found = MutexGuard::try_map(self.components.lock().await, |components| {
-            let processes = &mut components.get_mut(1)?.processes;
-            processes.iter_mut().find(|process| process.name == "argocd-application-controller")
+            components.get_mut(1)?.controller()
         });
         found.map_err(|_| anyhow!("the cluster has no application controller"))
     }

@@ -1,7 +1,6 @@
 //! The operator API of a principal, and the `tiphys` command that talks to it.
 
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 
 use anyhow::ensure;
 use kube::{Client, Config};
@@ -14,7 +13,6 @@ use tiphys_test::installation::{ANY_PORT, ControlPlane, Installation};
 use tiphys_test::load::principals::process::Principal;
 use tiphys_test::program;
 use tokio::net::TcpListener;
-use tokio::process::Command;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::create;
@@ -93,9 +91,7 @@ impl Operator {
 
     /// Runs `tiphys` with the words of this line, whatever its exit code.
     pub(crate) async fn attempt(&self, line: &str) -> anyhow::Result<Answer> {
-        let mut tiphys = Command::new(self.binary.lock().as_path());
-        tiphys.args(line.split(' ')).arg("--kubeconfig").arg(&self.kubeconfig);
-        tiphys.env("HOME", &self.home).stdin(Stdio::null()).kill_on_drop(true);
+        let mut tiphys = program::command(&self.binary.lock(), &self.kubeconfig, &self.home, line);
         let output = tiphys.output().await?;
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         Ok(Answer { code: output.status.code(), text })

@@ -4,19 +4,16 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use serde_json::Value;
-use tiphys_test::chaos::proxy::{Climate, Proxy};
-use tiphys_test::installation::{ControlPlane, Servers};
+use tiphys_test::chaos::proxy::Proxy;
+use tiphys_test::installation::ControlPlane;
 use tiphys_test::load::principals::process::Principal;
-use tiphys_test::process::{Process, free_port};
-use tiphys_test::{program, rollouts};
+use tiphys_test::process::{Process, output_of};
+use tiphys_test::process_fleet::{self, Mapping, ProcessFleet};
+use tiphys_test::program;
 use tokio::process::Command;
 use tokio::sync::Mutex;
 
-use super::{
-    DESTINATIONS, EDGE, Operator, Place, REPLACEABLE, SECOND, Sides, create_cluster_secret, output_of,
-    settings, start_agent_of,
-};
-use crate::argocd::ArgoCd;
+use super::{EDGE, Operator, Place, REPLACEABLE, SECOND, Sides};
 
 /// The clusters of this place.
 const CLUSTERS: [&str; 2] = [EDGE, SECOND];
@@ -86,79 +83,37 @@ impl Replaceable {
 
     /// Stops everything. Fails if a process has ended by itself, or has panicked.
     pub(super) async fn end(self) -> anyhow::Result<()> {
-        let principal = self.principal.into_inner().process;
-        std::fs::copy(principal.log(), self.logs.join(format!("{}.log", principal.name)))?;
-        let mut faults = Vec::new();
-        for mut process in self.agents.into_inner().into_iter().chain([principal]) {
-            process.kill().await?;
-            faults.append(&mut process.ended);
-            faults.extend(process.panics());
-        }
-        ensure!(faults.is_empty(), "{}", faults.join("; "));
-        self.control.end(Vec::new()).await
+        process_fleet::end(self.control, self.principal.into_inner(), self.agents.into_inner(), &self.logs)
+            .await
     }
 }
 
 impl Place {
     /// Starts the principal and the agents of the previous release, whose binary `TIPHYS_PREVIOUS` names. `TIPHYS` can name
-    /// today's binary. `mapping` has the agents' options for destination-based mapping.
-    pub(super) async fn with_previous_release(root: &Path, mapping: &[&str]) -> anyhow::Result<Self> {
+    /// today's binary.
+    pub(super) async fn with_previous_release(root: &Path) -> anyhow::Result<Self> {
         let previous = std::env::var_os("TIPHYS_PREVIOUS")
             .context("TIPHYS_PREVIOUS names no binary: run `make previous-release`")?;
         let previous = Release::of(Path::new(&previous)).await?;
         let current = Release::of(&program::built(std::env::var_os("TIPHYS").map(PathBuf::from))?).await?;
         ensure!(previous.binary != current.binary, "both releases are {}", current.binary.display());
 
-        let mut control = ControlPlane::start(Servers::Embedded).await?;
-        rollouts::install_crds(&control.client()).await?;
-        settings(&control.client(), true).await?;
-        // Agents and Argo CD find each successor of the principal at the same ports.
-        let agent_port = free_port()?;
-        let proxy_port = free_port()?;
-        let server = create_cluster_secret(&control, proxy_port, EDGE).await?;
-        create_cluster_secret(&control, proxy_port, SECOND).await?;
-        let options = [
-            DESTINATIONS,
-            "--metrics-login=remote",
-            &format!("--listen-port={agent_port}"),
-            &format!("--resource-proxy-listen-port={proxy_port}"),
-        ];
-        let principal =
-            Principal::start("replaceable-principal", &previous.binary, &control, &options).await?;
-        control.address = principal.address;
+        let directory = root.join("replaceable");
+        let fleet =
+            ProcessFleet::start(&previous.binary, &directory, &CLUSTERS, Mapping::ByDestination).await?;
+        let ProcessFleet { control, principal, argocd: near, argocd_address: argocd, clusters } = fleet;
         let operator = Operator::of_process(&principal, &previous.binary, &control, root)?;
-
-        let mut near = ArgoCd::new(root, "replaceable-control")?;
-        near.connect_to(control.cluster.kubeconfig());
-        let redis = near.redis()?;
-        let repo_server = near.repo_server(&redis)?;
-        let argocd = near.server(&repo_server, &redis)?;
+        let server = clusters[0].url.clone();
 
         let mut components = vec![near];
         let mut clients = Vec::new();
         let mut links = Vec::new();
         let mut agents = Vec::new();
-        for name in CLUSTERS {
-            let cluster = control.new_cluster(name).await?;
-            control.store_for_agent(&cluster.client(), &control.client_certificate(name)?).await?;
-            settings(&cluster.client(), false).await?;
-            let mut far = ArgoCd::new(root, &format!("replaceable-{name}"))?;
-            far.connect_to(cluster.kubeconfig());
-            let redis = far.redis()?;
-            let repo_server = far.repo_server(&redis)?;
-            far.application_controller((&repo_server, false), &redis, None)?;
-
-            let link = Proxy::open(Some(control.address), Climate::Mild, fastrand::Rng::new()).await?;
-            let options = format!(
-                "--agent-mode=managed --server-port={} --redis-addr={redis} {}",
-                link.address().port(),
-                mapping.join(" ")
-            );
-            let agent = format!("replaceable-{name}-agent");
-            agents.push(start_agent_of(&previous.binary, &agent, root, &cluster, &options)?);
-            components.push(far);
-            clients.push(cluster.client());
-            links.push(link);
+        for cluster in clusters {
+            components.push(cluster.argocd);
+            clients.push(cluster.client);
+            links.push(cluster.link);
+            agents.push(cluster.agent);
         }
 
         let second = clients.pop();
@@ -170,7 +125,7 @@ impl Place {
             principal: Mutex::new(principal),
             agents: Mutex::new(agents),
             links,
-            logs: root.to_owned(),
+            logs: directory,
         };
         let parts = (components, Sides::Replaceable(Box::new(sides)));
         let place = Self::new(REPLACEABLE, root, clients, second, argocd, server, parts)?;

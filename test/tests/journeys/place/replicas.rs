@@ -13,7 +13,7 @@ use tiphys_test::program;
 use tokio::sync::Mutex;
 
 use super::super::argocd::ArgoCd;
-use super::{EDGE, Place, REPLICAS, Sides, create_cluster_secret, settings};
+use super::{EDGE, Place, REPLICAS, Sides, settings};
 
 pub(crate) struct Replicas {
     control: ControlPlane,
@@ -66,7 +66,7 @@ impl Place {
     /// Argo CD's server uses neither the Redis proxy nor the resource proxy here, because their ports change with each principal.
     pub(super) async fn with_replicas(root: &Path) -> anyhow::Result<Self> {
         let mut control = ControlPlane::start(Servers::Embedded).await?;
-        let server = create_cluster_secret(&control, free_port()?, EDGE).await?;
+        let server = control.create_cluster_secret(free_port()?, EDGE).await?;
         settings(&control.client(), true).await?;
         let mut near = ArgoCd::new(root, "replicas-control")?;
         near.connect_to(control.cluster.kubeconfig());

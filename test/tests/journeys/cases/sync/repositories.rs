@@ -22,7 +22,7 @@ pub(crate) async fn private(on: &Journey<'_>) -> anyhow::Result<()> {
     let _serving = stop.clone().drop_guard();
     let tls = ServerTls::new(&server_certificate(&ca)?, Policy { alpn: Alpn::Http1, ..Policy::default() })?;
     // git:secret
-    let url = on.git.serve(tls, "Basic Z2l0OnNlY3JldA==".to_owned(), stop).await?;
+    let url = crate::git_server::serve(&on.git, tls, "Basic Z2l0OnNlY3JldA==".to_owned(), stop).await?;
 
     let file = tempfile::NamedTempFile::new()?;
     std::fs::write(&file, ca.certificate_pem())?;
