@@ -1,0 +1,34 @@
+//! Promise 4: when the faults have ended and all is approved, every cluster reaches the wanted version. A history ends only then.
+
+use super::timeline::Timeline;
+use super::{Breach, Verdict};
+use crate::history::{Fact, History, or_nothing};
+use crate::step::Target;
+
+pub(super) fn check(timeline: &Timeline<'_>, verdict: &mut Verdict) {
+    for target in timeline.targets() {
+        if let Some(detail) = difference(timeline, target) {
+            verdict.report(Breach::NeverArrived, target, timeline.history.end, detail);
+        }
+    }
+}
+
+/// Returns the Applications whose workloads are not as wanted at the end of this history.
+pub fn lagging(history: &History) -> Vec<Target> {
+    let timeline = Timeline::new(history);
+    timeline.targets().into_iter().filter(|&target| difference(&timeline, target).is_some()).collect()
+}
+
+fn difference(timeline: &Timeline<'_>, target: Target) -> Option<String> {
+    let intent = timeline.intent(timeline.history.end);
+    let wanted = intent.wanted(target);
+    let runs = timeline.version(target, timeline.history.end);
+    if runs != wanted {
+        return Some(format!("ran {} in the end, instead of {}", or_nothing(runs), or_nothing(wanted)));
+    }
+    let needs_claim = wanted.and_then(|it| intent.commit(it.commit)).is_some_and(|commit| commit.has_claims);
+    let last =
+        timeline.facts(target).rfind(|(_, fact)| matches!(fact, Fact::ClaimCreated | Fact::ClaimDeleted));
+    let has_claim = matches!(last, Some((_, Fact::ClaimCreated)));
+    (needs_claim && !has_claim).then(|| "lacked its volume claim in the end".to_owned())
+}

@@ -1,0 +1,117 @@
+//! Promise 5: while a cluster has not reached the wanted version, `tiphys apps` gives the reason.
+//!
+//! The checker cannot understand a message. It requires one that the Application did not have at rest, and that names a pause.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::availability::{REACTION, WATCH_LAG, pauses};
+use super::timeline::Timeline;
+use super::{Breach, Exception, Verdict};
+use crate::history::{Row, Version, Workload, or_nothing};
+use crate::script::Feature;
+use crate::step::{Notice, Step, Target};
+
+/// A refresh can take this long. Argo CD takes a second request in that time for the same one, although it may have read Git already.
+const REFRESH_TIME: Duration = Duration::from_secs(8);
+
+pub(super) fn check(timeline: &Timeline<'_>, verdict: &mut Verdict) {
+    let at_rest = messages_at_rest(timeline);
+    for target in timeline.targets() {
+        for (at, row) in timeline.rows(target) {
+            check_row(timeline, target, at, row, &at_rest, verdict);
+        }
+    }
+}
+
+fn check_row(
+    timeline: &Timeline<'_>,
+    target: Target,
+    at: Duration,
+    row: &Row,
+    at_rest: &BTreeSet<&str>,
+    verdict: &mut Verdict,
+) {
+    let since = timeline.outages(target.cluster).settled_before(at);
+    let Some(wanted) = timeline.intent(since).wanted(target) else { return };
+    let is_still_wanted = timeline.intent(at).wanted(target).is_some_and(|now| now.includes(wanted));
+    if !is_still_wanted || timeline.ran(target, since..=at + WATCH_LAG, |it| it.version.includes(wanted)) {
+        return;
+    }
+    // When a hold ends, its reason goes a moment before the version arrives.
+    let deadline = timeline.outages(target.cluster).deadline(at);
+    let runs = timeline.version(target, at);
+    let moves_soon = timeline.ran(target, at..=deadline, |it| Some(it.version) != runs);
+    // One such row can be a moment between two reasons.
+    let mut following = timeline.rows(target).filter(|(time, _)| (at..=deadline).contains(time));
+    let is_paused =
+        pauses(timeline.history, target.cluster).any(|it| it.command.began < since && deadline < it.until);
+    let is_explained = following.any(|(time, row)| explains(timeline, target, time, row, at_rest, is_paused));
+    if moves_soon || is_explained || deadline > timeline.history.end {
+        return;
+    }
+    if !is_paused && may_be_unseen(timeline, target, runs, since) {
+        return verdict.excuse(Exception::CommitNotSeen);
+    }
+    let detail = format!(
+        "ran {} instead of {wanted}{}, and was listed as {} with the message {:?}",
+        or_nothing(runs),
+        if is_paused { " during a pause" } else { "" },
+        row.sync,
+        row.message
+    );
+    verdict.report(Breach::NoReason, target, at, detail);
+}
+
+fn explains(
+    timeline: &Timeline<'_>,
+    target: Target,
+    at: Duration,
+    row: &Row,
+    at_rest: &BTreeSet<&str>,
+    is_paused: bool,
+) -> bool {
+    // Argo CD alone says no more than that of an Application that waits for somebody's sync.
+    let needs_sync = !timeline.has(Feature::Automated) || timeline.intent(at).overridden.contains(&target);
+    if needs_sync && row.sync == "OutOfSync" {
+        return true;
+    }
+    if is_paused {
+        return row.message.to_lowercase().contains("pause");
+    }
+    !row.message.is_empty() && !at_rest.contains(row.message.as_str())
+}
+
+/// Returns the messages that Applications have had while all workloads were healthy at their wanted versions.
+fn messages_at_rest<'a>(timeline: &Timeline<'a>) -> BTreeSet<&'a str> {
+    let is_at_rest = |at: Duration| {
+        let intent = timeline.intent(at);
+        let since = at.saturating_sub(REACTION);
+        intent.targets().into_iter().all(|target| {
+            let wanted = Workload { version: intent.version(target.app), is_healthy: true };
+            timeline.outages_and_pauses(target.cluster).settled_before(at) == since
+                && timeline.workload(target, since).is_some()
+                && !timeline.ran(target, since..=at, |it| it != wanted)
+        })
+    };
+    let rows = timeline.targets().into_iter().flat_map(|target| timeline.rows(target));
+    let at_rest = rows.filter(|(at, _)| at.is_zero() || (*at > REACTION && is_at_rest(*at)));
+    at_rest.map(|(_, row)| row.message.as_str()).collect()
+}
+
+/// Returns true if the workload lacks only commits of which Argo CD may not have heard.
+fn may_be_unseen(timeline: &Timeline<'_>, target: Target, runs: Option<Version>, since: Duration) -> bool {
+    let Some(runs) = runs else { return false };
+    let mut last_refresh = None;
+    for action in timeline.successes().filter(|action| action.began <= since) {
+        let (Step::Commit(_, notice) | Step::Refresh(notice)) = action.step else { continue };
+        let may_be_merged =
+            last_refresh.replace(action.ended).is_some_and(|last| action.began < last + REFRESH_TIME);
+        // A pinned Application does not look at the branch when it polls.
+        let is_blind = notice == Notice::Poll && timeline.may_be_pinned(target, since);
+        if !may_be_merged && !is_blind && timeline.intent(action.began).head.number > runs.commit {
+            return false;
+        }
+    }
+    runs.edit == timeline.intent(since).version(target.app).edit
+}
