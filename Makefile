@@ -8,7 +8,7 @@ SHELL := bash
 .PHONY: conformance manifest-check catalog-clients quick-start journeys small-fleet on-nodes first-cluster direct-clusters
 .PHONY: build-distributed docker-up run-distributed coverage
 .PHONY: nightly simulate mutants chaos long-journeys nightly-images gitops upgrades fuzz rules without-kafka providers spire advisories
-.PHONY: cert-manager cert-manager-controllers previous-release
+.PHONY: cert-manager cert-manager-controllers previous-release histories
 
 export CARGO_TARGET_DIR ?= $(CURDIR)/target
 # Of the programs in the image.
@@ -47,7 +47,7 @@ test: ## The tests that need only Rust
 	$(cargo-test)
 
 # The instrumented build has a directory of its own. The code of test/ is no part of the product.
-coverage: ignored := --ignore-filename-regex '(^|/)test/src/'
+coverage: ignored := --ignore-filename-regex '(^|/)test/(histories/)?src/'
 coverage: ## The lines that `make test` reaches, also as a report in target/llvm-cov/html
 	cargo llvm-cov --version || cargo install --locked cargo-llvm-cov@0.8.7
 	cargo llvm-cov --workspace --no-fail-fast --html $(ignored)
@@ -192,6 +192,11 @@ mutants: ## Breaks the rules of deletion, ownership, pause and outbox, and expec
 
 chaos: bench ## 20 minutes of kills and broken links
 	$(CARGO_TARGET_DIR)/release/bench chaos --minutes 20
+
+# An empty TIPHYS is an error, because the script that was to build that binary may have failed.
+histories: build ## Random operations and faults with real Argo CD, checked against five promises; takes TIPHYS, SEED, MINUTES, WITHOUT or REPLAY
+	hack/tools.sh $(bin)/bench histories $(if $(filter-out undefined,$(origin TIPHYS)),--tiphys '$(TIPHYS)') $(if $(SEED),--seed '$(SEED)') \
+	  $(if $(MINUTES),--minutes '$(MINUTES)') $(if $(WITHOUT),--without '$(WITHOUT)') $(if $(REPLAY),--replay $(REPLAY))
 
 long-journeys: ## The journeys that `make argocd` leaves out: Applications at rest, restarts, alarms, dependencies, and rollouts with latecomers and pods
 	$(MAKE) journeys JOURNEYS='quiet alarms restarts paged window dark'

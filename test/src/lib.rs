@@ -7,6 +7,7 @@ pub mod cluster;
 pub mod collector;
 pub mod fuzz;
 pub mod git;
+pub mod histories;
 pub mod installation;
 pub mod load;
 pub mod moving;

@@ -6,6 +6,7 @@ mod chaos;
 mod crds;
 mod failover;
 mod fleet;
+mod histories;
 mod join;
 mod kafka;
 mod manifests;
@@ -44,6 +45,7 @@ enum Bench {
     Crds(crds::Options),
     Failover(failover::Options),
     Fleet(fleet::Options),
+    Histories(histories::Options),
     Join(join::Options),
     Kafka(kafka::Options),
     Manifests(manifests::Options),
@@ -75,6 +77,7 @@ fn main() -> ExitCode {
         Bench::Crds(options) => crds::main(options),
         Bench::Failover(options) => failover::main(options),
         Bench::Fleet(options) => fleet::main(options),
+        Bench::Histories(options) => histories::main(options),
         Bench::Join(options) => join::main(options),
         Bench::Kafka(options) => kafka::main(options),
         Bench::Manifests(options) => manifests::main(options),

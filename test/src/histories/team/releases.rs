@@ -1,0 +1,71 @@
+//! Writes a team's intent to Git and to the control plane.
+
+use kube::api::{Api, DeleteParams, DynamicObject, Patch, PatchParams};
+use serde_json::{Value, json};
+use tiphys_histories::step::Notice;
+
+use super::super::manifests::{self, Specs};
+use super::{Team, merge_if_present};
+use crate::installation::realm::ARGOCD;
+use crate::objects::{create, workloads};
+
+impl Team<'_> {
+    pub(super) async fn commit(&self) -> anyhow::Result<()> {
+        // A renamed directory must not stay.
+        self.git.run(&["rm", "-r", "--quiet", "--ignore-unmatch", "."]).await?;
+        for app in self.intent.apps() {
+            let text = json!(manifests::jsonnet(app, self.intent.head));
+            self.git.write_files(&app.to_string(), [("main.jsonnet", &text)])?;
+        }
+        self.recorder.add_revision(self.git.commit_all().await?);
+        Ok(())
+    }
+
+    /// Creates, edits and deletes objects at the control plane, as `kubectl apply --prune` does.
+    pub(super) async fn apply_specs(&mut self) -> anyhow::Result<()> {
+        let specs = Specs {
+            team: &self.recorder.team,
+            intent: &self.intent,
+            repository: self.git.url(),
+            db_revision: self.intent.db_revision.and_then(|commit| self.recorder.revision_of(commit)),
+        };
+        let wanted = specs.objects();
+        for object in wanted.iter().filter(|object| !self.applied.contains(object)) {
+            if self.applied.iter().any(|applied| name(applied) == name(object)) {
+                let patch = Patch::Merge(json!({"spec": object["spec"]}));
+                self.api_of(object).patch(name(object), &PatchParams::default(), &patch).await?;
+            } else {
+                create(&self.fleet.control.client(), object.clone()).await?;
+            }
+        }
+        for applied in &self.applied {
+            if !wanted.iter().any(|object| name(object) == name(applied)) {
+                self.api_of(applied).delete(name(applied), &DeleteParams::default()).await?;
+            }
+        }
+        self.applied = wanted;
+        Ok(())
+    }
+
+    pub(super) async fn refresh(&self, notice: Notice) -> anyhow::Result<()> {
+        for target in self.intent.targets() {
+            let api = match notice {
+                Notice::Webhook => self.applications(target),
+                Notice::Poll => workloads(self.fleet.client(target.cluster), "Application", ARGOCD),
+            };
+            let patch = json!({"metadata": {"annotations": {"argocd.argoproj.io/refresh": "normal"}}});
+            merge_if_present(&api, &self.application_name(target), patch).await?;
+        }
+        Ok(())
+    }
+
+    fn api_of(&self, object: &Value) -> Api<DynamicObject> {
+        let kind = object["kind"].as_str().unwrap_or_default();
+        let namespace = object["metadata"]["namespace"].as_str().unwrap_or_default();
+        workloads(&self.fleet.control.client(), kind, namespace)
+    }
+}
+
+fn name(object: &Value) -> &str {
+    object["metadata"]["name"].as_str().unwrap_or_default()
+}
