@@ -139,8 +139,11 @@ fn check_dependency(timeline: &Timeline<'_>, deployment: &Deployment, verdict: &
     {
         return;
     }
-    // Commits are ordered only on a branch that both follow.
-    let has_same_branch = !features.is_add_on(App::Db);
+    // Commits are ordered only on a branch that both follow, or have followed while the dependent existed.
+    let created = timeline.states(target).next().map_or(at, |(first, _)| first);
+    let was_followed = |time| timeline.intent(time).db_revision.is_none();
+    let settled = timeline.outages_and_pauses(target.cluster).settled_before(at);
+    let has_same_branch = was_followed(created) || was_followed(settled.max(created));
     let is_only_commit = from.is_some_and(|from| from.edit == to.edit);
     if is_only_commit && !has_same_branch {
         return;

@@ -56,7 +56,7 @@ fn check_row(
     let detail = format!(
         "ran {} instead of {wanted}{}, and was listed as {} with the message {:?}",
         or_nothing(runs),
-        if is_paused { " during a pause" } else { "" },
+        if timeline.intent(at).paused.contains(&target.cluster) { " during a pause" } else { "" },
         row.sync,
         row.message
     );

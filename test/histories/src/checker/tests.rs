@@ -283,6 +283,17 @@ fn dependent_needs_healthy_dependency_with_its_commit() {
 }
 
 #[test]
+fn pinned_dependency_holds_only_older_dependents() {
+    let case = Case {
+        promise: Promise::Holds,
+        features: "automated db dependency",
+        common: "5 commit break-db by poll; 10 pin-db =1",
+    };
+    case.breaks("50 edge-1/web runs 2", PassedDependency);
+    case.keeps("12 add-cluster edge-3; 13 edge-3/db runs 1; 15 edge-3/web runs 2");
+}
+
+#[test]
 fn edit_of_dependent_needs_healthy_add_on() {
     let case = Case {
         promise: Promise::Holds,
