@@ -1,8 +1,10 @@
 //! Writes a team's intent to Git and to the control plane.
 
+use kube::ResourceExt as _;
 use kube::api::{Api, DeleteParams, DynamicObject, Patch, PatchParams};
 use serde_json::{Value, json};
 use tiphys_histories::step::Notice;
+use tiphys_model::argocd::annotation::REFRESH;
 
 use super::super::manifests::{self, Specs};
 use super::{Team, merge_if_present};
@@ -53,8 +55,13 @@ impl Team<'_> {
                 Notice::Webhook => self.applications(target),
                 Notice::Poll => workloads(self.fleet.client(target.cluster), "Application", ARGOCD),
             };
-            let patch = json!({"metadata": {"annotations": {"argocd.argoproj.io/refresh": "normal"}}});
-            merge_if_present(&api, &self.application_name(target), patch).await?;
+            let name = self.application_name(target);
+            let Some(application) = api.get_opt(&name).await? else { continue };
+            // Argo CD's controller can miss a request, as the journeys' `stuck_applications.rs` explains. Its real poll gets past
+            // that. The same request again would change nothing, so this one asks for the other kind.
+            let is_requested = application.annotations().get(REFRESH).is_some_and(|kind| kind == "normal");
+            let kind = if notice == Notice::Poll && is_requested { "hard" } else { "normal" };
+            merge_if_present(&api, &name, json!({"metadata": {"annotations": {REFRESH: kind}}})).await?;
         }
         Ok(())
     }
