@@ -27,6 +27,10 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const PEER_REPORT_DELAY: Duration = Duration::from_secs(3);
 /// The most names of agents that one message lists.
 const MAX_NAMES: usize = 20;
+const UNDELIVERED: &str =
+    "warning: the command is stored, but the clusters keep deploying until a principal delivers it.
+If none runs, pause each cluster locally, in the namespace of its agent:
+  kubectl --context CLUSTER -n argocd create configmap tiphys-control --from-literal command=pause";
 
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct WaitOptions {
@@ -80,7 +84,10 @@ impl AgentRow {
 pub(super) async fn follow(site: &Site, pause: &Record) -> Result<(), Failure> {
     let began = Instant::now();
     loop {
-        let Some(agents) = agents_if_known(site).await else { return Ok(()) };
+        let Some(agents) = agents_if_known(site).await else {
+            output::say(UNDELIVERED);
+            return Ok(());
+        };
         let selected: Vec<&AgentRow> = agents.iter().filter(|agent| agent.is_selected(pause)).collect();
         let is_complete =
             !selected.is_empty() && selected.iter().all(|agent| agent.state != AgentState::Pausing);
