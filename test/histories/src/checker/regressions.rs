@@ -105,8 +105,11 @@ fn undoes(timeline: &Timeline<'_>, deployment: &Deployment, action: &Action) -> 
     let Deployment { target, to, at, .. } = *deployment;
     // A canary can run a newer commit than the change that is rolled back, and that commit then begins the next change.
     let is_gated = !timeline.history.features.is_canary(target.cluster);
-    // Argo CD's command can time out, and the rollback arrives all the same.
-    let has_arrived = deployment.from.is_some_and(|from| Some(from.commit) == action.commit);
+    // Argo CD's command can time out, and the rollback arrives all the same. Without its sync, somebody has restored the image.
+    let is_its_sync =
+        |it: &Deployment| it.target == target && it.is_manual && (action.began..at).contains(&it.at);
+    let has_arrived = deployment.from.is_some_and(|from| Some(from.commit) == action.commit)
+        && (action.outcome == Outcome::Done || timeline.deployments().iter().any(is_its_sync));
     let is_rollback = (action.step == Step::On(Operation::Rollback, target) && has_arrived)
         || (action.step == Step::Rollout(RolloutCommand::Rollback)
             && action.outcome == Outcome::Done

@@ -175,6 +175,13 @@ fn rollback_stays_until_next_request() {
         WentBack,
     );
     case.keeps("59 commit good by poll; 60 edge-2/web automated 3; 61 edge-2/web runs 3");
+
+    let common =
+        "5 commit good by poll; 6 edge-2/web runs 2; 30 rollback edge-2/web =1!; 41 edge-2/web runs 1;
+        60 edge-2/web automated 2; 61 edge-2/web runs 2";
+    let failed = Case { common, ..case };
+    failed.breaks("40 edge-2/web manual 1", RollbackUndone);
+    failed.keeps("40 restore-image edge-2/web =1");
 }
 
 #[test]
